@@ -18,7 +18,7 @@ impl Configuration {
     /// that shrank to one server or was recovered, either of which may hold the only current data.
     #[must_use]
     pub fn never_had_other_members(&self) -> bool {
-        // `turns` keeps a slot for every server that joined, except across a recovery.
+        // `owner_slots` keeps a slot for every server that joined, except across a recovery.
         self.owner_slots.len() == 1 && self.departed.is_empty() && self.origin == self.cluster
     }
 

@@ -11,9 +11,9 @@
 //! would be two of its three voters and elect a leader of an empty log, next to the log of `{A, D,
 //! E}`. The shard would have two histories.
 //!
-//! A voter may therefore write the first entry only while it is in [`ShardBootstrap::unborn`]. It leaves
-//! that set permanently when the log's leader has seen it hold the log, or when it loses its
-//! placement or is removed from the cluster.
+//! A voter may therefore write the first entry only while it is in
+//! [`ShardBootstrap::pending_voters`]. It leaves that set permanently when the log's leader has
+//! seen it hold the log, or when it loses its placement or is removed from the cluster.
 //!
 //! There is one exception: an unplaced voter stays in the set if the log has never had a leader and
 //! the remaining voters are no quorum without it. Otherwise the log could never start after its
@@ -24,8 +24,8 @@
 //! which it is still pending. A node that deletes logs must also follow these rules:
 //!
 //! * It stores the configuration version through which it has initialized all its logs, atomically
-//!   with the entries from [`Configuration::logs_to_initialize`], and never initializes a log from that
-//!   version or earlier again. A log already received from its leader is left unchanged.
+//!   with the entries from [`Configuration::logs_to_initialize`], and never initializes a log from
+//!   that version or earlier again. A log already received from its leader is left unchanged.
 //! * Without the log it grants no vote. A copy created by replication votes only once its log
 //!   contains a membership from a later configuration version than the one that created the copy.
 //!   It may have been a voter before and forgotten its acknowledgements: if B above had missed the
@@ -41,20 +41,19 @@ use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
 impl ShardBootstrap {
     pub(super) fn new(voters: BTreeSet<NodeId>, tie_breaker: NodeId, at: ConfigVersion) -> Self {
         assert!(voters.contains(&tie_breaker), "the tie-breaker is one of the voters");
-        let pending_voters = voters.clone();
-        let incoming = VoterSet { voters, tie_breaker: Some(tie_breaker) };
+        let incoming = VoterSet { voters: voters.clone(), tie_breaker: Some(tie_breaker) };
         let first = Membership { incoming, version: at, ..Membership::default() };
-        Self { first, unborn: pending_voters, led: false, origin: None }
+        Self { first, pending_voters: voters, led: false, origin: None }
     }
 
     /// Removes the pending voters that lost their placement, unless the log could not start without
     /// them.
     fn remove_unplaced(&mut self, placed: &BTreeSet<NodeId>) {
-        let gone: Vec<NodeId> = self.unborn.difference(placed).copied().collect();
+        let gone: Vec<NodeId> = self.pending_voters.difference(placed).copied().collect();
         for node in gone {
-            let rest = |id: NodeId| id != node && self.unborn.contains(&id);
+            let rest = |id: NodeId| id != node && self.pending_voters.contains(&id);
             if self.led || Quorum::of(&self.first).is_met(rest) {
-                self.unborn.remove(&node);
+                self.pending_voters.remove(&node);
             }
         }
     }
@@ -63,9 +62,9 @@ impl ShardBootstrap {
 impl Configuration {
     /// The logs that `node` must initialize, each with its committed first entry.
     ///
-    /// `initialized_through` is the stored configuration version through which the node has initialized all logs.
-    /// The caller replaces it with this version in the same write, and skips logs that it already
-    /// holds.
+    /// `initialized_through` is the stored configuration version through which the node has
+    /// initialized all logs. The caller replaces it with this version in the same write, and skips
+    /// logs that it already holds.
     #[must_use]
     pub fn logs_to_initialize(
         &self,
@@ -83,7 +82,9 @@ impl Shard {
     #[must_use]
     pub fn first_entry(&self, node: NodeId, initialized_through: ConfigVersion) -> Option<Entry> {
         let bootstrap = self.bootstrap.as_ref()?;
-        if !bootstrap.unborn.contains(&node) || bootstrap.first.version <= initialized_through {
+        if !bootstrap.pending_voters.contains(&node)
+            || bootstrap.first.version <= initialized_through
+        {
             return None;
         }
         let payload = Payload::Membership(bootstrap.first.clone());
@@ -97,15 +98,15 @@ impl Shard {
     ) -> Option<ShardBootstrap> {
         let mut bootstrap = self.bootstrap.clone()?;
         bootstrap.remove_unplaced(placed);
-        Some(bootstrap).filter(|f| !f.unborn.is_empty())
+        Some(bootstrap).filter(|f| !f.pending_voters.is_empty())
     }
 
     /// The bootstrap state that remains after a leader has seen `nodes` hold the log.
     pub(super) fn bootstrap_without(&self, nodes: &BTreeSet<NodeId>) -> Option<ShardBootstrap> {
         let mut bootstrap = self.bootstrap.clone()?;
         bootstrap.led = true;
-        bootstrap.unborn.retain(|id| !nodes.contains(id));
+        bootstrap.pending_voters.retain(|id| !nodes.contains(id));
         bootstrap.remove_unplaced(&self.copies.keys().copied().collect());
-        Some(bootstrap).filter(|f| !f.unborn.is_empty())
+        Some(bootstrap).filter(|f| !f.pending_voters.is_empty())
     }
 }

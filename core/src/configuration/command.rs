@@ -77,7 +77,7 @@ pub enum ConfigCommand {
         node: NodeId,
         /// The new status.
         status: ServerStatus,
-        /// The new addresses; `NotNeeded` keeps the current ones.
+        /// The new addresses; `None` keeps the current ones.
         addresses: Option<Addresses>,
         /// The current incarnation, if the server is online.
         incarnation: Option<Incarnation>,
@@ -87,7 +87,7 @@ pub enum ConfigCommand {
     Operator {
         /// The server.
         node: NodeId,
-        /// The name that the operator gave; `NotNeeded` if the operator gave an id.
+        /// The name that the operator gave; `None` if the operator gave an id.
         name: Option<String>,
         /// The change.
         change: OperatorChange,
@@ -287,12 +287,6 @@ impl ConfigCommand {
     #[must_use]
     pub fn create_database(name: impl Into<String>, id: DatabaseId) -> Self {
         Self::CreateDatabase { name: name.into(), id, rules: Box::default() }
-    }
-
-    /// Whether this command is reserved for a shard's leader.
-    #[must_use]
-    pub fn is_shard_leader_command(&self) -> bool {
-        matches!(self, Self::SetCopy { .. } | Self::LogInitialized { .. })
     }
 
     /// Whether an operator may submit this command, through any server.

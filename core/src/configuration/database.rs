@@ -1,9 +1,9 @@
 //! The configuration types for databases, shards and copies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
-use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::server::{Role, Server};
@@ -90,14 +90,35 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Renames a server in the data centre lists.
-    pub(super) fn rename_in_data_centers(&mut self, from: &str, to: &str) {
-        for names in self.data_centers.values_mut() {
-            if names.iter().any(|name| name == from) {
-                names.retain(|name| name != to);
-                names.iter_mut().filter(|name| *name == from).for_each(|name| to.clone_into(name));
-            }
-        }
+    /// Renames a server in the placement, the owner, the roles and the data centre lists.
+    pub(super) fn rename_server(&mut self, from: &str, to: &str) {
+        rename_in(&mut self.placements, from, to, PlacementRule::Server);
+        rename_owner(&mut self.owner, from, to);
+        match self.roles.remove(from) {
+            Some(role) => self.roles.insert(to.to_owned(), role),
+            None => self.roles.remove(to),
+        };
+        self.data_centers.values_mut().for_each(|names| rename_in(names, from, to, |name| name));
+    }
+}
+
+/// If `list` has an entry for the server `from`, renames it and drops any previous entry for `to`.
+pub(super) fn rename_in<T: PartialEq>(
+    list: &mut Vec<T>,
+    from: &str,
+    to: &str,
+    entry: fn(String) -> T,
+) {
+    let (old, new) = (entry(from.to_owned()), entry(to.to_owned()));
+    if list.contains(&old) {
+        list.retain(|item| *item != new);
+        list.iter_mut().filter(|item| **item == old).for_each(|item| *item = entry(to.to_owned()));
+    }
+}
+
+pub(super) fn rename_owner(owner: &mut Option<String>, from: &str, to: &str) {
+    if owner.as_deref() == Some(from) {
+        *owner = Some(to.to_owned());
     }
 }
 
@@ -137,16 +158,11 @@ impl Database {
     /// so.
     #[must_use]
     pub fn role_of(&self, server: &Server) -> Role {
-        role_in(&self.settings, server)
+        match server.role {
+            Role::Replica => Role::Replica,
+            Role::Master => role_of_name(&self.settings, &server.name),
+        }
     }
-}
-
-/// The effective role of `server` under `settings`.
-pub(super) fn role_in(settings: &Settings, server: &Server) -> Role {
-    if server.role == Role::Replica {
-        return Role::Replica;
-    }
-    role_of_name(settings, &server.name)
 }
 
 /// The role that `settings` give to a server name, ignoring its role in the cluster.
@@ -228,8 +244,8 @@ pub struct Shard {
     /// The servers that should hold a copy, in order. Each server and the `<NEW_NODE>` marker
     /// appear at most once.
     pub placements: Vec<PlacementEntry>,
-    /// The name of the static owner, which is always in `placements`. While that server is away, the
-    /// shard has no owner.
+    /// The name of the static owner, which is always in `placements`. While that server is away,
+    /// the shard has no owner.
     pub owner: Option<String>,
     /// Overrides [`Settings::write_quorum`].
     pub write_quorum: Option<QuorumRule>,
@@ -242,7 +258,7 @@ pub struct Shard {
     /// The configuration version that last changed `copies`. Status requests based on an earlier
     /// version are rejected.
     pub revised: ConfigVersion,
-    /// How the log is bootstrapped. `NotNeeded` once no initial voter may still initialize it.
+    /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
     pub bootstrap: Option<ShardBootstrap>,
 }
 
@@ -264,11 +280,12 @@ pub struct ShardBootstrap {
     pub first: Membership,
     /// The initial voters that may still write the first entry. The set only shrinks, and the
     /// bootstrap state is deleted when it becomes empty.
-    pub unborn: BTreeSet<NodeId>,
+    #[serde(rename = "unborn")]
+    pub pending_voters: BTreeSet<NodeId>,
     /// Whether the log has had a leader, which implies that a quorum of the initial voters holds
     /// it.
     pub led: bool,
-    /// The imported content that the log starts from, held by the only initial voter. `NotNeeded` for an
+    /// The imported content that the log starts from, held by the only initial voter. `None` for an
     /// empty shard.
     pub origin: Option<ImportOrigin>,
 }

@@ -22,7 +22,8 @@ pub(super) fn transition(
             create(config, name, *id, rules, Validation::Strict)
         }
         ConfigCommand::Configure { name, id, rules, drop } => {
-            configure(config, name, *id, (rules, drop))
+            let changed = changed_database(config, name, *id, (rules, drop))?;
+            build_and_store(config, name, changed, rules, Validation::Strict)
         }
         ConfigCommand::AddShard { name, id, shard, rules } => {
             add_shard(config, name, *id, (shard, rules))
@@ -68,8 +69,8 @@ pub(super) fn new_database(
     {
         return Err(Rejection::DatabaseExists { name: taken.clone() });
     }
-    if let Some((cluster, bringing)) = config.reservation_for(name) {
-        let (name, server) = (name.to_owned(), bringing.name.clone());
+    if let Some((cluster, reservation)) = config.reservation_for(name) {
+        let (name, server) = (name.to_owned(), reservation.name.clone());
         return Err(Rejection::NameReserved { name, server, cluster });
     }
     if !config.expect_met {
@@ -82,16 +83,6 @@ pub(super) fn new_database(
     }
     let created = config.version.next();
     Ok(Database { id, created, settings: rules.settings.clone(), shards: BTreeMap::new() })
-}
-
-fn configure(
-    config: &mut Configuration,
-    name: &str,
-    id: DatabaseId,
-    (rules, drop): (&DatabaseRules, &BTreeSet<String>),
-) -> Result<Applied, Rejection> {
-    let changed = changed_database(config, name, id, (rules, drop))?;
-    build_and_store(config, name, changed, rules, Validation::Strict)
 }
 
 /// The database with the new settings and without the dropped shards.
@@ -124,10 +115,9 @@ fn build_and_store(
     rules: &DatabaseRules,
     validation: Validation,
 ) -> Result<Applied, Rejection> {
-    match build_database(config, name, database, rules, validation) {
-        Ok((database, last)) => store_database(config, name, database, last),
-        Err(mut problems) => Err(problems.swap_remove(0)),
-    }
+    let built = build_database(config, name, database, rules, validation);
+    let (database, last) = built.map_err(|mut problems| problems.swap_remove(0))?;
+    store_database(config, name, database, last)
 }
 
 /// Builds the shards of `database` from `rules`. Returns it with the highest log id in use, or a
@@ -246,19 +236,19 @@ fn set_copy(
     config: &mut Configuration,
     log: LogId,
     node: NodeId,
-    (to, observed_version): (CopyStatus, ConfigVersion),
+    (to, observed): (CopyStatus, ConfigVersion),
 ) -> Result<Applied, Rejection> {
     let (shard, from) = find_copy(config, log, node)?;
     if from == to {
         return Ok(Applied::Unchanged);
     }
-    if observed_version < shard.shard.revised {
-        let (revised, requested) = (shard.shard.revised, observed_version);
-        let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
-        return Err(Rejection::StaleCopyStatus { database, shard, revised, observed: requested });
+    if observed < shard.shard.revised {
+        let ((database, name), revised) = (shard.names(), shard.shard.revised);
+        return Err(Rejection::StaleCopyStatus { database, shard: name, revised, observed });
     }
     if !from.may_become(to) {
-        return Err(invalid_copy_change(shard, node, from, to));
+        let (server, (database, shard)) = (config.name_of(node), shard.names());
+        return Err(Rejection::InvalidCopyTransition { server, database, shard, from, to });
     }
     if to != CopyStatus::NotAvailable && !placement::is_online(config, node) {
         return Err(Rejection::ServerAway { server: config.name_of(node) });
@@ -286,46 +276,36 @@ fn mark_log_initialized(
     log: LogId,
     nodes: &BTreeSet<NodeId>,
 ) -> Result<Applied, Rejection> {
-    let shard = config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
-    let bootstrap = shard.shard.bootstrap_without(nodes);
-    if bootstrap == shard.shard.bootstrap {
-        return Ok(Applied::Unchanged);
-    }
-    let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
-    change_shard(config, &database, &shard, |shard| shard.bootstrap = bootstrap);
-    Ok(Applied::Changed)
+    config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
+    Ok(change_shard(config, log, |shard| shard.bootstrap = shard.bootstrap_without(nodes)))
 }
 
 fn store_copy_status(
     config: &mut Configuration,
     log: LogId,
-    node: NodeId,
+    id: NodeId,
     to: CopyStatus,
 ) -> Applied {
     let version = config.version.next();
-    let Some(shard) = config.shard_of(log) else { return Applied::Unchanged };
-    if shard.shard.copies.get(&node) == Some(&to) {
-        return Applied::Unchanged;
-    }
-    let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
-    change_shard(config, &database, &shard, |shard| {
-        shard.copies.insert(node, to);
-        shard.revised = version;
-    });
-    Applied::Changed
+    change_shard(config, log, |shard| {
+        if shard.copies.insert(id, to) != Some(to) {
+            shard.revised = version;
+        }
+    })
 }
 
 /// Changes one shard. All others stay shared with the previous version.
-fn change_shard(
-    config: &mut Configuration,
-    database: &str,
-    shard: &str,
-    change: impl FnOnce(&mut Shard),
-) {
-    let database = config.databases.get_mut(database).map(Arc::make_mut);
-    if let Some(shard) = database.and_then(|database| database.shards.get_mut(shard)) {
-        change(Arc::make_mut(shard));
-    }
+fn change_shard(config: &mut Configuration, log: LogId, edit: impl Fn(&mut Shard)) -> Applied {
+    let mut applied = Applied::Unchanged;
+    placement::change_shards(config, |shard| {
+        let mut edited = (shard.log == log).then(|| shard.clone())?;
+        edit(&mut edited);
+        (edited != *shard).then(|| {
+            applied = Applied::Changed;
+            edited
+        })
+    });
+    applied
 }
 
 fn find_copy(
@@ -334,29 +314,11 @@ fn find_copy(
     node: NodeId,
 ) -> Result<(ShardRef<'_>, CopyStatus), Rejection> {
     let shard = config.shard_of(log).ok_or(Rejection::UnknownLog { log })?;
-    match shard.shard.copies.get(&node) {
-        Some(status) => Ok((shard, *status)),
-        None => Err(Rejection::NoCopy {
-            server: config.name_of(node),
-            database: shard.database_name.to_owned(),
-            shard: shard.name.to_owned(),
-        }),
-    }
-}
-
-fn invalid_copy_change(
-    shard: ShardRef<'_>,
-    node: NodeId,
-    from: CopyStatus,
-    to: CopyStatus,
-) -> Rejection {
-    Rejection::InvalidCopyTransition {
-        server: shard.config.name_of(node),
-        database: shard.database_name.to_owned(),
-        shard: shard.name.to_owned(),
-        from,
-        to,
-    }
+    let Some(status) = shard.shard.copies.get(&node) else {
+        let (database, shard) = shard.names();
+        return Err(Rejection::NoCopy { server: config.name_of(node), database, shard });
+    };
+    Ok((shard, *status))
 }
 
 fn database<'a>(
@@ -406,8 +368,5 @@ fn check_shard_limits(
     let others = others.map(|(_, database)| database.shards.len()).sum::<usize>();
     let (_, reserved) = config.reserved_counts();
     let (requested, max) = (others + reserved + requested, Configuration::LOGS_MAX);
-    match requested > max {
-        true => Err(Rejection::TooManyLogs { requested, max }),
-        false => Ok(()),
-    }
+    if requested > max { Err(Rejection::TooManyLogs { requested, max }) } else { Ok(()) }
 }

@@ -7,7 +7,7 @@ use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{archiving, databases, import, merge, servers, users};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, LogId, NodeId};
 
-/// Applies `command` to the configuration, which is `NotNeeded` before the cluster is bootstrapped.
+/// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
 ///
 /// # Errors
 /// A [`Rejection`], which is the same on every node. The configuration is then unchanged.

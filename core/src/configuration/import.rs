@@ -10,14 +10,14 @@
 //!
 //! * *Only the source decides.* The target cannot know whether the source will dissolve, so it
 //!   never releases a reservation with databases on its own. Only the source does, or an operator
-//!   who drops the name. Only the source's latest request counts ([`ImportAttempt`]), so a delayed one
-//!   changes nothing.
+//!   who drops the name. Only the source's latest request counts ([`ImportAttempt`]), so a delayed
+//!   one changes nothing.
 //! * *The source dissolves with exactly what was reserved.* The dissolution lists the databases and
 //!   is rejected if the configuration differs by then.
 //! * *A shard is imported once.* Its log in the target is bootstrapped with the importer as the
-//!   only voter, starting from the imported copy: see [`super::ShardBootstrap`]. No write can precede the
-//!   content, and a log is initialized only once. Log indexes restart, and the database gets a new
-//!   id, so old consistency tokens are recognized as stale.
+//!   only voter, starting from the imported copy: see [`super::ShardBootstrap`]. No write can
+//!   precede the content, and a log is initialized only once. Log indexes restart, and the database
+//!   gets a new id, so old consistency tokens are recognized as stale.
 //! * *The import is atomic.* One entry creates all shards of all reserved databases.
 //! * *Capacity is reserved too.* The source no longer exists when the importer arrives, so the
 //!   reservation also holds a server slot and space in the configuration.
@@ -27,12 +27,14 @@ use std::sync::Arc;
 
 use super::cluster::{Absorption, Configuration};
 use super::command::Applied;
-use super::database::{CopyStatus, ImportOrigin, PlacementRule, ShardBootstrap};
+use super::database::{
+    CopyStatus, ImportOrigin, PlacementRule, ShardBootstrap, rename_in, rename_owner, role_of_name,
+};
 use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::rules::DatabaseRules;
 use super::server::{Addresses, Registration, Role, Server, ServerStatus};
-use super::validation::Validation;
+use super::validation::Validation::{self, AlreadyAccepted};
 use super::{Shard, databases, placement};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId};
 use crate::protocol::Protocol;
@@ -70,9 +72,9 @@ impl Configuration {
     /// The source cluster and reservation that hold a database name, if any.
     #[must_use]
     pub fn reservation_for(&self, name: &str) -> Option<(ClusterId, &ImportReservation)> {
-        let entry =
-            self.reservations.iter().find(|(_, reservation)| reservation.contains_database(name));
-        entry.map(|(cluster, reservation)| (*cluster, reservation))
+        let (cluster, reservation) =
+            self.reservations.iter().find(|(_, r)| r.contains_database(name))?;
+        Some((*cluster, reservation))
     }
 
     /// The number of databases, including reserved ones. Both count in a merge, because a dissolved
@@ -87,10 +89,9 @@ impl Configuration {
     pub(super) fn encoded_bytes_with_reserved(&self) -> usize {
         let now = self.encoded_bytes();
         if self.reservations.is_empty() {
-            now
-        } else {
-            now.max(self.with_imports_completed().encoded_bytes())
+            return now;
         }
+        now.max(self.with_imports_completed().encoded_bytes())
     }
 
     fn with_imports_completed(&self) -> Self {
@@ -101,13 +102,7 @@ impl Configuration {
         for (node, (cluster, reservation)) in nodes.zip(&self.reservations).take(free_slots) {
             config.reservations.remove(cluster);
             // An import that would fail needs no space.
-            let _ = simulate_import(
-                &mut config,
-                *cluster,
-                node,
-                reservation,
-                Validation::AlreadyAccepted,
-            );
+            let _ = simulate_import(&mut config, *cluster, node, reservation, AlreadyAccepted);
         }
         config
     }
@@ -187,16 +182,9 @@ pub(super) fn check_server_capacity(
             from == *cluster && was.is_none_or(|was| was == reservation.importer)
         })
     };
-    let others = config
-        .reservations
-        .iter()
-        .filter(|(cluster, reservation)| !is_its_own(cluster, reservation));
+    let others = config.reservations.iter().filter(|(cluster, r)| !is_its_own(cluster, r)).count();
     let max = Configuration::SERVERS_MAX;
-    if config.servers.len() + others.count() >= max {
-        Err(Rejection::ClusterFull { max })
-    } else {
-        Ok(())
-    }
+    if config.servers.len() + others >= max { Err(Rejection::ClusterFull { max }) } else { Ok(()) }
 }
 
 fn check_names_and_limits(
@@ -213,10 +201,9 @@ fn check_names_and_limits(
         return Err(Rejection::NamesTaken { names });
     }
     let (databases, logs) = config.reserved_counts();
-    if config.databases.len() + databases + reservation.databases.len()
-        > Configuration::DATABASES_MAX
-    {
-        return Err(Rejection::TooManyDatabases { max: Configuration::DATABASES_MAX });
+    let max = Configuration::DATABASES_MAX;
+    if config.databases.len() + databases + reservation.databases.len() > max {
+        return Err(Rejection::TooManyDatabases { max });
     }
     let (requested, max) =
         (config.shards().count() + logs + reservation.log_count(), Configuration::LOGS_MAX);
@@ -239,6 +226,7 @@ fn simulate_import(
 /// A server entry for the importer, with the longest encoding for every unknown value.
 fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -> Server {
     let far = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
+    let protocol = Protocol(u16::MAX);
     Server {
         name: reservation.name.clone(),
         role: Role::Master,
@@ -246,11 +234,7 @@ fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -
         status: ServerStatus::Online,
         addresses: Addresses { node: far, client: Some(far), http: Some(far) },
         joined: config.version.next(),
-        incarnation: Some(Incarnation {
-            number: u64::MAX,
-            nonce: u64::MAX,
-            protocol: Protocol(u16::MAX),
-        }),
+        incarnation: Some(Incarnation { number: u64::MAX, nonce: u64::MAX, protocol }),
         replaces: None,
     }
 }
@@ -274,7 +258,7 @@ pub(super) fn release(
     Ok(Applied::Changed)
 }
 
-/// Drops a reserved database name at an operator's request. `NotNeeded` if the name is not reserved.
+/// Drops a reserved database name at an operator's request. `None` if the name is not reserved.
 pub(super) fn drop_reserved_name(config: &mut Configuration, name: &str) -> Option<Applied> {
     let (cluster, _) = config.reservation_for(name)?;
     let reservation = config.reservations.get_mut(&cluster)?;
@@ -309,23 +293,14 @@ pub(super) fn complete_import(
     former_id: NodeId,
     node: NodeId,
 ) -> Result<Applied, Rejection> {
-    let Some(reservation) =
-        config.reservations.get(&cluster).filter(|b| b.importer == former_id).cloned()
-    else {
-        return Ok(Applied::Unchanged);
-    };
+    let reservation = config.reservations.get(&cluster).filter(|r| r.importer == former_id);
+    let Some(reservation) = reservation.cloned() else { return Ok(Applied::Unchanged) };
     config.reservations.remove(&cluster);
     let Some(server) = config.servers.get_mut(&node) else { return Ok(Applied::Unchanged) };
     // The importer must be a master, because it is the only initial voter of the imported shards.
     server.role = Role::Master;
     let name = server.name.clone();
-    create_imported_databases(
-        config,
-        cluster,
-        (node, &name),
-        &reservation,
-        Validation::AlreadyAccepted,
-    )?;
+    create_imported_databases(config, cluster, (node, &name), &reservation, AlreadyAccepted)?;
     Ok(Applied::Changed)
 }
 
@@ -348,30 +323,16 @@ fn create_imported_databases(
         };
         for (shard, log) in &database.logs {
             let Some(shard) = created.shards.get_mut(shard).map(Arc::make_mut) else { continue };
-            bootstrap_imported_shard(
-                shard,
-                node,
-                version,
-                ImportOrigin { cluster, node: reservation.importer, log: *log },
-            );
+            // No copy is available until the importer has initialized the log from its file.
+            shard.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
+            assert!(shard.copies.contains_key(&node), "the shard must be placed on the importer");
+            let origin = Some(ImportOrigin { cluster, node: reservation.importer, log: *log });
+            let bootstrap = ShardBootstrap::new(BTreeSet::from([node]), node, version);
+            shard.bootstrap = Some(ShardBootstrap { origin, ..bootstrap });
+            shard.revised = version;
         }
     }
     Ok(())
-}
-
-/// No copy is available until the importer has initialized the log from its file.
-fn bootstrap_imported_shard(
-    shard: &mut Shard,
-    node: NodeId,
-    version: crate::ids::ConfigVersion,
-    origin: ImportOrigin,
-) {
-    shard.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
-    assert!(shard.copies.contains_key(&node), "the shard must be placed on the importer");
-    let mut bootstrap = ShardBootstrap::new(BTreeSet::from([node]), node, version);
-    bootstrap.origin = Some(origin);
-    shard.bootstrap = Some(bootstrap);
-    shard.revised = version;
 }
 
 /// Updates the rules if the importer joins under a different server name.
@@ -379,31 +340,12 @@ fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
     if from == to {
         return;
     }
-    let of_places = |places: &mut Vec<PlacementRule>| {
-        let (was, is) =
-            (PlacementRule::Server(from.to_owned()), PlacementRule::Server(to.to_owned()));
-        if places.contains(&was) {
-            places.retain(|rule| *rule != is);
-            places.iter_mut().filter(|rule| **rule == was).for_each(|rule| *rule = is.clone());
-        }
-    };
-    let of_owner = |owner: &mut Option<String>| {
-        if owner.as_deref() == Some(from) {
-            *owner = Some(to.to_owned());
-        }
-    };
-    of_places(&mut rules.settings.placements);
-    of_owner(&mut rules.settings.owner);
-    match rules.settings.roles.remove(from) {
-        Some(role) => rules.settings.roles.insert(to.to_owned(), role),
-        None => rules.settings.roles.remove(to),
-    };
-    rules.settings.rename_in_data_centers(from, to);
+    rules.settings.rename_server(from, to);
     for shard in rules.shards.values_mut() {
-        if let Some(places) = &mut shard.placements {
-            of_places(places);
+        if let Some(placements) = &mut shard.placements {
+            rename_in(placements, from, to, PlacementRule::Server);
         }
-        of_owner(&mut shard.owner);
+        rename_owner(&mut shard.owner, from, to);
     }
 }
 
@@ -432,9 +374,7 @@ pub(super) fn ensure_placement(
             Some(_) | None => {}
         }
     }
-    let listed =
-        rules.settings.roles.get(name).or_else(|| rules.settings.roles.get(super::WILDCARD));
-    if listed == Some(&Role::Replica) {
+    if role_of_name(&rules.settings, name) == Role::Replica {
         rules.settings.roles.insert(name.to_owned(), Role::Master);
     }
 }
@@ -442,5 +382,5 @@ pub(super) fn ensure_placement(
 /// Whether `node` has yet to import this shard, whose content no other server has.
 pub(super) fn is_pending_importer(shard: &Shard, node: NodeId) -> bool {
     let bootstrap = shard.bootstrap.as_ref();
-    bootstrap.is_some_and(|f| f.origin.is_some() && f.unborn.contains(&node))
+    bootstrap.is_some_and(|f| f.origin.is_some() && f.pending_voters.contains(&node))
 }

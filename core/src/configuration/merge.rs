@@ -109,7 +109,8 @@ fn bootstrap_with_survivor(config: &mut Configuration, survivor: NodeId) {
     let version = config.version.next();
     placement::change_shards(config, |shard| {
         let bootstrap = shard.bootstrap.as_ref()?;
-        let alone = bootstrap.unborn.contains(&survivor) && shard.copies.contains_key(&survivor);
+        let alone =
+            bootstrap.pending_voters.contains(&survivor) && shard.copies.contains_key(&survivor);
         let bootstrap = alone.then(|| ShardBootstrap {
             origin: bootstrap.origin,
             ..ShardBootstrap::new([survivor].into(), survivor, version)

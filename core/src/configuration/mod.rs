@@ -1,21 +1,8 @@
-//! The configuration document, its transitions, and how the memberships of logs follow it.
+//! The cluster configuration, the commands that change it, and the planning of Raft membership
+//! changes that follow from it.
 //!
 //! The files form layers, and each imports only from its own layer or an earlier one: types,
 //! validation, transitions, dispatch.
-//!
-//! ```text
-//! document  database       what there is: servers · databases, shards, copies
-//! command   rejection      the transitions, as commands · why one is refused
-//! servers   databases  users   merging   what they do
-//! rules     placement      what an operator says of a database · where that puts it
-//! founding                 how the log of a shard begins, once
-//! ownership rotation       who owns a shard · whose turn it is
-//! plan      moves          how memberships follow · what a change would move
-//! server    user           types: a server · a user
-//! reservation              types: databases reserved for import
-//! validation               checks the rules of a database
-//! dispatch  problems       applies a command · lists every reason to reject one
-//! ```
 
 mod archiving;
 mod bootstrap;
@@ -52,7 +39,7 @@ pub use database::{
 pub use dispatch::apply;
 pub(crate) use merge::take_over;
 pub use moves::{ShardChange, ShardPresence, placement_changes, preview};
-pub use ownership::{ShardRef, preferred_owner};
+pub use ownership::ShardRef;
 pub use plan::{PeerHealth, plan, plan_shard};
 pub use problems::problems;
 pub use rejection::{Rejection, check_server_name};

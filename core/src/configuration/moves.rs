@@ -1,8 +1,7 @@
 //! Previews how a configuration change affects shard placement and ownership.
 
 use std::collections::BTreeSet;
-
-use core::fmt;
+use std::fmt;
 
 use super::cluster::Configuration;
 use super::command::ConfigCommand;

@@ -27,9 +27,13 @@ impl Configuration {
     /// All shards, sorted by database and name.
     pub fn shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
         self.databases.iter().flat_map(move |(database_name, database)| {
-            database.shards.iter().map(move |(name, shard)| {
-                let config = self;
-                ShardRef { config, database_name, database, name, shard }
+            let shards = database.shards.iter();
+            shards.map(move |(name, shard)| ShardRef {
+                config: self,
+                database_name,
+                database,
+                name,
+                shard,
             })
         })
     }
@@ -63,6 +67,11 @@ impl Configuration {
 }
 
 impl<'a> ShardRef<'a> {
+    /// The database and shard names, for a [`super::Rejection`].
+    pub(super) fn names(self) -> (String, String) {
+        (self.database_name.to_owned(), self.name.to_owned())
+    }
+
     /// The servers on which the shard is placed, in placement order.
     pub fn servers(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
         let config = self.config;
@@ -131,8 +140,8 @@ impl<'a> ShardRef<'a> {
     /// differs per log.
     ///
     /// The order is stable: when a server goes away only its own shards move, and it gets exactly
-    /// those back. The rotation uses [`Configuration::owner_slots`], which keeps the slots of former
-    /// servers.
+    /// those back. The rotation uses [`Configuration::owner_slots`], which keeps the slots of
+    /// former servers.
     #[must_use]
     pub fn candidates(self) -> Vec<NodeId> {
         let online = |id: &NodeId| self.shard.copies.get(id) == Some(&CopyStatus::Online);
@@ -155,7 +164,7 @@ impl<'a> ShardRef<'a> {
         order
     }
 
-    /// The server that should own the shard and execute its writes. `NotNeeded` while the static owner
+    /// The server that should own the shard and execute its writes. `None` while the static owner
     /// is unavailable or no copy is `ONLINE`.
     #[must_use]
     pub fn preferred_owner(self) -> Option<NodeId> {
@@ -176,10 +185,4 @@ impl<'a> ShardRef<'a> {
         let named = |owner: &str| self.config.by_name(owner).is_some_and(|(id, _)| id == node);
         self.shard.owner.as_deref().is_none_or(named)
     }
-}
-
-/// The server that should own `shard`: see [`ShardRef::preferred_owner`].
-#[must_use]
-pub fn preferred_owner(shard: ShardRef<'_>) -> Option<NodeId> {
-    shard.preferred_owner()
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::cluster::Configuration;
-use super::database::{CopyStatus, PlacementEntry, PlacementRule, Shard};
+use super::database::{CopyStatus, PlacementEntry, PlacementRule, Shard, rename_in, rename_owner};
 use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 
@@ -84,59 +84,25 @@ pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Opt
 
 /// Renames a server in all placements and settings. Its copies are unaffected.
 pub(super) fn rename(config: &mut Configuration, from: &str, to: &str) {
-    let (was, is) = (PlacementRule::Server(from.to_owned()), PlacementRule::Server(to.to_owned()));
     for database in config.databases.values_mut() {
-        let settings = &database.settings;
-        let mentioned = settings.placements.contains(&was)
-            || settings.owner.as_deref() == Some(from)
-            || settings.roles.contains_key(from)
-            || settings.roles.contains_key(to)
-            || settings.data_centers.values().flatten().any(|name| name == from);
-        if mentioned {
-            let settings = &mut Arc::make_mut(database).settings;
-            if settings.placements.contains(&was) {
-                settings.placements.retain(|rule| *rule != is);
-                for rule in settings.placements.iter_mut().filter(|rule| **rule == was) {
-                    *rule = is.clone();
-                }
-            }
-            if settings.owner.as_deref() == Some(from) {
-                settings.owner = Some(to.to_owned());
-            }
-            match settings.roles.remove(from) {
-                Some(role) => settings.roles.insert(to.to_owned(), role),
-                None => settings.roles.remove(to),
-            };
-            settings.rename_in_data_centers(from, to);
+        let mut settings = database.settings.clone();
+        settings.rename_server(from, to);
+        if settings != database.settings {
+            Arc::make_mut(database).settings = settings;
         }
     }
     change_shards(config, |shard| {
-        let was = PlacementEntry::Named(from.to_owned());
-        let owns = shard.owner.as_deref() == Some(from);
-        if !owns && !shard.placements.contains(&was) {
-            return None;
-        }
         let mut renamed = shard.clone();
-        let is = PlacementEntry::Named(to.to_owned());
-        renamed.placements.retain(|place| *place != is);
-        for place in renamed.placements.iter_mut().filter(|place| **place == was) {
-            *place = is.clone();
-        }
-        if owns {
-            renamed.owner = Some(to.to_owned());
-        }
-        Some(renamed)
+        rename_in(&mut renamed.placements, from, to, PlacementEntry::Named);
+        rename_owner(&mut renamed.owner, from, to);
+        (renamed != *shard).then_some(renamed)
     });
     reconcile(config);
 }
 
 /// Gives a joining server an owner slot: its previous one, its predecessor's, a former server's, or
 /// a new one.
-pub(super) fn assign_owner_slot(
-    config: &mut Configuration,
-    node: NodeId,
-    replaces: Option<NodeId>,
-) {
+fn assign_owner_slot(config: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     if config.owner_slots.contains(&node) {
         return;
     }
@@ -146,10 +112,8 @@ pub(super) fn assign_owner_slot(
         Some(slot) => config.owner_slots[slot] = node,
         None => config.owner_slots.push(node),
     }
-    assert!(
-        config.owner_slots.len() <= Configuration::SERVERS_MAX,
-        "there must be at most one owner slot per server"
-    );
+    let max = Configuration::SERVERS_MAX;
+    assert!(config.owner_slots.len() <= max, "there must be at most one owner slot per server");
 }
 
 /// Marks the copies of a server that went away as unavailable, in the same configuration version.
@@ -215,10 +179,9 @@ pub(super) fn change_shards(
     mut change: impl FnMut(&Shard) -> Option<Shard>,
 ) {
     for database in config.databases.values_mut() {
-        let changed: Vec<(String, Arc<Shard>)> = database
-            .shards
-            .iter()
-            .filter_map(|(name, shard)| change(shard).map(|shard| (name.clone(), shard.into())))
+        let shards = database.shards.iter();
+        let changed: Vec<(String, Arc<Shard>)> = shards
+            .filter_map(|(name, shard)| change(shard).map(|new| (name.clone(), new.into())))
             .collect();
         if !changed.is_empty() {
             Arc::make_mut(database).shards.extend(changed);

@@ -8,8 +8,7 @@ use super::cluster::Configuration;
 use super::database::CopyStatus;
 use super::ownership::ShardRef;
 use super::server::{Role, ServerStatus};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::NodeId;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 
@@ -47,7 +46,7 @@ struct DesiredMembership<'a> {
     awaited: BTreeSet<NodeId>,
 }
 
-/// The next membership change for the configuration log, or `NotNeeded` if none is needed or possible.
+/// The next membership change for the configuration log, or `None` if none is needed or possible.
 ///
 /// Masters become voters once they have caught up; all other servers are learners. The tie-breaker
 /// stays with a reachable voter, unless that voter lags and the others are no quorum without it.
@@ -58,15 +57,14 @@ struct DesiredMembership<'a> {
 /// older than the one that the membership reflects.
 #[must_use]
 pub fn plan(
-    configuration: &Configuration,
+    config: &Configuration,
     membership: &Membership,
     health: &PeerHealth<'_>,
 ) -> Option<MembershipChange> {
-    let masters = configuration.masters().map(|(id, _)| (id, true)).collect();
-    let admitted = configuration.servers.keys().copied().collect();
+    let masters = config.masters().map(|(id, _)| (id, true)).collect();
+    let admitted = config.servers.keys().copied().collect();
     let (lingering, awaited) = (BTreeSet::new(), BTreeSet::new());
-    let desired =
-        DesiredMembership { config: configuration, masters, admitted, lingering, awaited };
+    let desired = DesiredMembership { config, masters, admitted, lingering, awaited };
     desired.next_change(membership, health)
 }
 
@@ -85,8 +83,8 @@ pub fn plan(
 /// Existing members stay in both cases.
 ///
 /// Nothing is planned until the configuration records that the log has had a leader
-/// ([`ConfigCommand::LogInitialized`](super::ConfigCommand)), so no voter that may still have to initialize
-/// the log is removed from it.
+/// ([`ConfigCommand::LogInitialized`](super::ConfigCommand)), so no voter that may still have to
+/// initialize the log is removed from it.
 #[must_use]
 pub fn plan_shard(
     shard: ShardRef<'_>,

@@ -1,4 +1,4 @@
-//! The databases that a single-server cluster has reserved for import. See `bringing`.
+//! The databases that a single-server cluster has reserved for import. See the `import` module.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub struct ImportedDatabase {
 pub struct ImportReservation {
     /// The importer's id in the source cluster.
     pub importer: NodeId,
-    /// The existing database's name.
+    /// The importer's server name.
     pub name: String,
     /// The request that made this reservation.
     pub attempt: ImportAttempt,

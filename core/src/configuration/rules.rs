@@ -1,5 +1,4 @@
-//! The rules that an operator gives for a database, their validation, and how shards are built from
-//! them.
+//! The rules that an operator gives for a database.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +15,7 @@ pub struct DatabaseRules {
     pub shards: BTreeMap<String, ShardRules>,
 }
 
-/// The rules for one shard. `NotNeeded` inherits the database's setting.
+/// The rules for one shard. `None` inherits the database's setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardRules {
     /// The servers that hold a copy, in order. A shard with its own list does not inherit the owner

@@ -52,13 +52,13 @@ pub struct Addresses {
 pub struct Server {
     /// The name, unique in the cluster.
     pub name: String,
-    /// Makes a server a master or a replica.
+    /// Whether the server is a master or a replica.
     pub role: Role,
-    /// Registers a server as static or dynamic.
+    /// Whether the server is static or dynamic.
     pub registration: Registration,
     /// Online or away.
     pub status: ServerStatus,
-    /// The first server's addresses.
+    /// The server's network addresses.
     pub addresses: Addresses,
     /// The configuration version in which the server joined.
     pub joined: ConfigVersion,

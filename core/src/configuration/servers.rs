@@ -9,6 +9,7 @@ use super::merge::mark_absorbed;
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{ConfigCommand, OperatorChange, RemoveReason, ShardRef, import, placement, validation};
+use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
 
 /// Adds a server, or updates the name, addresses and status of an existing one.
@@ -102,7 +103,7 @@ pub(super) fn set_status(
     let moved = change(&mut server.addresses, to);
     if changed == Applied::Changed && status == ServerStatus::Away {
         placement::mark_copies_unavailable(config, node);
-        if crate::faults::active(crate::faults::Fault::StaticOwnerReassigned) {
+        if faults::active(Fault::StaticOwnerReassigned) {
             let name = config.servers.get(&node).map(|server| server.name.clone());
             placement::change_shards(config, |shard| {
                 let mine = name.is_some() && shard.owner == name;
@@ -173,10 +174,8 @@ pub(super) fn set_role(
 }
 
 fn check_master_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
-    let name = match config.servers.get(&node) {
-        Some(server) => server.name.clone(),
-        None => return Err(Rejection::UnknownServer { server: node.short() }),
-    };
+    let unknown = || Rejection::UnknownServer { server: node.short() };
+    let name = config.servers.get(&node).ok_or_else(unknown)?.name.clone();
     if config.masters().all(|(id, _)| id == node) {
         return Err(Rejection::LastMaster { name });
     }
@@ -248,11 +247,8 @@ fn check_master_copy_remains(config: &Configuration, node: NodeId) -> Result<(),
 }
 
 fn last_copy(shard: ShardRef<'_>, node: NodeId) -> Rejection {
-    Rejection::LastCopy {
-        server: shard.config.name_of(node),
-        database: shard.database_name.to_owned(),
-        shard: shard.name.to_owned(),
-    }
+    let (server, (database, shard)) = (shard.config.name_of(node), shard.names());
+    Rejection::LastCopy { server, database, shard }
 }
 
 /// Rejects demoting a master that a fixed write or read quorum needs.

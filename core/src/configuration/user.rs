@@ -82,7 +82,7 @@ pub struct AccessToken {
 pub struct User {
     /// The user's permissions.
     pub role: UserRole,
-    /// `NotNeeded` if the user authenticates only with tokens.
+    /// `None` if the user authenticates only with tokens.
     pub password: Option<PasswordHash>,
     /// The tokens by name; at most [`User::TOKENS_MAX`].
     pub tokens: BTreeMap<String, AccessToken>,
@@ -113,7 +113,7 @@ pub enum UserChange {
     AddToken {
         /// The token's name.
         name: String,
-        /// The hash of the token.
+        /// The token's hash and lifetime.
         token: AccessToken,
     },
     /// Revokes a token.

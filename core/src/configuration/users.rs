@@ -97,13 +97,10 @@ fn set_role(config: &mut Configuration, name: &str, role: UserRole) -> Result<Ap
 
 /// Without an admin, users could be managed only from the servers' own hosts.
 fn check_admin_remains(config: &Configuration, name: &str) -> Result<(), Rejection> {
-    let mut others = config.users.iter().filter(|(other, _)| *other != name);
-    match others.any(|(_, user)| user.role == UserRole::Admin) {
-        true => Ok(()),
-        false => match config.users.get(name).is_some_and(|user| user.role == UserRole::Admin) {
-            true => Err(Rejection::LastAdmin { name: name.to_owned() }),
-            false => Ok(()),
-        },
+    let mut admins = config.users.iter().filter(|(_, user)| user.role == UserRole::Admin);
+    match (admins.next(), admins.next()) {
+        (Some((only, _)), None) if only == name => Err(Rejection::LastAdmin { name: only.clone() }),
+        _ => Ok(()),
     }
 }
 
@@ -127,13 +124,10 @@ fn add_token(
 }
 
 fn drop_token(config: &mut Configuration, name: &str, token: &str) -> Result<Applied, Rejection> {
-    match user_mut(config, name)?.tokens.remove(token) {
-        Some(_) => Ok(Applied::Changed),
-        None => {
-            let (user, token) = (name.to_owned(), token.chars().take(80).collect());
-            Err(Rejection::UnknownToken { user, token })
-        }
-    }
+    let (user, name) = (user_mut(config, name)?, name.to_owned());
+    let unknown =
+        || Rejection::UnknownToken { user: name, token: token.chars().take(80).collect() };
+    user.tokens.remove(token).map(|_| Applied::Changed).ok_or_else(unknown)
 }
 
 fn unknown(name: &str) -> Rejection {

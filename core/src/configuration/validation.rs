@@ -59,7 +59,7 @@ pub(super) enum Validation {
 /// Builds and validates the shards of one database.
 pub(super) struct ShardBuilder<'a> {
     pub(super) config: &'a Configuration,
-    /// Name of the playground's database.
+    /// The database name.
     pub(super) name: &'a str,
     /// The database, with its new settings.
     pub(super) database: &'a Database,
@@ -121,18 +121,17 @@ impl ShardBuilder<'_> {
     }
 
     fn check_placement(&self, shard: ShardRef<'_>) -> Result<(), Rejection> {
-        let names = || (shard.database_name.to_owned(), shard.name.to_owned());
         if shard.shard.placements.is_empty() {
-            let (database, shard) = names();
+            let (database, shard) = shard.names();
             return Err(Rejection::EmptyPlacement { database, shard });
         }
         if shard.servers().next().is_none() {
             let servers = shard.missing_servers().map(str::to_owned).collect();
-            let (database, shard) = names();
+            let (database, shard) = shard.names();
             return Err(Rejection::NoListedServerExists { database, shard, servers });
         }
         if shard.masters().next().is_none() {
-            let (database, shard) = names();
+            let (database, shard) = shard.names();
             return Err(Rejection::NoMaster { database, shard });
         }
         Ok(())
@@ -206,7 +205,7 @@ pub(super) fn check_quorums(shard: ShardRef<'_>, removed_masters: usize) -> Resu
         if let QuorumRule::Count(requested) = quorum
             && quorum.copies(max_masters) > max_masters
         {
-            let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
+            let (database, shard) = shard.names();
             let key = key.to_owned();
             return Err(Rejection::QuorumTooLarge { database, shard, key, requested, max_masters });
         }

@@ -1,13 +1,7 @@
 //! A shard's log is bootstrapped exactly once, by its initial voters.
 
-use std::collections::BTreeSet;
-
-use super::{
-    add_shard, after, away, cluster, configure, create, join, log_initialized, node, nodes, on,
-    remove, role, rules, shard,
-};
-use crate::configuration::{ConfigCommand, Configuration, DatabaseRules, RemoveReason, apply};
-use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
+use super::*;
+use crate::ids::{Index, Term};
 use crate::raft::Quorum;
 
 /// The stored version of a node that has initialized no log.
@@ -26,7 +20,7 @@ fn with_new_shard(names: &[&str]) -> Configuration {
 #[test]
 fn initial_voters_are_the_online_masters_with_the_owner_as_tie_breaker() {
     let config = after(&cluster(&["a", "b", "c", "r"]), &away(2));
-    let config = after(&config, &role(4, super::Role::Replica));
+    let config = after(&config, &role(4, Role::Replica));
     let config = after(&config, &create(&rules(&[("notes", "c a b r")])));
     let bootstrap = shard(&config, "notes").shard.bootstrap.clone().unwrap();
     assert_eq!(bootstrap.first.incoming.voters, nodes(&[1, 3]));
@@ -45,10 +39,8 @@ fn every_voter_writes_the_same_first_entry() {
     assert_eq!(shard(&later, "notes").shard.first_entry(node(3), NONE), Some(entry.clone()));
     assert_eq!((entry.index, entry.term), (Index(1), Term(1)));
     assert_eq!(pending_voters(&later, "notes"), nodes(&[3]));
-    assert_eq!(
-        pending_voters(&after(&later, &log_initialized(&later, "notes", &[3])), "notes"),
-        nodes(&[])
-    );
+    let all = after(&later, &log_initialized(&later, "notes", &[3]));
+    assert_eq!(pending_voters(&all, "notes"), nodes(&[]));
 }
 
 /// `{a, b, c}` bootstrap the log, it moves to `{a, d, e}`, and b and c are placed again. If they
@@ -62,10 +54,8 @@ fn voters_placed_again_cannot_form_a_second_quorum() {
     let moved = after(&there, &configure(&rules(&[("notes", "a d e")])));
     let placed_again = after(&moved, &configure(&rules(&[("notes", "a b c")])));
     let pending = pending_voters(&placed_again, "notes");
-    assert!(
-        !Quorum::of(&first).is_met(|id| pending.contains(&id)),
-        "{pending:?} could elect a leader"
-    );
+    let can_elect = Quorum::of(&first).is_met(|id| pending.contains(&id));
+    assert!(!can_elect, "{pending:?} could elect a leader");
     assert_eq!(pending, nodes(&[]));
 }
 
@@ -128,10 +118,8 @@ fn pending_voters_are_a_quorum_until_the_log_has_a_leader() {
                 };
                 let _ = apply(&mut state, &command);
                 let pending = pending_voters(state.as_ref().unwrap(), "notes");
-                assert!(
-                    Quorum::of(&first).is_met(|id| pending.contains(&id)),
-                    "{pending:?} {first:?}"
-                );
+                let is_quorum = Quorum::of(&first).is_met(|id| pending.contains(&id));
+                assert!(is_quorum, "{pending:?} {first:?}");
             }
         }
     }
@@ -159,31 +147,19 @@ fn initialized_log_is_never_bootstrapped_again() {
 
 #[test]
 fn recovery_makes_the_survivor_sole_voter_of_its_uninitialized_logs() {
-    let config = after(
-        &cluster(&["a", "b", "c"]),
-        &create(&rules(&[("both", "a b"), ("held", "a b"), ("other", "a c")])),
-    );
+    let shards = rules(&[("both", "a b"), ("held", "a b"), ("other", "a c")]);
+    let config = after(&cluster(&["a", "b", "c"]), &create(&shards));
     let config = after(&config, &log_initialized(&config, "held", &[2]));
     let command = ConfigCommand::Recover { cluster: ClusterId(7), survivor: node(2) };
     let recovered = after(&config, &command);
     let both = shard(&recovered, "both").shard.bootstrap.clone().unwrap();
-    assert_eq!((both.first.incoming.voters, both.unborn), (nodes(&[2]), nodes(&[2])));
+    assert_eq!((both.first.incoming.voters, both.pending_voters), (nodes(&[2]), nodes(&[2])));
     assert_eq!((both.first.version, both.led), (recovered.version, false));
-    assert_eq!(
-        shard(&recovered, "held").shard.bootstrap,
-        None,
-        "the survivor already holds the log"
-    );
+    let held = shard(&recovered, "held").shard;
+    assert_eq!(held.bootstrap, None, "the survivor already holds the log");
     let other = shard(&recovered, "other").shard;
-    assert_eq!(
-        (&other.bootstrap, other.copies.len()),
-        (&None, 0),
-        "a server without the shard never bootstraps it"
-    );
+    assert_eq!(other.bootstrap, None, "a server without the shard never bootstraps it");
+    assert_eq!(other.copies.len(), 0);
     assert_eq!(recovered.owner_slots, [node(2)]);
-    assert!(logs_are_kept(&config, &recovered));
-}
-
-fn logs_are_kept(before: &Configuration, after: &Configuration) -> bool {
-    super::logs(before) == super::logs(after) && before.last_log == after.last_log
+    assert_eq!((logs(&config), config.last_log), (logs(&recovered), recovered.last_log));
 }

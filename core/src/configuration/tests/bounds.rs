@@ -1,14 +1,7 @@
 //! Size limits of the configuration, which must always fit in one packet.
 
-use std::net::SocketAddr;
-
-use super::super::{
-    Addresses, ConfigCommand, Configuration, DatabaseRules, Rejection, RemoveReason, apply,
-};
-use super::{
-    DEMO, add_shard, addresses, after, away, cluster, create, node, on, refused, remove, rules,
-};
-use crate::ids::{ClusterId, DatabaseId, Incarnation, Index, LogId, Term};
+use super::*;
+use crate::ids::{Index, Term};
 use crate::raft::{Body, Membership, Message, Snapshot};
 use crate::wire::{PACKET_BYTES_MAX, Packet};
 use crate::{Protocol, wire};
@@ -18,14 +11,7 @@ pub(super) fn servers(count: u128) -> Configuration {
     let mut config = cluster(&["a"]);
     // Real ids are random, so nearly all have the longest encoding.
     for number in 2..=count {
-        let join = ConfigCommand::Join {
-            node: node(u128::MAX - number),
-            name: format!("{number:064}"),
-            addresses: addresses(2),
-            incarnation: None,
-            dissolved_from: None,
-            importer_id: None,
-        };
+        let join = join_as(node(u128::MAX - number), &format!("{number:064}"), addresses(2));
         config = after(&config, &join);
     }
     config
@@ -113,7 +99,7 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
         Incarnation { protocol: Protocol(u16::MAX), ..Incarnation::new(u64::MAX, u64::MAX) };
     for id in config.servers.clone().into_keys() {
         let addresses = Some(Addresses { node: far, client: Some(far), http: Some(far) });
-        let status = super::ServerStatus::Away;
+        let status = ServerStatus::Away;
         let command =
             ConfigCommand::SetStatus { node: id, status, addresses, incarnation: Some(longest) };
         config = after(&config, &command);
@@ -130,9 +116,9 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     let data = postcard::to_allocvec(&Some(&config)).unwrap().into();
     let members: Vec<u128> = config.servers.keys().map(|id| id.0).collect();
     let mut membership = Membership::single_voter(node(1), config.version);
-    membership.incoming.voters = super::nodes(&members);
+    membership.incoming.voters = nodes(&members);
     membership.outgoing = Some(membership.incoming.clone());
-    membership.learners = super::nodes(&members);
+    membership.learners = nodes(&members);
     let snapshot = Snapshot { index: Index(u64::MAX), term: Term(u64::MAX), membership, data };
     let message = Message { term: Term(u64::MAX), body: Body::Install { snapshot } };
     let (cluster, log) = (ClusterId(u128::MAX), LogId::CONFIGURATION);
@@ -150,10 +136,8 @@ fn full_config_can_still_shrink() {
         number += 1;
     }
     let config = state.unwrap();
-    assert!(matches!(
-        refused(&config, &database(99, 200, &listed)),
-        Rejection::ConfigTooLarge { .. }
-    ));
+    let rejection = refused(&config, &database(99, 200, &listed));
+    assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }));
     let fewer = after(&config, &ConfigCommand::DropDatabase { name: "db0".to_owned() });
     let fewer = after(&after(&fewer, &away(2)), &remove(2, RemoveReason::Operator));
     assert!(fewer.encoded_bytes() < config.encoded_bytes());

@@ -1,16 +1,6 @@
 //! Reconfiguring a running database, and previews of the changes.
 
-use std::collections::BTreeSet;
-
-use super::super::{
-    Applied, ConfigCommand, CopyStatus, DatabaseRules, ExecutionMode, MAIN, QuorumRule, Rejection,
-    ShardPresence, apply, placement_changes, preview, problems,
-};
-use super::{
-    DEMO, add_shard, after, cluster, configure, create, join, node, on, placed, places, refused,
-    rules, set_owner, shard,
-};
-use crate::ids::DatabaseId;
+use super::*;
 
 #[test]
 fn changing_settings_leaves_shards_unchanged() {
@@ -25,8 +15,7 @@ fn changing_settings_leaves_shards_unchanged() {
     for (old, new) in config.shards().zip(changed.shards()) {
         assert_eq!(old.shard, new.shard);
     }
-    let mut same = Some(changed.clone());
-    assert_eq!(apply(&mut same, &configure(&given)), Ok(Applied::Unchanged));
+    assert_unchanged(&changed, &configure(&given));
 }
 
 #[test]
@@ -41,10 +30,8 @@ fn preview_shows_a_shard_move() {
     assert_eq!(moves.presence, ShardPresence::Kept);
     assert_eq!(moves.owner_before.as_deref(), Some("a"));
     assert_eq!(moves.owner_after.as_deref(), Some("b"), "c is not online yet");
-    assert_eq!(
-        moves.to_string(),
-        "demo/notes: on c; no longer on a; waiting for x; owner b (was a)"
-    );
+    let expected = "demo/notes: on c; no longer on a; waiting for x; owner b (was a)";
+    assert_eq!(moves.to_string(), expected);
     let changed = after(&config, &command);
     let notes = shard(&changed, "notes").shard;
     assert_eq!(notes.copies[&node(3)], CopyStatus::NotAvailable);
@@ -74,11 +61,8 @@ fn new_node_marker_expands_to_all_servers_in_stable_order() {
     assert_eq!(placed(&config, "notes"), "c a b +");
     let config = after(&config, &join(4, "d"));
     let config = after(&config, &configure(&rules(&[("notes", "+")])));
-    assert_eq!(
-        placed(&config, "notes"),
-        "a b d c +",
-        "servers already added by the marker come first"
-    );
+    let order = placed(&config, "notes");
+    assert_eq!(order, "a b d c +", "servers already added by the marker come first");
     let config = after(&config, &configure(&rules(&[("notes", "b")])));
     assert_eq!(placed(&config, "notes"), "b");
 }
@@ -131,25 +115,14 @@ fn preview_shows_drops_and_owner_changes() {
     assert_eq!(owned[0].to_string(), "demo/notes: owner b (was a)");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     let moves = preview(&config, &drop).unwrap();
-    assert!(
-        moves
-            .iter()
-            .all(|moves| moves.presence == ShardPresence::Dropped && !moves.loses.is_empty())
-    );
+    let is_dropped = |change: &ShardChange| change.presence == ShardPresence::Dropped;
+    assert!(moves.iter().all(|change| is_dropped(change) && !change.loses.is_empty()));
     assert_eq!(moves.len(), 2);
     // Recreated under the same name: the old shards are dropped and new ones are added.
     let again = after(&after(&config, &drop), &create(&rules(&[("notes", "a b")])));
     let presence: Vec<ShardPresence> =
         placement_changes(&config, &again).iter().map(|moves| moves.presence).collect();
-    assert_eq!(
-        presence,
-        [
-            ShardPresence::Dropped,
-            ShardPresence::Added,
-            ShardPresence::Dropped,
-            ShardPresence::Added
-        ]
-    );
+    assert_eq!(presence, [ShardPresence::Dropped, ShardPresence::Added].repeat(2));
     let unused = on("a");
     assert_eq!(unused.placements, Some(places("a")));
 }
@@ -209,7 +182,7 @@ fn rules_derived_from_a_database_reproduce_it() {
     let config = after(&cluster(&["a", "b", "c"]), &create(&given));
     let mut expected = given.clone();
     expected.shards.insert(MAIN.to_owned(), Default::default());
-    let reported = |config: &super::Configuration| DatabaseRules::of(&config.databases["demo"]);
+    let reported = |config: &Configuration| DatabaseRules::of(&config.databases["demo"]);
     assert_eq!(reported(&config), expected);
     let owned = after(&config, &set_owner(MAIN, Some("c")));
     let reported = reported(&owned);
@@ -223,8 +196,6 @@ fn rules_derived_from_a_database_reproduce_it() {
 #[test]
 fn configure_that_drops_a_shard_is_not_retried() {
     let rules = DatabaseRules::default();
-    assert!(
-        !dropping(&rules, &[]).is_unsafe_to_retry()
-            && dropping(&rules, &["mail"]).is_unsafe_to_retry()
-    );
+    assert!(!dropping(&rules, &[]).is_unsafe_to_retry());
+    assert!(dropping(&rules, &["mail"]).is_unsafe_to_retry());
 }

@@ -1,12 +1,6 @@
 //! Copy status transitions and who may make them.
 
-use super::super::{
-    Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, OperatorChange, Rejection,
-    Role, apply,
-};
-use super::{
-    after, away, caught_up, cluster, create, join, node, online, refused, role, set_copy, shard,
-};
+use super::*;
 
 use CopyStatus::{Backup, NotAvailable, Offline, Online, Synchronizing};
 
@@ -63,13 +57,9 @@ fn leader_brings_a_copy_online_and_invalid_transitions_are_rejected() {
     assert_eq!(refused.to_string(), message);
     let config = after(&config, &set_copy(&config, "main", 4, Synchronizing));
     let config = after(&config, &set_copy(&config, "main", 4, Online));
-    assert_eq!(
-        (status(&config, 4), config.version),
-        (Online, shard(&config, "main").shard.revised)
-    );
-    let mut same = Some(config.clone());
-    let again = set_copy(&config, "main", 4, Online);
-    assert_eq!(apply(&mut same, &again), Ok(Applied::Unchanged));
+    assert_eq!(status(&config, 4), Online);
+    assert_eq!(config.version, shard(&config, "main").shard.revised);
+    assert_unchanged(&config, &set_copy(&config, "main", 4, Online));
 }
 
 #[test]
@@ -89,11 +79,8 @@ fn copy_on_an_away_server_cannot_come_online() {
     let config = after(&demo(), &away(2));
     let expected = Rejection::ServerAway { server: "b".to_owned() };
     assert_eq!(refused(&config, &set_copy(&config, "main", 2, Online)), expected);
-    assert_eq!(
-        status(&after(&config, &online(2)), 2),
-        NotAvailable,
-        "only the leader brings a copy online"
-    );
+    let returned = after(&config, &online(2));
+    assert_eq!(status(&returned, 2), NotAvailable, "only the leader brings a copy online");
 }
 
 #[test]
@@ -108,9 +95,7 @@ fn only_an_operator_changes_offline_and_it_survives_restarts() {
     assert_eq!(status(&returned, 2), Offline);
     let taken_back = after(&returned, &offline(&returned, 2, false));
     assert_eq!(status(&taken_back, 2), NotAvailable);
-    let mut same = Some(taken_back.clone());
-    let again = offline(&taken_back, 2, false);
-    assert_eq!(apply(&mut same, &again), Ok(Applied::Unchanged));
+    assert_unchanged(&taken_back, &offline(&taken_back, 2, false));
     let to_offline = set_copy(&demo(), "main", 1, Offline);
     assert!(matches!(refused(&demo(), &to_offline), Rejection::InvalidCopyTransition { .. }));
 }

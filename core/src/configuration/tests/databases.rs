@@ -1,16 +1,6 @@
 //! Creating, changing and dropping databases and shards.
 
-use std::collections::BTreeSet;
-
-use super::super::{
-    Applied, ConfigCommand, CopyStatus, DatabaseRules, PlacementRule, QuorumRule, Rejection,
-    RemoveReason, Role, Settings, ShardRules, apply,
-};
-use super::{
-    DEMO, add_shard, after, away, cluster, configure, create, drop_shard, join, log_initialized,
-    logs, node, on, placed, places, refused, remove, role, rules, set_owner, shard,
-};
-use crate::ids::{DatabaseId, LogId};
+use super::*;
 
 fn names() -> (String, String) {
     ("demo".to_owned(), "notes".to_owned())
@@ -36,21 +26,16 @@ fn wildcard_rules_apply_to_shards_without_their_own() {
     given.settings.placements = places("b +");
     given.settings.owner = Some("a".to_owned());
     given.settings.write_quorum = QuorumRule::All;
-    given.shards.insert(
-        "mail".to_owned(),
-        ShardRules { write_quorum: Some(QuorumRule::Count(2)), ..ShardRules::default() },
-    );
+    let mail = ShardRules { write_quorum: Some(QuorumRule::Count(2)), ..ShardRules::default() };
+    given.shards.insert("mail".to_owned(), mail);
     let config = after(&cluster(&["a", "b", "c"]), &create(&given));
     let all: Vec<&str> = config.shards().map(|shard| shard.name).collect();
     assert_eq!(all, ["mail", "main", "notes"], "internal and index are not shards");
     assert_eq!(placed(&config, "main"), "b a c +");
     assert_eq!(shard(&config, "main").preferred_owner(), Some(node(1)));
     assert_eq!(placed(&config, "notes"), "c b");
-    assert_eq!(
-        shard(&config, "notes").shard.owner,
-        None,
-        "a shard with its own servers does not inherit the owner"
-    );
+    let notes = shard(&config, "notes").shard;
+    assert_eq!(notes.owner, None, "a shard with its own servers does not inherit the owner");
     assert_eq!(shard(&config, "mail").write_quorum(), QuorumRule::Count(2));
     assert_eq!(shard(&config, "notes").write_quorum(), QuorumRule::All);
 }
@@ -130,10 +115,8 @@ fn invalid_placements_are_rejected_and_name_the_shard() {
     assert_eq!(refused_with(on(&many.join(" "))), too_many);
     let (database, shard) = names();
     let servers = vec!["x".to_owned(), "y".to_owned()];
-    assert_eq!(
-        refused_with(on("x y")),
-        Rejection::NoListedServerExists { database, shard, servers }
-    );
+    let expected = Rejection::NoListedServerExists { database, shard, servers };
+    assert_eq!(refused_with(on("x y")), expected);
     let (database, shard) = names();
     assert_eq!(refused_with(on("r x")), Rejection::NoMaster { database, shard });
     let (database, shard) = names();
@@ -230,10 +213,10 @@ fn last_complete_copy_cannot_be_removed() {
             assert!(!gone.is_auto_removable(node(number)));
         }
     }
-    let there = after(&gone, &super::online(3));
-    let online = super::set_copy(&there, "notes", 3, CopyStatus::Synchronizing);
+    let there = after(&gone, &online(3));
+    let online = set_copy(&there, "notes", 3, CopyStatus::Synchronizing);
     let there = after(&there, &online);
-    let online = super::set_copy(&there, "notes", 3, CopyStatus::Online);
+    let online = set_copy(&there, "notes", 3, CopyStatus::Online);
     let online = after(&there, &online);
     let gone = after(&online, &remove(2, RemoveReason::Unreachable));
     assert_eq!(placed(&gone, "notes"), "[b] c");
@@ -297,8 +280,7 @@ fn static_owner_is_listed_by_name_and_can_be_cleared() {
     assert_eq!(shard(&owned, "main").preferred_owner(), Some(node(2)));
     let gone = after(&owned, &remove(2, RemoveReason::Unreachable));
     assert_eq!(placed(&gone, "main"), "a [b] +", "a dynamic owner stays listed too");
-    let mut same = Some(owned.clone());
-    assert_eq!(apply(&mut same, &set_owner("main", Some("b"))), Ok(Applied::Unchanged));
+    assert_unchanged(&owned, &set_owner("main", Some("b")));
     assert_eq!(shard(&after(&owned, &set_owner("main", None)), "main").shard.owner, None);
     let (database, shard) = ("demo".to_owned(), "main".to_owned());
     let owner = "x".to_owned();

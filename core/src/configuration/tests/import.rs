@@ -3,16 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::bounds::servers;
-use super::{
-    after, away, bootstrapped, cluster, configure, create, join, node, on, placed, places, refused,
-    rules, shard,
-};
-use crate::configuration::{
-    Absorption, Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, Defaults,
-    ImportAttempt, ImportReservation, ImportedDatabase, MAIN, PlacementRule, QuorumRule, Rejection,
-    Role, apply,
-};
-use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
+use super::*;
 
 /// The source cluster, and the importer's ids before and after it joins.
 const SOURCE: ClusterId = ClusterId(77);
@@ -47,49 +38,38 @@ fn release(attempt: ImportAttempt) -> ConfigCommand {
 }
 
 fn create_named(name: &str, id: u128) -> ConfigCommand {
-    let rules = Box::new(DatabaseRules::default());
-    ConfigCommand::CreateDatabase { name: name.into(), id: DatabaseId(id), rules }
+    ConfigCommand::create_database(name, DatabaseId(id))
+}
+
+/// A reservation of these databases by the server `name` of a third cluster.
+fn reserve_from_third(name: &str, databases: &[&str]) -> ConfigCommand {
+    let (importer, name) = (NodeId(780), name.to_owned());
+    let request = ImportReservation { importer, name, ..reservation((1, 1), databases) };
+    ConfigCommand::Reserve { cluster: ClusterId(78), reservation: Box::new(request) }
+}
+
+/// A join from the source cluster by the server that had the id `former_id` there.
+fn join_from_source(name: &str, former_id: NodeId) -> ConfigCommand {
+    let mut command = join(IMPORTER_NEW_ID.0, name);
+    if let ConfigCommand::Join { dissolved_from, importer_id, .. } = &mut command {
+        (*dissolved_from, *importer_id) = (Some(SOURCE), Some(former_id));
+    }
+    command
 }
 
 fn importer_join(name: &str) -> ConfigCommand {
-    let ConfigCommand::Join { node, name, addresses, incarnation, .. } =
-        join(IMPORTER_NEW_ID.0, name)
-    else {
-        unreachable!("the command is a join")
-    };
-    ConfigCommand::Join {
-        node,
-        name,
-        addresses,
-        incarnation,
-        dissolved_from: Some(SOURCE),
-        importer_id: Some(IMPORTER),
-    }
-}
-
-fn assert_unchanged(config: &Configuration, command: &ConfigCommand) {
-    let mut state = Some(config.clone());
-    assert_eq!(apply(&mut state, command), Ok(Applied::Unchanged));
-    assert_eq!(state.as_ref(), Some(config));
+    join_from_source(name, IMPORTER)
 }
 
 #[test]
 fn reserved_name_cannot_be_used() {
     let config = after(&cluster(&["a", "b"]), &reserve_names((1, 1), &["shop", "stock"]));
-    assert_eq!(
-        refused(&config, &create_named("SHOP", 5)),
-        Rejection::NameReserved { name: "SHOP".into(), server: "guest".into(), cluster: SOURCE }
-    );
+    let expected =
+        Rejection::NameReserved { name: "SHOP".into(), server: "guest".into(), cluster: SOURCE };
+    assert_eq!(refused(&config, &create_named("SHOP", 5)), expected);
     after(&config, &create_named("demo", 5));
     // Another cluster cannot reserve the name either.
-    let third = ConfigCommand::Reserve {
-        cluster: ClusterId(78),
-        reservation: Box::new(ImportReservation {
-            importer: NodeId(780),
-            name: "third".into(),
-            ..reservation((1, 1), &["Stock", "x"])
-        }),
-    };
+    let third = reserve_from_third("third", &["Stock", "x"]);
     let taken = Rejection::NamesTaken { names: vec!["Stock".into()] };
     assert_eq!(refused(&config, &third), taken);
 }
@@ -162,7 +142,7 @@ fn join_creates_all_databases_with_the_importer_as_sole_voter() {
         assert_eq!(config.databases[name].id, DatabaseId(id << 64), "a new id");
         let shard = config.shard(name, MAIN).unwrap().shard;
         let bootstrap = shard.bootstrap.as_ref().expect("the log is not initialized yet");
-        assert_eq!(bootstrap.unborn, BTreeSet::from([IMPORTER_NEW_ID]));
+        assert_eq!(bootstrap.pending_voters, BTreeSet::from([IMPORTER_NEW_ID]));
         assert_eq!(bootstrap.first.incoming.voters, BTreeSet::from([IMPORTER_NEW_ID]));
         let origin = bootstrap.origin.expect("the log starts from the imported copy");
         assert_eq!((origin.cluster, origin.node, origin.log), (SOURCE, IMPORTER, LogId(1)));
@@ -176,15 +156,7 @@ fn join_creates_all_databases_with_the_importer_as_sole_voter() {
 #[test]
 fn other_server_of_the_source_cluster_imports_nothing() {
     let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
-    let ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, .. } =
-        importer_join("other")
-    else {
-        unreachable!("the command is a join")
-    };
-    let importer_id = Some(NodeId(771));
-    let other =
-        ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id };
-    let config = after(&config, &other);
+    let config = after(&config, &join_from_source("other", NodeId(771)));
     assert!(config.databases.is_empty());
     assert!(config.reservation_for("shop").is_some(), "the reservation waits for the importer");
     // The source now counts as absorbed, but its reservation still keeps this cluster from
@@ -232,9 +204,9 @@ fn reservation_is_rejected_if_the_server_name_is_taken() {
     // replace it.
     let config = cluster(&["a", "guest"]);
     let name = || "guest".to_owned();
-    let taken = Rejection::DuplicateName { name: name(), holder: super::addresses(2).node };
+    let taken = Rejection::DuplicateName { name: name(), holder: addresses(2).node };
     assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), taken);
-    let config = after(&config, &super::away(2));
+    let config = after(&config, &away(2));
     assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), taken);
 }
 
@@ -242,13 +214,7 @@ fn reservation_is_rejected_if_the_server_name_is_taken() {
 fn two_importers_cannot_reserve_the_same_server_name() {
     let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     let kept = Rejection::ServerNameReserved { name: "guest".into(), cluster: SOURCE };
-    let third = ConfigCommand::Reserve {
-        cluster: ClusterId(78),
-        reservation: Box::new(ImportReservation {
-            importer: NodeId(780),
-            ..reservation((1, 1), &["x"])
-        }),
-    };
+    let third = reserve_from_third("guest", &["x"]);
     assert_eq!(refused(&config, &third), kept);
     let config = after(&config, &ConfigCommand::DropDatabase { name: "shop".into() });
     after(&config, &third);
@@ -258,10 +224,8 @@ fn two_importers_cannot_reserve_the_same_server_name() {
 fn wiped_importer_joins_without_databases() {
     let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     let config = after(&config, &join(5, "guest"));
-    assert!(
-        config.reservation_for("shop").is_some(),
-        "the reservation stays until an operator drops it"
-    );
+    let is_reserved = config.reservation_for("shop").is_some();
+    assert!(is_reserved, "the reservation stays until an operator drops it");
 }
 
 #[test]
@@ -349,7 +313,7 @@ fn server_without_every_shard_cannot_import() {
     let config = after(&bootstrapped(1, Defaults::default()), &join(2, "n2"));
     let config = after(&config, &create(&rules(&[("s1", "n2")])));
     assert_eq!(placed(&config, "s1"), "n2");
-    let config = after(&config, &super::away(2));
+    let config = after(&config, &away(2));
     // The last copy cannot be removed, so use a recovery to get a single server without that shard.
     let recovered = ConfigCommand::Recover { cluster: ClusterId(3), survivor: node(1) };
     let config = after(&config, &recovered);
@@ -397,15 +361,7 @@ fn last_server_slot_is_kept_for_the_importer() {
     let last = cluster_with_servers(Configuration::SERVERS_MAX - 1);
     let config = after(&last, &reserve_names((1, 1), &["shop"]));
     assert_eq!(refused(&config, &join(800, "late")), FULL);
-    let third = ConfigCommand::Reserve {
-        cluster: ClusterId(78),
-        reservation: Box::new(ImportReservation {
-            importer: NodeId(780),
-            name: "third".into(),
-            ..reservation((1, 1), &["x"])
-        }),
-    };
-    assert_eq!(refused(&config, &third), FULL);
+    assert_eq!(refused(&config, &reserve_from_third("third", &["x"])), FULL);
     // A newer request from the source reuses the slot, and replacing a server that is away needs
     // none.
     let config = after(&config, &reserve_names((1, 2), &["shop", "stock"]));

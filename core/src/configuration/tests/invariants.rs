@@ -4,14 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::super::{
-    AccessToken, Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, MAIN,
-    PasswordHash, PlacementEntry, PlacementRule, QuorumRule, RemoveReason, Role, ServerStatus,
-    Shard, ShardBootstrap, ShardChange, ShardPresence, ShardRules, TokenHash, User, UserChange,
-    UserRole, apply, check_user_name, preview, problems,
-};
-use super::{away, cluster, join, node, online, remove, role};
-use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
+use super::*;
 use crate::raft::Quorum;
 
 /// A command with numeric references, resolved to databases and logs when it is applied.
@@ -159,7 +152,7 @@ fn command(config: &Configuration, action: Action) -> ConfigCommand {
     let id = |db: u8| config.databases.get(&name(db)).map_or(DatabaseId(0), |config| config.id);
     let shard = |number: u8| if number == 0 { MAIN.to_owned() } else { format!("s{number}") };
     let logs: Vec<LogId> = config.shards().map(|shard| shard.shard.log).collect();
-    let log = |at: usize| logs.get(at % logs.len().max(1)).copied().unwrap_or_default_log();
+    let log = |at: usize| logs.get(at % logs.len().max(1)).copied().unwrap_or(LogId(u64::MAX));
     match action {
         Action::Plain(command) => command,
         Action::Create(db, id, rules) => {
@@ -197,21 +190,11 @@ fn command(config: &Configuration, action: Action) -> ConfigCommand {
             ConfigCommand::SetOffline { log: log(at), node: node(number), offline }
         }
         Action::LogInitialized(at, numbers) => {
-            ConfigCommand::LogInitialized { log: log(at), nodes: super::nodes(&numbers) }
+            ConfigCommand::LogInitialized { log: log(at), nodes: nodes(&numbers) }
         }
         Action::User(number, action) => {
             ConfigCommand::User { name: format!("u{number}"), change: user_change(&action) }
         }
-    }
-}
-
-trait OrNoLog {
-    fn unwrap_or_default_log(self) -> LogId;
-}
-
-impl OrNoLog for Option<LogId> {
-    fn unwrap_or_default_log(self) -> LogId {
-        self.unwrap_or(LogId(u64::MAX))
     }
 }
 
@@ -240,10 +223,8 @@ fn check(config: &Configuration) {
             assert!(online || idle, "{status:?} on a server that is away");
         }
         if let Some(owner) = &shard.owner {
-            assert!(
-                shard.placements.contains(&PlacementEntry::Named(owner.clone())),
-                "owner {owner} is not in the placement"
-            );
+            let is_placed = shard.placements.contains(&PlacementEntry::Named(owner.clone()));
+            assert!(is_placed, "owner {owner} is not in the placement");
         }
         if let Some(bootstrap) = &shard.bootstrap {
             check_bootstrap(bootstrap);
@@ -291,9 +272,11 @@ fn check_rules_round_trip(config: &Configuration) {
 
 fn check_bootstrap(bootstrap: &ShardBootstrap) {
     let first = &bootstrap.first.incoming;
-    assert!(bootstrap.unborn.is_subset(&first.voters) && !bootstrap.unborn.is_empty());
+    assert!(
+        bootstrap.pending_voters.is_subset(&first.voters) && !bootstrap.pending_voters.is_empty()
+    );
     assert!(first.tie_breaker.is_some_and(|tie| first.voters.contains(&tie)));
-    let able = |id: NodeId| bootstrap.unborn.contains(&id);
+    let able = |id: NodeId| bootstrap.pending_voters.contains(&id);
     assert!(bootstrap.led || Quorum::of(&bootstrap.first).is_met(able), "the log can never start");
 }
 
@@ -307,10 +290,13 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
         let Some((database, name, was)) = old.get(&shard.log) else {
             assert!(shard.log > before.last_log, "{:?} is reused", shard.log);
             let bootstrap = shard.bootstrap.as_ref().expect("a new shard has bootstrap state");
-            assert_eq!(bootstrap.unborn, bootstrap.first.incoming.voters);
+            assert_eq!(bootstrap.pending_voters, bootstrap.first.incoming.voters);
             let online = view.masters().filter(|(_, s)| s.status == ServerStatus::Online);
             let online: BTreeSet<NodeId> = online.map(|(id, _)| id).collect();
-            assert_eq!(bootstrap.unborn, online, "the initial voters are the online masters");
+            assert_eq!(
+                bootstrap.pending_voters, online,
+                "the initial voters are the online masters"
+            );
             assert!(online.iter().all(|id| shard.copies[id] == CopyStatus::Online));
             assert_eq!(view.preferred_leader(), bootstrap.first.incoming.tie_breaker);
             continue;
@@ -320,7 +306,10 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
             let was =
                 was.bootstrap.as_ref().expect("an existing shard must not be bootstrapped again");
             assert_eq!(now.first, was.first, "constant");
-            assert!(now.unborn.is_subset(&was.unborn), "the pending voters only shrink");
+            assert!(
+                now.pending_voters.is_subset(&was.pending_voters),
+                "the pending voters only shrink"
+            );
             assert!(now.led >= was.led);
         }
     }

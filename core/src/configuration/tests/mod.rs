@@ -17,11 +17,8 @@ mod users;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{
-    Addresses, ConfigCommand, Configuration, CopyStatus, DatabaseRules, Defaults, PlacementRule,
-    Registration, RemoveReason, Role, ServerStatus, ShardRef, ShardRules, apply,
-};
-use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
+use super::*;
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 
 fn node(number: u128) -> NodeId {
     NodeId(number)
@@ -37,15 +34,12 @@ fn addresses(number: u16) -> Addresses {
 }
 
 fn join(number: u128, name: &str) -> ConfigCommand {
-    let addresses = addresses(u16::try_from(number).unwrap());
-    ConfigCommand::Join {
-        node: node(number),
-        name: name.to_owned(),
-        addresses,
-        incarnation: None,
-        dissolved_from: None,
-        importer_id: None,
-    }
+    join_as(node(number), name, addresses(u16::try_from(number).unwrap()))
+}
+
+fn join_as(node: NodeId, name: &str, addresses: Addresses) -> ConfigCommand {
+    let (name, incarnation, dissolved_from, importer_id) = (name.to_owned(), None, None, None);
+    ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
 }
 
 /// A cluster of servers 1 to `count`, named `n1` and so on.
@@ -74,8 +68,23 @@ fn after(config: &Configuration, command: &ConfigCommand) -> Configuration {
     config.unwrap()
 }
 
+/// The configuration after applying `command`, which may be rejected.
+fn after_or_same(config: &Configuration, command: &ConfigCommand) -> Configuration {
+    let mut state = Some(config.clone());
+    let _ = apply(&mut state, command);
+    state.unwrap()
+}
+
+/// Asserts that `command` is accepted and changes nothing.
+#[track_caller]
+fn assert_unchanged(config: &Configuration, command: &ConfigCommand) {
+    let mut state = Some(config.clone());
+    assert_eq!(apply(&mut state, command), Ok(Applied::Unchanged));
+    assert_eq!(state.as_ref(), Some(config));
+}
+
 /// The rejection of `command`. Asserts that the configuration is unchanged.
-fn refused(config: &Configuration, command: &ConfigCommand) -> super::Rejection {
+fn refused(config: &Configuration, command: &ConfigCommand) -> Rejection {
     let mut changed = Some(config.clone());
     let reason = apply(&mut changed, command).unwrap_err();
     assert_eq!(changed.as_ref(), Some(config), "a refused command changes nothing");
@@ -124,12 +133,8 @@ fn create(rules: &DatabaseRules) -> ConfigCommand {
 }
 
 fn configure(rules: &DatabaseRules) -> ConfigCommand {
-    ConfigCommand::Configure {
-        name: "demo".into(),
-        id: DEMO,
-        rules: Box::new(rules.clone()),
-        drop: BTreeSet::new(),
-    }
+    let (rules, drop) = (Box::new(rules.clone()), BTreeSet::new());
+    ConfigCommand::Configure { name: "demo".into(), id: DEMO, rules, drop }
 }
 
 fn set_owner(shard: &str, owner: Option<&str>) -> ConfigCommand {
@@ -177,15 +182,9 @@ fn set_copy(config: &Configuration, name: &str, number: u128, status: CopyStatus
 
 /// The configuration after bringing every eligible copy of the shard online.
 fn caught_up(config: &Configuration, name: &str) -> Configuration {
-    let mut config = config.clone();
-    for id in shard(&config.clone(), name).shard.copies.keys() {
-        let command = set_copy(&config, name, id.0, CopyStatus::Online);
-        let mut state = Some(config.clone());
-        if apply(&mut state, &command).is_ok() {
-            config = state.unwrap();
-        }
-    }
-    config
+    shard(config, name).shard.copies.keys().fold(config.clone(), |config, id| {
+        after_or_same(&config, &set_copy(&config, name, id.0, CopyStatus::Online))
+    })
 }
 
 fn log_initialized(config: &Configuration, name: &str, numbers: &[u128]) -> ConfigCommand {
@@ -195,7 +194,6 @@ fn log_initialized(config: &Configuration, name: &str, numbers: &[u128]) -> Conf
 /// Formats a shard's placement. `+` is the `<NEW_NODE>` marker, and a name without a server is in
 /// brackets.
 fn placed(config: &Configuration, name: &str) -> String {
-    use super::PlacementEntry;
     let shard = shard(config, name);
     let word = |place: &PlacementEntry| match place {
         PlacementEntry::NewNode => "+".to_owned(),

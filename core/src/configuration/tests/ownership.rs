@@ -4,12 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::super::{Configuration, DatabaseRules, Defaults, Registration, RemoveReason, Role};
-use super::{
-    after, away, caught_up, cluster, cluster_of, create, join, node, on, online, remove, role,
-    rules, set_owner, shard,
-};
-use crate::ids::{LogId, NodeId};
+use super::*;
 
 fn many(names: &[&str], count: usize) -> Configuration {
     let mut given = DatabaseRules::default();
@@ -100,10 +95,8 @@ fn first_named_server_owns_and_the_others_rotate_as_fallback() {
     for name in ["s1", "s2"] {
         assert_eq!(shard(&config, name).preferred_owner(), Some(node(2)));
     }
-    assert!(
-        shard(&config, "s3").preferred_owner().is_some(),
-        "a listed server that has not joined is skipped"
-    );
+    let has_owner = shard(&config, "s3").preferred_owner().is_some();
+    assert!(has_owner, "a listed server that has not joined is skipped");
     let gone = after(&config, &away(2));
     let next = |name: &str| shard(&gone, name).preferred_owner();
     assert!(next("s1") != next("s2") && next("s1").is_some() && next("s2").is_some());

@@ -1,14 +1,11 @@
 //! Membership planning for the configuration log.
 
-use super::super::{
-    ConfigCommand, Configuration, Defaults, PeerHealth, RemoveReason, Role, ServerStatus, plan,
-};
-use super::{after, bootstrapped, join, node, nodes};
+use super::*;
 use crate::raft::{Membership, MembershipChange, VoterSet};
 
 fn membership(voters: &[u128], tie_breaker: u128, learners: &[u128]) -> Membership {
-    let half = VoterSet { voters: nodes(voters), tie_breaker: Some(node(tie_breaker)) };
-    Membership { incoming: half, learners: nodes(learners), ..Membership::default() }
+    let set = VoterSet { voters: nodes(voters), tie_breaker: Some(node(tie_breaker)) };
+    Membership { incoming: set, learners: nodes(learners), ..Membership::default() }
 }
 
 /// Plans a change with every node reachable and caught up, except those listed.
@@ -47,8 +44,7 @@ fn new_server_is_a_learner_until_caught_up() {
 #[test]
 fn replica_never_votes_and_a_demoted_master_loses_its_vote() {
     let config = bootstrapped(3, Defaults::default());
-    let replica = ConfigCommand::SetRole { node: node(3), role: Role::Replica };
-    let config = after(&config, &replica);
+    let config = after(&config, &role(3, Role::Replica));
     let change = planned(&config, &membership(&[1, 2, 3], 1, &[]), &[], &[]).unwrap();
     assert_eq!((change.voter_set.voters, change.learners), (nodes(&[1, 2]), nodes(&[3])));
     assert_eq!(planned(&config, &membership(&[1, 2], 1, &[3]), &[], &[]), None);
@@ -68,13 +64,7 @@ fn tie_breaker_moves_to_the_oldest_reachable_voter() {
 #[test]
 fn a_wiped_server_takes_its_predecessors_vote_in_one_change() {
     let config = bootstrapped(3, Defaults::default());
-    let away = ConfigCommand::SetStatus {
-        node: node(3),
-        status: ServerStatus::Away,
-        addresses: None,
-        incarnation: None,
-    };
-    let config = after(&after(&config, &away), &join(9, "n3"));
+    let config = after(&after(&config, &away(3)), &join(9, "n3"));
     let change = planned(&config, &membership(&[1, 2, 3], 1, &[]), &[3], &[9]).unwrap();
     assert_eq!((change.voter_set.voters, change.learners), (nodes(&[1, 2, 3]), nodes(&[9])));
     let change = planned(&config, &membership(&[1, 2, 3], 1, &[9]), &[3], &[]).unwrap();
@@ -83,21 +73,14 @@ fn a_wiped_server_takes_its_predecessors_vote_in_one_change() {
 
 #[test]
 fn removed_server_loses_its_vote_and_the_tie_breaker() {
-    let config = bootstrapped(2, Defaults::default());
-    let remove = ConfigCommand::Remove { node: node(1), reason: RemoveReason::Left };
-    let config = after(&config, &remove);
+    let config = after(&bootstrapped(2, Defaults::default()), &remove(1, RemoveReason::Left));
     let change = planned(&config, &membership(&[1, 2], 1, &[]), &[], &[]).unwrap();
-    assert_eq!(
-        (change.voter_set.voters, change.voter_set.tie_breaker),
-        (nodes(&[2]), Some(node(2)))
-    );
+    assert_eq!(change.voter_set, membership(&[2], 2, &[]).incoming);
 }
 
 #[test]
 fn no_change_is_planned_without_a_reachable_quorum() {
-    let config = bootstrapped(3, Defaults::default());
-    let remove = ConfigCommand::Remove { node: node(2), reason: RemoveReason::Operator };
-    let config = after(&config, &remove);
+    let config = after(&bootstrapped(3, Defaults::default()), &remove(2, RemoveReason::Operator));
     // Of 1 and 3, only 1 is reachable. With the tie-breaker that is a quorum.
     assert!(planned(&config, &membership(&[1, 2, 3], 1, &[]), &[3], &[]).is_some());
     assert_eq!(planned(&config, &membership(&[1, 2, 3], 3, &[]), &[1, 3], &[]), None);
@@ -105,15 +88,10 @@ fn no_change_is_planned_without_a_reachable_quorum() {
 
 #[test]
 fn quorum_never_depends_on_a_lagging_voter() {
-    let config = bootstrapped(3, Defaults::default());
-    let remove = ConfigCommand::Remove { node: node(2), reason: RemoveReason::Operator };
-    let config = after(&config, &remove);
+    let config = after(&bootstrapped(3, Defaults::default()), &remove(2, RemoveReason::Operator));
     // 1 is the oldest member but acknowledges nothing.
     let change = planned(&config, &membership(&[1, 2, 3], 2, &[]), &[], &[1]).unwrap();
-    assert_eq!(
-        (change.voter_set.voters, change.voter_set.tie_breaker),
-        (nodes(&[1, 3]), Some(node(3)))
-    );
+    assert_eq!(change.voter_set, membership(&[1, 3], 3, &[]).incoming);
     let change = planned(&config, &membership(&[1, 2, 3], 1, &[]), &[], &[1]).unwrap();
     assert_eq!(change.voter_set.tie_breaker, Some(node(3)));
     assert_eq!(planned(&config, &membership(&[1, 2, 3], 2, &[]), &[], &[1, 3]), None);
@@ -123,9 +101,7 @@ fn quorum_never_depends_on_a_lagging_voter() {
 fn learners_are_added_while_the_voters_cannot_change() {
     // Voter 1 was removed and leads, and voter 2 is away. 3 and 4 will form the quorum once caught
     // up.
-    let config = bootstrapped(4, Defaults::default());
-    let remove = ConfigCommand::Remove { node: node(1), reason: RemoveReason::Operator };
-    let config = after(&config, &remove);
+    let config = after(&bootstrapped(4, Defaults::default()), &remove(1, RemoveReason::Operator));
     let change = planned(&config, &membership(&[1, 2], 1, &[]), &[2], &[3, 4]).unwrap();
     assert_eq!(change.voter_set, membership(&[1, 2], 1, &[]).incoming);
     assert_eq!(change.learners, nodes(&[3, 4]));

@@ -2,15 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::super::{
-    ConfigCommand, Configuration, CopyStatus, DatabaseRules, PeerHealth, RemoveReason, Role,
-    ServerStatus, apply, plan_shard,
-};
-use super::{
-    after, away, caught_up, cluster, configure, create, join, log_initialized, node, nodes, online,
-    remove, role, rules, set_copy, shard,
-};
-use crate::ids::{ConfigVersion, NodeId};
+use super::*;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 
 fn planned(
@@ -34,13 +26,13 @@ fn apply_change(membership: &Membership, change: MembershipChange) -> Membership
 /// Checks that Raft would accept the change, and that every joint quorum intersects all old and new
 /// quorums.
 fn check(membership: &Membership, change: &MembershipChange) {
-    let half = &change.voter_set;
+    let set = &change.voter_set;
     assert!(!membership.is_joint() && change.version >= membership.version);
-    assert!(half.tie_breaker.is_some_and(|tie| half.voters.contains(&tie)), "{change:?}");
-    assert!(half.voters.is_disjoint(&change.learners), "{change:?}");
-    let new = half.voters.difference(&membership.incoming.voters);
+    assert!(set.tie_breaker.is_some_and(|tie| set.voters.contains(&tie)), "{change:?}");
+    assert!(set.voters.is_disjoint(&change.learners), "{change:?}");
+    let new = set.voters.difference(&membership.incoming.voters);
     assert!(new.clone().all(|voter| membership.learners.contains(voter)), "{change:?}");
-    let (incoming, outgoing) = (half.clone(), Some(membership.incoming.clone()));
+    let (incoming, outgoing) = (set.clone(), Some(membership.incoming.clone()));
     let joint = Membership { incoming, outgoing, ..Membership::default() };
     let all: Vec<NodeId> = joint.voters().into_iter().collect();
     for votes in 0..1_u32 << all.len() {
@@ -52,7 +44,7 @@ fn check(membership: &Membership, change: &MembershipChange) {
         };
         if Quorum::of(&joint).is_met(says(true)) {
             assert!(!Quorum::of(membership).is_met(says(false)), "{joint:?}");
-            assert!(!Quorum::of_voter_set(half).is_met(says(false)), "{joint:?}");
+            assert!(!Quorum::of_voter_set(set).is_met(says(false)), "{joint:?}");
         }
     }
 }
@@ -84,6 +76,12 @@ fn demo(names: &[&str], servers: &str) -> (Configuration, Membership) {
     with_leader(&after(&cluster(names), &create(&rules(&[("notes", servers)]))), "notes")
 }
 
+#[track_caller]
+fn assert_members(membership: &Membership, voters: &[u128], learners: &[u128]) {
+    assert_eq!(membership.incoming.voters, nodes(voters));
+    assert_eq!(membership.learners, nodes(learners));
+}
+
 #[test]
 fn initial_membership_needs_no_change() {
     let (config, first) = demo(&["a", "b", "c"], "+");
@@ -105,13 +103,10 @@ fn copy_is_a_learner_until_it_is_online() {
     let (config, first) = demo(&["a", "b"], "+");
     let joined = after(&config, &join(3, "c"));
     let learning = converged(&joined, "notes", &first);
-    assert_eq!(
-        (learning.incoming.voters.clone(), learning.learners.clone()),
-        (nodes(&[1, 2]), nodes(&[3]))
-    );
+    assert_members(&learning, &[1, 2], &[3]);
     let online = caught_up(&joined, "notes");
     let voting = converged(&online, "notes", &learning);
-    assert_eq!((voting.incoming.voters, voting.learners), (nodes(&[1, 2, 3]), nodes(&[])));
+    assert_members(&voting, &[1, 2, 3], &[]);
 }
 
 #[test]
@@ -146,14 +141,11 @@ fn replica_is_always_a_learner() {
     let members = converged(&config, "notes", &first);
     let config = caught_up(&config, "notes");
     let members = converged(&config, "notes", &members);
-    assert_eq!(
-        (members.incoming.voters.clone(), members.learners.clone()),
-        (nodes(&[1]), nodes(&[2]))
-    );
+    assert_members(&members, &[1], &[2]);
     let (config, first) = demo(&["a", "b", "c"], "+");
     let demoted = after(&config, &role(3, Role::Replica));
     let members = converged(&demoted, "notes", &first);
-    assert_eq!((members.incoming.voters, members.learners), (nodes(&[1, 2]), nodes(&[3])));
+    assert_members(&members, &[1, 2], &[3]);
 }
 
 #[test]
@@ -162,7 +154,7 @@ fn tie_breaker_moves_on_failure_but_not_on_owner_change() {
     assert_eq!(first.incoming.tie_breaker, Some(node(4)));
     let change = planned(&config, "notes", &first, &[4]).unwrap();
     assert_eq!((change.voter_set.tie_breaker, change.voter_set.voters.len()), (Some(node(1)), 4));
-    let owned = after(&config, &super::set_owner("notes", Some("b")));
+    let owned = after(&config, &set_owner("notes", Some("b")));
     assert_eq!(planned(&owned, "notes", &first, &[]), None);
 }
 
@@ -215,20 +207,17 @@ fn moving_shard_keeps_old_voters_until_new_ones_catch_up() {
     let (config, first) = demo(&["a", "b", "c", "d"], "a b");
     let moved = after(&config, &configure(&rules(&[("notes", "c d")])));
     let members = converged(&moved, "notes", &first);
-    assert_eq!(
-        (members.incoming.voters.clone(), members.learners.clone()),
-        (nodes(&[1, 2]), nodes(&[3, 4]))
-    );
+    assert_members(&members, &[1, 2], &[3, 4]);
     let one = after(&moved, &set_copy(&moved, "notes", 3, CopyStatus::Online));
     let members = converged(&one, "notes", &members);
     assert_eq!(members.incoming.voters, nodes(&[1, 2, 3]), "one copy alone would be too few");
     let both = caught_up(&one, "notes");
     let members = converged(&both, "notes", &members);
-    assert_eq!((members.incoming.voters, members.learners), (nodes(&[3, 4]), nodes(&[])));
+    assert_members(&members, &[3, 4], &[]);
     // The move does not wait for a server that is away.
     let gone = after(&one, &away(4));
     let members = converged(&gone, "notes", &converged(&moved, "notes", &first));
-    assert_eq!((members.incoming.voters, members.learners), (nodes(&[3]), nodes(&[4])));
+    assert_members(&members, &[3], &[4]);
 }
 
 #[test]
@@ -246,10 +235,7 @@ fn moving_shard_does_not_wait_for_an_offline_copy() {
     assert_eq!(converged(&neither, "notes", &receiving).incoming, receiving.incoming);
     let one = caught_up(&offline(&moved, 4, true), "notes");
     let members = converged(&one, "notes", &receiving);
-    assert_eq!(
-        (members.incoming.voters.clone(), members.learners.clone()),
-        (nodes(&[3]), nodes(&[4]))
-    );
+    assert_members(&members, &[3], &[4]);
     let both = caught_up(&offline(&one, 4, false), "notes");
     assert_eq!(converged(&both, "notes", &members).incoming.voters, nodes(&[3, 4]));
 }
@@ -259,12 +245,9 @@ fn wiped_server_takes_its_predecessors_vote_in_one_change() {
     let (config, first) = demo(&["a", "b", "c"], "a b c");
     let wiped = after(&after(&config, &away(3)), &join(9, "c"));
     let members = converged(&wiped, "notes", &first);
-    assert_eq!(
-        (members.incoming.voters.clone(), members.learners.clone()),
-        (nodes(&[1, 2, 3]), nodes(&[9]))
-    );
+    assert_members(&members, &[1, 2, 3], &[9]);
     let members = converged(&caught_up(&wiped, "notes"), "notes", &members);
-    assert_eq!((members.incoming.voters, members.learners), (nodes(&[1, 2, 9]), nodes(&[])));
+    assert_members(&members, &[1, 2, 9], &[]);
 }
 
 #[test]
@@ -352,7 +335,7 @@ proptest! {
         // With every server online and caught up, exactly the masters vote and planning stops.
         let mut config = state.unwrap();
         for id in config.servers.clone().into_keys() {
-            config = after_or_same(&config, &status_online(id));
+            config = after_or_same(&config, &online(id.0));
         }
         let config = caught_up(&config, "notes");
         let members = converged(&config, "notes", &members);
@@ -363,16 +346,6 @@ proptest! {
         }
         prop_assert_eq!(planned(&config, "notes", &members, &[]), None);
     }
-}
-
-fn status_online(id: NodeId) -> super::ConfigCommand {
-    super::status(id.0, ServerStatus::Online)
-}
-
-fn after_or_same(config: &Configuration, command: &super::ConfigCommand) -> Configuration {
-    let mut state = Some(config.clone());
-    let _ = apply(&mut state, command);
-    state.unwrap()
 }
 
 #[test]

@@ -1,10 +1,6 @@
 //! The documented example of a sharded database, and how joins change its placement.
 
-use super::super::{CopyStatus, DatabaseRules, Registration, Rejection, RemoveReason, preview};
-use super::{
-    after, away, caught_up, cluster, create, join, node, placed, places, refused, remove, rules,
-    shard,
-};
+use super::*;
 
 fn example() -> DatabaseRules {
     let mut example = rules(&[
@@ -46,7 +42,7 @@ fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
     );
     let created = after(&config, &create(&example()));
     let first = &shard(&created, "client_china").shard.bootstrap.as_ref().unwrap().first;
-    assert_eq!(first.incoming.voters, super::nodes(&[1, 2]));
+    assert_eq!(first.incoming.voters, nodes(&[1, 2]));
     let joined = after(&created, &join(3, "china"));
     assert_eq!(placed(&joined, "client_china"), "china usa europe");
     assert_eq!(placed(&joined, "client_usa"), "usa europe", "china is not listed for this shard");

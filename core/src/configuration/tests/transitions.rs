@@ -2,13 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::super::{
-    Absorption, Applied, AutoRemove, ConfigCommand, Defaults, OperatorChange, Registration,
-    Rejection, RemoveReason, Role, ServerStatus, apply,
-};
-use super::{addresses, after, away, bootstrapped, cluster, join, node, refused, remove};
-use crate::configuration::Configuration;
-use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation};
+use super::*;
 
 #[test]
 fn only_changes_increment_the_version() {
@@ -16,9 +10,7 @@ fn only_changes_increment_the_version() {
     assert_eq!(config.version, ConfigVersion(3));
     let changed = after(&config, &away(2));
     assert_eq!(changed.version, ConfigVersion(4));
-    let mut same = Some(changed.clone());
-    assert_eq!(apply(&mut same, &away(2)), Ok(Applied::Unchanged));
-    assert_eq!(same, Some(changed));
+    assert_unchanged(&changed, &away(2));
 }
 
 #[test]
@@ -47,10 +39,8 @@ fn new_server_replaces_an_away_server_of_the_same_name() {
     defaults.roles.insert("n2".to_owned(), Role::Replica);
     let config = after(&bootstrapped(3, defaults), &away(2));
     let changed = after(&config, &join(9, "n2"));
-    assert!(
-        !changed.servers.contains_key(&node(2)),
-        "the old server is removed in the same version"
-    );
+    let is_kept = changed.servers.contains_key(&node(2));
+    assert!(!is_kept, "the old server is removed in the same version");
     let new = &changed.servers[&node(9)];
     assert_eq!((new.role, new.replaces), (Role::Replica, Some(node(2))));
     assert_eq!(changed.version, config.version.next());
@@ -107,13 +97,11 @@ fn removed_servers_incarnation_is_remembered_until_it_rejoins() {
     let start = |number| Some(Incarnation::new(number, number));
     let known = |config: &Configuration| config.last_incarnation(node(2));
     let joins = |number| {
-        let ConfigCommand::Join { node, name, addresses, dissolved_from, importer_id, .. } =
-            join(2, "n2")
-        else {
-            unreachable!("the command is a join")
-        };
-        let incarnation = start(number);
-        ConfigCommand::Join { node, name, addresses, incarnation, dissolved_from, importer_id }
+        let mut command = join(2, "n2");
+        if let ConfigCommand::Join { incarnation, .. } = &mut command {
+            *incarnation = start(number);
+        }
+        command
     };
     let config = after(&bootstrapped(1, Defaults::default()), &joins(5));
     for reason in [RemoveReason::Operator, RemoveReason::Unreachable, RemoveReason::Left] {
@@ -123,13 +111,7 @@ fn removed_servers_incarnation_is_remembered_until_it_rejoins() {
         assert_eq!((known(&again), again.departed.len()), (start(7), 0));
         assert_eq!(known(&after(&without, &joins(3))), start(5), "the incarnation only increases");
     }
-    let away = ConfigCommand::SetStatus {
-        node: node(2),
-        status: ServerStatus::Away,
-        addresses: None,
-        incarnation: None,
-    };
-    let wiped = after(&after(&config, &away), &join(3, "n2"));
+    let wiped = after(&after(&config, &away(2)), &join(3, "n2"));
     assert!(!wiped.servers.contains_key(&node(2)), "another server took its name");
     assert_eq!(known(&wiped), start(5));
 }
@@ -168,12 +150,8 @@ fn completed_absorption_is_neither_withdrawn_nor_offered_again() {
     let other = ClusterId(8);
     let config = bootstrapped(1, Defaults::default());
     let config = after(&config, &ConfigCommand::Absorbed { cluster: other });
-    for command in
-        [ConfigCommand::WithdrawAbsorb { cluster: other }, ConfigCommand::Absorb { cluster: other }]
-    {
-        let mut same = Some(config.clone());
-        assert_eq!(apply(&mut same, &command), Ok(Applied::Unchanged));
-    }
+    assert_unchanged(&config, &ConfigCommand::WithdrawAbsorb { cluster: other });
+    assert_unchanged(&config, &ConfigCommand::Absorb { cluster: other });
     assert_eq!(config.absorbed.get(&other), Some(&Absorption::Done));
 }
 
@@ -201,8 +179,7 @@ fn operator_change_is_rejected_if_the_name_does_not_match() {
     assert_eq!(refused(&config, &remove("n9")), reason);
     let removed = after(&config, &remove("n2"));
     assert!(!removed.servers.contains_key(&node(2)));
-    let mut again = Some(removed);
-    assert_eq!(apply(&mut again, &remove("n2")), Ok(Applied::Unchanged), "a retry is idempotent");
+    assert_unchanged(&removed, &remove("n2"));
 }
 
 #[test]
@@ -214,8 +191,7 @@ fn recorded_incarnation_only_increases() {
         incarnation: Some(crate::Incarnation::new(number, number)),
     };
     let config = after(&bootstrapped(2, Defaults::default()), &started(3));
-    let mut same = Some(config.clone());
-    assert_eq!(apply(&mut same, &started(2)), Ok(Applied::Unchanged));
+    assert_unchanged(&config, &started(2));
     assert_eq!(config.servers[&node(2)].incarnation.map(|s| s.number), Some(3));
 }
 
@@ -228,9 +204,8 @@ fn recovery_keeps_one_server_and_records_the_old_cluster() {
     assert_eq!(recovered.servers.keys().copied().collect::<Vec<_>>(), [node(2)]);
     let old = recovered.absorbed.get(&ClusterId(1));
     assert_eq!(old, Some(&Absorption::Abandoned));
-    let mut same = Some(recovered.clone());
-    let told = ConfigCommand::Absorbed { cluster: ClusterId(1) };
-    assert_eq!(apply(&mut same, &told), Ok(Applied::Unchanged), "it may still hold databases");
+    // The record stays, because the abandoned cluster may still hold databases.
+    assert_unchanged(&recovered, &ConfigCommand::Absorbed { cluster: ClusterId(1) });
 }
 
 fn any_command() -> impl Strategy<Value = ConfigCommand> {
@@ -238,20 +213,13 @@ fn any_command() -> impl Strategy<Value = ConfigCommand> {
     let cluster = (1_u128..4).prop_map(ClusterId);
     prop_oneof![
         (number.clone(), 1_u8..6).prop_map(|(n, name)| join(n, &format!("n{name}"))),
-        (number.clone(), any::<bool>()).prop_map(|(n, online)| ConfigCommand::SetStatus {
-            node: node(n),
-            status: if online { ServerStatus::Online } else { ServerStatus::Away },
-            addresses: None,
-            incarnation: None,
-        }),
+        (number.clone(), any::<bool>()).prop_map(|(n, up)| if up { online(n) } else { away(n) }),
         (number.clone(), any::<bool>()).prop_map(|(n, operator)| {
             let by = if operator { RemoveReason::Operator } else { RemoveReason::Unreachable };
             remove(n, by)
         }),
-        (number.clone(), any::<bool>()).prop_map(|(n, master)| ConfigCommand::SetRole {
-            node: node(n),
-            role: if master { Role::Master } else { Role::Replica },
-        }),
+        (number.clone(), any::<bool>())
+            .prop_map(|(n, master)| role(n, if master { Role::Master } else { Role::Replica })),
         number.prop_map(|n| ConfigCommand::SetRegistration {
             node: node(n),
             registration: Registration::Dynamic,
@@ -297,13 +265,10 @@ fn absorption_records_are_bounded_and_old_ones_are_evicted() {
         let cluster = ClusterId(number);
         config = after(&config, &ConfigCommand::Absorb { cluster });
         config = after(&config, &ConfigCommand::Absorbed { cluster });
-        assert!(config.absorbed.len() <= super::super::Configuration::ABSORBED_MAX);
+        assert!(config.absorbed.len() <= Configuration::ABSORBED_MAX);
         assert_eq!(config.absorbed.get(&cluster), Some(&Absorption::Done));
-        assert_eq!(
-            config.absorbed.get(&offer),
-            Some(&Absorption::Offered),
-            "an open offer is never evicted"
-        );
+        let state = config.absorbed.get(&offer);
+        assert_eq!(state, Some(&Absorption::Offered), "an open offer is never evicted");
     }
 }
 

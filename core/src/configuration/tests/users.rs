@@ -1,12 +1,7 @@
 //! User management, and redaction of credential hashes.
 
-use super::super::{
-    AccessToken, Applied, ConfigCommand, Configuration, PasswordHash, Rejection, TokenHash, User,
-    UserChange, UserRole, apply, check_user_name,
-};
-use super::{after, cluster, refused};
+use super::*;
 use crate::configuration::UserRole::{Admin, Reader, Writer};
-use crate::ids::{ClusterId, NodeId};
 
 fn user(name: &str, change: UserChange) -> ConfigCommand {
     ConfigCommand::User { name: name.to_owned(), change }
@@ -158,9 +153,7 @@ fn changing_a_user_leaves_the_others_unchanged() {
         assert_eq!(changed.users[name], before.users[name]);
     }
     assert_eq!(before.users["bob"].role, Writer, "an earlier version is not modified");
-    let mut again = Some(changed);
-    let same = apply(&mut again, &user("bob", UserChange::Role(Reader)));
-    assert_eq!(same, Ok(Applied::Unchanged));
+    assert_unchanged(&changed, &user("bob", UserChange::Role(Reader)));
 }
 
 #[test]

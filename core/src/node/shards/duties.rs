@@ -59,7 +59,7 @@ impl ShardDuties {
             *node == me || local.log().matched(*node).is_some_and(|index| index > Index::ZERO)
         };
         let nodes: BTreeSet<NodeId> =
-            bootstrap.unborn.iter().filter(|n| holds(n)).copied().collect();
+            bootstrap.pending_voters.iter().filter(|n| holds(n)).copied().collect();
         if nodes.is_empty() {
             return None;
         }

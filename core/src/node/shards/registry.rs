@@ -320,7 +320,7 @@ impl Node {
     fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let mut stay = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         ShardPolicy {
-            shard: Some(ShardId::transaction_id(shard)),
+            shard: Some(ShardId::of(shard)),
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: stay.next(),

@@ -699,7 +699,7 @@ fn shard_named(cx: &View, database: &str, shard: Option<&str>) -> Result<ShardId
     };
     let shard = shard.unwrap_or(MAIN);
     match (config.databases.contains_key(database), config.shard(database, shard)) {
-        (_, Some(found)) => Ok(ShardId::transaction_id(found)),
+        (_, Some(found)) => Ok(ShardId::of(found)),
         (true, None) => Err(ShardError::UnknownShard {
             database: database.to_owned(),
             shard: shard.chars().take(80).collect(),

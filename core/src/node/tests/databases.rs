@@ -15,7 +15,7 @@ fn read_watermark_is_kept_until_the_database_is_dropped() {
     let mut world = demo(1).0;
     assert_done(&write(&mut world, 0, insert(1)));
     let config = world.config(0).clone();
-    let of = ShardId::transaction_id(config.shard("demo", "main").unwrap());
+    let of = ShardId::of(config.shard("demo", "main").unwrap());
     let has_watermark = |world: &World| world.node(0).sql.watermarks.get(of).is_some();
     world.command(0, Command::Change(ConfigCommand::create_database("other", DatabaseId(8))));
     world.run(SECOND);
