@@ -6,8 +6,6 @@
 
 mod interactive;
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
@@ -66,18 +64,12 @@ pub fn cases<B: EngineHarness>() -> Vec<Case<B>> {
         ("uncommitted changes are invisible", uncommitted_changes_are_invisible::<B>),
         ("rollback leaves no trace", rollback_leaves_no_trace::<B>),
         ("a batch without changes leaves no transaction open", no_changes_leave_nothing_open::<B>),
-        (
-            "commit requires an open transaction and a higher position",
-            commit_advances_position::<B>,
-        ),
+        ("commit requires an open transaction and a higher position", commit_advances::<B>),
         ("no call is allowed between execute and commit", no_call_between_execute_and_commit::<B>),
         ("apply and execute produce the same content", apply_matches_execute::<B>),
         ("entries at or before the position are skipped", old_entries_are_skipped::<B>),
         ("a conflict aborts the whole batch of entries", conflict_aborts_batch::<B>),
-        (
-            "undecodable effects are reported with their position",
-            undecodable_effects_are_reported::<B>,
-        ),
+        ("undecodable effects are reported with their position", undecodable_effects::<B>),
         ("a restart keeps only committed changes", restart_keeps_only_commits::<B>),
         ("oversized effects are deferred or rejected", effect_size_is_limited::<B>),
         ("a caretaker may update but not insert", caretaker_cannot_insert::<B>),
@@ -103,7 +95,16 @@ fn create() -> Transaction {
 }
 
 fn insert(key: i64, value: i64) -> Transaction {
-    one("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(key), Value::Integer(value)])
+    insert_value(key, Value::Integer(value))
+}
+
+fn insert_value(key: i64, value: Value) -> Transaction {
+    one("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(key), value])
+}
+
+/// Inserts a row of 10,000 bytes.
+fn large(key: i64) -> Transaction {
+    insert_value(key, Value::Blob(vec![7; 10_000]))
 }
 
 fn add(key: i64, more: i64) -> Transaction {
@@ -115,17 +116,11 @@ fn all() -> Transaction {
 }
 
 fn expect_ok<T>(result: Result<T, Fault>) -> T {
-    match result {
-        Ok(value) => value,
-        Err(fault) => panic!("the engine failed: {fault}"),
-    }
+    result.unwrap_or_else(|fault| panic!("the engine failed: {fault}"))
 }
 
 fn rows(outcome: &Outcome) -> &[Rows] {
-    match outcome {
-        Ok(rows) => rows,
-        Err(error) => panic!("the transaction failed: {error}"),
-    }
+    outcome.as_ref().unwrap_or_else(|error| panic!("the transaction failed: {error}"))
 }
 
 #[track_caller]
@@ -212,7 +207,7 @@ fn no_changes_leave_nothing_open<B: EngineHarness>(harness: &mut B) {
     assert_eq!(copy.position(), at(3));
 }
 
-fn commit_advances_position<B: EngineHarness>(harness: &mut B) {
+fn commit_advances<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     assert_misuse(copy.commit(at(4), &[]));
     execute(&mut copy, &[insert(3, 30)]);
@@ -243,9 +238,9 @@ fn apply_matches_execute<B: EngineHarness>(harness: &mut B) {
             "INSERT OR REPLACE INTO t (k, v) VALUES (?, ?)",
             &[Value::Integer(1), Value::Text("one".to_owned())],
         ),
-        one("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(5), Value::Blob(vec![0, 255])]),
-        one("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(6), Value::Null]),
-        one("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(7), Value::Real(0.5)]),
+        insert_value(5, Value::Blob(vec![0, 255])),
+        insert_value(6, Value::Null),
+        insert_value(7, Value::Real(0.5)),
         one("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]),
         one("DROP TABLE t", &[]),
         create(),
@@ -285,8 +280,7 @@ fn conflict_aborts_batch<B: EngineHarness>(harness: &mut B) {
     let second = write(&mut copy, 5, add(1, 1));
     // Make the second copy diverge at index 4.
     write(&mut other, 4, add(1, 2));
-    let mut fits = first;
-    fits.at = at(5);
+    let fits = Effect { at: at(5), ..first };
     let conflicting = Effect { at: at(6), effects: second.effects };
     let hash = expect_ok(other.content_hash());
     let result = other.apply(&[fits, conflicting], &[]);
@@ -296,7 +290,7 @@ fn conflict_aborts_batch<B: EngineHarness>(harness: &mut B) {
     assert_eq!(other.position(), at(4));
 }
 
-fn undecodable_effects_are_reported<B: EngineHarness>(harness: &mut B) {
+fn undecodable_effects<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     let hash = expect_ok(copy.content_hash());
     let effects = bytes::Bytes::from_static(&[0xff; 9]);
@@ -322,10 +316,6 @@ fn restart_keeps_only_commits<B: EngineHarness>(harness: &mut B) {
 
 fn effect_size_is_limited<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
-    let large = |key| {
-        let args = [Value::Integer(key), Value::Blob(vec![7; 10_000])];
-        one("INSERT INTO t (k, v) VALUES (?, ?)", &args)
-    };
     let limits = SqlLimits { effect_bytes: 15_000, ..SqlLimits::default() };
     let executed = expect_ok(copy.execute(&[large(3), large(4), large(5)], &limits));
     assert_eq!(executed.outcomes.len(), 1, "the rest must be left for the next call");
@@ -382,13 +372,10 @@ fn metadata_is_atomic<B: EngineHarness>(harness: &mut B) {
     let largest = u64::MAX >> 1;
     // Metadata can accompany an entry that has no effects.
     let nothing = |index| Effect { at: at(index), effects: Bytes::new() };
-    expect_ok(
-        copy.apply(&[nothing(2)], &[record(7, b"a"), record(largest, b"b"), record(8, b"c")]),
-    );
-    assert_eq!(
-        expect_ok(copy.metadata()),
-        [record(7, b"a"), record(8, b"c"), record(largest, b"b")]
-    );
+    let records = [record(7, b"a"), record(largest, b"b"), record(8, b"c")];
+    expect_ok(copy.apply(&[nothing(2)], &records));
+    let sorted = [record(7, b"a"), record(8, b"c"), record(largest, b"b")];
+    assert_eq!(expect_ok(copy.metadata()), sorted);
     assert_eq!(expect_ok(copy.content_hash()).hash, hash.hash, "metadata must not affect the hash");
     // Metadata is stored by a commit, but not by a skipped or failed entry.
     execute(&mut copy, &[insert(1, 1)]);
@@ -443,11 +430,8 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
     let (mut lines, mut unapplied) = (Vec::new(), Vec::new());
     for index in 4..4 + steps {
         let mut line = String::new();
-        let append = |line: &mut String, value: &dyn std::fmt::Debug| {
-            if write!(line, "{value:?} ").is_err() {
-                unreachable!("writing to a String cannot fail");
-            }
-        };
+        let append =
+            |line: &mut String, value: &dyn std::fmt::Debug| *line += &format!("{value:?} ");
         let count = usize::try_from(rng.next_u32() % 4 + 1).unwrap_or(1);
         let batch: Vec<Transaction> = (0..count).map(|_| random_transaction(&mut rng)).collect();
         let executed = if rng.next_u32() % 4 == 0 {
@@ -477,11 +461,8 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
         }
         if rng.next_u32() % 4 == 0 {
             expect_ok(other.apply(&std::mem::take(&mut unapplied), &[]));
-            assert_eq!(
-                expect_ok(other.content_hash()),
-                expect_ok(copy.content_hash()),
-                "seed {seed}"
-            );
+            let hash = expect_ok(other.content_hash());
+            assert_eq!(hash, expect_ok(copy.content_hash()), "seed {seed}");
         }
         if rng.next_u32() % 16 == 0 && unapplied.is_empty() {
             std::mem::swap(&mut copy, &mut other);

@@ -339,8 +339,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether `message` is the text of a [`Fault::Conflict`] or [`Fault::Unreadable`]. Peers report
-    /// faults as text, so this prefix is part of the protocol.
+    /// Whether `message` is the text of a [`Fault::Conflict`] or [`Fault::Unreadable`]. Peers
+    /// report faults as text, so this prefix is part of the protocol.
     pub(crate) fn describes_entry(message: &str) -> bool {
         message.starts_with("the effects of entry ")
     }

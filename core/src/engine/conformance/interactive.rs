@@ -2,7 +2,7 @@
 
 use super::{
     Case, EngineHarness, add, all, assert_misuse, at, content, create, execute, expect_ok, filled,
-    insert, one, rows, write,
+    insert, large, one, rows, write,
 };
 use crate::engine::{
     Effect, Engine, ExecuteResult, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
@@ -13,33 +13,18 @@ pub(super) fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     vec![
         ("a step's changes are visible only to later steps", steps_are_isolated::<B>),
         (
-            "only the failed statement of an interactive transaction is rolled back",
+            "only the failed statement of a step is rolled back",
             only_failed_statement_rolls_back::<B>,
         ),
-        (
-            "applying an interactive transaction produces the same content",
-            apply_matches_execute::<B>,
-        ),
+        ("applying an interactive transaction gives the same content", apply_matches_execute::<B>),
         ("rollback of an interactive transaction leaves no trace", rollback_leaves_no_trace::<B>),
-        (
-            "an interactive transaction without changes leaves nothing open",
-            no_changes_leave_nothing_open::<B>,
-        ),
-        (
-            "a statement can roll back the whole interactive transaction",
-            statement_can_abort_transaction::<B>,
-        ),
-        (
-            "no other call is allowed during an interactive transaction",
-            other_calls_are_rejected::<B>,
-        ),
+        ("steps without changes leave no transaction open", no_changes_leave_nothing_open::<B>),
+        ("a step can roll back the whole transaction", statement_can_abort_transaction::<B>),
+        ("no other call is allowed between begin and finish", other_calls_are_rejected::<B>),
         ("limits apply to the whole interactive transaction", limits_cover_whole_transaction::<B>),
         ("a caretaker cannot insert in an interactive transaction", caretaker_cannot_insert::<B>),
         ("a restart discards an interactive transaction", restart_discards_transaction::<B>),
-        (
-            "an interactive transaction can create and drop tables",
-            tables_can_be_created_and_dropped::<B>,
-        ),
+        ("steps can create and drop tables", tables_can_be_created_and_dropped::<B>),
     ]
 }
 
@@ -61,13 +46,9 @@ fn step(copy: &mut impl Engine, statements: &Transaction) -> StepResult {
 fn failing_step(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (SqlError, bool) {
     let stepped = expect_ok(copy.step(statements));
     assert_eq!(stepped.rows.len(), ran);
-    match stepped.error {
-        Some(error) => {
-            assert_eq!(error.statement, ran);
-            (error, stepped.lost)
-        }
-        None => panic!("the step succeeded unexpectedly: {stepped:?}"),
-    }
+    let Some(error) = stepped.error else { panic!("the step succeeded: {stepped:?}") };
+    assert_eq!(error.statement, ran);
+    (error, stepped.lost)
 }
 
 /// Finishes the interactive transaction and commits it as the entry at `index`.
@@ -82,8 +63,8 @@ fn values(stepped: &StepResult) -> Vec<Value> {
     stepped.rows.iter().flat_map(|rows| &rows.rows).map(|row| row[1].clone()).collect()
 }
 
-fn steps_are_isolated<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn steps_are_isolated<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     let mut several = insert(3, 30);
@@ -94,18 +75,18 @@ fn steps_are_isolated<B: EngineHarness>(bench: &mut B) {
     assert_eq!((stepped.rows[1].affected, stepped.rows[1].last_insert_rowid), (1, None));
     let stepped = step(&mut copy, &all());
     assert_eq!(values(&stepped), [10, 20, 31].map(Value::Integer));
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20)]);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
     assert_eq!(expect_ok(copy.content_hash()), hash);
     // Earlier commits can be synced while the transaction is open.
     assert_eq!(expect_ok(copy.sync()), at(3));
     step(&mut copy, &Transaction::default());
     finish(&mut copy, 4);
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 31)]);
     write(&mut copy, 5, add(1, 1));
 }
 
-fn only_failed_statement_rolls_back<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn only_failed_statement_rolls_back<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     begin(&mut copy);
     let mut clash = insert(3, 30);
     clash.statements.extend(insert(1, 0).statements);
@@ -117,14 +98,14 @@ fn only_failed_statement_rolls_back<B: EngineHarness>(bench: &mut B) {
     let changed = step(&mut copy, &add(1, 5));
     assert_eq!(changed.rows[0].last_insert_rowid, None, "failed inserts must not set the rowid");
     let effect = finish(&mut copy, 4);
-    assert_eq!(content(bench, &mut copy), [(1, 15), (2, 20), (3, 30)]);
-    let (mut other, _) = filled(bench);
+    assert_eq!(content(harness, &mut copy), [(1, 15), (2, 20), (3, 30)]);
+    let (mut other, _) = filled(harness);
     expect_ok(other.apply(&[effect], &[]));
     assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
 }
 
-fn apply_matches_execute<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, mut log) = filled(bench);
+fn apply_matches_execute<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, mut log) = filled(harness);
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
     step(&mut copy, &add(1, 5));
@@ -133,14 +114,14 @@ fn apply_matches_execute<B: EngineHarness>(bench: &mut B) {
     step(&mut copy, &insert(2, 22));
     log.push(finish(&mut copy, 4));
     log.push(write(&mut copy, 5, add(2, 2)));
-    let mut other = bench.fresh();
+    let mut other = harness.fresh();
     expect_ok(other.apply(&log, &[]));
     assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
-    assert_eq!(content(bench, &mut other), [(1, 15), (2, 24), (3, 30)]);
+    assert_eq!(content(harness, &mut other), [(1, 15), (2, 24), (3, 30)]);
 }
 
-fn rollback_leaves_no_trace<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn rollback_leaves_no_trace<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &add(1, 5));
@@ -157,11 +138,11 @@ fn rollback_leaves_no_trace<B: EngineHarness>(bench: &mut B) {
     expect_ok(copy.rollback());
     assert_eq!(expect_ok(copy.content_hash()), hash);
     write(&mut copy, 4, add(1, 1));
-    assert_eq!(content(bench, &mut copy), [(1, 11), (2, 20)]);
+    assert_eq!(content(harness, &mut copy), [(1, 11), (2, 20)]);
 }
 
-fn no_changes_leave_nothing_open<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn no_changes_leave_nothing_open<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     begin(&mut copy);
     step(&mut copy, &all());
     step(&mut copy, &add(7, 1));
@@ -173,8 +154,8 @@ fn no_changes_leave_nothing_open<B: EngineHarness>(bench: &mut B) {
     write(&mut copy, 4, insert(3, 30));
 }
 
-fn statement_can_abort_transaction<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn statement_can_abort_transaction<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
@@ -191,11 +172,11 @@ fn statement_can_abort_transaction<B: EngineHarness>(bench: &mut B) {
     begin(&mut copy);
     step(&mut copy, &insert(3, 31));
     finish(&mut copy, 4);
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 31)]);
 }
 
-fn other_calls_are_rejected<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, log) = filled(bench);
+fn other_calls_are_rejected<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, log) = filled(harness);
     assert_misuse(copy.step(&all()));
     assert_misuse(copy.finish());
     begin(&mut copy);
@@ -210,15 +191,11 @@ fn other_calls_are_rejected<B: EngineHarness>(bench: &mut B) {
     assert_misuse(copy.begin(&SqlLimits::default()));
     assert_misuse(copy.step(&all()));
     expect_ok(copy.commit(at(5), &[]));
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 30), (5, 50), (6, 60)]);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 30), (5, 50), (6, 60)]);
 }
 
-fn limits_cover_whole_transaction<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
-    let large = |key| {
-        let args = [Value::Integer(key), Value::Blob(vec![7; 10_000])];
-        one("INSERT INTO t (k, v) VALUES (?, ?)", &args)
-    };
+fn limits_cover_whole_transaction<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let limits = SqlLimits { effect_bytes: 25_000, result_bytes: 50_000, ..SqlLimits::default() };
     expect_ok(copy.begin(&limits));
     step(&mut copy, &large(3));
@@ -235,38 +212,38 @@ fn limits_cover_whole_transaction<B: EngineHarness>(bench: &mut B) {
     step(&mut copy, &all());
     step(&mut copy, &add(1, 1));
     finish(&mut copy, 4);
-    let (_, keys) = bench.query(&mut copy, &all());
+    let (_, keys) = harness.query(&mut copy, &all());
     let keys = rows(&keys)[0].rows.iter().map(|row| row[0].clone());
     assert!(keys.eq([1, 2, 3, 4].map(Value::Integer)));
 }
 
-fn caretaker_cannot_insert<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn caretaker_cannot_insert<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     expect_ok(copy.begin(&SqlLimits { rights: WriteRights::Caretaker, ..SqlLimits::default() }));
     let (error, lost) = failing_step(&mut copy, &insert(3, 30), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::OwnerOnly, false));
     step(&mut copy, &add(1, 1));
     finish(&mut copy, 4);
-    assert_eq!(content(bench, &mut copy), [(1, 11), (2, 20)]);
+    assert_eq!(content(harness, &mut copy), [(1, 11), (2, 20)]);
 }
 
-fn restart_discards_transaction<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, _) = filled(bench);
+fn restart_discards_transaction<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, _) = filled(harness);
     let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
-    let mut copy = bench.restart(copy);
+    let mut copy = harness.restart(copy);
     assert_eq!(expect_ok(copy.content_hash()), hash);
     assert_misuse(copy.step(&all()));
     begin(&mut copy);
     step(&mut copy, &insert(3, 31));
     finish(&mut copy, 4);
-    let mut copy = bench.restart(copy);
-    assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
+    let mut copy = harness.restart(copy);
+    assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 31)]);
 }
 
-fn tables_can_be_created_and_dropped<B: EngineHarness>(bench: &mut B) {
-    let (mut copy, mut log) = filled(bench);
+fn tables_can_be_created_and_dropped<B: EngineHarness>(harness: &mut B) {
+    let (mut copy, mut log) = filled(harness);
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
     step(&mut copy, &one("DROP TABLE t", &[]));
@@ -276,8 +253,8 @@ fn tables_can_be_created_and_dropped<B: EngineHarness>(bench: &mut B) {
     step(&mut copy, &insert(1, 1));
     step(&mut copy, &one("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]));
     log.push(finish(&mut copy, 4));
-    assert_eq!(content(bench, &mut copy), [(1, 1)]);
-    let mut other = bench.fresh();
+    assert_eq!(content(harness, &mut copy), [(1, 1)]);
+    let mut other = harness.fresh();
     expect_ok(other.apply(&log, &[]));
     assert_eq!(expect_ok(other.content_hash()), expect_ok(copy.content_hash()));
     let effect = write(&mut other, 5, insert(2, 2));

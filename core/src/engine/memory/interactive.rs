@@ -27,20 +27,12 @@ impl MemoryEngine {
         Ok(())
     }
 
-    pub(super) fn step_interactive(
-        &mut self,
-        statements: &Transaction,
-    ) -> Result<StepResult, Fault> {
-        let Some(mut interactive) = self.interactive.take() else {
-            return Err(Fault::Misuse {
-                call: "step",
-                state: "no interactive transaction is open",
-            });
-        };
+    pub(super) fn step_interactive(&mut self, step: &Transaction) -> Result<StepResult, Fault> {
+        let mut interactive = self.interactive.take().ok_or(not_open("step"))?;
         interactive.results_left = interactive.limits.result_bytes;
         let mut changes = self.open.take().unwrap_or_default();
         let mut stepped = StepResult::default();
-        for numbered in statements.statements.iter().enumerate() {
+        for numbered in step.statements.iter().enumerate() {
             let before = changes.len();
             match self.run_statement(&mut interactive, numbered, &mut changes) {
                 Ok(rows) => stepped.rows.push(rows),
@@ -66,12 +58,7 @@ impl MemoryEngine {
         (number, statement): (usize, &Statement),
         changes: &mut Vec<Change>,
     ) -> Result<Rows, SqlError> {
-        let too_large = |message: &str| SqlError {
-            kind: SqlErrorKind::TooLarge,
-            code: 0,
-            message: message.to_owned(),
-            statement: number,
-        };
+        let too_large = |message| SqlError { statement: number, ..too_large(message) };
         let rights = interactive.limits.rights;
         let rows = sql::run_one(&mut self.tables, (number, statement), rights, changes)?;
         if encode(changes).len() > interactive.limits.effect_bytes {
@@ -84,16 +71,19 @@ impl MemoryEngine {
     }
 
     pub(super) fn finish_interactive(&mut self) -> Result<ExecuteResult, Fault> {
-        if self.interactive.take().is_none() {
-            return Err(Fault::Misuse {
-                call: "finish",
-                state: "no interactive transaction is open",
-            });
-        }
+        self.interactive.take().ok_or(not_open("finish"))?;
         self.open.take_if(|changes| changes.is_empty());
         let effects = self.open.as_ref().map_or_else(Bytes::new, encode);
         Ok(ExecuteResult { outcomes: vec![Ok(Vec::new())], effects })
     }
+}
+
+fn not_open(call: &'static str) -> Fault {
+    Fault::Misuse { call, state: "no interactive transaction is open" }
+}
+
+pub(super) fn too_large(message: &str) -> SqlError {
+    SqlError { kind: SqlErrorKind::TooLarge, code: 0, message: message.to_owned(), statement: 0 }
 }
 
 fn bytes_of(rows: &Rows) -> usize {

@@ -24,7 +24,7 @@ use super::{
     SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Value, WriteRights,
 };
 use crate::snapshot_read::SnapshotKey;
-use interactive::Interactive;
+use interactive::{Interactive, too_large};
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
 
@@ -113,7 +113,7 @@ impl MemoryEngine {
         {
             self.undo(&commit.changes);
             for (key, value) in commit.metadata.into_iter().rev() {
-                put_metadata(&mut self.metadata, key, value);
+                put(&mut self.metadata, key, value);
             }
             self.at = commit.before;
         }
@@ -140,15 +140,11 @@ impl MemoryEngine {
     /// Serializes the committed content.
     #[must_use]
     pub fn to_file(&self) -> Vec<u8> {
-        let mut committed = self.tables.clone();
-        for change in self.open.iter().flatten().rev() {
-            revert(&mut committed, change);
-        }
-        let bytes = postcard::to_allocvec(&(self.at, committed, &self.metadata));
+        let bytes = postcard::to_allocvec(&(self.at, self.committed_tables(), &self.metadata));
         bytes.unwrap_or_else(|e| unreachable!("content always encodes: {e}"))
     }
 
-    /// Loads a durable copy from the output of [`MemoryEngine::to_file`]. Returns `NotNeeded` if it is
+    /// Loads a durable copy from the output of [`MemoryEngine::to_file`]. Returns `None` if it is
     /// invalid.
     #[must_use]
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
@@ -176,7 +172,8 @@ impl MemoryEngine {
         let mut placed = self.clone();
         placed.kill();
         placed.unsynced.clear();
-        placed.metadata = metadata.iter().map(|note| (note.key, note.value.clone())).collect();
+        placed.metadata =
+            metadata.iter().map(|record| (record.key, record.value.clone())).collect();
         placed.at = at;
         placed
     }
@@ -199,11 +196,13 @@ impl MemoryEngine {
     /// The committed rows of a table.
     #[must_use]
     pub fn table(&self, name: &str) -> BTreeMap<i64, Value> {
+        self.committed_tables().remove(name).unwrap_or_default()
+    }
+
+    fn committed_tables(&self) -> Tables {
         let mut committed = self.tables.clone();
-        for change in self.open.iter().flatten().rev() {
-            revert(&mut committed, change);
-        }
-        committed.remove(name).unwrap_or_default()
+        self.open.iter().flatten().rev().for_each(|change| revert(&mut committed, change));
+        committed
     }
 
     /// Looks up a row, including uncommitted changes.
@@ -212,7 +211,7 @@ impl MemoryEngine {
         self.tables.get(table)?.get(&key)
     }
 
-    /// The rows of a table, including uncommitted changes; `NotNeeded` if the table does not exist.
+    /// The rows of a table, including uncommitted changes; `None` if the table does not exist.
     #[must_use]
     pub fn rows(&self, table: &str) -> Option<&BTreeMap<i64, Value>> {
         self.tables.get(table)
@@ -227,11 +226,8 @@ impl MemoryEngine {
 
     fn discard_open(&mut self) {
         self.interactive = None;
-        if let Some(changes) = self.open.take() {
-            for change in changes.iter().rev() {
-                revert(&mut self.tables, change);
-            }
-        }
+        let changes = self.open.take().unwrap_or_default();
+        changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
     }
 
     /// Silently corrupts a row, as a faulty disk might.
@@ -254,13 +250,9 @@ impl MemoryEngine {
     }
 
     fn take_fault(&mut self) -> Result<(), Fault> {
-        match self.fail.take() {
-            Some(fault) => {
-                self.discard_open();
-                Err(fault)
-            }
-            None => Ok(()),
-        }
+        let Some(fault) = self.fail.take() else { return Ok(()) };
+        self.discard_open();
+        Err(fault)
     }
 
     fn require_no_transaction(&self, call: &'static str) -> Result<(), Fault> {
@@ -278,7 +270,7 @@ impl MemoryEngine {
         let records = &mut self.metadata;
         let previous = metadata.iter().map(|MetadataRecord { key, value }| {
             let value = Some(value.clone()).filter(|value| !value.is_empty());
-            (*key, put_metadata(records, *key, value))
+            (*key, put(records, *key, value))
         });
         let metadata = previous.collect();
         self.unsynced.push(Commit { before: self.at, changes, metadata });
@@ -310,9 +302,8 @@ impl Engine for MemoryEngine {
 
     fn metadata(&mut self) -> Result<Vec<MetadataRecord>, Fault> {
         self.take_fault()?;
-        let note =
-            |(key, value): (&u64, &Bytes)| MetadataRecord { key: *key, value: value.clone() };
-        Ok(self.metadata.iter().map(note).collect())
+        let records = self.metadata.clone().into_iter();
+        Ok(records.map(|(key, value)| MetadataRecord { key, value }).collect())
     }
 
     fn execute(
@@ -333,10 +324,8 @@ impl Engine for MemoryEngine {
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
             let deferred = outcome.is_ok() && !all.is_empty() && bytes + size > limits.effect_bytes;
             if size > limits.effect_bytes {
-                let message = "the effects exceed the size limit of a log entry".to_owned();
-                let kind = SqlErrorKind::TooLarge;
-                let statement = transaction.statements.len();
-                outcome = Err(SqlError { kind, code: 0, message, statement });
+                let error = too_large("the effects exceed the size limit of a log entry");
+                outcome = Err(SqlError { statement: transaction.statements.len(), ..error });
             }
             if outcome.is_err() || deferred {
                 changes.drain(..).rev().for_each(|change| revert(&mut self.tables, &change));
@@ -370,18 +359,14 @@ impl Engine for MemoryEngine {
 
     fn commit(&mut self, at: Position, metadata: &[MetadataRecord]) -> Result<(), Fault> {
         self.take_fault()?;
+        let misuse = |state| Fault::Misuse { call: "commit", state };
         if self.interactive.is_some() {
-            return Err(Fault::Misuse { call: "commit", state: "a transaction is not finished" });
+            return Err(misuse("a transaction is not finished"));
         }
         if at.index <= self.at.index {
-            return Err(Fault::Misuse {
-                call: "commit",
-                state: "the copy is already at or past that position",
-            });
+            return Err(misuse("the copy is already at or past that position"));
         }
-        let open = self.open.take();
-        let changes =
-            open.ok_or(Fault::Misuse { call: "commit", state: "no transaction is open" })?;
+        let changes = self.open.take().ok_or(misuse("no transaction is open"))?;
         self.record_commit(at, changes, metadata);
         Ok(())
     }
@@ -465,65 +450,43 @@ fn decode(at: Position, effects: &Bytes) -> Result<Vec<Change>, Fault> {
 
 /// Applies a change from another copy, after checking that its before-image matches.
 fn apply_change(tables: &mut Tables, at: Position, change: &Change) -> Result<(), Fault> {
-    let conflict = |reason: String| Fault::Conflict { at, reason };
-    match change {
-        Change::Create(table) => match tables.get(table) {
-            Some(_) => Err(conflict(format!("table {table} already exists"))),
-            None => {
-                tables.insert(table.clone(), BTreeMap::new());
-                Ok(())
-            }
-        },
-        Change::Drop(table) => match tables.get(table) {
-            Some(rows) if rows.is_empty() => {
-                tables.remove(table);
-                Ok(())
-            }
-            Some(_) => Err(conflict(format!("table {table} has rows"))),
-            None => Err(conflict(format!("table {table} does not exist"))),
-        },
-        Change::Row { table, key, before, after } => {
-            let rows = tables.get_mut(table);
-            let rows = rows.ok_or_else(|| conflict(format!("table {table} does not exist")))?;
+    let conflict = |reason: String| Err(Fault::Conflict { at, reason });
+    let (Change::Create(table) | Change::Drop(table) | Change::Row { table, .. }) = change;
+    match (change, tables.get_mut(table)) {
+        (Change::Create(_), None) => _ = tables.insert(table.clone(), BTreeMap::new()),
+        (Change::Create(_), Some(_)) => return conflict(format!("table {table} already exists")),
+        (_, None) => return conflict(format!("table {table} does not exist")),
+        (Change::Drop(_), Some(rows)) if rows.is_empty() => _ = tables.remove(table),
+        (Change::Drop(_), Some(_)) => return conflict(format!("table {table} has rows")),
+        (Change::Row { key, before, after, .. }, Some(rows)) => {
             if rows.get(key) != before.as_ref() {
-                return Err(conflict(format!("row {key} of {table} has an unexpected value")));
+                return conflict(format!("row {key} of {table} has an unexpected value"));
             }
-            set(rows, *key, after.clone());
-            Ok(())
+            put(rows, *key, after.clone());
         }
     }
+    Ok(())
 }
 
 /// Reverts the most recently applied change.
 fn revert(tables: &mut Tables, change: &Change) {
     match change {
-        Change::Create(table) => {
-            tables.remove(table);
-        }
-        Change::Drop(table) => {
-            tables.insert(table.clone(), BTreeMap::new());
-        }
+        Change::Create(table) => _ = tables.remove(table),
+        Change::Drop(table) => _ = tables.insert(table.clone(), BTreeMap::new()),
         Change::Row { table, key, before, .. } => {
             if let Some(rows) = tables.get_mut(table) {
-                set(rows, *key, before.clone());
+                put(rows, *key, before.clone());
             }
         }
     }
 }
 
-/// Sets or deletes a metadata record, and returns its previous value.
-fn put_metadata(metadata: &mut Metadata, key: u64, value: Option<Bytes>) -> Option<Bytes> {
+/// Sets or deletes an entry, and returns its previous value.
+fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Option<V> {
     match value {
-        Some(value) => metadata.insert(key, value),
-        None => metadata.remove(&key),
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
     }
-}
-
-fn set(rows: &mut BTreeMap<i64, Value>, key: i64, value: Option<Value>) {
-    match value {
-        Some(value) => rows.insert(key, value),
-        None => rows.remove(&key),
-    };
 }
 
 /// The amount by which a change alters the content checksum.

@@ -7,6 +7,9 @@ use crate::engine::{
     Column, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value, WriteRights,
 };
 
+/// The words of an `INSERT` that follow the table name.
+const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",", "?", ")"];
+
 /// Runs one transaction and records its changes in `changes`, even if it fails.
 pub(super) fn run(
     tables: &mut Tables,
@@ -78,27 +81,14 @@ fn execute_statement(
             changes.push(Change::Drop(table()));
             Ok(Rows::default())
         }
-        ["insert", "into", name, "(", "k", ",", "v", ")", "values", "(", "?", ",", "?", ")"] => {
+        ["insert", "into", name, rest @ ..] if rest == INSERT_TAIL => {
             insert(tables, changes, name, (key(0)?, arg(1)), false)
         }
-        [
-            "insert",
-            "or",
-            or @ ("replace" | "rollback"),
-            "into",
-            name,
-            "(",
-            "k",
-            ",",
-            "v",
-            ")",
-            "values",
-            "(",
-            "?",
-            ",",
-            "?",
-            ")",
-        ] => insert(tables, changes, name, (key(0)?, arg(1)), *or == "replace"),
+        ["insert", "or", or @ ("replace" | "rollback"), "into", name, rest @ ..]
+            if rest == INSERT_TAIL =>
+        {
+            insert(tables, changes, name, (key(0)?, arg(1)), *or == "replace")
+        }
         ["update", name, "set", "v", "=", "?", "where", "k", "=", "?"] => {
             update(tables, changes, name, key(1)?, |_| arg(0))
         }

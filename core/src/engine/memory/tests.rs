@@ -82,10 +82,8 @@ fn apply_and_execute_produce_the_same_content() {
         assert_eq!(other.apply(&[Effect { at: at(index), effects }], &[]), Ok(()));
         assert_eq!(one.content_hash(), other.content_hash());
     }
-    assert_eq!(
-        one.content_hash().unwrap().hash,
-        MemoryEngine::default().content_hash().unwrap().hash
-    );
+    let empty = MemoryEngine::default().content_hash().unwrap().hash;
+    assert_eq!(one.content_hash().unwrap().hash, empty);
 }
 
 #[test]
