@@ -8,8 +8,7 @@ use super::progress::Progress;
 use super::{
     ConfigVersion, Index, LeaderState, Membership, NodeId, Payload, Raft, RoleState, VoterSet,
 };
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::time::Time;
 
@@ -35,7 +34,7 @@ pub enum ChangeError {
     #[error("the leader has not committed an entry of its own term yet")]
     NoOwnEntry,
     /// Another change is in progress.
-    #[error("a change is under way")]
+    #[error("a membership change is in progress")]
     InProgress,
     /// The current membership implements a later configuration version.
     #[error(
@@ -58,7 +57,7 @@ pub enum ChangeError {
     )]
     Malformed,
     /// A leadership transfer is in progress.
-    #[error("the leader is handing over")]
+    #[error("a leadership transfer is in progress")]
     Transferring,
 }
 

@@ -52,15 +52,8 @@ impl Raft {
     /// Whether this node leads, or has heard from a leader within the minimum election timeout. It
     /// then rejects candidates.
     fn has_lease(&self, now: Time) -> bool {
-        match &self.role_state {
-            RoleState::Leader(_) => true,
-            _ => {
-                self.leader.is_some()
-                    && self
-                        .leader_heard
-                        .is_some_and(|heard| now.since(heard) < self.settings.election_min)
-            }
-        }
+        let is_recent = |heard| now.since(heard) < self.settings.election_min;
+        self.is_leader() || (self.leader.is_some() && self.leader_heard.is_some_and(is_recent))
     }
 
     /// Becomes a follower in `term`, with no known leader.
@@ -97,11 +90,8 @@ impl Raft {
 
     /// Recognizes `leader` as the leader of the current term.
     pub(super) fn follow_leader(&mut self, now: Time, leader: NodeId) {
-        assert!(
-            !self.is_leader(),
-            "two leaders in one term: {leader:?} and {:?}",
-            self.settings.node
-        );
+        let me = self.settings.node;
+        assert!(!self.is_leader(), "two leaders in one term: {leader:?} and {me:?}");
         assert!(self.leader.is_none_or(|known| known == leader), "two leaders in one term");
         self.role_state = RoleState::Follower;
         self.leader = Some(leader);
@@ -169,12 +159,9 @@ impl Raft {
         self.role_state =
             RoleState::Candidate { granted: BTreeSet::new(), refused: BTreeSet::new() };
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let body = Body::Vote { last_index, last_term, transfer };
         for voter in self.other_voters() {
-            self.send(
-                voter,
-                Body::Vote { last_index, last_term, transfer },
-                DurabilityBarrier::HardState,
-            );
+            self.send(voter, body.clone(), DurabilityBarrier::HardState);
         }
     }
 
@@ -262,10 +249,6 @@ impl Raft {
         self.send(from, Body::VoteReply { granted }, DurabilityBarrier::HardState);
     }
 
-    pub(super) fn on_vote_reply(&mut self, now: Time, from: NodeId, granted: bool) {
-        self.count_vote(now, from, granted);
-    }
-
     pub(super) fn count_vote(&mut self, now: Time, from: NodeId, granted: bool) {
         let me = self.settings.node;
         let (yes, no) = match &mut self.role_state {
@@ -288,9 +271,9 @@ impl Raft {
         if self.quorum_met(|node| yes.contains(&node)) {
             let membership = self.log.membership();
             sometimes!(membership.is_joint(), ElectedUnderJoint);
-            let half =
-                |half: &VoterSet| 2 * half.voters.intersection(&yes).count() == half.voters.len();
-            sometimes!(half(&membership.incoming), ElectedByTieBreaker);
+            let is_half =
+                |set: &VoterSet| 2 * set.voters.intersection(&yes).count() == set.voters.len();
+            sometimes!(is_half(&membership.incoming), ElectedByTieBreaker);
             self.become_leader(now);
         } else if self.quorum_refused(&no) {
             self.role_state = RoleState::Follower;

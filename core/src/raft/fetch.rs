@@ -132,11 +132,8 @@ impl Raft {
     pub(super) fn trim_window(&mut self) {
         if self.settings.snapshot_data == SnapshotData::External {
             let window = self.settings.limits.window.shared_by(self.local_log_count);
-            self.log.trim(
-                self.durable_index.min(self.commit),
-                window.entries_max,
-                window.bytes_max,
-            );
+            let safe = self.durable_index.min(self.commit);
+            self.log.trim(safe, window.entries_max, window.bytes_max);
         }
     }
 

@@ -7,8 +7,7 @@
 use std::collections::VecDeque;
 
 use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::storage::UnloadedEntries;
 
 /// The entries after a snapshot. Independent of roles, votes and storage.
@@ -88,7 +87,7 @@ impl Log {
         self.offset(index).and_then(|o| self.window.get(o))
     }
 
-    /// The term of the entry at `index`; `NotNeeded` if it is compacted or beyond the end.
+    /// The term of the entry at `index`; `None` if it is compacted or beyond the end.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index <= self.snapshot.index || index > self.last {
             return (index == self.snapshot.index).then_some(self.snapshot.term);
@@ -98,7 +97,7 @@ impl Log {
     }
 
     /// Up to `count_max` entries starting at `from`, limited to `bytes_max` but at least one.
-    /// Returns `NotNeeded` if they are not in memory.
+    /// Returns `None` if they are not in memory.
     pub(super) fn slice(
         &self,
         from: Index,
@@ -123,11 +122,8 @@ impl Log {
 
     /// The current membership: the latest in the log, whether or not it is committed.
     pub(super) fn membership(&self) -> &Membership {
-        &self
-            .memberships
-            .last()
-            .unwrap_or_else(|| unreachable!("the snapshot always has a membership"))
-            .1
+        let latest = self.memberships.last();
+        &latest.unwrap_or_else(|| unreachable!("the snapshot always has a membership")).1
     }
 
     /// The index of the current membership's entry.
@@ -139,12 +135,9 @@ impl Log {
     /// membership if that one has been forgotten.
     pub(super) fn membership_at(&self, index: Index) -> &Membership {
         let mut newest_first = self.memberships.iter().rev().chain(self.past.iter().rev());
-        let found = newest_first.find(|(at, _)| *at <= index);
         let oldest = || self.past.front().or(self.memberships.first());
-        &found
-            .or_else(oldest)
-            .unwrap_or_else(|| unreachable!("the snapshot always has a membership"))
-            .1
+        let found = newest_first.find(|(at, _)| *at <= index).or_else(oldest);
+        &found.unwrap_or_else(|| unreachable!("the snapshot always has a membership")).1
     }
 
     /// Whether `node` appears in any known membership.
@@ -234,9 +227,8 @@ impl Log {
             self.runs.push_front((next, term));
         }
         self.last = self.last.max(snapshot.index);
-        let remaining = self
-            .memberships
-            .split_off(self.memberships.partition_point(|(at, _)| *at <= snapshot.index));
+        let compacted = self.memberships.partition_point(|(at, _)| *at <= snapshot.index);
+        let remaining = self.memberships.split_off(compacted);
         for (at, membership) in std::mem::replace(&mut self.memberships, remaining) {
             if self.past.back().is_none_or(|(_, before)| *before != membership) {
                 self.past.push_back((at, membership));

@@ -45,30 +45,28 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use thiserror::Error;
 
+use crate::faults::{self, Fault};
+use crate::ids::{Generation, LogId};
+use crate::storage::{HardState, RecoveredLog, StorageOp, Window};
+use crate::time::Time;
+use log::Log;
+use outbox::{DurabilityBarrier, Outbox};
+use progress::Progress;
+use read::Reads;
+
+pub use ack_watermark::AckWatermark;
 pub use change::{ChangeError, MembershipChange};
 pub use fetch::UnreadableEntry;
 pub use latency::Latency;
-use log::Log;
-
-pub use ack_watermark::AckWatermark;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
-use outbox::{DurabilityBarrier, Outbox};
-use progress::Progress;
 pub use quorum::Quorum;
 pub use read::ReadError;
-use read::Reads;
 pub use types::{
     Body, ConfigVersion, Entry, Index, LogRead, Membership, Message, NodeId, Payload, ReadId,
     Snapshot, Term, VoterSet, size_of_entry,
 };
-
-use crate::faults;
-use crate::faults::Fault;
-use crate::ids::{Generation, LogId};
-use crate::storage::{HardState, RecoveredLog, StorageOp, Window};
-use crate::time::Time;
 
 /// Maximum size of an entry's data, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -165,7 +163,7 @@ pub enum ProposeError {
     #[error("not the leader")]
     NotLeader,
     /// A leadership transfer is in progress. Retry on the new leader.
-    #[error("the leader is handing over")]
+    #[error("a leadership transfer is in progress")]
     Transferring,
     /// Too many entries are uncommitted, because the quorum or the local disk is too slow.
     #[error("too many entries are waiting to be committed")]
@@ -334,21 +332,21 @@ impl Raft {
         raft
     }
 
-    /// The initial hard state and entries of a new log: a membership with `founder` as sole voter,
+    /// The initial hard state and entries of a new log: a membership with `node` as sole voter,
     /// followed by `data`. They must be durable before the log is announced to any peer.
     #[must_use]
     pub fn bootstrap_log(
-        founder: NodeId,
+        node: NodeId,
         data: Bytes,
         version: ConfigVersion,
     ) -> (HardState, Vec<Entry>) {
         let term = Term(1);
-        let membership = Payload::Membership(Membership::single_voter(founder, version));
+        let membership = Payload::Membership(Membership::single_voter(node, version));
         let entries = vec![
             Entry { index: Index(1), term, payload: membership },
             Entry { index: Index(2), term, payload: Payload::Data(data) },
         ];
-        (HardState { term, vote: Some(founder), commit: Index(2) }, entries)
+        (HardState { term, vote: Some(node), commit: Index(2) }, entries)
     }
 
     /// Handles a message from an authenticated peer.
@@ -393,7 +391,7 @@ impl Raft {
             Body::Vote { last_index, last_term, transfer } => {
                 self.on_vote(now, from, last_index, last_term, transfer);
             }
-            Body::VoteReply { granted } => self.on_vote_reply(now, from, granted),
+            Body::VoteReply { granted } => self.count_vote(now, from, granted),
             Body::Append { prev_index, prev_term, entries, commit } => {
                 self.follow_leader(now, from);
                 self.on_append(from, prev_index, prev_term, entries, commit);
@@ -417,14 +415,11 @@ impl Raft {
 
     /// Runs the timers that are due.
     pub fn tick(&mut self, now: Time) {
-        match &self.role_state {
-            RoleState::Leader(_) => self.tick_leader(now),
-            RoleState::Follower | RoleState::PreCandidate { .. } | RoleState::Candidate { .. } => {
-                if now >= self.election_deadline {
-                    self.reset_election(now);
-                    self.campaign_if_voter(now);
-                }
-            }
+        if self.is_leader() {
+            self.tick_leader(now);
+        } else if now >= self.election_deadline {
+            self.reset_election(now);
+            self.campaign_if_voter(now);
         }
     }
 
@@ -535,10 +530,8 @@ impl Raft {
     /// # Panics
     /// If the log is compacted beyond `base`, which would leave a gap.
     pub fn install_copy(&mut self, generation: Generation, base: Snapshot) {
-        assert!(
-            base.index >= self.log.snapshot().index,
-            "the log is compacted beyond the copy's position"
-        );
+        let compacted = self.log.snapshot().index;
+        assert!(base.index >= compacted, "the log is compacted beyond the copy's position");
         if base.term > self.term {
             // The donor was in a later term, and a log must never end in a term above the current
             // one.
@@ -793,13 +786,8 @@ impl Raft {
 
     /// On the leader, the match indexes of the other active members.
     pub fn active_match_indexes(&self, now: Time) -> impl Iterator<Item = Index> + '_ {
-        let progress = match &self.role_state {
-            RoleState::Leader(leading) => Some(&leading.progress),
-            _ => None,
-        };
-        let active = move |node: NodeId| self.is_active(now, node);
-        let members = progress.into_iter().flatten();
-        members.filter(move |(node, _)| active(**node)).map(|(_, progress)| progress.matched)
+        let members = self.leader_state().into_iter().flat_map(|leading| &leading.progress);
+        members.filter(move |(node, _)| self.is_active(now, **node)).map(|(_, p)| p.matched)
     }
 
     /// The entry at `index`, if it is in memory.
@@ -829,20 +817,13 @@ impl Raft {
     /// On the leader, the match index of `member`.
     #[must_use]
     pub fn matched(&self, member: NodeId) -> Option<Index> {
-        match &self.role_state {
-            RoleState::Leader(leading) => leading.progress.get(&member).map(|p| p.matched),
-            _ => None,
-        }
+        self.progress_of(member).map(|progress| progress.matched)
     }
 
     /// On the leader, the replication statistics of each other member.
     pub fn followers(&self, now: Time) -> impl Iterator<Item = (NodeId, Latency)> + '_ {
-        let leading = match &self.role_state {
-            RoleState::Leader(leading) => Some(leading),
-            _ => None,
-        };
         let last = self.log.last_index();
-        let members = leading.into_iter().flat_map(|leading| &leading.progress);
+        let members = self.leader_state().into_iter().flat_map(|leading| &leading.progress);
         members.map(move |(node, progress)| {
             let behind = last.0.saturating_sub(progress.matched.0);
             (*node, progress.latency.summary(now, behind))
@@ -867,33 +848,24 @@ impl Raft {
     /// leader itself.
     #[must_use]
     pub fn is_active(&self, now: Time, member: NodeId) -> bool {
-        let answered = match &self.role_state {
-            RoleState::Leader(leading) => {
-                leading.progress.get(&member).is_some_and(|p| p.has_responded)
-            }
-            _ => false,
-        };
-        self.counts_as_active(now, member) && (answered || member == self.settings.node)
+        let responded = self.progress_of(member).is_some_and(|progress| progress.has_responded);
+        self.counts_as_active(now, member) && (responded || member == self.settings.node)
     }
 
     /// Like [`Raft::is_active`], but for check-quorum: a member counts as active for a while after
     /// an election or a pause, even without a response.
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
-        let RoleState::Leader(leading) = &self.role_state else { return false };
-        member == self.settings.node
-            || leading
-                .progress
-                .get(&member)
-                .is_some_and(|p| now.since(p.last_active) <= self.settings.election_max)
+        let is_recent = |p: &Progress| now.since(p.last_active) <= self.settings.election_max;
+        self.is_leader()
+            && (member == self.settings.node || self.progress_of(member).is_some_and(is_recent))
     }
 
     /// On the leader, whether `member` is active and had all committed entries at some point within
-    /// the last election timeout. Unlike [`Raft::has_all_committed`], this can hold under continuous
-    /// writes.
+    /// the last election timeout. Unlike [`Raft::has_all_committed`], this can hold under
+    /// continuous writes.
     #[must_use]
     pub fn is_caught_up(&self, now: Time, member: NodeId) -> bool {
-        let RoleState::Leader(leading) = &self.role_state else { return false };
-        let kept_up = leading.progress.get(&member).and_then(|progress| progress.caught_up_at);
+        let kept_up = self.progress_of(member).and_then(|progress| progress.caught_up_at);
         let lately = kept_up.is_some_and(|at| now.since(at) <= self.settings.election_max);
         self.has_all_committed(now, member) || lately && self.is_active(now, member)
     }
@@ -911,6 +883,15 @@ impl Raft {
     #[cfg(quorate_faults)]
     pub fn set_config_tie_breaker(&mut self, node: Option<NodeId>) {
         self.config_tie_breaker = node;
+    }
+
+    fn leader_state(&self) -> Option<&LeaderState> {
+        let RoleState::Leader(leading) = &self.role_state else { return None };
+        Some(leading)
+    }
+
+    fn progress_of(&self, member: NodeId) -> Option<&Progress> {
+        self.leader_state()?.progress.get(&member)
     }
 
     fn is_quorum_alone(&self) -> bool {

@@ -1,9 +1,9 @@
 //! Support for the model checker: a hash of a node's state, and timeouts as explicit events.
 //! Compiled only with the `model` feature, and does not change behaviour.
 //!
-//! In the model the clock is frozen at a time later than any timeout, and [`Raft::trigger_timer`] backdates
-//! timestamps instead. The hash therefore omits timestamps and the RNG. They only decide when a
-//! timer fires and whether a lease has expired, and the model explores both freely.
+//! In the model the clock is frozen at a time later than any timeout, and [`Raft::trigger_timer`]
+//! backdates timestamps instead. The hash therefore omits timestamps and the RNG. They only decide
+//! when a timer fires and whether a lease has expired, and the model explores both freely.
 
 use std::hash::{Hash, Hasher};
 
@@ -29,7 +29,7 @@ pub enum TimerEvent {
 }
 
 impl Raft {
-    /// Adjusts timestamps so that `trigger_timer` has happened. A [`Raft::tick`] at the same `now` then
+    /// Adjusts timestamps so that `event` has happened. A [`Raft::tick`] at the same `now` then
     /// acts on it.
     pub fn trigger_timer(&mut self, now: Time, event: TimerEvent) {
         match (event, &mut self.role_state) {

@@ -3,8 +3,7 @@
 use std::collections::VecDeque;
 
 use super::types::{Body, Index, Message, NodeId, Term};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::storage::StorageOp;
 use crate::time::Time;
 
@@ -52,7 +51,7 @@ struct HeldMessage {
 
 /// Pending storage operations and outgoing messages.
 #[cfg_attr(feature = "model", derive(Clone))]
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Outbox {
     ops: Vec<StorageOp>,
     /// The sequence number of the batch being assembled.
@@ -67,20 +66,12 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn new() -> Self {
-        Self {
-            ops: Vec::new(),
-            next_batch: 1,
-            durable: 0,
-            state_batch: 0,
-            log_batch: 0,
-            pending_batches: VecDeque::new(),
-            held: VecDeque::new(),
-            ready: VecDeque::new(),
-        }
+        Self { next_batch: 1, ..Self::default() }
     }
 
-    /// Queues a hard state write. If `blocks_messages`, the term or vote has changed and later messages wait
-    /// for the write. No message waits for the commit index, which is only a lower bound.
+    /// Queues a hard state write. If `blocks_messages`, the term or vote has changed and later
+    /// messages wait for the write. No message waits for the commit index, which is only a lower
+    /// bound.
     pub(super) fn write_state(&mut self, op: StorageOp, blocks_messages: bool) {
         // Order matters: a commit index must not become durable before its entries, nor entries
         // before their term. So only an immediately preceding hard state can be replaced.
@@ -138,8 +129,8 @@ impl Outbox {
     }
 
     /// Finds a held message that `message` can replace: one for the same peer and batch that is
-    /// also a heartbeat reply, or that is identical once [`HELD_DEDUP_THRESHOLD`] are held. This bounds memory
-    /// when a disk hangs while heartbeats, retransmissions and elections continue.
+    /// also a heartbeat reply, or that is identical once [`HELD_DEDUP_THRESHOLD`] are held. This
+    /// bounds memory when a disk hangs while heartbeats, retransmissions and elections continue.
     fn find_replaceable(
         &mut self,
         to: NodeId,
@@ -186,8 +177,7 @@ impl Outbox {
             batch.unwrap_or_else(|| unreachable!("a completion must match a batch in flight"));
         assert_eq!(batch.ticket, ticket, "batches must complete in order");
         self.durable = ticket.sequence;
-        while self.held.front().is_some_and(|held| held.until <= self.durable) {
-            let Some(held) = self.held.pop_front() else { break };
+        while let Some(held) = self.held.pop_front_if(|held| held.until <= self.durable) {
             self.ready.push_back((held.to, held.message));
         }
         batch.last

@@ -41,7 +41,8 @@ pub(super) struct Progress {
     pub in_flight: usize,
     /// When the member last responded.
     pub last_active: Time,
-    /// Whether the member has responded in this term. Until then, `last_active` is only a grace period.
+    /// Whether the member has responded in this term. Until then, `last_active` is only a grace
+    /// period.
     pub has_responded: bool,
     /// The highest heartbeat round acknowledged.
     pub round: u64,
@@ -93,9 +94,7 @@ impl Progress {
         self.latency.acknowledged(now, matched);
         self.stalled_since = None;
         self.in_flight = self.in_flight.saturating_sub(1);
-        if matched > self.matched {
-            self.matched = matched;
-        }
+        self.matched = self.matched.max(matched);
         self.next = self.next.max(self.matched.next());
         match self.state {
             ProgressState::Probe { .. } => self.replicate(),
@@ -125,17 +124,12 @@ impl Progress {
     /// Handles the rejection of an append after index `prev`. `hint` is the highest index at which
     /// the logs may match. Returns `false` if the rejection is stale.
     pub(super) fn on_rejected(&mut self, prev: Index, hint: Index) -> bool {
-        match self.state {
-            ProgressState::Replicate | ProgressState::Read { .. } if prev <= self.matched => {
-                return false;
-            }
-            ProgressState::Replicate | ProgressState::Read { .. } => {}
-            ProgressState::Probe { .. } | ProgressState::Install { .. }
-                if prev.next() != self.next =>
-            {
-                return false;
-            }
-            ProgressState::Probe { .. } | ProgressState::Install { .. } => {}
+        let is_stale = match self.state {
+            ProgressState::Replicate | ProgressState::Read { .. } => prev <= self.matched,
+            ProgressState::Probe { .. } | ProgressState::Install { .. } => prev.next() != self.next,
+        };
+        if is_stale {
+            return false;
         }
         self.next = hint.min(prev.previous()).max(self.matched).next();
         self.state = ProgressState::Probe { sent: None };

@@ -6,8 +6,7 @@
 //! membership needs a quorum of both voter sets.
 
 use super::types::{Index, Membership, NodeId, VoterSet};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 
 /// Evaluates quorums of one or two voter sets.
 #[derive(Clone, Copy, Debug)]
@@ -47,11 +46,8 @@ impl<'a> Quorum<'a> {
     /// The highest index that a quorum has stored, given each voter's match index.
     #[must_use]
     pub fn index(&self, match_index: impl Fn(NodeId) -> Index) -> Index {
-        let candidates = self.counted_nodes().map(&match_index);
-        candidates
-            .filter(|index| self.is_met(|node| match_index(node) >= *index))
-            .max()
-            .unwrap_or(Index::ZERO)
+        let is_stored = |index: &Index| self.is_met(|node| match_index(node) >= *index);
+        self.counted_nodes().map(&match_index).filter(is_stored).max().unwrap_or(Index::ZERO)
     }
 
     fn counted_nodes(&self) -> impl Iterator<Item = NodeId> {

@@ -5,8 +5,7 @@ use super::{
     Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Quorum, Raft,
     RoleState, Snapshot, SnapshotData, Term, size_of_entry,
 };
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::storage::StorageOp;
 use crate::time::Time;
@@ -197,8 +196,7 @@ impl Raft {
 
     /// Sends `to` the entries that it lacks, up to the in-flight limit. With `even_empty`, sends
     /// the commit index even if there are no entries.
-    pub(super) fn send_entries(&mut self, now: Time, to: NodeId, even_empty: bool) {
-        let mut even_empty = even_empty;
+    pub(super) fn send_entries(&mut self, now: Time, to: NodeId, mut even_empty: bool) {
         loop {
             let (commit, last) = (self.commit, self.log.last_index());
             let limits = self.settings.limits;
@@ -265,10 +263,8 @@ impl Raft {
     }
 
     pub(super) fn tick_leader(&mut self, now: Time) {
-        let overdue = self
-            .outbox
-            .waiting_since()
-            .is_some_and(|since| now.since(since) >= self.settings.election_max);
+        let is_overdue = |since| now.since(since) >= self.settings.election_max;
+        let overdue = self.outbox.waiting_since().is_some_and(is_overdue);
         let beat = self.next_heartbeat(now);
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         if now >= leading.heartbeat {

@@ -114,11 +114,8 @@ impl Checks {
         match body {
             Body::Vote { .. } => assert_eq!((state.term, state.vote), (*term, Some(from))),
             Body::VoteReply { granted: true } => {
-                assert_eq!(
-                    (state.term, state.vote),
-                    (*term, Some(to)),
-                    "a vote was granted before it was durable"
-                );
+                let voted = (state.term, state.vote);
+                assert_eq!(voted, (*term, Some(to)), "a vote was granted before it was durable");
             }
             Body::Appended { matched } if *matched > raft.snapshot().index => {
                 let known = host.durable_term(*matched);

@@ -17,11 +17,8 @@ fn pre_vote_changes_no_state() {
     net.timeout(A);
     net.deliver(A, B);
     assert!(matches!(net.wire(B, A)[..], [Body::PreVoteReply { granted: true, .. }]));
-    assert_eq!(
-        net.raft(B).next_timeout(),
-        waits_until,
-        "a pre-vote must not reset the election timer"
-    );
+    let deadline = net.raft(B).next_timeout();
+    assert_eq!(deadline, waits_until, "a pre-vote must not reset the election timer");
     for node in [A, B] {
         assert_eq!((net.raft(node).term(), net.raft(node).vote()), (Term(1), None));
         assert_eq!(net.unwritten(node), 0);
@@ -38,8 +35,7 @@ fn pre_vote_changes_no_state() {
 #[test]
 fn pre_vote_replies_do_not_count_as_votes() {
     let mut net = Net::of(&[A, B, C]);
-    net.advance_clock(1000);
-    net.timeout(A);
+    net.campaign(A);
     net.deliver(A, B);
     net.deliver(B, A);
     net.persist(A);
@@ -61,8 +57,7 @@ fn vote_does_not_count_as_a_pre_vote() {
         net.inject(from, A, Message { term: Term(term), body });
     };
     let yes = |next| Body::PreVoteReply { next: Term(next), granted: true };
-    net.advance_clock(1000);
-    net.timeout(A);
+    net.campaign(A);
     deliver(&mut net, B, 1, yes(2));
     deliver(&mut net, C, 1, yes(2));
     net.persist(A);
@@ -80,8 +75,7 @@ fn vote_does_not_count_as_a_pre_vote() {
 fn with_slow_vote() -> Net {
     let mut net = Net::of(&[A, B, C]);
     net.crash(C, 0);
-    net.advance_clock(1000);
-    net.timeout(A);
+    net.campaign(A);
     net.deliver(A, B);
     net.deliver(B, A);
     net.persist(A);
@@ -104,8 +98,7 @@ fn slow_vote_still_counts_in_its_term() {
 fn votes_from_before_a_restart_are_ignored() {
     let mut net = with_slow_vote();
     // The node may have led in that term, and lost the entries that it appended.
-    net.crash(A, 0);
-    net.restart(A);
+    net.reboot(A);
     net.timeout(A);
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::PreCandidate, Term(2)));
     for voter in [B, C] {
@@ -140,8 +133,7 @@ fn follower_in_a_higher_term_responds_to_a_stale_leader() {
         if probe == "heartbeat" {
             net.tick(A);
         }
-        net.deliver_all(A, C);
-        net.deliver_all(C, A);
+        net.round_trip(A, C);
         assert_eq!((net.raft(A).term(), net.raft(A).role()), (Term(7), Role::Follower), "{probe}");
         net.run(3000);
         let leader = net.leader().expect("a new leader is elected");
@@ -159,8 +151,7 @@ fn rejected_pre_vote_teaches_the_current_term() {
     net.heal();
     assert!(net.raft(C).term() < net.raft(B).term());
     net.timeout(C);
-    net.deliver_all(C, B);
-    net.deliver_all(B, C);
+    net.round_trip(C, B);
     assert_eq!(net.raft(C).term(), net.raft(B).term());
     net.run(3000);
     assert_eq!(net.leader(), Some(B), "the node with the longer log must win");
@@ -210,11 +201,8 @@ fn node_that_cannot_receive_does_not_livelock_elections() {
     let term = net.raft(A).term();
     net.run(5000);
     assert!(net.raft(D).campaigns() > 5);
-    assert_eq!(
-        (net.leader(), net.raft(A).term()),
-        (Some(A), term),
-        "the leader must be undisturbed"
-    );
+    let leadership = (net.leader(), net.raft(A).term());
+    assert_eq!(leadership, (Some(A), term), "the leader must be undisturbed");
     net.crash(A, 0);
     for _ in 0..30 {
         // Node d campaigns more often than the other nodes time out.
@@ -258,8 +246,7 @@ fn vote_is_repeated_only_for_the_same_candidate() {
         net.lose_everything();
         if round == 1 {
             // The vote also survives a restart.
-            net.crash(B, 0);
-            net.restart(B);
+            net.reboot(B);
         }
     }
     assert_eq!(net.host(B).disk().hard_state.vote, Some(A));
@@ -294,8 +281,7 @@ fn candidate_with_an_outdated_log_gets_no_vote() {
 fn node_with_a_corrupt_log_abstains() {
     reaches!(VoterAbstains);
     let mut net = Net::with_leader(&[A, B, C], &[]);
-    net.propose(A, "kept").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "kept");
     net.crash(C, 0);
     net.hosts.get_mut(&C).unwrap().damage();
     net.restart(C);
@@ -306,12 +292,7 @@ fn node_with_a_corrupt_log_abstains() {
     assert!(!net.raft(A).is_active(net.now, C));
     // The node also stays silent when a restore installs a new copy.
     let at = net.raft(C).commit();
-    let base = Snapshot {
-        index: at,
-        term: net.raft(C).term_at(at).expect("the entry is in the log"),
-        membership: net.raft(C).membership_at(at).clone(),
-        data: Bytes::new(),
-    };
+    let base = snapshot_at(net.raft(C), at);
     net.with(C, |raft, _| raft.install_copy(Generation(9), base));
     while net.persist(C) {}
     assert_eq!(net.wire(C, A), [], "an abstaining node must not acknowledge");

@@ -303,12 +303,8 @@ impl Explorer {
                 return;
             }
         }
-        let nodes: Vec<String> = self
-            .net
-            .hosts
-            .iter()
-            .map(|(id, host)| super::show::state(*id, host.raft.as_ref().unwrap()))
-            .collect();
+        let state = |id| super::show::state(id, self.net.raft(id));
+        let nodes: Vec<String> = self.net.nodes().into_iter().map(state).collect();
         panic!("{}:\n{}", self.convergence_problem().unwrap_or_default(), nodes.join("\n"));
     }
 
@@ -365,10 +361,8 @@ fn explore(seeds: std::ops::Range<u64>) {
         "copy",
     ];
     for mark in expected {
-        assert!(
-            marks.get(mark).is_some_and(|n| *n > 50),
-            "insufficient coverage of {mark}: {marks:?}"
-        );
+        let is_covered = marks.get(mark).is_some_and(|n| *n > 50);
+        assert!(is_covered, "insufficient coverage of {mark}: {marks:?}");
     }
     assert!(led_terms > 1000, "only {led_terms} terms had a leader");
 }

@@ -1,6 +1,6 @@
 //! Tests of logs with external snapshot data. A follower acknowledges nothing that its copy lacks.
 
-use super::net::{A, B, C, Net};
+use super::net::*;
 use crate::ids::Generation;
 use crate::marks::reaches;
 use crate::raft::*;
@@ -52,8 +52,7 @@ fn installed_copy_is_acknowledged_only_once_durable() {
     assert_eq!(net.raft(C).commit(), net.raft(A).commit());
     assert_eq!(net.host(C).disk().copy, Some(Generation(2)));
     assert_eq!(net.host(C).disk().snapshot, base);
-    let index = net.propose(A, "four").unwrap();
-    net.run_until_idle();
+    let index = net.replicate(A, "four");
     assert_eq!(net.raft(C).last_index(), index);
 }
 
@@ -74,18 +73,13 @@ fn crash_during_install_never_leaves_the_log_ahead_of_the_copy() {
 fn copy_within_the_log_keeps_later_entries() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
     net.snapshot_data = SnapshotData::External;
-    net.crash(C, 0);
-    net.restart(C);
+    net.reboot(C);
     net.run_until_idle();
     for text in ["one", "two", "three"] {
-        net.propose(A, text).unwrap();
-        net.run_until_idle();
+        net.replicate(A, text);
     }
     let last = net.raft(C).last_index();
-    let at = last.previous();
-    let term = net.raft(C).entry(at).unwrap().term;
-    let membership = net.raft(C).membership_at(at).clone();
-    let base = Snapshot { index: at, term, membership, data: Bytes::new() };
+    let base = snapshot_at(net.raft(C), last.previous());
     net.with(C, |raft, _| raft.install_copy(Generation(5), base));
     net.run_until_idle();
     assert_eq!(net.raft(C).last_index(), last);
@@ -99,8 +93,7 @@ fn copy_from_a_later_term_advances_the_term() {
     net.isolate(C);
     net.with(A, |raft, now| raft.become_follower(now, Term(9)));
     net.elect(A);
-    net.propose(A, "of a later term").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "of a later term");
     net.compact(A);
     let base = net.raft(A).snapshot().clone();
     assert!(net.raft(C).term() < base.term);
@@ -118,8 +111,7 @@ fn all_external() -> Net {
     let mut net = Net::of(&[A, B, C]);
     net.snapshot_data = SnapshotData::External;
     for node in [A, B, C] {
-        net.crash(node, 0);
-        net.restart(node);
+        net.reboot(node);
     }
     net.elect(A);
     net.run(100);
@@ -138,8 +130,7 @@ fn appends(net: &Net, node: NodeId) -> Vec<(usize, Index)> {
 #[test]
 fn next_entry_carries_the_commit_index() {
     let mut net = all_external();
-    let first = net.propose(A, "one").unwrap();
-    net.run_until_idle();
+    let first = net.replicate(A, "one");
     assert_eq!(net.raft(A).commit(), first);
     assert!(net.raft(B).commit() < first, "the commit index gets no message of its own");
     net.propose(A, "two").unwrap();
@@ -151,8 +142,7 @@ fn next_entry_carries_the_commit_index() {
 #[test]
 fn commit_index_is_sent_once_after_a_delay_when_idle() {
     let mut net = all_external();
-    let index = net.propose(A, "one").unwrap();
-    net.run_until_idle();
+    let index = net.replicate(A, "one");
     assert_eq!(net.raft(A).next_timeout(), net.now + COMMIT_NOTIFY_DELAY);
     net.advance_clock(1);
     net.tick(A);

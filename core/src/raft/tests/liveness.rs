@@ -11,14 +11,11 @@ fn pre_vote_from_a_lower_term_counts() {
     let mut net = Net::with_leader(&[C, A], &[B]);
     net.cut(C, B);
     net.cut(A, B);
-    net.change(C, change(&[A, B, C], &[], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(C, change(&[A, B, C], &[], 2));
     net.crash(C, 0);
     net.heal();
-    net.advance_clock(1000);
-    net.timeout(A);
-    net.deliver_all(A, B);
-    net.deliver_all(B, A);
+    net.campaign(A);
+    net.round_trip(A, B);
     net.persist(A);
     net.lose_everything();
     assert_eq!((net.raft(A).term(), net.raft(A).role()), (Term(3), Role::Candidate));
@@ -48,10 +45,8 @@ fn self_removal_completes_after_a_partition() {
     net.heal();
     net.run(3000);
     assert_eq!(net.leader(), Some(B));
-    assert_eq!(
-        *net.raft(B).membership(),
-        Membership { version: ConfigVersion(2), ..membership(&[B], &[]) }
-    );
+    let expected = Membership { version: ConfigVersion(2), ..membership(&[B], &[]) };
+    assert_eq!(*net.raft(B).membership(), expected);
 }
 
 #[test]
@@ -79,8 +74,7 @@ fn restarting_tie_breaker_does_not_disrupt_the_other_voter() {
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
     net.run_until_idle();
     let term = net.raft(B).term();
-    net.crash(A, 0);
-    net.restart(A);
+    net.reboot(A);
     net.heal();
     net.with(B, |raft, now| raft.link_open(now, A));
     net.run(3000);
@@ -91,8 +85,7 @@ fn restarting_tie_breaker_does_not_disrupt_the_other_voter() {
 fn tie_breaker_of_two_is_elected_alone() {
     let mut net = Net::with_leader(&[A, B], &[]);
     net.crash(B, 0);
-    net.crash(A, 0);
-    net.restart(A);
+    net.reboot(A);
     net.run(ELECTION_MAX_MS + 10);
     assert_eq!(net.leader(), Some(A));
 }
@@ -100,8 +93,7 @@ fn tie_breaker_of_two_is_elected_alone() {
 #[test]
 fn sole_voter_leads_immediately_after_restart() {
     let mut net = Net::with_leader(&[A], &[]);
-    net.crash(A, 0);
-    net.restart(A);
+    net.reboot(A);
     net.run(5);
     assert_eq!(net.leader(), Some(A));
 }
@@ -176,8 +168,7 @@ fn change_completes_or_reverts_after_a_leader_restart() {
 #[test]
 fn removed_node_that_keeps_campaigning_is_harmless() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
-    net.change(A, change(&[A, B], &[], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[A, B], &[], 2));
     let term = net.raft(A).term();
     assert!(net.raft(C).membership().is_joint(), "c never receives the entry that removes it");
     net.run(10_000);
@@ -196,8 +187,7 @@ fn removed_node_that_keeps_campaigning_is_harmless() {
 #[test]
 fn unresponsive_learners_block_nothing() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
-    net.change(A, change(&[A, B, C], &[D, E], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[A, B, C], &[D, E], 2));
     for number in 0..20 {
         let index = net.propose(A, &format!("{number}")).unwrap();
         net.run(100);

@@ -7,16 +7,13 @@ use crate::marks::reaches;
 #[test]
 fn change_requires_a_commit_in_the_current_term() {
     let mut net = Net::of(&[A, B, C]);
-    net.advance_clock(1000);
-    net.timeout(A);
+    net.campaign(A);
     net.run_until_idle_stalling(&[]);
     let learner = change(&[A, B, C], &[D], 2);
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
     net.deliver_all(A, B);
     net.persist(B);
-    net.deliver_all(B, C);
-    net.persist(C);
-    net.deliver_all(C, B);
+    net.persisted_round_trip(B, C);
     assert!(net.raft(B).is_leader() && !net.raft(B).is_established_leader());
     assert_eq!(net.change(B, learner.clone()), Err(ChangeError::NoOwnEntry));
     net.run_until_idle();
@@ -38,25 +35,21 @@ fn membership_applies_on_append_and_reverts_on_truncation() {
         assert!(net.raft(node).membership_index() > net.raft(node).commit());
     }
     // Node b crashes before the entry is durable and loses it. On a it survives a restart.
-    net.crash(B, 0);
-    net.restart(B);
+    net.reboot(B);
     assert_eq!(*net.raft(B).membership(), old);
-    net.crash(A, 0);
-    net.restart(A);
+    net.reboot(A);
     assert!(net.raft(A).membership().is_joint());
     // A new leader that never saw the entry truncates it.
     net.cut(A, B);
     net.elect(C);
-    net.propose(C, "instead").unwrap();
-    net.run_until_idle();
+    net.replicate(C, "instead");
     net.heal();
     net.run(1000);
     for node in [A, B, C, D] {
         assert_eq!(*net.raft(node).membership(), old, "{node:?}");
         assert_eq!(net.raft(node).membership_index(), Index(1));
     }
-    net.crash(A, 0);
-    net.restart(A);
+    net.reboot(A);
     assert_eq!(*net.raft(A).membership(), old);
 }
 
@@ -116,8 +109,7 @@ fn learner_votes_because_it_may_have_been_promoted() {
     // {a, b} to {a, b, c}: c receives neither entry and a crashes, so b needs c's vote.
     let mut net = Net::with_leader(&[A, B], &[C]);
     net.cut(A, C);
-    net.change(A, change(&[A, B, C], &[], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[A, B, C], &[], 2));
     net.crash(A, 0);
     assert!(!net.raft(C).membership().is_voter(C));
     net.heal();
@@ -132,8 +124,7 @@ fn learner_survives_changes_and_never_counts() {
     net.change(A, change(&[A, B], &[C, D], 2)).unwrap();
     net.add(D);
     net.run_until_idle();
-    net.change(A, change(&[B, A], &[C, D], 3)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[B, A], &[C, D], 3));
     for node in [A, B, C, D] {
         let membership = net.raft(node).membership();
         assert!(!membership.is_joint() && membership.learners.contains(&C));
@@ -142,8 +133,7 @@ fn learner_survives_changes_and_never_counts() {
     }
     // Node b is now the tie-breaker, so a and both learners are not a quorum.
     net.cut(A, B);
-    let index = net.propose(A, "x").unwrap();
-    net.run_until_idle();
+    let index = net.replicate(A, "x");
     assert_eq!(net.copies(index, net.raft(A).term()), 3);
     assert!(net.raft(A).commit() < index);
     // Learners never campaign.
@@ -162,8 +152,7 @@ fn unreachable_or_lagging_learner_is_not_promoted() {
     net.run(2000);
     assert_eq!(net.change(A, promote()), Err(ChangeError::NotCaughtUp(C)));
     // The learner responds but lacks committed entries.
-    net.propose(A, "x").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "x");
     net.cut.clear();
     net.run_stalling(500, &[C]);
     assert!(net.raft(A).is_active(net.now, C));
@@ -212,19 +201,13 @@ fn leader_commits_its_own_removal_without_counting_itself() {
     net.persist(A);
     net.cut(A, D);
     for node in [B, C] {
-        net.deliver_all(A, node);
-        net.persist(node);
-        net.deliver_all(node, A);
+        net.persisted_round_trip(A, node);
     }
-    assert!(
-        !net.raft(A).membership().is_voter(A),
-        "the joint entry is committed, the next appended"
-    );
+    let is_voter = net.raft(A).membership().is_voter(A);
+    assert!(!is_voter, "the joint entry is committed, the next appended");
     net.persist(A);
     net.lose(A, C);
-    net.deliver_all(A, B);
-    net.persist(B);
-    net.deliver_all(B, A);
+    net.persisted_round_trip(A, B);
     // Nodes a and b have the entry, but only b is among the three new voters.
     assert!(net.raft(A).membership_index() > net.raft(A).commit());
     assert!(net.raft(A).is_leader());
@@ -247,11 +230,8 @@ fn transfer_to_a_removed_node_or_learner_is_rejected() {
     assert_eq!(to(&mut net, A), Err(TransferError::NotVoter));
     net.change(A, change(&[A, B, C], &[E], 2)).unwrap();
     assert!(net.raft(A).membership().is_joint());
-    assert_eq!(
-        to(&mut net, D),
-        Err(TransferError::NotVoter),
-        "d is only in the outgoing voter set"
-    );
+    let result = to(&mut net, D);
+    assert_eq!(result, Err(TransferError::NotVoter), "d is only in the outgoing voter set");
     net.run_until_idle();
     assert_eq!(to(&mut net, D), Err(TransferError::NotVoter));
     assert!(!net.raft(A).is_transferring());
@@ -275,10 +255,8 @@ fn moving_an_absent_tie_breaker_does_not_split_the_cluster() {
     net.change(B, change(&[B, A, C, D], &[], 2)).unwrap();
     net.cut(B, D);
     net.run_until_idle();
-    assert!(
-        net.raft(B).membership().is_joint(),
-        "b and c are half of the old voters, without the tie-breaker"
-    );
+    let is_joint = net.raft(B).membership().is_joint();
+    assert!(is_joint, "b and c are half of the old voters, without the tie-breaker");
     net.cut.retain(|(from, to)| [*from, *to].contains(&A));
     net.with(B, |raft, now| raft.link_open(now, D));
     net.run_until_idle();
@@ -309,8 +287,7 @@ fn absent_tie_breaker_of_two_cannot_be_moved() {
 #[test]
 fn change_with_an_older_config_version_is_rejected() {
     let mut net = Net::with_leader(&[A, B, C], &[D]);
-    net.change(A, change(&[A, B, C], &[], 5)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[A, B, C], &[], 5));
     let older = net.change(A, change(&[A, B], &[], 4));
     let (requested, current) = (ConfigVersion(4), ConfigVersion(5));
     assert_eq!(older, Err(ChangeError::OldVersion { requested, current }));

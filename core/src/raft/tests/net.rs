@@ -116,6 +116,12 @@ pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> Me
     }
 }
 
+/// The external snapshot of a copy that has applied the entries up to `index`.
+pub(super) fn snapshot_at(raft: &Raft, index: Index) -> Snapshot {
+    let term = raft.term_at(index).expect("the entry is in the log");
+    Snapshot { index, term, membership: raft.membership_at(index).clone(), data: Bytes::new() }
+}
+
 /// Takes the newly committed entries, from memory or else from disk.
 fn committed(raft: &mut Raft, disk: &Recovered) -> Vec<Entry> {
     if raft.settings.snapshot_data == SnapshotData::Inline {
@@ -280,11 +286,8 @@ impl Net {
             };
             self.checks.applied(snapshot.index, host.state);
             if let Some(lines) = &mut lines {
-                lines.push(format!(
-                    "{} takes over the state at {}",
-                    show::name(node),
-                    snapshot.index
-                ));
+                let (name, index) = (show::name(node), snapshot.index);
+                lines.push(format!("{name} restores the snapshot at {index}"));
             }
         }
         for entry in committed {
@@ -315,6 +318,12 @@ impl Net {
         });
     }
 
+    /// Lets every lease expire, then fires the node's election timeout.
+    pub(super) fn campaign(&mut self, node: NodeId) {
+        self.advance_clock(1000);
+        self.timeout(node);
+    }
+
     /// Delivers the oldest message from `from` to `to`. Returns whether there was one.
     pub(super) fn deliver(&mut self, from: NodeId, to: NodeId) -> bool {
         let Some(message) = self.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front) else {
@@ -329,6 +338,19 @@ impl Net {
         for _ in 0..self.wires.get(&(from, to)).map_or(0, VecDeque::len) {
             self.deliver(from, to);
         }
+    }
+
+    /// Delivers the messages from `from` to `to`, and then the responses.
+    pub(super) fn round_trip(&mut self, from: NodeId, to: NodeId) {
+        self.deliver_all(from, to);
+        self.deliver_all(to, from);
+    }
+
+    /// Like [`Net::round_trip`], but `to` persists one batch before it responds.
+    pub(super) fn persisted_round_trip(&mut self, from: NodeId, to: NodeId) {
+        self.deliver_all(from, to);
+        self.persist(to);
+        self.deliver_all(to, from);
     }
 
     /// Delivers an arbitrary message, bypassing the queues.
@@ -400,9 +422,7 @@ impl Net {
         if index < wanted || index < self.raft(node).snapshot().index {
             return false;
         }
-        let term = raft.term_at(index).expect("the entry is in the log");
-        let membership = raft.membership_at(index).clone();
-        let base = Snapshot { index, term, membership, data: Bytes::new() };
+        let base = snapshot_at(raft, index);
         self.with(node, |raft, _| raft.install_copy(Generation(2), base));
         true
     }
@@ -560,6 +580,12 @@ impl Net {
         self.with(node, |_, _| ());
     }
 
+    /// Crashes and restarts a node, losing its pending operations.
+    pub(super) fn reboot(&mut self, node: NodeId) {
+        self.crash(node, 0);
+        self.restart(node);
+    }
+
     /// Crashes and restarts every node, losing all pending operations.
     pub(super) fn restart_all(&mut self) {
         for node in self.nodes() {
@@ -582,6 +608,19 @@ impl Net {
     pub(super) fn propose(&mut self, node: NodeId, text: &str) -> Result<Index, ProposeError> {
         let data = Bytes::copy_from_slice(text.as_bytes());
         self.with(node, |raft, _| raft.propose(data)).map(|(index, _)| index)
+    }
+
+    /// Proposes `text` on `node`, which must accept it, and runs until the network is idle.
+    pub(super) fn replicate(&mut self, node: NodeId, text: &str) -> Index {
+        let index = self.propose(node, text).unwrap();
+        self.run_until_idle();
+        index
+    }
+
+    /// Starts a change on `node`, which must accept it, and runs until the network is idle.
+    pub(super) fn reconfigure(&mut self, node: NodeId, change: MembershipChange) {
+        self.change(node, change).unwrap();
+        self.run_until_idle();
     }
 
     pub(super) fn change(

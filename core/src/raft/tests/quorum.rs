@@ -29,16 +29,12 @@ fn voter_sets(universe: u8) -> Vec<VoterSet> {
 }
 
 fn joint(outgoing: &VoterSet, incoming: &VoterSet) -> Membership {
-    Membership {
-        incoming: incoming.clone(),
-        outgoing: Some(outgoing.clone()),
-        learners: BTreeSet::new(),
-        version: ConfigVersion(1),
-    }
+    let (incoming, outgoing) = (incoming.clone(), Some(outgoing.clone()));
+    Membership { incoming, outgoing, learners: BTreeSet::new(), version: ConfigVersion(1) }
 }
 
-fn met(half: &VoterSet, bits: u8) -> bool {
-    Quorum::of_voter_set(half).is_met(|node| bits & bit(node) != 0)
+fn met(set: &VoterSet, bits: u8) -> bool {
+    Quorum::of_voter_set(set).is_met(|node| bits & bit(node) != 0)
 }
 
 fn joint_met(membership: &Membership, bits: u8) -> bool {
@@ -46,38 +42,38 @@ fn joint_met(membership: &Membership, bits: u8) -> bool {
 }
 
 /// A truth table: bit `s` is set if the node set with mask `s` is a quorum.
-fn table(half: &VoterSet) -> u128 {
-    (0..128).filter(|s| met(half, *s)).fold(0, |table, s| table | 1 << s)
+fn table(set: &VoterSet) -> u128 {
+    (0..128).filter(|s| met(set, *s)).fold(0, |table, s| table | 1 << s)
 }
 
 #[test]
 fn quorum_is_a_majority_or_half_with_the_tie_breaker() {
-    for half in voter_sets(0x7f) {
-        let size = half.voters.len();
+    for set in voter_sets(0x7f) {
+        let size = set.voters.len();
         for bits in 0..128 {
-            let agree = nodes(bits).intersection(&half.voters).count();
-            let tie = half.tie_breaker.is_some_and(|tie| bits & bit(tie) != 0);
+            let agree = nodes(bits).intersection(&set.voters).count();
+            let tie = set.tie_breaker.is_some_and(|tie| bits & bit(tie) != 0);
             let enough = agree * 2 > size || (agree * 2 == size && tie);
-            assert_eq!(met(&half, bits), enough, "{half:?} with {:?}", nodes(bits));
+            assert_eq!(met(&set, bits), enough, "{set:?} with {:?}", nodes(bits));
         }
     }
 }
 
 #[test]
 fn any_two_quorums_of_one_membership_intersect() {
-    for half in voter_sets(0x7f) {
-        for one in (0..128).filter(|s| met(&half, *s)) {
+    for set in voter_sets(0x7f) {
+        for one in (0..128).filter(|s| met(&set, *s)) {
             // A disjoint quorum would be a subset of the complement.
-            assert!(!met(&half, !one & 0x7f), "{half:?}: {one:b} and its complement");
+            assert!(!met(&set, !one & 0x7f), "{set:?}: {one:b} and its complement");
         }
     }
 }
 
 #[test]
 fn superset_of_a_quorum_is_a_quorum() {
-    for half in voter_sets(0x7f) {
+    for set in voter_sets(0x7f) {
         for (bits, one_more) in (0..128).flat_map(|s| (0..7).map(move |i| (s, s | 1 << i))) {
-            assert!(!met(&half, bits) || met(&half, one_more), "{half:?}: {bits:b}, {one_more:b}");
+            assert!(!met(&set, bits) || met(&set, one_more), "{set:?}: {bits:b}, {one_more:b}");
         }
     }
 }
@@ -106,13 +102,8 @@ fn joint_quorums_intersect_old_and_new_quorums() {
             assert_ne!(joint, 0, "all nodes together must be a joint quorum");
             // The complement of set `s` is set `127 - s`, so reversing the bits gives the
             // complements' table.
-            let met_in_old = joint & old.reverse_bits();
-            let met_in_new = joint & new.reverse_bits();
-            assert_eq!(
-                (met_in_old, met_in_new),
-                (0, 0),
-                "a joint quorum is disjoint from an old or new quorum"
-            );
+            let disjoint = (joint & old.reverse_bits(), joint & new.reverse_bits());
+            assert_eq!(disjoint, (0, 0), "a joint quorum is disjoint from an old or new quorum");
         }
     }
 }
@@ -153,18 +144,15 @@ fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
         let new = VoterSet { voters, tie_breaker: None };
         assert!((0..128).all(|s| !met(old, s) || !met(&new, 0x7f & !s)), "{old:?} -> {new:?}");
     }
-    assert_eq!(
-        found,
-        15 * 2 + 15 * 4 + 6,
-        "all sets of two, four and six out of six nodes, with each tie-breaker"
-    );
+    // All sets of two, four and six out of six nodes, with each tie-breaker.
+    assert_eq!(found, 15 * 2 + 15 * 4 + 6);
 }
 
 #[test]
 fn tie_breaker_has_no_effect_at_odd_sizes() {
-    for half in voter_sets(0x7f).iter().filter(|h| h.voters.len() % 2 == 1) {
-        let plain = VoterSet { tie_breaker: None, ..half.clone() };
-        assert_eq!(table(half), table(&plain), "{half:?}");
+    for set in voter_sets(0x7f).iter().filter(|h| h.voters.len() % 2 == 1) {
+        let plain = VoterSet { tie_breaker: None, ..set.clone() };
+        assert_eq!(table(set), table(&plain), "{set:?}");
     }
 }
 
@@ -188,12 +176,12 @@ fn learners_do_not_count() {
 
 #[test]
 fn vote_is_lost_exactly_when_the_remaining_voters_are_no_quorum() {
-    for half in voter_sets(0x1f) {
+    for set in voter_sets(0x1f) {
         for refuse in 0..32 {
-            let lost = Quorum::of_voter_set(&half).is_lost(|n| refuse & bit(n) != 0);
+            let lost = Quorum::of_voter_set(&set).is_lost(|n| refuse & bit(n) != 0);
             // Any combination of the nodes that have not refused may still agree.
-            let winnable = (0..32).any(|agree| agree & refuse == 0 && met(&half, agree));
-            assert_eq!(lost, !winnable, "{half:?} when {refuse:b} refuse");
+            let winnable = (0..32).any(|agree| agree & refuse == 0 && met(&set, agree));
+            assert_eq!(lost, !winnable, "{set:?} when {refuse:b} refuse");
         }
     }
 }
@@ -213,11 +201,11 @@ fn index_of(quorum: Quorum<'_>, held: &[u64]) -> Index {
 
 #[test]
 fn quorum_index_matches_brute_force() {
-    for half in voter_sets(0x1f) {
+    for set in voter_sets(0x1f) {
         for number in 0..4_u64.pow(5) {
             let held: Vec<u64> = (0..5).map(|i| number / 4_u64.pow(i) % 4).collect();
-            let expected = brute_force(|bits| met(&half, bits), &held);
-            assert_eq!(index_of(Quorum::of_voter_set(&half), &held), expected, "{half:?} {held:?}");
+            let expected = brute_force(|bits| met(&set, bits), &held);
+            assert_eq!(index_of(Quorum::of_voter_set(&set), &held), expected, "{set:?} {held:?}");
         }
     }
 }

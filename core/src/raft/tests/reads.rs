@@ -7,21 +7,14 @@ fn read(net: &mut Net, node: NodeId, token: u64) -> Result<(), ReadError> {
     net.with(node, |raft, _| raft.read(token))
 }
 
-/// Delivers the leader's queued messages to `node`, and then its responses.
-fn round_trip(net: &mut Net, leader: NodeId, node: NodeId) {
-    net.deliver_all(leader, node);
-    net.deliver_all(node, leader);
-}
-
 #[test]
 fn read_waits_for_a_quorum_and_returns_the_commit_index() {
     let mut net = Net::with_leader(&[A, B, C], &[D]);
-    let index = net.propose(A, "x").unwrap();
-    net.run_until_idle();
+    let index = net.replicate(A, "x");
     read(&mut net, A, 7).unwrap();
-    round_trip(&mut net, A, D);
+    net.round_trip(A, D);
     assert_eq!(net.host(A).reads, [], "a learner must not confirm a read");
-    round_trip(&mut net, A, B);
+    net.round_trip(A, B);
     assert_eq!(net.host(A).reads, [(7, index)]);
 }
 
@@ -41,12 +34,11 @@ fn reply_to_an_earlier_heartbeat_confirms_no_read() {
 fn read_requires_a_commit_in_the_current_term() {
     let mut net = Net::of(&[A, B, C]);
     assert_eq!(read(&mut net, A, 1), Err(ReadError::NotLeader));
-    net.advance_clock(1000);
-    net.timeout(A);
+    net.campaign(A);
     while !net.raft(A).is_leader() {
         net.persist(A);
         net.persist(B);
-        round_trip(&mut net, A, B);
+        net.round_trip(A, B);
     }
     assert_eq!(read(&mut net, A, 2), Err(ReadError::NoOwnEntry));
     net.run_until_idle();
@@ -61,17 +53,17 @@ fn joint_membership_confirms_a_read_with_both_sets() {
     net.run_until_idle_stalling(&[D, E]);
     assert!(net.raft(A).membership().is_joint());
     read(&mut net, A, 7).unwrap();
-    round_trip(&mut net, A, B);
-    round_trip(&mut net, A, C);
+    net.round_trip(A, B);
+    net.round_trip(A, C);
     assert_eq!(net.host(A).reads, [], "a quorum of the old set is not enough");
-    round_trip(&mut net, A, D);
+    net.round_trip(A, D);
     assert_eq!(net.host(A).reads.len(), 1);
     net.run_until_idle_stalling(&[D, E]);
     read(&mut net, A, 8).unwrap();
-    round_trip(&mut net, A, D);
-    round_trip(&mut net, A, E);
+    net.round_trip(A, D);
+    net.round_trip(A, E);
     assert_eq!(net.host(A).reads.len(), 1, "a quorum of the new set is not enough");
-    round_trip(&mut net, A, B);
+    net.round_trip(A, B);
     assert_eq!(net.host(A).reads.len(), 2);
 }
 
@@ -80,8 +72,7 @@ fn deposed_leader_serves_no_read() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
     net.isolate(A);
     net.elect(B);
-    net.propose(B, "later").unwrap();
-    net.run_until_idle();
+    net.replicate(B, "later");
     assert!(net.raft(A).is_leader(), "a does not know that it was deposed");
     read(&mut net, A, 7).unwrap();
     net.run_until_idle();

@@ -29,9 +29,7 @@ fn window_full_of_lost_messages_reopens() {
     for number in 0..IN_FLIGHT_MAX {
         net.propose(A, &format!("{number}")).unwrap();
         net.persist(A);
-        net.deliver_all(A, C);
-        net.persist(C);
-        net.deliver_all(C, A);
+        net.persisted_round_trip(A, C);
         let commit_only =
             |body: &Body| matches!(body, Body::Append { entries, .. } if entries.is_empty());
         net.wires.entry((A, C)).or_default().retain(|message| !commit_only(&message.body));
@@ -103,9 +101,7 @@ fn append_size_is_limited() {
             assert!(bytes <= APPEND_BYTES_MAX || entries.len() == 1, "{bytes}");
             messages += usize::from(!entries.is_empty());
         }
-        net.deliver_all(A, C);
-        net.persist(C);
-        net.deliver_all(C, A);
+        net.persisted_round_trip(A, C);
     }
     assert!(messages >= 11, "{messages}");
     assert_eq!(net.raft(C).last_index(), net.raft(A).last_index());
@@ -115,23 +111,17 @@ fn append_size_is_limited() {
 fn lost_snapshot_is_resent() {
     let mut net = Net::with_leader(&[A, B], &[C]);
     net.isolate(C);
-    net.propose(A, "one").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "one");
     net.compact(A);
-    assert_eq!(
-        net.raft(A).snapshot().index,
-        net.raft(A).last_index(),
-        "nothing is left to probe with"
-    );
+    let last = net.raft(A).last_index();
+    assert_eq!(net.raft(A).snapshot().index, last, "nothing is left to probe with");
     net.heal();
     let install = |net: &Net| net.wire(A, C).iter().any(|b| matches!(b, Body::Install { .. }));
     for _ in 0..5 {
         if install(&net) {
             break;
         }
-        net.deliver_all(A, C);
-        net.persist(C);
-        net.deliver_all(C, A);
+        net.persisted_round_trip(A, C);
     }
     assert!(install(&net));
     net.lose(A, C);
@@ -144,15 +134,13 @@ fn lost_snapshot_is_resent() {
 fn snapshot_carries_the_membership() {
     let mut net = Net::with_leader(&[A, B], &[C, D]);
     net.isolate(C);
-    net.change(A, change(&[A, B, D], &[C], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[A, B, D], &[C], 2));
     net.compact(A);
     net.heal();
     net.run(3000);
     assert_eq!(net.raft(C).snapshot().index, net.raft(A).snapshot().index);
     assert_eq!(net.raft(C).membership(), net.raft(A).membership());
-    net.crash(C, 0);
-    net.restart(C);
+    net.reboot(C);
     assert_eq!(net.raft(C).membership().incoming, voter_set(&[A, B, D]));
 }
 
@@ -166,8 +154,7 @@ fn read_heartbeats_do_not_trigger_retransmission() {
     // While b's disk is slow, a hundred reads each trigger a heartbeat.
     for token in 0..100 {
         net.with(A, |raft, _| raft.read(token)).unwrap();
-        net.deliver_all(A, B);
-        net.deliver_all(B, A);
+        net.round_trip(A, B);
     }
     assert_eq!(progress(&net, A, B).state, ProgressState::Replicate);
     assert_eq!(progress(&net, A, B).next, sent);
@@ -178,8 +165,7 @@ fn read_heartbeats_do_not_trigger_retransmission() {
 #[test]
 fn probe_is_not_repeated_too_early() {
     let mut net = Net::of(&[A, B, C]);
-    net.advance_clock(1000);
-    net.timeout(A);
+    net.campaign(A);
     let mut probes = 0;
     for _ in 0..20 {
         for node in [A, B, C] {
@@ -214,12 +200,10 @@ fn returning_member_gets_only_the_missing_entries() {
     // Node b becomes leader while c is isolated, so it does not know c's match index.
     let mut net = Net::with_leader(&[A, B, C], &[]);
     for number in 0..5 {
-        net.propose(A, &format!("{number}")).unwrap();
-        net.run_until_idle();
+        net.replicate(A, &format!("{number}"));
     }
     net.isolate(C);
-    net.propose(A, "missed").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "missed");
     let last_index = net.raft(C).last_index();
     // Node b must probe for the end of c's log.
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
@@ -229,9 +213,7 @@ fn returning_member_gets_only_the_missing_entries() {
     let mut sent = Vec::new();
     for _ in 0..20 {
         sent.extend(net.wire(B, C));
-        net.deliver_all(B, C);
-        net.persist(C);
-        net.deliver_all(C, B);
+        net.persisted_round_trip(B, C);
     }
     for body in sent {
         assert!(!matches!(body, Body::Install { .. }));
@@ -245,13 +227,11 @@ fn returning_member_gets_only_the_missing_entries() {
 fn snapshot_is_not_resent_when_its_ack_is_lost() {
     let mut net = Net::with_leader(&[A, B], &[C]);
     net.isolate(C);
-    net.propose(A, "one").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "one");
     net.compact(A);
     net.heal();
     for _ in 0..3 {
-        net.deliver_all(C, A);
-        net.deliver_all(A, C);
+        net.round_trip(C, A);
     }
     while net.persist(C) {}
     assert_eq!(net.raft(C).commit(), net.raft(A).commit());

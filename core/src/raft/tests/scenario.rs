@@ -6,19 +6,19 @@
 //!
 //! ```text
 //! cluster a* b c learners d     start all nodes with this membership as entry 1 of term 1
-//! new e                         add a node with an empty disk
+//! add e                         add a node with an empty disk
 //! timeout a                     fire a's election timeout
-//! pass 700                      advance the clock (ms) without firing timers
+//! advance 700                   advance the clock (ms) without firing timers
 //! tick a                        fire a's due timers
 //! run 1000                      run normally (ms) and show only the final state
 //! deliver a b [2]               deliver the first (2) messages from a to b
-//! settle [but a]                persist all writes (except a's) and deliver all messages
+//! settle [except a]             persist all writes (except a's) and deliver all messages
 //! persist a                     persist a's oldest batch
 //! lose a b                      drop the messages in flight from a to b
 //! cut a b | isolate a | heal    cut one link | cut all of a's links | restore all links
 //! linkdown a b                  notify a that its link to b has closed
 //! crash a [2] | restart a       crash a, keeping (2) pending writes | restart a
-//! damage a                      corrupt a's log while it is down
+//! corrupt a                     corrupt a's log while it is down
 //! propose a text                propose `text` on a
 //! change a v2 a* b learners d   request a membership change for configuration version 2 on a
 //! transfer a b                  transfer leadership from a to b
@@ -111,7 +111,7 @@ impl Player {
     fn disk(&mut self, id: NodeId) {
         let disk = self.net.host(id).disk().clone();
         let HardState { term, vote, commit } = disk.hard_state;
-        let vote = vote.map_or("nobody".to_owned(), |v| show::name(v).to_string());
+        let vote = vote.map_or("none".to_owned(), |v| show::name(v).to_string());
         self.print(format!("  term {term} vote {vote} commit {commit}"));
         if disk.snapshot.index > Index::ZERO {
             self.print(format!("  snapshot {}/{}", disk.snapshot.index, disk.snapshot.term));
@@ -154,7 +154,7 @@ impl Player {
             }
         };
         if let Some(reason) = answer {
-            self.print(format!("{} refuses: {reason}", show::name(id)));
+            self.print(format!("{} rejects the request: {reason}", show::name(id)));
         }
     }
 
@@ -163,10 +163,10 @@ impl Player {
         let at = |at: usize| node(words[at]);
         let net = &mut self.net;
         match verb {
-            "new" => net.add(at(0)),
+            "add" => net.add(at(0)),
             "timeout" => net.timeout(at(0)),
             "tick" => net.tick(at(0)),
-            "pass" => net.advance_clock(words[0].parse().expect("milliseconds")),
+            "advance" => net.advance_clock(words[0].parse().expect("milliseconds")),
             "deliver" => {
                 for _ in 0..number(2).unwrap_or(1) {
                     assert!(net.deliver(at(0), at(1)), "no message is in flight: {words:?}");
@@ -184,7 +184,7 @@ impl Player {
             "linkdown" => net.with(at(0), |raft, now| raft.link_lost(now, at(1))),
             "crash" => net.crash(at(0), number(1).unwrap_or(0)),
             "restart" => net.restart(at(0)),
-            "damage" => net.hosts.get_mut(&at(0)).expect("the node exists").damage(),
+            "corrupt" => net.hosts.get_mut(&at(0)).expect("the node exists").damage(),
             "compact" => net.compact(at(0)),
             _ => panic!("no such command: {verb} {words:?}"),
         }

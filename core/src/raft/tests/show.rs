@@ -12,9 +12,9 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     nodes.into_iter().map(|n| name(*n).to_string()).collect::<Vec<_>>().join(" ")
 }
 
-fn half(half: &VoterSet) -> String {
-    let voters = half.voters.iter().map(|v| {
-        let star = if half.tie_breaker == Some(*v) { "*" } else { "" };
+fn voter_set(voter_set: &VoterSet) -> String {
+    let voters = voter_set.voters.iter().map(|v| {
+        let star = if voter_set.tie_breaker == Some(*v) { "*" } else { "" };
         format!("{}{star}", name(*v))
     });
     format!("{{{}}}", voters.collect::<Vec<_>>().join(" "))
@@ -22,9 +22,9 @@ fn half(half: &VoterSet) -> String {
 
 /// Formats a membership as `{a* b}`, with a star on the tie-breaker, or `joint {a* b} to {a* b c}`.
 pub(super) fn membership(membership: &Membership) -> String {
-    let mut text = half(&membership.incoming);
+    let mut text = voter_set(&membership.incoming);
     if let Some(outgoing) = &membership.outgoing {
-        text = format!("joint {} to {text}", half(outgoing));
+        text = format!("joint {} to {text}", voter_set(outgoing));
     }
     if !membership.learners.is_empty() {
         text += &format!(" learners {}", names(&membership.learners));
@@ -53,18 +53,18 @@ fn yes(granted: bool) -> &'static str {
 fn body(body: &Body) -> String {
     match body {
         Body::PreVote { next, last_index, last_term } => {
-            format!("PreVote for term {next}, my log ends {last_index}/{last_term}")
+            format!("PreVote for term {next}, last entry {last_index}/{last_term}")
         }
         Body::PreVoteReply { next, granted } => {
             format!("PreVoteReply for term {next}: {}", yes(*granted))
         }
         Body::Vote { last_index, last_term, transfer } => {
-            let asked = if *transfer { ", the leader asked for it" } else { "" };
-            format!("Vote, my log ends {last_index}/{last_term}{asked}")
+            let cause = if *transfer { ", leadership transfer" } else { "" };
+            format!("Vote, last entry {last_index}/{last_term}{cause}")
         }
         Body::VoteReply { granted } => format!("VoteReply: {}", yes(*granted)),
         Body::Append { prev_index, prev_term, entries: list, commit } => {
-            let list = if list.is_empty() { "nothing".to_owned() } else { entries(list) };
+            let list = if list.is_empty() { "no entries".to_owned() } else { entries(list) };
             format!("Append after {prev_index}/{prev_term}: {list}; commit {commit}")
         }
         Body::Appended { matched } => format!("Appended up to {matched}"),
@@ -85,7 +85,7 @@ fn snapshot(snapshot: &Snapshot) -> String {
 
 /// Formats a sent message.
 pub(super) fn sent(from: NodeId, to: NodeId, message: &Message, lost: bool) -> String {
-    let lost = if lost { "   (lost: no link)" } else { "" };
+    let lost = if lost { "   (dropped: link is down)" } else { "" };
     let (from, to) = (name(from), name(to));
     format!("{from} -> {to} [term {}] {}{lost}", message.term, body(&message.body))
 }
@@ -94,7 +94,7 @@ pub(super) fn sent(from: NodeId, to: NodeId, message: &Message, lost: bool) -> S
 pub(super) fn batch(node: NodeId, ticket: Ticket, ops: &[StorageOp]) -> String {
     let ops = ops.iter().map(|op| match op {
         StorageOp::HardState { state, .. } => {
-            let vote = state.vote.map_or("nobody".to_owned(), |v| name(v).to_string());
+            let vote = state.vote.map_or("none".to_owned(), |v| name(v).to_string());
             format!("term {} vote {vote} commit {}", state.term, state.commit)
         }
         StorageOp::Append { entries: list, .. } => entries(list),
@@ -155,12 +155,12 @@ impl Before {
 
     /// Reports changes of role, term and membership.
     pub(super) fn changes(&self, raft: &Raft, lines: &mut Vec<String>) {
-        let who = name(raft.settings.node);
+        let node = name(raft.settings.node);
         if self.term != raft.term() || self.role != raft.role() {
-            lines.push(format!("{who} is {} in term {}", role(raft.role()), raft.term()));
+            lines.push(format!("{node} is {} in term {}", role(raft.role()), raft.term()));
         }
         if self.membership != *raft.membership() {
-            lines.push(format!("{who} goes by {}", membership(raft.membership())));
+            lines.push(format!("{node} adopts membership {}", membership(raft.membership())));
         }
     }
 
@@ -168,9 +168,9 @@ impl Before {
     pub(super) fn held(&self, raft: &Raft, lines: &mut Vec<String>) {
         for (to, message, until) in raft.outbox.held() {
             if !self.held.iter().any(|(t, m)| *t == to && m == message) {
-                let (who, to) = (name(raft.settings.node), name(to));
+                let (node, to) = (name(raft.settings.node), name(to));
                 let text = body(&message.body);
-                lines.push(format!("{who} holds back until #{until} is durable: to {to} {text}"));
+                lines.push(format!("{node} holds back until #{until} is durable: to {to} {text}"));
             }
         }
     }

@@ -67,8 +67,7 @@ fn write_from_an_older_term_does_not_mark_truncated_entries_durable() {
     for text in ["3", "4", "5"] {
         net.propose(A, text).unwrap();
     }
-    net.advance_clock(1000);
-    net.timeout(B);
+    net.campaign(B);
     net.run_until_idle_stalling(&[A]);
     net.heal();
     net.run_until_idle_stalling(&[A]);
@@ -86,9 +85,7 @@ fn write_from_an_older_term_does_not_mark_truncated_entries_durable() {
 fn leader_counts_itself_only_when_durable() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
     let index = net.propose(A, "x").unwrap();
-    net.deliver_all(A, B);
-    net.persist(B);
-    net.deliver_all(B, A);
+    net.persisted_round_trip(A, B);
     assert!(net.raft(A).commit() < index, "only one of three disks has the entry");
     net.persist(A);
     assert_eq!(net.raft(A).commit(), index);
@@ -115,8 +112,7 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
     net.crash(A, 0);
     net.crash(B, 0);
     // Node e leads in term 3 with a different entry 3, which it does not replicate.
-    net.advance_clock(1000);
-    net.timeout(E);
+    net.campaign(E);
     for _ in 0..20 {
         if net.raft(E).is_leader() {
             break;
@@ -133,10 +129,8 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
     // Node b leads in term 4 and replicates the old entry to c and d, but not its own.
     net.restart(B);
     net.cut.clear();
-    net.advance_clock(1000);
-    net.timeout(B);
-    net.deliver_all(B, C);
-    net.deliver_all(C, B);
+    net.campaign(B);
+    net.round_trip(B, C);
     assert_eq!(net.raft(B).term(), Term(3), "b first learns of term 3");
     net.timeout(B);
     let old = (Index(3), Term(2));
@@ -158,11 +152,8 @@ fn entry_from_an_old_term_is_not_committed_by_counting() {
         net.lose(B, node);
         assert_eq!(net.raft(B).matched(node), Some(old.0));
     }
-    assert_eq!(
-        net.raft(B).commit(),
-        Index(2),
-        "the entry is on four of five disks but must not commit"
-    );
+    let commit = net.raft(B).commit();
+    assert_eq!(commit, Index(2), "the entry is on four of five disks but must not commit");
     // Node e can still be elected, and overwrites the entry.
     net.crash(B, 0);
     net.lose_everything();
@@ -205,8 +196,7 @@ fn node_recovers_from_every_prefix_of_its_pending_writes() {
         net.propose(A, "cut off too").unwrap();
         net.deliver_all(A, C);
         net.isolate(C);
-        net.advance_clock(1000);
-        net.timeout(B);
+        net.campaign(B);
         net.run_until_idle_stalling(&[C]);
         let reach = |net: &mut Net| {
             net.cut.retain(|ends| [ends.0, ends.1].contains(&A));
@@ -248,8 +238,7 @@ fn node_recovers_from_every_prefix_of_its_pending_writes() {
 fn restart_of_all_nodes_loses_nothing_committed() {
     let mut net = Net::with_leader(&[A, B, C], &[D]);
     for number in 0..10 {
-        net.propose(A, &format!("{number}")).unwrap();
-        net.run_until_idle();
+        net.replicate(A, &format!("{number}"));
         if number % 4 == 0 {
             net.compact(A);
         }
@@ -268,14 +257,14 @@ fn restart_of_all_nodes_loses_nothing_committed() {
 #[test]
 fn bootstrap_node_is_elected_from_its_initial_log() {
     let (hard_state, entries) =
-        Raft::bootstrap_log(A, Bytes::from_static(b"document"), ConfigVersion(1));
+        Raft::bootstrap_log(A, Bytes::from_static(b"config"), ConfigVersion(1));
     let mut net = Net::with_membership(membership(&[A], &[]), 1);
     net.crash(A, 0);
     let disk = &mut net.hosts.get_mut(&A).unwrap().disk;
     disk.apply(&StorageOp::Append { log: LogId::CONFIGURATION, entries });
     disk.apply(&StorageOp::HardState { log: LogId::CONFIGURATION, state: hard_state });
     net.restart(A);
-    assert_eq!(net.texts(A), ["document"]);
+    assert_eq!(net.texts(A), ["config"]);
     net.run(10);
     assert!(net.raft(A).is_established_leader());
     assert_eq!(net.raft(A).term(), Term(2));

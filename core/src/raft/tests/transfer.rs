@@ -26,8 +26,7 @@ fn lagging_target_catches_up_first() {
     let mut net = Net::with_leader(&[A, B, C], &[]);
     net.isolate(C);
     for number in 0..5 {
-        net.propose(A, &format!("{number}")).unwrap();
-        net.run_until_idle();
+        net.replicate(A, &format!("{number}"));
     }
     net.heal();
     transfer(&mut net, A, C).unwrap();
@@ -72,11 +71,8 @@ fn leader_with_a_slow_disk_transfers_leadership() {
     net.run_stalling(3 * ELECTION_MAX_MS, &[A]);
     let leader = net.leader().expect("another node leads");
     assert_ne!(leader, A);
-    assert_eq!(
-        net.raft(leader).term(),
-        term.next(),
-        "expected a transfer, not a contested election"
-    );
+    let new_term = net.raft(leader).term();
+    assert_eq!(new_term, term.next(), "expected a transfer, not a contested election");
     assert_eq!(net.texts(leader), ["x"]);
     // A disk that is merely busy does not trigger a transfer.
     let mut net = Net::with_leader(&[A, B, C], &[]);
@@ -119,8 +115,7 @@ fn best_successor_is_active_and_most_up_to_date() {
     let mut net = Net::with_leader(&[A, B, C, D], &[E]);
     assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(B), "the lowest ID wins a tie");
     net.cut(A, B);
-    net.propose(A, "x").unwrap();
-    net.run_until_idle();
+    net.replicate(A, "x");
     assert_eq!(net.raft(A).best_successor(net.now, |_| true), Some(C));
     net.isolate(A);
     net.advance_clock(2000);

@@ -18,8 +18,7 @@ fn narrow(voters: &[NodeId]) -> Net {
 
 fn propose(net: &mut Net, count: usize) -> Index {
     for number in 0..count {
-        net.propose(A, &format!("entry {number}")).unwrap();
-        net.run_until_idle();
+        net.replicate(A, &format!("entry {number}"));
     }
     net.raft(A).last_index()
 }
@@ -42,8 +41,7 @@ fn run_until_disk_read(net: &mut Net) -> LogRead {
         }
         for node in net.nodes() {
             net.persist(node);
-            net.deliver_all(node, A);
-            net.deliver_all(A, node);
+            net.round_trip(node, A);
         }
         net.advance_clock(5);
         net.tick(A);
@@ -131,8 +129,7 @@ fn read_completed_after_losing_leadership_is_ignored() {
     let mut net = with_lagging_follower();
     run_until_disk_read(&mut net);
     net.isolate(A);
-    net.advance_clock(1000);
-    net.timeout(B);
+    net.campaign(B);
     net.run_until_idle_stalling(&[]);
     assert_eq!(net.leader(), Some(B));
     net.heal();
@@ -226,8 +223,7 @@ fn unreadable_empty_and_membership_entries_are_reconstructed() {
     reaches!(EntryRebuilt);
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 3);
-    net.change(A, change(&[B, A, C], &[], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[B, A, C], &[], 2));
     net.elect(B);
     net.elect(A);
     propose(&mut net, 4);
@@ -241,11 +237,8 @@ fn unreadable_empty_and_membership_entries_are_reconstructed() {
         let id = raft.next_read().expect("a read was issued").id;
         raft.log_read(Time::from_millis(9000), id, Err(UnreadableEntry { index }));
         let known = raft.take_fetched().expect("a result is available");
-        assert_eq!(
-            raft.take_unreadable(),
-            Some(index),
-            "the entry must be reported even if it is reconstructed"
-        );
+        let reported = raft.take_unreadable();
+        assert_eq!(reported, Some(index), "the entry must be reported even if it is reconstructed");
         match entry.payload {
             Payload::Data(_) => assert!(known.is_err(), "{index}"),
             Payload::Empty | Payload::Membership(_) => {
@@ -265,8 +258,7 @@ fn unreadable_empty_and_membership_entries_are_reconstructed() {
 fn restart_recovers_terms_and_memberships_of_unloaded_entries() {
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 5);
-    net.change(A, change(&[B, A, C], &[], 2)).unwrap();
-    net.run_until_idle();
+    net.reconfigure(A, change(&[B, A, C], &[], 2));
     net.elect(B);
     net.with(B, |raft, _| raft.propose(Bytes::from_static(b"of b"))).unwrap();
     net.run_until_idle();
@@ -295,8 +287,7 @@ fn lagging_member_catches_up_from_disk_after_a_full_restart() {
     let mut net = with_lagging_follower();
     net.crash(C, 0);
     for node in [A, B] {
-        net.crash(node, 0);
-        net.restart(node);
+        net.reboot(node);
     }
     net.run(2000);
     net.restart(C);
@@ -321,11 +312,8 @@ fn match_hint_from_term_runs_equals_a_linear_scan() {
             }
             let at = at.max(Index(10));
             let expected = (at, log.term_at(at).unwrap());
-            assert_eq!(
-                log.find_possible_match(Index(index), Term(term)),
-                expected,
-                "{index} {term}"
-            );
+            let found = log.find_possible_match(Index(index), Term(term));
+            assert_eq!(found, expected, "{index} {term}");
         }
     }
 }
