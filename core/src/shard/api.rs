@@ -95,13 +95,7 @@ impl Consistency {
     /// Whether any sufficiently fresh copy may serve the read. Otherwise only the owner may.
     #[must_use]
     pub fn can_use_any_copy(self) -> bool {
-        match self {
-            Self::Local | Self::AtLeast(_) => true,
-            Self::Linearizable
-            | Self::AsConfigured
-            | Self::Since(_)
-            | Self::LinearizableAtLeast(_) => false,
-        }
+        matches!(self, Self::Local | Self::AtLeast(_))
     }
 }
 
@@ -150,36 +144,15 @@ impl SqlKind {
     /// Whether any sufficiently fresh copy may serve the request. Otherwise only the owner may.
     #[must_use]
     pub fn can_use_any_copy(&self) -> bool {
-        match self {
-            Self::Read(consistency) => consistency.can_use_any_copy(),
-            Self::Write
-            | Self::IdempotentWrite(_)
-            | Self::Compare
-            | Self::Restore(_)
-            | Self::OpenSession
-            | Self::Begin
-            | Self::Step(_)
-            | Self::Finish(..)
-            | Self::Rollback(_) => false,
-        }
+        matches!(self, Self::Read(consistency) if consistency.can_use_any_copy())
     }
 
     /// The request's idempotency key, if it has one.
     #[must_use]
     pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
-            Self::IdempotentWrite(idempotency_key) | Self::Finish(_, Some(idempotency_key)) => {
-                Some(idempotency_key)
-            }
-            Self::Write
-            | Self::Read(_)
-            | Self::Compare
-            | Self::Restore(_)
-            | Self::OpenSession
-            | Self::Begin
-            | Self::Step(_)
-            | Self::Finish(_, None)
-            | Self::Rollback(_) => None,
+            Self::IdempotentWrite(key) | Self::Finish(_, Some(key)) => Some(key),
+            _ => None,
         }
     }
 }
@@ -378,10 +351,7 @@ impl Reply {
         match self {
             Self::Done { at, .. } => Some(*at),
             Self::Failed(error) => error.applied_at(),
-            Self::Compared { .. }
-            | Self::Session { .. }
-            | Self::Began { .. }
-            | Self::Stepped { .. } => None,
+            _ => None,
         }
     }
 
@@ -391,11 +361,7 @@ impl Reply {
     pub fn is_final(&self) -> bool {
         match self {
             Self::Failed(error) => error.is_final(),
-            Self::Done { .. }
-            | Self::Compared { .. }
-            | Self::Session { .. }
-            | Self::Began { .. }
-            | Self::Stepped { .. } => true,
+            _ => true,
         }
     }
 }
@@ -479,8 +445,9 @@ pub enum EngineCallKind {
     Sync,
     /// [`crate::engine::Reader::query`].
     Query(RequestId, Transaction),
-    /// Like [`EngineCallKind::Query`], on the state that the first query with this key saw. If the engine
-    /// had to release that state it reads the current one, which the reported position reveals.
+    /// Like [`EngineCallKind::Query`], on the state that the first query with this key saw. If the
+    /// engine had to release that state it reads the current one, which the reported position
+    /// reveals.
     QuerySnapshot(RequestId, SnapshotKey, Transaction),
     /// Releases a snapshot. There is no answer.
     CloseSnapshot(SnapshotKey),
@@ -497,7 +464,8 @@ impl EngineCallKind {
     }
 }
 
-/// The engine's response to a call. After [`EngineResponse::Failed`], no further call of that epoch runs.
+/// The engine's response to a call. After [`EngineResponse::Failed`], no further call of that epoch
+/// runs.
 #[derive(Clone, PartialEq, Debug)]
 pub enum EngineResponse {
     /// To [`EngineCallKind::Open`]: the copy's position and metadata records.
@@ -573,11 +541,9 @@ pub struct ShardLimits {
     /// An empty copy uses a full sync instead of log replay if its peers have at least this many
     /// entries.
     pub full_sync_threshold: u64,
-    /// Chunk size of a full sync in bytes, at most [`ChunkLayout::CHUNK_MAX`].
-    ///
-    /// [`ChunkLayout::CHUNK_MAX`]: crate::transfer::FileShape::CHUNK_MAX
+    /// Chunk size of a full sync in bytes, at most [`crate::transfer::ChunkLayout::CHUNK_MAX`].
     pub chunk_bytes: u32,
-    /// Rate limit for one full sync in bytes per second. `NotNeeded` means unlimited.
+    /// Rate limit for one full sync in bytes per second. `None` means unlimited.
     pub copy_rate_max: Option<u64>,
 }
 

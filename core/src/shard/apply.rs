@@ -143,13 +143,12 @@ impl Shard {
         }
         self.copy = CopyState::Opening;
         self.apply_state.epoch += 1;
-        self.apply_state.pending_calls.push_back(PendingEngineCall::Open);
         // An empty copy is created only if the log is complete (checked above).
         let generation = self.generation.unwrap_or(Generation(1));
-        self.call(EngineCallKind::Open { generation, create });
+        self.submit(PendingEngineCall::Open, EngineCallKind::Open { generation, create });
     }
 
-    pub(super) fn on_opened(&mut self, position: Position, notes: &[MetadataRecord]) {
+    pub(super) fn on_opened(&mut self, position: Position, metadata: &[MetadataRecord]) {
         if !matches!(self.apply_state.pending_calls.pop_front(), Some(PendingEngineCall::Open)) {
             unreachable!("engine responses arrive in call order");
         }
@@ -157,7 +156,7 @@ impl Shard {
             self.generation = Some(Generation(1));
             self.raft.record_copy(Generation(1));
         }
-        let named = CopyIdentity::from_records(notes);
+        let named = CopyIdentity::from_records(metadata);
         if let (Some(other), Some(name)) = (&named, &self.identity)
             && other != name
         {
@@ -190,14 +189,11 @@ impl Shard {
         }
         let lost = faults::active(faults::Fault::SessionsLostInSnapshot)
             && self.generation > Some(Generation(1));
-        match SessionTable::load(if lost { &[] } else { notes }) {
-            Some(sessions) => self.sessions = sessions,
-            None => {
-                let reason = "its session records were written by a newer version".to_owned();
-                self.mark_broken(Fault::Unreadable { at: position, reason });
-                return;
-            }
-        }
+        let Some(sessions) = SessionTable::load(if lost { &[] } else { metadata }) else {
+            let reason = "its session records were written by a newer version".to_owned();
+            return self.mark_broken(Fault::Unreadable { at: position, reason });
+        };
+        self.sessions = sessions;
         self.copy = CopyState::Open;
         self.open_since = self.now;
         let state = &mut self.apply_state;
@@ -307,8 +303,7 @@ impl Shard {
         let due = behind >= every || ((heavy || self.sealed || failed) && behind > 0);
         if self.copy == CopyState::Open && due && !sync_pending {
             self.apply_state.unsynced_bytes = 0;
-            self.apply_state.pending_calls.push_back(PendingEngineCall::Sync);
-            self.call(EngineCallKind::Sync);
+            self.submit(PendingEngineCall::Sync, EngineCallKind::Sync);
         }
     }
 
@@ -329,7 +324,7 @@ impl Shard {
         }
     }
 
-    /// The payload of a committed entry; `NotNeeded` if it is not in memory.
+    /// The payload of a committed entry; `None` if it is not in memory.
     pub(super) fn payload(&mut self, index: Index) -> Option<Payload> {
         if let Some(entry) = self.raft.entry(index) {
             self.apply_state.fetched.clear();
@@ -421,9 +416,8 @@ impl Shard {
         if let Some(last) = apply.last() {
             let (at, through) = (last.at, self.apply_state.next.previous());
             self.apply_state.last_submit = self.now;
-            self.apply_state.pending_calls.push_back(PendingEngineCall::Apply { at, through });
-            let metadata = self.metadata_records(metadata);
-            self.call(EngineCallKind::Apply(apply, metadata));
+            let call = EngineCallKind::Apply(apply, self.metadata_records(metadata));
+            self.submit(PendingEngineCall::Apply { at, through }, call);
         }
         in_memory
     }
@@ -435,17 +429,12 @@ impl Shard {
         self.apply_state.unsynced_bytes += batch.bytes;
         let (at, mut metadata) = (batch.at, BTreeMap::new());
         self.sessions.apply(at, &batch.records, &mut metadata);
+        let metadata = self.metadata_records(metadata);
         if batch.is_open() {
-            self.apply_state.pending_calls.push_back(PendingEngineCall::Commit { at });
-            let metadata = self.metadata_records(metadata);
-            self.call(EngineCallKind::Commit(at, metadata));
+            self.submit(PendingEngineCall::Commit { at }, EngineCallKind::Commit(at, metadata));
         } else {
-            let effects = Bytes::new();
-            self.apply_state
-                .pending_calls
-                .push_back(PendingEngineCall::Apply { at, through: at.index });
-            let metadata = self.metadata_records(metadata);
-            self.call(EngineCallKind::Apply(vec![Effect { at, effects }], metadata));
+            let call = EngineCallKind::Apply(vec![Effect { at, effects: Bytes::new() }], metadata);
+            self.submit(PendingEngineCall::Apply { at, through: at.index }, call);
         }
         self.on_batch_committed(batch);
     }
@@ -453,27 +442,22 @@ impl Shard {
     /// The metadata records to write with the next entry, plus the copy's identity if it is
     /// missing.
     fn metadata_records(&mut self, metadata: BTreeMap<u64, Bytes>) -> Vec<MetadataRecord> {
-        let unnamed = !std::mem::replace(&mut self.apply_state.has_identity, true);
-        let name = self.identity.as_ref().filter(|_| unnamed).map(CopyIdentity::to_record);
-        name.into_iter()
-            .chain(metadata.into_iter().map(|(key, value)| MetadataRecord { key, value }))
-            .collect()
+        let is_missing = !std::mem::replace(&mut self.apply_state.has_identity, true);
+        let identity = self.identity.as_ref().filter(|_| is_missing).map(CopyIdentity::to_record);
+        let records = metadata.into_iter().map(|(key, value)| MetadataRecord { key, value });
+        identity.into_iter().chain(records).collect()
     }
 
     /// Handles a completed commit, apply or rollback.
     pub(super) fn on_call_completed(&mut self) {
-        match self.apply_state.pending_calls.pop_front() {
-            Some(PendingEngineCall::Commit { at }) => {
-                (self.apply_state.position, self.apply_state.applied) = (at, at.index);
-                self.write_fault = None;
-            }
-            Some(PendingEngineCall::Apply { at, through }) => {
-                (self.apply_state.position, self.apply_state.applied) = (at, through);
-                self.write_fault = None;
-            }
+        let (at, applied) = match self.apply_state.pending_calls.pop_front() {
+            Some(PendingEngineCall::Commit { at }) => (at, at.index),
+            Some(PendingEngineCall::Apply { at, through }) => (at, through),
             Some(PendingEngineCall::Rollback) => return,
             _ => unreachable!("engine responses arrive in call order"),
-        }
+        };
+        (self.apply_state.position, self.apply_state.applied) = (at, applied);
+        self.write_fault = None;
         self.backoff.record_progress(false);
     }
 
@@ -525,16 +509,9 @@ impl Shard {
         self.apply_state.fetched.clear();
         self.forget_interactive("the owner had to reopen its copy");
         for call in std::mem::take(&mut self.apply_state.pending_calls) {
-            match call {
-                PendingEngineCall::Execute { writes, .. } => self.requeue(writes),
-                // A pending commit is already in the log and will be applied from there.
-                PendingEngineCall::Open
-                | PendingEngineCall::Begin(_)
-                | PendingEngineCall::Step(..)
-                | PendingEngineCall::Commit { .. }
-                | PendingEngineCall::Apply { .. }
-                | PendingEngineCall::Rollback
-                | PendingEngineCall::Sync => {}
+            // A pending commit is already in the log and will be applied from there.
+            if let PendingEngineCall::Execute { writes, .. } = call {
+                self.requeue(writes);
             }
         }
         if let Some(batch) = self.writer.open.take() {

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delay_doubles_and_lasting_io_errors_give_the_copy_up() {
+    fn delay_doubles_and_persistent_io_errors_trigger_replacement() {
         let (mut backoff, first) = (FailureBackoff::default(), Duration::from_millis(10));
         let fault = Fault::Io("read error".to_owned());
         assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, first), first);

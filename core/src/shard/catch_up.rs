@@ -8,7 +8,7 @@ use crate::raft::{Body, Message, Raft};
 /// The commit index that a copy must reach after a restart or a loss of contact.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// `NotNeeded` until the first contact with a leader.
+    /// `None` until the first contact with a leader.
     target: Option<Index>,
     /// Whether a leader has been known ever since `target` was set.
     current: bool,

@@ -12,8 +12,7 @@ use bytes::Bytes;
 
 use super::types::SessionRecords;
 use super::{Shard, entry};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;

@@ -1,6 +1,6 @@
 //! Encoding of shard log entries. The first byte gives the kind of entry.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::types::{SessionRecords, StageId, VerifyMark};
 use crate::ids::Term;
@@ -29,22 +29,14 @@ pub(super) enum EntryContent {
 /// Encodes a batch's session records and effects.
 pub(super) fn encode(records: &SessionRecords, effects: &Bytes) -> Bytes {
     if records.is_empty() {
-        let mut data = BytesMut::with_capacity(effects.len() + 1);
-        data.put_u8(EFFECTS);
-        data.put_slice(effects);
-        return data.freeze();
+        return [&[EFFECTS], &effects[..]].concat().into();
     }
     let records = postcard::to_allocvec(records);
     let records = records.unwrap_or_else(|e| unreachable!("records always encode: {e}"));
     let length = u32::try_from(records.len());
     let length =
         length.unwrap_or_else(|_| unreachable!("the responses in an entry are bounded in size"));
-    let mut data = BytesMut::with_capacity(effects.len() + records.len() + 5);
-    data.put_u8(SESSIONS);
-    data.put_u32_le(length);
-    data.put_slice(&records);
-    data.put_slice(effects);
-    data.freeze()
+    [&[SESSIONS], &length.to_le_bytes()[..], &records, effects].concat().into()
 }
 
 /// Decodes the body of a [`SESSIONS`] entry.
@@ -68,21 +60,15 @@ pub(super) fn restore(stage: StageId) -> Bytes {
 }
 
 fn encode_id(kind: u8, term: Term, number: u64) -> Bytes {
-    let mut data = BytesMut::with_capacity(17);
-    data.put_u8(kind);
-    data.put_u64_le(term.0);
-    data.put_u64_le(number);
-    data.freeze()
+    [&[kind][..], &term.0.to_le_bytes(), &number.to_le_bytes()].concat().into()
 }
 
 fn decode_id(rest: &[u8]) -> Option<(Term, u64)> {
-    let rest: [u8; 16] = rest.try_into().ok()?;
-    let (term, number) = rest.split_at(8);
-    let number_of = |bytes: &[u8]| Some(u64::from_le_bytes(bytes.try_into().ok()?));
-    Some((Term(number_of(term)?), number_of(number)?))
+    let (term, number) = rest.split_first_chunk()?;
+    Some((Term(u64::from_le_bytes(*term)), u64::from_le_bytes(number.try_into().ok()?)))
 }
 
-/// Decodes an entry. Returns `NotNeeded` for an unknown format, such as that of a newer version.
+/// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
 pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
     match data.first() {
         Some(&EFFECTS) => Some(EntryContent::Effects(SessionRecords::default(), data.slice(1..))),
@@ -105,7 +91,7 @@ pub fn is_mark(data: &Bytes) -> bool {
     matches!(decode(data), Some(EntryContent::Mark(_)))
 }
 
-/// The effects in an entry. `NotNeeded` for a mark, a restore entry or an unknown format.
+/// The effects in an entry. `None` for a mark, a restore entry or an unknown format.
 #[must_use]
 pub fn effects(data: &Bytes) -> Option<Bytes> {
     match decode(data)? {
@@ -141,17 +127,12 @@ mod tests {
     fn entries_round_trip_and_unknown_formats_decode_to_none() {
         let bytes = Bytes::from_static(b"changes");
         let none = SessionRecords::default();
-        assert_eq!(
-            decode(&encode(&none, &bytes)),
-            Some(EntryContent::Effects(none.clone(), bytes.clone()))
-        );
-        let some = SessionRecords::opening(5, &[7, 8]);
+        let some = SessionRecords { time: 5, opened: vec![7, 8], executed: Vec::new() };
+        for (records, effects) in [(&none, &bytes), (&some, &bytes), (&some, &Bytes::new())] {
+            let expected = EntryContent::Effects(records.clone(), effects.clone());
+            assert_eq!(decode(&encode(records, effects)), Some(expected));
+        }
         let with = encode(&some, &bytes);
-        assert_eq!(decode(&with), Some(EntryContent::Effects(some.clone(), bytes.clone())));
-        assert_eq!(
-            decode(&encode(&some, &Bytes::new())),
-            Some(EntryContent::Effects(some.clone(), Bytes::new()))
-        );
         assert_eq!(records(&with), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);
         assert_eq!(decode(&with.slice(..6)), None, "a truncated entry must not decode");

@@ -13,17 +13,17 @@ use crate::raft::Snapshot;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PendingSwap {
     generation: Generation,
-    /// The storage batch that records the new generation. `NotNeeded` until that batch is issued.
+    /// The storage batch that records the new generation. `None` until that batch is issued.
     recorded_by: Option<u64>,
 }
 
 /// The status of a copy whose log is partly unreadable.
-const UNREADABLE_LOG_MESSAGE: &str = "its log is partly unreadable: rejoin this server with a new identity (`quorate start \
-     --new-identity`), or recover it if no other server has the database (`quorate recover \
-     --help`)";
+const UNREADABLE_LOG_MESSAGE: &str = "its log is partly unreadable: rejoin this server with a new \
+    identity (`quorate start --new-identity`), or recover it if no other server has the database \
+    (`quorate recover --help`)";
 
 impl Shard {
-    /// The generation of the live copy, or `NotNeeded` before the first copy is created.
+    /// The generation of the live copy, or `None` before the first copy is created.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
         self.generation
@@ -76,10 +76,8 @@ impl Shard {
             }
             // If the copy survived a crash but the log did not, the copy may be ahead of `wanted`.
             _ => {
-                let wanted = self
-                    .raft
-                    .snapshot_needed()
-                    .or(self.backoff.persistent_io_fault(self.now).map(|_| Index::ZERO));
+                let failing = self.backoff.persistent_io_fault(self.now).map(|_| Index::ZERO);
+                let wanted = self.raft.snapshot_needed().or(failing);
                 wanted.map(|index| index.max(self.min_replacement_index()))
             }
         }
@@ -99,7 +97,7 @@ impl Shard {
         self.raft.snapshot().index.max(self.restore.last_restored)
     }
 
-    /// The copy's index, if it can be served to peers. `NotNeeded` if the copy is not open, or the log
+    /// The copy's index, if it can be served to peers. `None` if the copy is not open, or the log
     /// does not yet know that the copy's last entry is committed.
     #[must_use]
     pub fn servable_index(&self) -> Option<Index> {
@@ -107,14 +105,14 @@ impl Shard {
         (self.is_open() && index <= self.raft.commit()).then_some(index)
     }
 
-    /// The term of the last applied entry. `NotNeeded` if the copy is not open or the log lacks that
+    /// The term of the last applied entry. `None` if the copy is not open or the log lacks that
     /// entry.
     #[must_use]
     pub fn applied_term(&self) -> Option<Term> {
         self.raft.term_at(self.apply_state.applied).filter(|_| self.is_open())
     }
 
-    /// The Raft snapshot metadata for a copy at `at`. `NotNeeded` if `at` is compacted or uncommitted,
+    /// The Raft snapshot metadata for a copy at `at`. `None` if `at` is compacted or uncommitted,
     /// or the log has a different entry there.
     #[must_use]
     pub fn snapshot_at(&self, at: Position) -> Option<Snapshot> {
@@ -188,7 +186,7 @@ impl Shard {
         self.copy = CopyState::Closed { until: self.now };
     }
 
-    /// Describes why the copy cannot make progress, or returns `NotNeeded` if it can.
+    /// Describes why the copy cannot make progress, or returns `None` if it can.
     #[must_use]
     pub fn blocked_reason(&self) -> Option<String> {
         if self.raft.abstains() {
@@ -197,13 +195,10 @@ impl Shard {
         match (&self.copy, self.raft.snapshot_needed()) {
             (CopyState::Broken(fault), _) => Some(fault.to_string()),
             (_, Some(index)) => Some(format!("the owner's log is compacted up to entry {index}")),
-            _ => {
-                let write_fault = self
-                    .write_fault()
-                    .map(|fault| format!("writes to the copy are failing: {fault}"));
-                write_fault
-                    .or_else(|| self.backoff.persistent_io_fault(self.now).map(ToString::to_string))
-            }
+            _ => match self.write_fault() {
+                Some(fault) => Some(format!("writes to the copy are failing: {fault}")),
+                None => self.backoff.persistent_io_fault(self.now).map(ToString::to_string),
+            },
         }
     }
 

@@ -32,13 +32,11 @@ impl CopyIdentity {
 
     /// Finds the identity among a copy's metadata records.
     #[must_use]
-    pub fn from_records(notes: &[MetadataRecord]) -> Option<Self> {
-        notes.iter().find(|note| note.key == Self::KEY).map(|note| Self(note.value.clone()))
-    }
-
-    /// Whether `note` is an identity record.
-    pub(super) fn is_identity_record(note: &MetadataRecord) -> bool {
-        note.key == Self::KEY
+    pub fn from_records(metadata: &[MetadataRecord]) -> Option<Self> {
+        metadata
+            .iter()
+            .find(|record| record.key == Self::KEY)
+            .map(|record| Self(record.value.clone()))
     }
 }
 

@@ -23,8 +23,7 @@ use super::apply::PendingEngineCall;
 use super::types::TransactionId;
 use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, Write, WriteKind};
 use crate::engine::{Outcome, Position, StepResult, Transaction, WriteRights};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::time::Time;
 
 /// Maximum number of queued requests per interactive transaction.
@@ -253,8 +252,8 @@ impl Shard {
         let (running, waiting) = (Some(RunningCall::Begin(write)), VecDeque::new());
         let open = InteractiveTransaction { id, rights, begun, idle_since, running, waiting };
         self.writer.interactive = Some(open);
-        self.apply_state.pending_calls.push_back(PendingEngineCall::Begin(id));
-        self.call(EngineCallKind::Begin(rights, self.limits.interactive_timeout));
+        let call = EngineCallKind::Begin(rights, self.limits.interactive_timeout);
+        self.submit(PendingEngineCall::Begin(id), call);
     }
 
     pub(super) fn on_begun(&mut self) {
@@ -307,19 +306,13 @@ impl Shard {
         {
             match open.waiting.pop_front() {
                 None => return,
-                Some(QueuedRequest::Step(TransactionStep {
-                    id,
-                    transaction_id,
-                    transaction,
-                    deadline,
-                })) => {
+                Some(QueuedRequest::Step(step)) => {
+                    let TransactionStep { id, transaction_id, transaction, deadline } = step;
                     open.running = Some(RunningCall::Step(id, deadline));
-                    self.apply_state
-                        .pending_calls
-                        .push_back(PendingEngineCall::Step(transaction_id, id));
                     let refusal = self.policy.ddl_refusal.as_deref();
-                    let transaction = self.writer.schema_gate.filter_step(id, transaction, refusal);
-                    self.call(EngineCallKind::Step(transaction));
+                    let statements = self.writer.schema_gate.filter_step(id, transaction, refusal);
+                    let pending = PendingEngineCall::Step(transaction_id, id);
+                    self.submit(pending, EngineCallKind::Step(statements));
                 }
                 Some(QueuedRequest::Finish(write)) => self.start_finish(write),
             }
@@ -341,13 +334,8 @@ impl Shard {
             return;
         }
         let Some(open) = self.writer.interactive.take() else { return };
-        let term = self.raft.term();
-        self.apply_state.pending_calls.push_back(PendingEngineCall::Execute {
-            writes: vec![write],
-            term,
-            time,
-        });
-        self.call(EngineCallKind::Finish);
+        let (writes, term) = (vec![write], self.raft.term());
+        self.submit(PendingEngineCall::Execute { writes, term, time }, EngineCallKind::Finish);
         self.writer.history.record(open.id, TransactionEnd::Finishing);
         self.drain_queued_requests(open);
     }
@@ -388,9 +376,7 @@ impl Shard {
             return Some("the shard is being moved to another cluster".to_owned());
         }
         if self.raft.is_transferring() {
-            return Some(
-                "ownership of the shard is being transferred to another server".to_owned(),
-            );
+            return Some("ownership of the shard is being transferred to another server".into());
         }
         if open.rights != self.rights() {
             return Some("the shard's static owner changed".to_owned());

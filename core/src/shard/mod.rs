@@ -99,9 +99,9 @@ pub struct Shard {
     sealed: bool,
     /// Appended entries are ignored until a full sync completes.
     awaits_full_sync: bool,
-    /// The live copy's generation. `NotNeeded` until the first copy is created.
+    /// The live copy's generation. `None` until the first copy is created.
     generation: Option<Generation>,
-    /// The identity that the copy must have. `NotNeeded` disables the check.
+    /// The identity that the copy must have. `None` disables the check.
     identity: Option<CopyIdentity>,
     writer: writer::Writer,
     apply_state: apply::ApplyState,
@@ -222,14 +222,8 @@ impl Shard {
     /// The fault that makes the copy unusable until it is replaced, if any.
     #[must_use]
     pub fn broken(&self) -> Option<&Fault> {
-        match &self.copy {
-            CopyState::Broken(fault) => Some(fault),
-            CopyState::Closed { .. }
-            | CopyState::Opening
-            | CopyState::Open
-            | CopyState::Swapping(_)
-            | CopyState::Restoring(_) => None,
-        }
+        let CopyState::Broken(fault) = &self.copy else { return None };
+        Some(fault)
     }
 
     /// The fault with which writes have been failing for at least the grace period, although the
@@ -321,8 +315,8 @@ impl Shard {
         self.drive();
     }
 
-    /// Pauses writes until `until` or [`Shard::resume_writes`], so that a nearly current copy can catch up
-    /// and come online. Rate-limited, because clients wait during the pause.
+    /// Pauses writes until `until` or [`Shard::resume_writes`], so that a nearly current copy can
+    /// catch up and come online. Rate-limited, because clients wait during the pause.
     pub fn pause_writes(&mut self, now: Time, until: Time) {
         if now >= self.next_write_pause {
             (self.writes_paused_until, self.next_write_pause) =
@@ -389,7 +383,7 @@ impl Shard {
             }
             EngineResponse::Hashed(mark, result) => self.verify.on_hashed(epoch, mark, result),
             _ if epoch != self.apply_state.epoch => {}
-            EngineResponse::Opened(position, notes) => self.on_opened(position, &notes),
+            EngineResponse::Opened(position, metadata) => self.on_opened(position, &metadata),
             EngineResponse::Executed(executed) => self.on_executed(executed),
             EngineResponse::Begun => self.on_begun(),
             EngineResponse::Stepped(stepped) => self.on_stepped(stepped),
@@ -484,6 +478,19 @@ impl Shard {
 
     fn call(&mut self, kind: EngineCallKind) {
         self.calls.push_back(EngineCall { epoch: self.apply_state.epoch, kind });
+    }
+
+    /// Issues a call to the engine's writer, and records what its response will complete.
+    fn submit(&mut self, pending: apply::PendingEngineCall, kind: EngineCallKind) {
+        self.apply_state.pending_calls.push_back(pending);
+        self.call(kind);
+    }
+
+    /// Fails all writes that have not been executed yet.
+    fn fail_queued(&mut self, error: &ShardError) {
+        for write in std::mem::take(&mut self.writer.queue) {
+            self.fail(write.id, error.clone());
+        }
     }
 
     fn reply(&mut self, id: RequestId, reply: Reply) {

@@ -9,8 +9,7 @@ use super::{
     SnapshotAccess,
 };
 use crate::engine::{Fault as EngineFault, Outcome, Position};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::Index;
 use crate::snapshot_read::SnapshotKey;
 use crate::time::Time;
@@ -255,7 +254,8 @@ impl Shard {
     }
 
     /// When corruption was first found in the copy, and the fault. The copy keeps serving its
-    /// intact data. Call [`Shard::mark_untrusted`] once another server is known to have a healthy copy.
+    /// intact data. Call [`Shard::mark_untrusted`] once another server is known to have a healthy
+    /// copy.
     #[must_use]
     pub fn corruption(&self) -> Option<&(Time, EngineFault)> {
         self.reads.corruption.as_ref().filter(|_| self.broken().is_none())
@@ -299,33 +299,24 @@ impl Shard {
     pub(super) fn expire_reads(&mut self) {
         let now = self.now;
         let mut expired = Vec::new();
-        let mut keep = |request: &mut UnconfirmedRequest| match request {
-            UnconfirmedRequest::Read(read) => {
-                if now >= read.deadline {
-                    expired.push(read.id);
-                }
-                now < read.deadline
+        let mut keep = |id, deadline| {
+            if now >= deadline {
+                expired.push(id);
             }
+            now < deadline
+        };
+        let mut keep_request = |request: &mut UnconfirmedRequest| match request {
+            UnconfirmedRequest::Read(read) => keep(read.id, read.deadline),
             UnconfirmedRequest::Batch(batch) => {
-                batch.runs.retain(|run| {
-                    if now >= run.deadline {
-                        expired.push(run.id);
-                    }
-                    now < run.deadline
-                });
+                batch.runs.retain(|run| keep(run.id, run.deadline));
                 !batch.runs.is_empty()
             }
         };
-        self.reads.unconfirmed.retain_mut(&mut keep);
+        self.reads.unconfirmed.retain_mut(&mut keep_request);
         if let Some((_, confirming)) = &mut self.reads.confirming {
-            confirming.retain_mut(&mut keep);
+            confirming.retain_mut(&mut keep_request);
         }
-        self.reads.waiting.retain(|_, read| {
-            if now >= read.deadline {
-                expired.push(read.id);
-            }
-            now < read.deadline
-        });
+        self.reads.waiting.retain(|_, read| keep(read.id, read.deadline));
         expired.into_iter().for_each(|id| self.fail(id, ShardError::TimedOut));
     }
 }

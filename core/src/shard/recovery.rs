@@ -2,9 +2,9 @@
 //!
 //! A failed entry is never skipped automatically. The copy stops immediately before it, so a backup
 //! contains every earlier write. Normally a snapshot from another server then replaces the copy.
-//! If all copies have failed, the only way forward is an operator's restore. The result of a restore
-//! entry does not depend on earlier entries, so a broken copy searches the committed log for one and
-//! resumes there.
+//! If all copies have failed, the only way forward is an operator's restore. The result of a
+//! restore entry does not depend on earlier entries, so a broken copy searches the committed log
+//! for one and resumes there.
 //!
 //! A staged file must not be installed twice: after the first time it may be a hard link to the
 //! live copy. A restore entry is therefore eligible only if it follows an entry that failed to
@@ -59,7 +59,7 @@ impl Recovery {
         *self = Self { staged: self.staged, lead_until: self.lead_until, ..Self::default() };
     }
 
-    /// The index after which the search continues, or `NotNeeded` if no entry can be eligible.
+    /// The index after which the search continues, or `None` if no entry can be eligible.
     fn cursor(&self) -> Option<Index> {
         let start = self.failed_entry.or(self.staged.map(|(_, commit)| commit))?;
         Some(start.max(self.scanned))
@@ -91,7 +91,7 @@ impl Shard {
         self.restore.min_replacement_index > self.raft.last_index()
     }
 
-    /// The number of committed entries with writes from the failed entry onwards. `NotNeeded` if no
+    /// The number of committed entries with writes from the failed entry onwards. `None` if no
     /// entry has failed or the count is incomplete.
     #[must_use]
     pub fn unapplied_write_entries(&self) -> Option<u64> {
@@ -127,11 +127,8 @@ impl Shard {
             return;
         }
         let Some(cursor) = self.recovery.cursor() else { return };
-        let passed = self
-            .apply_state
-            .applied
-            .max(self.earliest_replay_index())
-            .max(self.restore.min_replacement_index);
+        let passed = self.applied().max(self.earliest_replay_index());
+        let passed = passed.max(self.restore.min_replacement_index);
         let mut index = cursor.max(passed).next();
         while let Some(term) = self.committed_term(index) {
             let content = match self.payload(index) {

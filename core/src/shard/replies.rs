@@ -6,8 +6,7 @@ use super::writer::{ExecutedWrite, QuorumWait, WriteBatch};
 use super::{CopyState, EXPIRY_INTERVAL, Reply, Shard, ShardError, Write};
 use crate::configuration::QuorumRule;
 use crate::engine::Position;
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::raft::Membership;
@@ -97,13 +96,9 @@ impl Shard {
         }
         if !self.raft.is_leader() {
             // Only the leader tracks replication progress, so the quorum cannot be confirmed now.
-            for QuorumWait { batch, .. } in
-                std::mem::take(&mut self.writer.awaiting_quorum).into_values()
-            {
-                batch
-                    .runs
-                    .iter()
-                    .for_each(|run| self.fail(run.id, below_quorum_error(run, batch.at)));
+            for wait in std::mem::take(&mut self.writer.awaiting_quorum).into_values() {
+                let WriteBatch { at, runs, .. } = wait.batch;
+                runs.iter().for_each(|run| self.fail(run.id, below_quorum_error(run, at)));
             }
             return;
         }
@@ -136,7 +131,7 @@ impl Shard {
         }
     }
 
-    /// The error with which this replica would reject a write right now, or `NotNeeded` if it accepts
+    /// The error with which this replica would reject a write right now, or `None` if it accepts
     /// writes. For a caretaker, this is the error for an insert.
     #[must_use]
     pub fn write_rejection(&self) -> Option<ShardError> {
@@ -187,9 +182,7 @@ impl Shard {
     /// retry at the new owner.
     pub(super) fn fail_waiting_requests(&mut self) {
         let error = self.not_owner();
-        for write in std::mem::take(&mut self.writer.queue) {
-            self.fail(write.id, error.clone());
-        }
+        self.fail_queued(&error);
         self.fail_executing(&error);
         self.fail_unconfirmed(&error);
     }

@@ -86,7 +86,7 @@ impl Shard {
         self.drive();
     }
 
-    /// The state of the restore entry for `stage`, or `NotNeeded` if none was requested.
+    /// The state of the restore entry for `stage`, or `None` if none was requested.
     #[must_use]
     pub fn restore_state(&self, stage: StageId) -> Option<&RestoreState> {
         self.restore.requested.as_ref().filter(|w| w.stage == stage).map(|request| &request.state)
@@ -110,8 +110,8 @@ impl Shard {
         self.is_restore_quorum_of(self.raft.membership(), holders)
     }
 
-    /// Like [`Shard::is_restore_quorum`], for both the current membership and the one that governed the
-    /// entry at `index`.
+    /// Like [`Shard::is_restore_quorum`], for both the current membership and the one that governed
+    /// the entry at `index`.
     #[must_use]
     pub fn is_restore_quorum_at(&self, index: Index, holders: &BTreeSet<NodeId>) -> bool {
         self.is_restore_quorum(holders)
@@ -195,10 +195,8 @@ impl Shard {
                 if fits {
                     self.restore.installing = Some((stage, install.at.index));
                 } else {
-                    self.fail_restore_install(
-                        install,
-                        Fault::Missing("the log position of the restore entry".to_owned()),
-                    );
+                    let missing = "the log position of the restore entry".to_owned();
+                    self.fail_restore_install(install, Fault::Missing(missing));
                 }
             }
             // After reopening, the copy reaches the same entry and retries.

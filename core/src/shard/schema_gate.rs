@@ -1,8 +1,8 @@
 //! Refuses DDL while a shard's servers run different SQLite versions.
 //!
 //! A refused statement is withheld from the engine, and its error is merged into the engine's
-//! result. From there it is an ordinary SQL error: sessions record it, so a delayed duplicate of the
-//! request cannot succeed later, and an interactive transaction stays open.
+//! result. From there it is an ordinary SQL error: sessions record it, so a delayed duplicate of
+//! the request cannot succeed later, and an interactive transaction stays open.
 
 use std::collections::BTreeMap;
 

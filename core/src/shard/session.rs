@@ -32,8 +32,7 @@ use super::api::WriteOutcome;
 use super::types::{ExecutedRequest, IdempotencyKey, SessionRecords, WriteKind, decode, key};
 use super::{CopyIdentity, ShardError, ShardLimits, Write};
 use crate::engine::{MetadataRecord, Outcome, Position, SqlError, SqlErrorKind};
-use crate::faults;
-use crate::faults::Fault;
+use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
 
@@ -92,12 +91,8 @@ impl Session {
     /// Encodes the session for its metadata record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut bytes = vec![FORMAT];
-        bytes.extend(
-            postcard::to_allocvec(self)
-                .unwrap_or_else(|e| unreachable!("sessions always encode: {e}")),
-        );
-        bytes.into()
+        let bytes = postcard::to_extend(self, vec![FORMAT]);
+        bytes.unwrap_or_else(|e| unreachable!("sessions always encode: {e}")).into()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
@@ -134,11 +129,10 @@ pub(super) struct SessionTable {
 }
 
 impl SessionTable {
-    /// Loads the table from a copy's metadata records. Returns `NotNeeded` for an unknown format.
-    pub(super) fn load(notes: &[MetadataRecord]) -> Option<Self> {
+    /// Loads the table from a copy's metadata records. Returns `None` for an unknown format.
+    pub(super) fn load(metadata: &[MetadataRecord]) -> Option<Self> {
         let mut sessions = Self::default();
-        for MetadataRecord { key, value } in
-            notes.iter().filter(|note| !CopyIdentity::is_identity_record(note))
+        for MetadataRecord { key, value } in metadata.iter().filter(|r| r.key != CopyIdentity::KEY)
         {
             let session = Session::decode(value)?;
             sessions.time = sessions.time.max(session.last_used);
@@ -165,26 +159,24 @@ impl SessionTable {
     }
 
     /// Looks up a request at log time `time`.
-    pub(super) fn deduplicate(&self, idempotency_key: &IdempotencyKey, time: u64) -> DedupResult {
-        let session = self.by_key.get(&idempotency_key.session.key());
-        let session =
-            session.filter(|s| s.term == idempotency_key.session.at.term && time < s.expires_at());
+    pub(super) fn deduplicate(&self, key: &IdempotencyKey, time: u64) -> DedupResult {
+        let session = self.by_key.get(&key.session.key());
+        let session = session.filter(|s| s.term == key.session.at.term && time < s.expires_at());
         let Some(session) = session else {
             return match faults::active(Fault::ExpiredSessionExecuted) {
                 true => DedupResult::New,
                 false => DedupResult::Expired,
             };
         };
-        if let Some(cached) = session.responses.get(&idempotency_key.sequence) {
+        if let Some(cached) = session.responses.get(&key.sequence) {
             return DedupResult::Duplicate(cached.at, cached_outcome(cached));
         }
-        if idempotency_key.sequence <= session.acknowledged.max(idempotency_key.acknowledged) {
+        if key.sequence <= session.acknowledged.max(key.acknowledged) {
             sometimes!(Superseded);
             return DedupResult::Refused(ShardError::Superseded);
         }
-        if session.responses.range(idempotency_key.acknowledged.saturating_add(1)..).count()
-            >= CACHED_RESPONSES_MAX
-        {
+        let unacknowledged = session.responses.range(key.acknowledged.saturating_add(1)..);
+        if unacknowledged.count() >= CACHED_RESPONSES_MAX {
             return DedupResult::Refused(ShardError::Busy);
         }
         DedupResult::New
@@ -208,15 +200,11 @@ impl SessionTable {
                 WriteKind::OpenSession => {}
                 // A caretaker rejected it. Do not cache that, because the owner may still run it.
                 WriteKind::Idempotent(_) if is_owner_only_error(outcome) => {}
-                WriteKind::Idempotent(idempotency_key)
-                | WriteKind::Finish(_, Some(idempotency_key)) => {
-                    let key = idempotency_key.session.key();
+                WriteKind::Idempotent(request) | WriteKind::Finish(_, Some(request)) => {
+                    let IdempotencyKey { session, sequence, acknowledged, .. } = request;
+                    let key = session.key();
                     let mut response = encode(outcome);
-                    let known = || {
-                        self.by_key.get(&key).map_or(0, |session_bytes| {
-                            session_bytes.bytes_after(idempotency_key.acknowledged)
-                        })
-                    };
+                    let known = || self.by_key.get(&key).map_or(0, |s| s.bytes_after(acknowledged));
                     let session_bytes = of_session.entry(key).or_insert_with(known);
                     let size = response.len();
                     let fits = *session_bytes + size <= limits.session_bytes_max
@@ -228,13 +216,8 @@ impl SessionTable {
                         sometimes!(ResultNotCached);
                         response = encode_truncated(outcome);
                     }
-                    let IdempotencyKey { sequence, acknowledged, .. } = idempotency_key;
-                    records.executed.push(ExecutedRequest {
-                        key,
-                        sequence,
-                        acknowledged,
-                        response,
-                    });
+                    let executed = ExecutedRequest { key, sequence, acknowledged, response };
+                    records.executed.push(executed);
                 }
             }
         }
@@ -242,19 +225,19 @@ impl SessionTable {
         if records.is_empty() { SessionRecords::default() } else { records }
     }
 
-    /// Applies an entry's session records, and adds the changed metadata records to `notes`.
+    /// Applies an entry's session records, and adds the changed metadata records to `metadata`.
     pub(super) fn apply(
         &mut self,
         at: Position,
         records: &SessionRecords,
-        notes: &mut BTreeMap<u64, Bytes>,
+        metadata: &mut BTreeMap<u64, Bytes>,
     ) {
         self.time = self.time.max(records.time);
         let mut touched = BTreeSet::new();
         while let Some((_, key)) = self.expiries.first().filter(|(end, _)| *end <= records.time) {
             let key = *key;
             self.forget(key);
-            notes.insert(key, Bytes::new());
+            metadata.insert(key, Bytes::new());
         }
         for (number, time_to_live) in (0..=u8::MAX).zip(&records.opened) {
             let key = key(at.index, number);
@@ -276,7 +259,7 @@ impl SessionTable {
         }
         for key in touched {
             if let Some(session) = self.by_key.get(&key) {
-                notes.insert(key, session.encode());
+                metadata.insert(key, session.encode());
             }
         }
     }
@@ -287,9 +270,8 @@ impl SessionTable {
         let before = session.bytes();
         session.last_used = session.last_used.max(time);
         session.acknowledged = session.acknowledged.max(executed.acknowledged);
-        session
-            .responses
-            .insert(executed.sequence, CachedResponse { at, response: executed.response.clone() });
+        let cached = CachedResponse { at, response: executed.response.clone() };
+        session.responses.insert(executed.sequence, cached);
         session.responses = session.responses.split_off(&session.acknowledged.saturating_add(1));
         self.bytes = self.bytes + session.bytes() - before;
         self.expiries.insert((session.expires_at(), executed.key));
@@ -351,30 +333,20 @@ mod tests {
 
     #[test]
     fn undecodable_cached_error_is_not_reported_as_success() {
-        let error = SqlError {
-            kind: SqlErrorKind::Constraint,
-            code: 19,
-            message: "UNIQUE constraint failed: t.k".to_owned(),
-            statement: 0,
-        };
+        let (kind, message) = (SqlErrorKind::Constraint, "UNIQUE constraint failed: t.k".into());
+        let error = SqlError { kind, code: 19, message, statement: 0 };
         let mut response = encode(&Err(error.clone())).to_vec();
-        let cached = |response: &[u8]| CachedResponse {
-            at: Position::default(),
-            response: response.to_vec().into(),
+        let outcome = |response: &[u8]| {
+            let response = response.to_vec().into();
+            cached_outcome(&CachedResponse { at: Position::default(), response })
         };
-        assert!(
-            matches!(cached_outcome(&cached(&response)), WriteOutcome::Sql(known) if known == error)
-        );
+        assert!(matches!(outcome(&response), WriteOutcome::Sql(known) if known == error));
         // Replace the error kind, which follows the failure tag, with an unknown one.
         response[1] = 99;
-        let WriteOutcome::Sql(error) = cached_outcome(&cached(&response)) else {
-            panic!("{:?}", cached_outcome(&cached(&response)))
-        };
+        let WriteOutcome::Sql(error) = outcome(&response) else { panic!("not a SQL error") };
         assert_eq!(error.kind, SqlErrorKind::Engine);
         response[0] = 0;
-        assert!(matches!(
-            cached_outcome(&cached(&response)),
-            WriteOutcome::Refused(ShardError::AlreadyDone { .. })
-        ));
+        let outcome = outcome(&response);
+        assert!(matches!(outcome, WriteOutcome::Refused(ShardError::AlreadyDone { .. })));
     }
 }

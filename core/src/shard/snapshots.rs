@@ -23,7 +23,7 @@ const SQLITE_BUSY: i32 = 5;
 
 #[derive(Debug)]
 struct Snapshot {
-    /// The position of its content; `NotNeeded` until the first query has returned.
+    /// The position of its content; `None` until the first query has returned.
     at: Option<Position>,
     opened: Time,
     used: Time,
@@ -116,7 +116,7 @@ impl Snapshots {
         Ok(key)
     }
 
-    /// Validates the reply to a query that read position `at` (`NotNeeded` if the engine failed).
+    /// Validates the reply to a query that read position `at` (`None` if the engine failed).
     /// Replies to queries outside snapshots are returned unchanged.
     pub(super) fn finish_query(
         &mut self,

@@ -24,7 +24,7 @@ pub struct ShardId {
 impl ShardId {
     /// The id of a configured shard.
     #[must_use]
-    pub fn transaction_id(shard: ShardRef<'_>) -> Self {
+    pub fn of(shard: ShardRef<'_>) -> Self {
         Self { cluster: shard.config.cluster, database: shard.database.id, log: shard.shard.log }
     }
 }
@@ -78,7 +78,7 @@ pub struct Upload {
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct VerifyMark {
-    /// The term of the leader that staged it.
+    /// The term of the leader that proposed it.
     pub term: Term,
     /// Unique within that term.
     pub number: u64,
@@ -166,9 +166,7 @@ pub enum WriteKind {
 impl WriteKind {
     pub(super) fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
-            Self::Idempotent(idempotency_key) | Self::Finish(_, Some(idempotency_key)) => {
-                Some(idempotency_key)
-            }
+            Self::Idempotent(key) | Self::Finish(_, Some(key)) => Some(key),
             Self::Plain | Self::OpenSession | Self::Begin | Self::Finish(_, None) => None,
         }
     }
@@ -183,12 +181,13 @@ pub struct ExecutedRequest {
     pub sequence: u64,
     /// The client had acknowledged all responses up to this sequence number.
     pub acknowledged: u64,
-    /// The encoded [`ExecutedRequest::outcome`]. Empty if a successful response was too large to cache.
+    /// The encoded [`ExecutedRequest::outcome`]. Empty if a successful response was too large to
+    /// cache.
     pub response: Bytes,
 }
 
 impl ExecutedRequest {
-    /// The request's outcome, or `NotNeeded` if it was not cached.
+    /// The request's outcome, or `None` if it was not cached.
     #[must_use]
     pub fn outcome(&self) -> Option<Outcome> {
         decode(&self.response)
@@ -207,17 +206,12 @@ pub struct SessionRecords {
 }
 
 impl SessionRecords {
-    #[cfg(test)]
-    pub(super) fn opening(time: u64, times_to_live: &[u64]) -> Self {
-        Self { time, opened: times_to_live.to_vec(), executed: Vec::new() }
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.opened.is_empty() && self.executed.is_empty()
     }
 }
 
-/// Returns `NotNeeded` if the response was not cached or has an unknown format.
+/// Returns `None` if the response was not cached or has an unknown format.
 pub(super) fn decode(response: &Bytes) -> Option<Outcome> {
     postcard::from_bytes(response).ok()
 }

@@ -97,12 +97,10 @@ impl Verification {
                 (now >= expected.until).then_some(HashUnavailable::TimedOut)
             }
         };
-        let over: Vec<(VerifyMark, HashUnavailable)> = self
-            .expected
-            .iter()
-            .filter_map(|(mark, expected)| Some((*mark, ended(expected)?)))
-            .collect();
-        over.into_iter().for_each(|(mark, why)| self.end(mark, Err(why)));
+        let marks = self.expected.iter();
+        let ended: Vec<_> =
+            marks.filter_map(|(mark, state)| Some((*mark, ended(state)?))).collect();
+        ended.into_iter().for_each(|(mark, reason)| self.end(mark, Err(reason)));
     }
 }
 

@@ -109,11 +109,7 @@ impl Shard {
     /// including one from this term.
     pub(super) fn start_batch(&mut self) {
         if self.sealed {
-            let error = self.not_owner();
-            for write in std::mem::take(&mut self.writer.queue) {
-                self.fail(write.id, error.clone());
-            }
-            return;
+            return self.fail_queued(&self.not_owner());
         }
         let idle = self.copy == CopyState::Open
             && !self.are_writes_paused(self.now)
@@ -133,10 +129,7 @@ impl Shard {
             if self.now.since(self.role_since) < self.limits.grace_period {
                 return;
             }
-            for write in std::mem::take(&mut self.writer.queue) {
-                self.fail(write.id, error.clone());
-            }
-            return;
+            return self.fail_queued(&error);
         }
         let time = self.log_time();
         let writes = self.take_next_writes(time);
@@ -147,8 +140,8 @@ impl Shard {
         let batch =
             self.writer.schema_gate.filter_batch(&writes, self.policy.ddl_refusal.as_deref());
         let (term, limits) = (self.raft.term(), self.sql_limits(&writes));
-        self.apply_state.pending_calls.push_back(PendingEngineCall::Execute { writes, term, time });
-        self.call(EngineCallKind::Execute(batch, limits));
+        let pending = PendingEngineCall::Execute { writes, term, time };
+        self.submit(pending, EngineCallKind::Execute(batch, limits));
     }
 
     /// The limits for a batch. An indivisible transaction runs alone and may use all the time until
@@ -237,11 +230,8 @@ impl Shard {
             DedupResult::Expired => {
                 sometimes!(SessionExpired);
                 let outcome = WriteOutcome::Refused(ShardError::SessionExpired);
-                self.confirm_leadership_for(WriteBatch::single(
-                    self.apply_state.position,
-                    write,
-                    outcome,
-                ));
+                let batch = WriteBatch::single(self.apply_state.position, write, outcome);
+                self.confirm_leadership_for(batch);
             }
         }
         false
@@ -255,11 +245,9 @@ impl Shard {
             self.now.since(since) >= self.limits.grace_period * 2 && !self.raft.is_transferring()
         });
         if given_up {
-            let writes = std::mem::take(&mut self.writer.queue);
-            let ids: Vec<RequestId> =
-                writes.iter().map(|write| write.id).chain(self.reads.take_waiting()).collect();
             let error = ShardError::Unavailable(reason);
-            ids.into_iter().for_each(|id| self.fail(id, error.clone()));
+            self.fail_queued(&error);
+            self.reads.take_waiting().into_iter().for_each(|id| self.fail(id, error.clone()));
             if self.apply_state.stalled {
                 self.fail_executing(&error);
             }
@@ -304,7 +292,9 @@ impl Shard {
             // Nothing was appended, so the current leader can safely run the writes again.
             self.rollback_if(!effects.is_empty());
             self.requeue(writes);
-            self.fail_waiting_if_deposed();
+            if !self.raft.is_leader() {
+                self.fail_waiting_requests();
+            }
             return;
         }
         let bytes = effects.len() as u64;
@@ -357,8 +347,7 @@ impl Shard {
 
     pub(super) fn rollback_if(&mut self, open: bool) {
         if open {
-            self.apply_state.pending_calls.push_back(PendingEngineCall::Rollback);
-            self.call(EngineCallKind::Rollback);
+            self.submit(PendingEngineCall::Rollback, EngineCallKind::Rollback);
         }
     }
 
@@ -383,16 +372,10 @@ impl Shard {
     pub(super) fn mark_unresolved(&mut self, batch: WriteBatch) {
         self.writer.unresolved.insert(batch.at, batch);
     }
-
-    fn fail_waiting_if_deposed(&mut self) {
-        if !self.raft.is_leader() {
-            self.fail_waiting_requests();
-        }
-    }
 }
 
-/// Pairs each write with its outcome. Owner-only errors are replaced by `owner_only_error`, which is not final
-/// because the static owner may still run the request.
+/// Pairs each write with its outcome. Owner-only errors are replaced by `owner_only_error`, which
+/// is not final because the static owner may still run the request.
 fn runs(
     writes: &[Write],
     outcomes: Vec<Outcome>,

@@ -12,38 +12,17 @@ use crate::storage::{RecoveredLog, Window};
 fn with_small_window() -> (World, NodeId) {
     let (mut world, _) = World::with_owner(&[A, B, C]);
     world.window = Window { entries_max: 3, bytes_max: usize::MAX };
-    restart(&mut world);
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.restart_and_elect();
     (world, owner)
 }
 
 /// A shard whose logs are compacted as early as possible.
 fn with_eager_compaction(change: impl FnOnce(&mut ShardLimits)) -> (World, NodeId) {
     let (mut world, _) = World::with_owner(&[A, B, C]);
-    world.window = Window { entries_max: 3, bytes_max: usize::MAX };
-    world.limits.sync_after = 1;
-    world.limits.retain_bytes = 1;
-    world.limits.retain_age = Duration::ZERO;
+    world.compact_eagerly();
     change(&mut world.limits);
-    restart(&mut world);
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.restart_and_elect();
     (world, owner)
-}
-
-fn restart(world: &mut World) {
-    for node in [A, B, C] {
-        world.kill(node, usize::MAX, false);
-        world.start(node);
-    }
-}
-
-fn write(world: &mut World, owner: NodeId, keys: std::ops::Range<i64>) {
-    for key in keys {
-        world.write(owner, insert(key));
-        world.settle();
-    }
 }
 
 fn base(world: &World, node: NodeId) -> Index {
@@ -75,10 +54,9 @@ fn copy_that_fails_during_replay_resumes_from_its_position() {
     world.start(other);
     for _ in 0..5 {
         world.step_engine(other);
-        let fault = crate::engine::Fault::Io("injected".to_owned());
-        world.hosts.get_mut(&other).unwrap().engine.fail = Some(fault);
+        world.host(other).engine.fail = io_fault();
         world.run(60);
-        world.hosts.get_mut(&other).unwrap().engine.fail = None;
+        world.host(other).engine.fail = None;
         world.complete_log_read(other);
     }
     world.run(2000);
@@ -93,13 +71,7 @@ fn unreadable_log_entry_stops_the_copy_and_is_reported() {
     world.kill(other, usize::MAX, true);
     world.start(other);
     world.step_engine(other);
-    let read = world
-        .hosts
-        .get_mut(&other)
-        .unwrap()
-        .log_reads
-        .pop_front()
-        .expect("a log read was requested");
+    let read = world.host(other).log_reads.pop_front().expect("a log read was requested");
     let index = read.from.next();
     world.with(other, |shard, now| shard.log_read(now, read.id, Err(UnreadableEntry { index })));
     assert!(world.shard(other).broken().is_some());
@@ -117,8 +89,7 @@ fn peer_missing_an_unreadable_empty_entry_gets_a_full_sync() {
     let other = world.other_than(owner);
     write(&mut world, owner, 0..5);
     let copy_index = world.shard(owner).log().commit();
-    let voters = [A, B, C].into_iter().filter(|node| *node != other);
-    voters.for_each(|node| world.cut(other, node));
+    world.isolate(other);
     // Entries without content, more than fit in memory.
     for _ in 0..6 {
         world.mark(owner);
@@ -126,7 +97,7 @@ fn peer_missing_an_unreadable_empty_entry_gets_a_full_sync() {
     }
     let last = world.shard(owner).log().commit();
     let lost = copy_index.next().next();
-    world.hosts.get_mut(&owner).expect("a host").unreadable = Some(lost);
+    world.host(owner).unreadable = Some(lost);
     world.cut.clear();
     world.run(1000);
     assert_eq!(world.shard(other).log().snapshot_needed(), Some(lost));
@@ -153,7 +124,7 @@ fn replacement_copy_must_include_the_unreadable_entry() {
     let lost = Index(world.shard(other).log().commit().0 - 4);
     world.kill(other, usize::MAX, true);
     world.start(other);
-    world.hosts.get_mut(&other).expect("a host").unreadable = Some(lost);
+    world.host(other).unreadable = Some(lost);
     world.run(1000);
     assert!(world.shard(other).broken().is_some());
     assert_eq!(world.shard(other).needs_full_sync(), Some(lost));
@@ -164,8 +135,7 @@ fn log_is_never_compacted_past_the_sync_point() {
     // The harness checks this at every step. Here the copies sync only every ten entries.
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 10);
     for key in 0..60 {
-        world.write(owner, insert(key));
-        world.settle();
+        world.write_and_settle(owner, insert(key));
         for node in [A, B, C] {
             assert!(base(&world, node) <= world.shard(node).synced().index);
         }
@@ -251,8 +221,7 @@ fn many_shards_reduce_retention_on_disk() {
     write(&mut world, owner, 0..100);
     assert_eq!(base(&world, owner), Index::ZERO);
     // This leaves each log 1,000 bytes.
-    let terms = ShardPolicy { local_shard_count: (4 << 30) / 1000, ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.local_shard_count = (4 << 30) / 1000);
     write(&mut world, owner, 100..200);
     let kept = world.shard(owner).log().last_index().0 - base(&world, owner).0;
     assert!((8..40).contains(&kept), "{kept} entries kept");
@@ -264,8 +233,7 @@ fn many_shards_reduce_retention_in_memory() {
     write(&mut world, owner, 0..100);
     let all = world.shard(owner).log().window_bytes();
     // This leaves each log ten entries.
-    let terms = ShardPolicy { local_shard_count: 64 * 800, ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.local_shard_count = 64 * 800);
     for node in [A, B, C] {
         let kept = world.shard(node).log().window_bytes();
         assert!(kept > 0 && kept < all / 5, "{node:?} keeps {kept} of {all} bytes");
@@ -297,18 +265,13 @@ fn leader_retains_entries_for_a_slow_follower_up_to_a_limit() {
                 wire.retain(|m| matches!(m.body, crate::raft::Body::Heartbeat { .. }));
                 while world.deliver(owner, slow) {}
             }
-            world.now = world.now + Duration::from_millis(20);
-            world.tick_all();
+            world.advance(20);
         }
     };
     keep_slow(&mut world, 5..30);
     let held = world.shard(slow).log().last_index();
     assert!(world.shard(owner).log().commit() > Index(held.0 + 20));
-    assert!(
-        base(&world, owner) <= held,
-        "entries after {} are retained for the slow follower",
-        held
-    );
+    assert!(base(&world, owner) <= held, "entries after {held} are retained for the follower");
     assert!(base(&world, third) > held, "only the leader tracks the slow follower");
     keep_slow(&mut world, 30..200);
     assert!(base(&world, owner) > held, "too far behind");
@@ -319,9 +282,7 @@ fn copy_syncs_after_enough_bytes() {
     let (mut world, _) = World::with_owner(&[A, B, C]);
     world.limits.sync_after = 1_000_000;
     world.limits.sync_after_bytes = 100;
-    restart(&mut world);
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.restart_and_elect();
     write(&mut world, owner, 0..50);
     world.run(30);
     for node in [A, B, C] {
@@ -341,7 +302,7 @@ fn commit_index_is_recovered_from_the_copy() {
     for node in [A, B, C] {
         world.kill(node, usize::MAX, false);
         // The commit index is persisted only with the next write, and there was none.
-        world.hosts.get_mut(&node).unwrap().disk.hard_state.commit = Index(1);
+        world.host(node).disk.hard_state.commit = Index(1);
     }
     world.start(owner);
     world.settle();
@@ -355,13 +316,9 @@ fn replacement_behind_the_compacted_log_is_rejected() {
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 10);
     let fetched = world.shard(owner).snapshot_at(Position::default());
     let fetched = fetched.expect("the log reaches back to the beginning");
-    for key in 0..60 {
-        world.write(owner, insert(key));
-        world.settle();
-    }
+    write(&mut world, owner, 0..60);
     assert!(base(&world, owner) > fetched.index);
-    let generation = world.shard(owner).next_generation();
-    assert!(!world.with(owner, |shard, now| shard.install(now, generation, fetched.clone())));
+    assert!(!install_replacement(&mut world, owner, fetched));
     assert!(world.shard(owner).is_open(), "the live copy stays open");
     world.settle();
     assert_eq!(world.keys(owner).len(), 60);
@@ -382,7 +339,7 @@ fn log_is_retained_for_an_older_replacement_copy() {
     assert!(world.with(owner, |shard, now| shard.hold_log(now, peer, fetched.index, until)));
     write(&mut world, owner, 10..30);
     assert!(world.shard(owner).synced().index > fetched.index);
-    world.hosts.get_mut(&owner).unwrap().engine = engine;
+    world.host(owner).engine = engine;
     assert!(install_replacement(&mut world, owner, fetched.clone()));
     // No peer needs the entries now, and compaction runs before the new copy is opened.
     world.with(owner, |shard, now| {
@@ -410,7 +367,7 @@ fn replacement_from_before_a_restore_is_rejected() {
     assert!(world.shard(owner).is_open(), "the live copy stays open");
     write(&mut world, owner, 5..8);
     let (fetched, engine) = snapshot_of(&world.hosts[&owner]);
-    world.hosts.get_mut(&owner).unwrap().engine = engine;
+    world.host(owner).engine = engine;
     assert!(install_replacement(&mut world, owner, fetched));
     world.run(1000);
     assert_eq!(world.keys(owner).len(), 8);
@@ -424,7 +381,7 @@ fn replacement_of_a_healthy_copy_must_reach_its_sync_point() {
     assert!(synced < held);
     assert_eq!(world.shard(owner).min_replacement_index(), synced);
     // After a restart the copy does not know how much of its content was synced.
-    restart(&mut world);
+    world.restart_all();
     world.run(3000);
     assert!(world.shard(owner).min_replacement_index() >= held);
 }
@@ -437,17 +394,14 @@ fn copy_that_lost_its_log_is_not_replaced_by_an_older_one() {
     world.run(100);
     let held = world.shard(other).position().index;
     world.kill(other, usize::MAX, false);
-    let disk = &mut world.hosts.get_mut(&other).expect("a host").disk;
+    let disk = &mut world.host(other).disk;
     *disk = RecoveredLog { copy: disk.copy, ..RecoveredLog::default() };
     // Force an election, so that the new leader probes for the end of this log.
     world.kill(owner, usize::MAX, false);
     [owner, other].into_iter().for_each(|node| world.start(node));
     world.run(3000);
-    let wanted = world
-        .shard(other)
-        .log()
-        .snapshot_needed()
-        .expect("the owner's log is compacted past this log's end");
+    let wanted = world.shard(other).log().snapshot_needed();
+    let wanted = wanted.expect("the owner's log is compacted past this log's end");
     assert!(wanted < held, "{wanted} {held}");
     assert_eq!(world.shard(other).needs_full_sync(), Some(held));
 }

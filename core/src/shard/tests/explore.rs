@@ -9,7 +9,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
-use crate::engine::{Fault, Transaction};
+use crate::engine::Transaction;
 use crate::storage::Window;
 
 struct TestRng(ChaCha8Rng);
@@ -174,14 +174,8 @@ impl CounterClient {
             self.retries += 1;
         }
         let (session, sequence) = self.current.expect("an increment is in progress");
-        let once = IdempotencyKey {
-            cluster: CLUSTER,
-            log: LOG,
-            session,
-            sequence,
-            acknowledged: self.acknowledged,
-        };
-        let id = world.send(node, add(Self::ROW, 1), WriteKind::Idempotent(once));
+        let key = idempotency_key(session, sequence, self.acknowledged);
+        let id = world.send(node, add(Self::ROW, 1), WriteKind::Idempotent(key));
         self.attempts.insert(id, (session, sequence));
     }
 
@@ -238,11 +232,8 @@ impl Expectations {
                         _ => panic!("a key"),
                     });
                     let seen: BTreeSet<i64> = seen.collect();
-                    assert!(
-                        acknowledged.is_subset(&seen),
-                        "a linearizable read misses {:?}",
-                        acknowledged.difference(&seen).collect::<Vec<_>>()
-                    );
+                    let missed: Vec<_> = acknowledged.difference(&seen).collect();
+                    assert!(missed.is_empty(), "a linearizable read misses {missed:?}");
                 }
                 continue;
             }
@@ -268,12 +259,12 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     let mut rng = TestRng(ChaCha8Rng::seed_from_u64(seed));
     let nodes: &[NodeId] = if rng.one_in(3) { &[A, B] } else { &[A, B, C] };
     let (mut world, owner) = World::with_owner(nodes);
-    world.write(owner, insert(CounterClient::ROW));
-    world.settle();
+    world.write_and_settle(owner, insert(CounterClient::ROW));
     world.limits.session_time_to_live = Duration::from_millis(rng.pick(&[100, 2_000, 600_000]));
     let write_quorum = rng.pick(&[QuorumRule::Majority, QuorumRule::All, QuorumRule::Count(1)]);
-    let terms = ShardPolicy { write_quorum, asynchronous: rng.one_in(4), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| {
+        (policy.write_quorum, policy.asynchronous) = (write_quorum, rng.one_in(4))
+    });
     world.sql.effect_bytes = 200;
     world.limits.sync_after = 5;
     world.limits.interactive_timeout = Duration::from_millis(rng.pick(&[300, 5_000]));
@@ -284,10 +275,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
         world.limits.retain_bytes = 500;
         world.limits.retain_bytes_max = 2000;
         world.limits.retain_age = Duration::from_millis(rng.below(500));
-        for node in nodes {
-            world.kill(*node, usize::MAX, false);
-            world.start(*node);
-        }
+        world.restart_all();
     }
     let mut expected = Expectations::default();
     let mut key = 0;
@@ -298,7 +286,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     // Stop injecting faults and let the shard settle.
     world.cut.clear();
     for node in nodes {
-        world.hosts.get_mut(node).unwrap().engine.fail = None;
+        world.host(*node).engine.fail = None;
         if world.hosts[node].shard.is_none() {
             world.start(*node);
         }
@@ -390,37 +378,23 @@ fn step(
             let id = world.write(node, insert(*key));
             expected.pending.insert(id, *key);
         }
-        20 if up => {
-            world.mark(node);
-        }
+        20 if up => _ = world.mark(node),
         21..24 if up => {
             let acknowledged = expected.done.clone();
-            let id = world.read(node, select(), Consistency::Linearizable);
+            let id = world.read(node, Consistency::Linearizable);
             expected.reads.insert(id, acknowledged);
         }
-        24..50 if node != other => {
-            world.deliver(node, other);
-        }
-        50..66 => {
-            world.persist(node);
-        }
-        66..80 => {
-            world.step_engine(node);
-        }
-        80..88 => {
-            world.now = world.now + Duration::from_millis(rng.below(40));
-            world.tick_all();
-        }
+        24..50 if node != other => _ = world.deliver(node, other),
+        50..66 => _ = world.persist(node),
+        66..80 => _ = world.step_engine(node),
+        80..88 => world.advance(rng.below(40)),
         88..90 => {
             let _ = world.complete_log_read(node) || (rng.one_in(4) && world.full_sync(node));
         }
         90..92 if rng.one_in(2) => world.settle(),
         92 if rng.one_in(3) && node != other => world.cut(node, other),
         93 if rng.one_in(2) => world.cut.clear(),
-        94 if rng.one_in(2) => {
-            let fault = Fault::Io("injected".to_owned());
-            world.hosts.get_mut(&node).unwrap().engine.fail = Some(fault);
-        }
+        94 if rng.one_in(2) => world.host(node).engine.fail = io_fault(),
         95 if up && rng.one_in(6) => {
             let keep = usize::try_from(rng.below(4)).unwrap();
             let power = rng.one_in(2);
@@ -436,8 +410,7 @@ fn step(
         }
         99 => {
             let preferred = Some(node).filter(|_| rng.one_in(2));
-            let terms = ShardPolicy { preferred, ..world.policy.clone() };
-            world.set_policy(terms);
+            world.update_policy(|policy| policy.preferred = preferred);
         }
         _ => {}
     }

@@ -5,21 +5,17 @@ use super::world::*;
 use crate::engine::{Engine as _, Fault};
 use crate::marks::reaches;
 
-fn io() -> Option<Fault> {
-    Some(Fault::Io("injected".to_owned()))
-}
-
 #[test]
 fn failed_engine_commit_is_reapplied_and_acknowledged() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.step_engine(owner);
     world.settle_but(&[owner]);
-    let host = world.hosts.get_mut(&owner).unwrap();
+    let host = world.host(owner);
     assert!(matches!(host.calls.front().map(|c| &c.kind), Some(EngineCallKind::Commit(..))));
-    host.engine.fail = io();
+    host.engine.fail = io_fault();
     world.run(500);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
+    world.assert_done(id);
     assert!([A, B, C].into_iter().all(|n| world.keys(n) == [1].into()));
 }
 
@@ -27,21 +23,18 @@ fn failed_engine_commit_is_reapplied_and_acknowledged() {
 fn failed_batch_is_rerun_after_reopening() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
-    world.hosts.get_mut(&owner).unwrap().engine.fail = io();
+    world.host(owner).engine.fail = io_fault();
     world.run(500);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
+    world.assert_done(id);
 }
 
 /// Simulates a data directory that was copied while in use, log first.
 #[test]
 fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
     let (mut world, owner) = World::with_owner(&[A]);
-    for key in 0..4 {
-        world.write(owner, insert(key));
-        world.settle();
-    }
+    write(&mut world, owner, 0..4);
     world.kill(owner, usize::MAX, false);
-    let log = &mut world.hosts.get_mut(&owner).unwrap().disk;
+    let log = &mut world.host(owner).disk;
     log.entries.truncate(log.entries.len() - 2);
     log.hard_state.commit = log.entries.last().unwrap().index;
     world.start(owner);
@@ -60,16 +53,15 @@ fn failing_engine_is_retried_with_backoff() {
     world.run(200);
     let other = world.other_than(owner);
     let epoch = world.shard(other).apply_state.epoch;
-    world.hosts.get_mut(&other).unwrap().engine.fail = io();
-    world.write(owner, insert(1));
-    world.settle();
+    world.host(other).engine.fail = io_fault();
+    world.write_and_settle(owner, insert(1));
     for _ in 0..200 {
-        world.hosts.get_mut(&other).unwrap().engine.fail = io();
+        world.host(other).engine.fail = io_fault();
         world.run(10);
     }
     let tries = world.shard(other).apply_state.epoch - epoch;
     assert!((3..12).contains(&tries), "{tries} tries in two seconds");
-    world.hosts.get_mut(&other).unwrap().engine.fail = None;
+    world.host(other).engine.fail = None;
     world.run(4000);
     assert_eq!(world.keys(other), [1].into());
 }
@@ -77,15 +69,16 @@ fn failing_engine_is_retried_with_backoff() {
 /// Simulates a file on a bad sector: whether or not it opens, nothing can be applied.
 #[test]
 fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
-    for (fault, replaced) in [(io(), true), (Some(Fault::Full("injected".to_owned())), false)] {
+    for (fault, replaced) in [(io_fault(), true), (Some(Fault::Full("injected".to_owned())), false)]
+    {
         let (mut world, owner) = World::with_owner(&[A, B, C]);
         world.run(200);
         let other = world.other_than(owner);
-        world.hosts.get_mut(&other).unwrap().engine.fail = fault.clone();
+        world.host(other).engine.fail = fault.clone();
         world.write(owner, insert(1));
         let fails_for = |world: &mut World, ms: u64| {
             for _ in 0..ms / 10 {
-                world.hosts.get_mut(&other).unwrap().engine.fail = fault.clone();
+                world.host(other).engine.fail = fault.clone();
                 world.run(10);
             }
         };
@@ -95,13 +88,11 @@ fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
         assert_eq!(world.shard(other).needs_full_sync().is_some(), replaced);
         assert!(world.shard(other).blocked_reason().is_some());
         // Until it is replaced it is still retried, because it may be the last copy.
-        world.hosts.get_mut(&other).unwrap().engine.fail = None;
+        world.host(other).engine.fail = None;
         world.run(4000);
         assert_eq!(world.keys(other), [1].into());
-        assert_eq!(
-            (world.shard(other).needs_full_sync(), world.shard(other).blocked_reason()),
-            (None, None)
-        );
+        assert_eq!(world.shard(other).needs_full_sync(), None);
+        assert_eq!(world.shard(other).blocked_reason(), None);
     }
 }
 
@@ -110,18 +101,16 @@ fn copy_that_applies_but_cannot_sync_is_replaced() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
-    world.hosts.get_mut(&other).unwrap().sync_fails = true;
+    world.host(other).sync_fails = true;
     world.with(other, |shard, _| shard.limits.sync_after = 4);
     for key in 0..320 {
         world.write(owner, insert(key));
         world.run(100);
     }
     assert!(world.keys(other).len() > 300, "it keeps applying entries");
-    assert!(
-        world.shard(other).needs_full_sync().is_some(),
-        "otherwise its log would grow without bound"
-    );
-    world.hosts.get_mut(&other).unwrap().sync_fails = false;
+    let is_replaced = world.shard(other).needs_full_sync().is_some();
+    assert!(is_replaced, "otherwise its log would grow without bound");
+    world.host(other).sync_fails = false;
     world.run(4000);
     assert_eq!((world.shard(other).needs_full_sync(), world.keys(other).len()), (None, 320));
 }
@@ -132,16 +121,16 @@ fn backoff_grows_across_reopens_and_resets_on_progress() {
     world.run(200);
     let other = world.other_than(owner);
     let epoch = world.shard(other).apply_state.epoch;
-    world.hosts.get_mut(&other).unwrap().disk_full = true;
+    world.host(other).disk_full = true;
     world.write(owner, insert(1));
     world.run(2000);
     let tries = world.shard(other).apply_state.epoch - epoch;
     assert!((3..12).contains(&tries), "{tries} tries in two seconds");
-    world.hosts.get_mut(&other).unwrap().disk_full = false;
+    world.host(other).disk_full = false;
     world.run(4000);
     assert_eq!(world.keys(other), [1].into());
     // The backoff has been reset, so the next failure is retried quickly.
-    world.hosts.get_mut(&other).unwrap().engine.fail = io();
+    world.host(other).engine.fail = io_fault();
     world.write(owner, insert(2));
     world.run(200);
     assert_eq!(world.keys(other), [1, 2].into());
@@ -154,7 +143,7 @@ fn diverged_copy_stops_and_is_not_overwritten() {
         let (mut world, owner) = World::with_owner(&[A, B, C]);
         world.run(200);
         let other = world.other_than(owner);
-        let engine = &mut world.hosts.get_mut(&other).unwrap().engine;
+        let engine = &mut world.host(other).engine;
         let position = engine.position();
         let term = crate::ids::Term(position.term.0 + term_offset);
         let at = Position { index: position.index.next(), term };
@@ -162,8 +151,7 @@ fn diverged_copy_stops_and_is_not_overwritten() {
         engine.commit(at, &[]).unwrap();
         world.kill(other, 0, false);
         world.start(other);
-        world.write(owner, insert(1));
-        world.settle();
+        world.write_and_settle(owner, insert(1));
         if term_offset == 0 {
             world.write(owner, add(1, 5));
         }
@@ -180,37 +168,31 @@ fn diverged_copy_stops_and_is_not_overwritten() {
 fn owner_with_a_corrupt_copy_transfers_ownership() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Corrupt("injected".to_owned()));
+    world.host(owner).engine.fail = Some(Fault::Corrupt("injected".to_owned()));
     world.write(owner, insert(1));
     world.run(3000);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
-    let id = world.write(next, insert(2));
-    world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.write_ok(next, insert(2));
 }
 
 #[test]
 fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    world.hosts.get_mut(&owner).unwrap().disk_full = true;
+    world.host(owner).disk_full = true;
     let id = world.write(owner, insert(1));
     world.run(3000);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     assert!(!matches!(world.replies.get(&id), Some(Reply::Done { .. })));
-    let id = world.write(next, insert(2));
-    world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.write_ok(next, insert(2));
     // The copy opens each time, but applying fails, and the status gives the reason.
     world.run(1000);
     let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
-    assert!(
-        reason.contains("writes to the copy are failing") && reason.contains("no disk space"),
-        "{reason}"
-    );
-    world.hosts.get_mut(&owner).unwrap().disk_full = false;
+    assert!(reason.contains("writes to the copy are failing"), "{reason}");
+    assert!(reason.contains("no disk space"), "{reason}");
+    world.host(owner).disk_full = false;
     world.run(4000);
     assert_eq!(world.shard(owner).blocked_reason(), None);
     assert_eq!(world.keys(owner), [2].into());
@@ -220,12 +202,12 @@ fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
 fn transient_failure_does_not_change_the_owner() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    world.hosts.get_mut(&owner).unwrap().disk_full = true;
+    world.host(owner).disk_full = true;
     let id = world.write(owner, insert(1));
     world.run(100);
-    world.hosts.get_mut(&owner).unwrap().disk_full = false;
+    world.host(owner).disk_full = false;
     world.run(3000);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
+    world.assert_done(id);
     assert_eq!((world.owner(), world.shard(owner).blocked_reason()), (Some(owner), None));
 }
 
@@ -233,9 +215,8 @@ fn transient_failure_does_not_change_the_owner() {
 fn batches_of_one_owner_at_the_same_index_are_both_answered() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
     // Propose two marks while a batch runs, so that its entry follows them. No peer receives any.
-    others.iter().for_each(|other| world.cut(owner, *other));
+    world.isolate(owner);
     let first = world.write(owner, insert(1));
     world.mark(owner);
     world.mark(owner);
@@ -245,19 +226,13 @@ fn batches_of_one_owner_at_the_same_index_are_both_answered() {
         world.shard(owner).log().last_index()
     };
     let place = ran(&mut world);
-    for _ in 0..100 {
-        world.run(10);
-        if world.owner().is_some_and(|other| other != owner) {
-            break;
-        }
-    }
-    let next = world.owner().filter(|other| *other != owner).expect("a new owner is elected");
+    let next = world.await_successor(owner);
     world.cut.clear();
     world.run(400);
     world.with(next, |shard, now| shard.transfer_ownership(now, owner));
     world.run(400);
     assert_eq!(world.owner(), Some(owner));
-    others.iter().for_each(|other| world.cut(owner, *other));
+    world.isolate(owner);
     let second = world.write(owner, insert(2));
     assert_eq!(ran(&mut world), place, "the second batch has the index of the first");
     assert!(!world.replies.contains_key(&first) && !world.replies.contains_key(&second));
@@ -297,7 +272,7 @@ fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
         while world.deliver(*other, owner) {}
     }
     while world.step_engine(owner) {}
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.assert_done(id);
     world.kill(owner, 0, false);
     world.start(owner);
     assert!(world.shard(owner).log().last_index() < world.hosts[&owner].engine.position().index);
@@ -329,19 +304,10 @@ fn entry_of_a_newer_version_stops_the_copy() {
 
 #[test]
 fn replica_without_log_state_ignores_vote_requests() {
-    use crate::ids::{LogId, Term};
-    use crate::raft::{Body, Limits, Message, Raft, RaftSettings};
+    use crate::raft::{Body, Limits, Message, Raft};
     use rand_core::SeedableRng as _;
 
-    let settings = RaftSettings {
-        node: C,
-        log: LogId(7),
-        snapshot_data: crate::raft::SnapshotData::External,
-        heartbeat: Duration::from_millis(100),
-        election_min: Duration::from_millis(300),
-        election_max: Duration::from_millis(600),
-        limits: Limits::default(),
-    };
+    let settings = raft_settings(C, Limits::default());
     let now = crate::Time::from_millis(1);
     let rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
     let raft = Raft::new(settings, crate::RecoveredLog::default(), rng, now);
@@ -370,7 +336,7 @@ fn copy_of_another_history_is_detected_on_open() {
     let term = crate::ids::Term(position.term.0 + 7);
     foreign.commit(Position { term, ..position }, &[]).unwrap();
     world.kill(other, usize::MAX, false);
-    world.hosts.get_mut(&other).unwrap().engine = foreign;
+    world.host(other).engine = foreign;
     world.start(other);
     world.run(500);
     let fault = world.shard(other).broken().cloned();
@@ -380,19 +346,17 @@ fn copy_of_another_history_is_detected_on_open() {
 #[test]
 fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
     let (mut world, owner) = World::with_owner(&[A]);
-    world.write(owner, insert(1));
-    world.settle();
+    world.write_and_settle(owner, insert(1));
     let damage = Fault::Corrupt("file is not a database".to_owned());
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(damage);
-    let lost = world.write(owner, insert(2));
-    world.settle();
+    world.host(owner).engine.fail = Some(damage);
+    let lost = world.write_and_settle(owner, insert(2));
     assert!(world.shard(owner).broken().is_some());
-    let read = world.read(owner, select(), Consistency::Linearizable);
+    let read = world.read(owner, Consistency::Linearizable);
     world.run(1500);
     for id in [lost, read] {
         let error = world.error(id);
         let named =
-            matches!(&error, ShardError::Unavailable(why) if why.contains("not a database"));
+            matches!(&error, ShardError::Unavailable(reason) if reason.contains("not a database"));
         assert!(named, "{error:?}");
     }
 }
@@ -401,23 +365,22 @@ fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
 fn copy_of_another_shard_is_detected_even_at_a_matching_position() {
     reaches!(CopyDiverged);
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.write(owner, insert(1));
-    world.settle();
+    world.write_and_settle(owner, insert(1));
     world.run(200);
     let other = world.other_than(owner);
     let position = world.hosts[&other].engine.position();
-    let notes = world.hosts.get_mut(&other).unwrap().engine.metadata().unwrap();
-    assert_eq!(CopyIdentity::from_records(&notes), Some(identity()));
+    let metadata = world.host(other).engine.metadata().unwrap();
+    assert_eq!(CopyIdentity::from_records(&metadata), Some(identity()));
     let foreign_identity = CopyIdentity::new(crate::ids::ClusterId(1), crate::ids::LogId(8));
     let mut foreign = crate::engine::memory::MemoryEngine::default();
     foreign.execute(&[create(), insert(9)], &crate::engine::SqlLimits::default()).unwrap();
     foreign.commit(position, &[foreign_identity.to_record()]).unwrap();
     world.kill(other, usize::MAX, false);
-    world.hosts.get_mut(&other).unwrap().engine = foreign;
+    world.host(other).engine = foreign;
     world.start(other);
     world.run(500);
-    let Some(Fault::Foreign(why)) = world.shard(other).broken() else {
+    let Some(Fault::Foreign(reason)) = world.shard(other).broken() else {
         panic!("the foreign copy was accepted")
     };
-    assert!(why.contains("found log 8 of cluster"), "{why}");
+    assert!(reason.contains("found log 8 of cluster"), "{reason}");
 }

@@ -4,16 +4,8 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Fault, Rows, SqlErrorKind, Statement, Transaction, Value};
+use crate::engine::{Rows, SqlErrorKind, Value};
 use crate::marks::reaches;
-
-fn three_copies() -> (World, NodeId) {
-    World::with_owner(&[A, B, C])
-}
-
-fn idempotency_key(session: SessionId, sequence: u64, acknowledged: u64) -> IdempotencyKey {
-    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
-}
 
 /// The results of a successful step.
 #[track_caller]
@@ -32,11 +24,6 @@ fn assert_lost(world: &World, id: RequestId, expected: &str) {
     }
 }
 
-#[track_caller]
-fn assert_done(world: &World, id: RequestId) {
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
-}
-
 fn value(world: &World, key: i64) -> Option<Value> {
     let owner = world.owner().expect("an owner");
     world.hosts[&owner].engine.table("t").remove(&key)
@@ -44,7 +31,7 @@ fn value(world: &World, key: i64) -> Option<Value> {
 
 #[test]
 fn steps_become_one_entry_and_are_invisible_until_commit() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let last = world.shard(owner).log().last_index();
     let first = world.step(owner, txn, insert(1));
@@ -54,7 +41,7 @@ fn steps_become_one_entry_and_are_invisible_until_commit() {
     stepped(&world, first);
     stepped(&world, second);
     assert_eq!(stepped(&world, third)[0].rows, [[Value::Integer(1), Value::Integer(6)]]);
-    let read = world.read(owner, select(), Consistency::Linearizable);
+    let read = world.read(owner, Consistency::Linearizable);
     world.settle();
     assert!(world.rows(read)[0].rows.is_empty());
     assert_eq!(world.shard(owner).log().last_index(), last);
@@ -69,7 +56,7 @@ fn steps_become_one_entry_and_are_invisible_until_commit() {
 
 #[test]
 fn failed_statement_ends_the_step_but_not_the_transaction() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let txn = world.open_transaction(owner);
     let mut three = insert(2);
@@ -83,32 +70,30 @@ fn failed_statement_ends_the_step_but_not_the_transaction() {
     assert_eq!((rows.len(), error.kind, error.statement), (1, SqlErrorKind::Constraint, 1));
     let id = world.finish(owner, txn, None);
     world.settle();
-    assert_done(&world, id);
+    world.assert_done(id);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1, 2]);
 }
 
 #[test]
 fn sqlite_rollback_aborts_the_transaction_and_unblocks_writes() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(2));
-    let sql = "INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)";
-    let args = vec![Value::Integer(1), Value::Integer(1)];
-    let clash = Transaction { statements: vec![Statement::with(sql, args)] };
+    let clash =
+        sql_with("INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)", [1, 1].map(Value::Integer));
     let id = world.step(owner, txn, clash);
     let behind = world.step(owner, txn, insert(3));
-    let write = world.write(owner, insert(4));
-    world.settle();
+    let write = world.write_and_settle(owner, insert(4));
     assert_lost(&world, id, "UNIQUE constraint failed");
     assert_lost(&world, behind, "UNIQUE constraint failed");
-    assert_done(&world, write);
+    world.assert_done(write);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1, 4]);
 }
 
 #[test]
 fn queued_writes_wait_and_run_before_the_next_transaction() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let second = world.begin(owner);
     let writes: Vec<RequestId> = (1..5).map(|key| world.write(owner, insert(key))).collect();
@@ -126,26 +111,23 @@ fn queued_writes_wait_and_run_before_the_next_transaction() {
             world.settle_but(&[owner]);
         }
     }
-    assert_done(&world, id);
-    writes.iter().for_each(|id| assert_done(&world, *id));
-    let Reply::Began { transaction } = world.replies[&second] else {
-        panic!("the transaction did not begin")
-    };
+    world.assert_done(id);
+    writes.iter().for_each(|id| world.assert_done(*id));
+    let Reply::Began { transaction } = world.replies[&second] else { panic!("not begun") };
     assert!(transaction > txn);
     // A later write runs after the second transaction ends and before the third begins.
-    let late = world.write(owner, insert(9));
-    world.settle();
+    let late = world.write_and_settle(owner, insert(9));
     assert!(!world.replies.contains_key(&late));
     let id = world.finish(owner, transaction, None);
     world.settle();
-    assert_done(&world, id);
-    assert_done(&world, late);
+    world.assert_done(id);
+    world.assert_done(late);
     assert!(matches!(world.replies[&third], Reply::Began { .. }));
 }
 
 #[test]
 fn rollback_discards_changes_and_is_idempotent() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let step = world.step(owner, txn, insert(1));
     // Roll back while a step is running.
@@ -156,19 +138,17 @@ fn rollback_discards_changes_and_is_idempotent() {
     let step = world.step(owner, txn, insert(1));
     let finish = world.finish(owner, txn, None);
     world.settle();
-    assert_done(&world, first);
-    assert_done(&world, again);
+    world.assert_done(first);
+    world.assert_done(again);
     assert_lost(&world, step, "the client rolled it back");
     assert_lost(&world, finish, "the client rolled it back");
     assert!(world.keys(owner).is_empty());
-    let write = world.write(owner, insert(1));
-    world.settle();
-    assert_done(&world, write);
+    world.write_ok(owner, insert(1));
 }
 
 #[test]
 fn transaction_is_aborted_at_the_time_limit() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let begun = world.now;
     let step = world.step(owner, txn, insert(1));
@@ -185,7 +165,7 @@ fn transaction_is_aborted_at_the_time_limit() {
     world.run(990);
     world.run(20);
     assert!(world.now < begun + world.limits.interactive_timeout + Duration::from_millis(50));
-    assert_done(&world, waits);
+    world.assert_done(waits);
     let step = world.step(owner, txn, add(1, 1));
     let finish = world.finish(owner, txn, None);
     world.settle();
@@ -196,7 +176,7 @@ fn transaction_is_aborted_at_the_time_limit() {
 
 #[test]
 fn idle_transaction_is_aborted_and_unblocks_writes() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
     world.settle();
@@ -204,7 +184,7 @@ fn idle_transaction_is_aborted_and_unblocks_writes() {
     world.run(1950);
     assert!(!world.replies.contains_key(&waits));
     world.run(100);
-    assert_done(&world, waits);
+    world.assert_done(waits);
     let finish = world.finish(owner, txn, None);
     world.settle();
     assert_lost(&world, finish, "the idle limit of 2000 ms");
@@ -213,7 +193,7 @@ fn idle_transaction_is_aborted_and_unblocks_writes() {
 
 #[test]
 fn step_timeout_aborts_the_transaction() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let id = RequestId(1 << 40);
     let deadline = world.now + Duration::from_millis(300);
@@ -222,37 +202,30 @@ fn step_timeout_aborts_the_transaction() {
     world.run_but(400, &[owner]);
     assert_lost(&world, id, "one of its requests timed out");
     world.settle();
-    let write = world.write(owner, insert(2));
-    world.settle();
-    assert_done(&world, write);
+    world.write_ok(owner, insert(2));
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn transaction_does_not_outlive_its_term() {
     reaches!(InteractiveAbortedByTerm);
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let step = world.step(owner, txn, insert(1));
     world.settle();
     stepped(&world, step);
-    for other in [A, B, C] {
-        if other != owner {
-            world.cut(owner, other);
-        }
-    }
+    world.isolate(owner);
     world.run(1500);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let write = world.write(next, insert(2));
     let here = world.finish(next, txn, None);
     world.settle();
-    assert_done(&world, write);
+    world.assert_done(write);
     assert_lost(&world, here, "changed");
     world.cut.clear();
     // The old owner leads again, but its earlier transaction is gone.
-    let terms = ShardPolicy { preferred: Some(owner), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(owner));
     world.run(8000);
     assert_eq!(world.owner(), Some(owner));
     let step = world.step(owner, txn, insert(3));
@@ -265,7 +238,7 @@ fn transaction_does_not_outlive_its_term() {
 
 #[test]
 fn non_owner_redirects_transaction_requests() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let other = world.other_than(owner);
     let txn = world.open_transaction(owner);
     let begin = world.begin(other);
@@ -278,7 +251,7 @@ fn non_owner_redirects_transaction_requests() {
 
 #[test]
 fn retried_finish_is_answered_from_the_session_by_any_owner() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let session = world.session(owner);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
@@ -286,7 +259,7 @@ fn retried_finish_is_answered_from_the_session_by_any_owner() {
     // Retry while the first attempt is still in flight.
     let second = world.finish(owner, txn, Some(idempotency_key(session, 1, 0)));
     world.settle();
-    assert_done(&world, first);
+    world.assert_done(first);
     assert_eq!(world.replies[&first], world.replies[&second]);
     world.kill(owner, 0, true);
     world.run(3000);
@@ -299,7 +272,7 @@ fn retried_finish_is_answered_from_the_session_by_any_owner() {
 
 #[test]
 fn finish_of_a_lost_transaction_is_never_executed() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let session = world.session(owner);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
@@ -315,32 +288,27 @@ fn finish_of_a_lost_transaction_is_never_executed() {
     assert_eq!(world.error(elsewhere), ShardError::SessionExpired);
     assert!(world.keys(next).is_empty());
     // The session recorded nothing, so the sequence number can be reused.
-    let write = world.send(next, insert(2), WriteKind::Idempotent(idempotency_key(session, 1, 0)));
-    world.settle();
-    assert_done(&world, write);
+    let write = world.send_and_settle(
+        next,
+        insert(2),
+        WriteKind::Idempotent(idempotency_key(session, 1, 0)),
+    );
+    world.assert_done(write);
 }
 
 #[test]
 fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
-    let (mut world, old) = three_copies();
+    let (mut world, old) = World::with_owner(&[A, B, C]);
     let session = world.session(old);
     world.run(200);
-    for other in [A, B, C].into_iter().filter(|node| *node != old) {
-        world.cut(old, other);
-    }
-    for _ in 0..100 {
-        // The old owner considers itself the leader until its quorum check fails.
-        world.run(10);
-        if world.owner().is_some_and(|owner| owner != old) {
-            break;
-        }
-    }
-    let new = world.owner().filter(|owner| *owner != old).expect("a new owner is elected");
+    world.isolate(old);
+    // The old owner considers itself the leader until its quorum check fails.
+    let new = world.await_successor(old);
     let txn = world.open_transaction(new);
     world.step(new, txn, insert(1));
     let first = world.finish(new, txn, Some(idempotency_key(session, 1, 0)));
     world.settle();
-    assert_done(&world, first);
+    world.assert_done(first);
     assert!(world.shard(old).is_owner(), "the old owner has not noticed yet");
     // The reply was lost, so the client retries at the old owner.
     let finish = world.finish(old, txn, Some(idempotency_key(session, 1, 0)));
@@ -355,14 +323,13 @@ fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
 #[test]
 fn appended_finish_succeeds_only_if_its_entry_commits() {
     for committed in [true, false] {
-        let (mut world, owner) = three_copies();
+        let (mut world, owner) = World::with_owner(&[A, B, C]);
         let session = world.session(owner);
         let txn = world.open_transaction(owner);
         world.step(owner, txn, insert(1));
         world.settle();
-        let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
         if !committed {
-            others.iter().for_each(|other| world.cut(owner, *other));
+            world.isolate(owner);
         }
         let first = world.finish(owner, txn, Some(idempotency_key(session, 1, 0)));
         if committed {
@@ -386,51 +353,45 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
 
 #[test]
 fn second_finish_without_a_session_reports_already_done() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
     let first = world.finish(owner, txn, None);
     let second = world.finish(owner, txn, None);
     let step = world.step(owner, txn, insert(2));
     world.settle();
-    let Reply::Done { at, .. } = world.replies[&first] else { panic!("the finish failed") };
+    let at = world.done_at(first);
     assert_eq!(world.error(second), ShardError::AlreadyDone { at });
+    let error = world.error(step);
     assert!(
-        matches!(world.error(step), ShardError::OutcomeUnknown | ShardError::AlreadyDone { .. }),
-        "{:?}",
-        world.error(step)
+        matches!(error, ShardError::OutcomeUnknown | ShardError::AlreadyDone { .. }),
+        "{error}"
     );
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1]);
 }
 
 #[test]
 fn finish_without_changes_waits_for_leadership_confirmation() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, select());
     world.settle();
-    for other in [A, B, C] {
-        if other != owner {
-            world.cut(owner, other);
-        }
-    }
+    world.isolate(owner);
     let id = world.finish(owner, txn, None);
     world.settle();
     assert!(!world.replies.contains_key(&id), "leadership is not confirmed yet");
     world.cut.clear();
     world.run(200);
-    assert_done(&world, id);
+    world.assert_done(id);
 }
 
 #[test]
 fn finish_without_a_write_quorum_leaves_the_transaction_open() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
     world.settle();
-    let terms =
-        ShardPolicy { write_quorum: crate::configuration::QuorumRule::All, ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.write_quorum = crate::configuration::QuorumRule::All);
     let other = world.other_than(owner);
     world.kill(other, 0, false);
     world.run(1000);
@@ -441,17 +402,17 @@ fn finish_without_a_write_quorum_leaves_the_transaction_open() {
     world.run(500);
     let id = world.finish(owner, txn, None);
     world.run(100);
-    assert_done(&world, id);
+    world.assert_done(id);
 }
 
 #[test]
 fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let begin = world.begin(owner);
     world.step(owner, txn, insert(1));
     world.settle();
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
+    world.host(owner).engine.fail = io_fault();
     let step = world.step(owner, txn, insert(2));
     world.settle();
     assert_lost(&world, step, "had to reopen its copy");
@@ -464,8 +425,8 @@ fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
 
 #[test]
 fn begin_is_retried_after_the_copy_reopens() {
-    let (mut world, owner) = three_copies();
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    world.host(owner).engine.fail = io_fault();
     let begin = world.begin(owner);
     world.run(300);
     assert!(matches!(world.replies[&begin], Reply::Began { .. }), "{:?}", world.replies[&begin]);
@@ -473,18 +434,17 @@ fn begin_is_retried_after_the_copy_reopens() {
 
 #[test]
 fn transfer_to_the_preferred_owner_waits_and_blocks_new_transactions() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
-    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(preferred));
     let next = world.begin(owner);
     world.run(1000);
     assert_eq!(world.owner(), Some(owner), "the transfer waits");
     let id = world.finish(owner, txn, None);
     world.run(1000);
-    assert_done(&world, id);
+    world.assert_done(id);
     assert_eq!(world.owner(), Some(preferred));
     assert!(matches!(world.error(next), ShardError::NotOwner { .. }));
     assert!(world.keys(preferred).contains(&1));
@@ -492,11 +452,10 @@ fn transfer_to_the_preferred_owner_waits_and_blocks_new_transactions() {
 
 #[test]
 fn transfer_waits_no_longer_than_the_transaction_limits() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
     let txn = world.open_transaction(owner);
-    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(preferred));
     world.run(2500);
     assert_eq!(world.owner(), Some(preferred));
     let id = world.finish(preferred, txn, None);
@@ -506,7 +465,7 @@ fn transfer_waits_no_longer_than_the_transaction_limits() {
 
 #[test]
 fn shutdown_aborts_the_transaction_immediately() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let step = world.step(owner, txn, insert(1));
     let next = world.other_than(owner);
@@ -519,7 +478,7 @@ fn shutdown_aborts_the_transaction_immediately() {
 
 #[test]
 fn sealing_aborts_the_transaction_immediately() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     world.step(owner, txn, insert(1));
     world.settle();
@@ -535,7 +494,7 @@ fn sealing_aborts_the_transaction_immediately() {
 
 #[test]
 fn restore_waits_and_blocks_new_transactions() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let term = world.shard(owner).log().term();
     let stage = StageId { term, number: 1 };
@@ -548,8 +507,7 @@ fn restore_waits_and_blocks_new_transactions() {
     assert_eq!(world.shard(owner).restore_state(stage), Some(&RestoreState::Waiting));
     let id = world.finish(owner, txn, None);
     world.settle();
-    assert_done(&world, id);
-    let Reply::Done { at, .. } = world.replies[&id] else { unreachable!() };
+    let at = world.done_at(id);
     let put = world.shard(owner).restore_state(stage).cloned();
     assert!(
         matches!(put, Some(RestoreState::Proposed(behind)) if behind.index == at.index.next()),
@@ -560,13 +518,13 @@ fn restore_waits_and_blocks_new_transactions() {
 
 #[test]
 fn change_of_owner_rights_aborts_the_transaction() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let step = world.step(owner, txn, insert(1));
     world.settle();
     stepped(&world, step);
     let away = StaticOwner { name: "away".to_owned(), node: None };
-    world.set_policy(ShardPolicy { static_owner: Some(away), ..world.policy.clone() });
+    world.update_policy(|policy| policy.static_owner = Some(away));
     let finish = world.finish(owner, txn, None);
     world.settle();
     assert_lost(&world, finish, "static owner changed");
@@ -582,7 +540,7 @@ fn change_of_owner_rights_aborts_the_transaction() {
 
 #[test]
 fn copies_can_be_compared_during_a_transaction() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let step = world.step(owner, txn, insert(1));
     let mark = world.mark(owner);
@@ -591,12 +549,12 @@ fn copies_can_be_compared_during_a_transaction() {
     assert_eq!(world.hashes[&mark].values().filter(|hash| hash.is_ok()).count(), 3);
     let id = world.finish(owner, txn, None);
     world.settle();
-    assert_done(&world, id);
+    world.assert_done(id);
 }
 
 #[test]
 fn queued_requests_are_bounded() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let txn = world.open_transaction(owner);
     let steps: Vec<RequestId> = (0..40).map(|key| world.step(owner, txn, insert(key))).collect();
     let finish = world.finish(owner, txn, None);
@@ -606,20 +564,20 @@ fn queued_requests_are_bounded() {
     world.settle();
     let id = world.finish(owner, txn, None);
     world.settle();
-    assert_done(&world, id);
+    world.assert_done(id);
     assert_eq!(world.keys(owner).len(), 17);
 }
 
 #[test]
 fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
-    let (mut world, owner) = three_copies();
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     let names: Vec<TransactionId> = (0..100)
         .map(|key| {
             let txn = world.open_transaction(owner);
             world.step(owner, txn, insert(key));
             let id = world.finish(owner, txn, None);
             world.settle();
-            assert_done(&world, id);
+            world.assert_done(id);
             txn
         })
         .collect();

@@ -10,8 +10,7 @@ fn preferred_node_becomes_owner_without_losing_writes() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
     let first: Vec<RequestId> = (0..20).map(|key| world.write(owner, insert(key))).collect();
-    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(preferred));
     world.run(2000);
     assert_eq!(world.owner(), Some(preferred));
     for (key, id) in (0..20).zip(first) {
@@ -32,12 +31,11 @@ fn transfer_waits_for_an_indivisible_statement() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
     let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
-    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(preferred));
     world.run_but(4000, &[owner]);
     assert!(world.shard(owner).log().is_leader());
     world.run(1000);
-    assert!(matches!(world.replies[&index], Reply::Done { .. }));
+    world.assert_done(index);
     assert_eq!(world.owner(), Some(preferred));
 }
 
@@ -45,15 +43,12 @@ fn transfer_waits_for_an_indivisible_statement() {
 fn preferred_node_regains_ownership_after_catching_up() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
-    let terms = ShardPolicy { preferred: Some(preferred), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(preferred));
     world.run(2000);
     world.kill(preferred, 0, false);
     world.run(2000);
     let other = world.owner().expect("a new owner");
-    (0..50).for_each(|key| {
-        world.write(other, insert(key));
-    });
+    (0..50).for_each(|key| _ = world.write(other, insert(key)));
     world.settle();
     world.start(preferred);
     world.run(8000);
@@ -67,13 +62,11 @@ fn new_owner_applies_its_log_before_running_writes() {
     let next = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[next]);
-    let terms = ShardPolicy { preferred: Some(next), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(next));
     world.settle_but(&[next]);
     assert!(world.shard(next).log().is_established_leader());
     // Its copy has not applied the row yet. A duplicate key must still fail.
-    let id = world.write(next, insert(1));
-    world.settle();
+    let id = world.write_and_settle(next, insert(1));
     assert!(matches!(world.error(id), ShardError::Sql(_)), "{:?}", world.replies[&id]);
 }
 
@@ -90,8 +83,7 @@ fn leader_runs_nothing_until_it_knows_the_commit_index() {
     while world.persist(next) {}
     world.kill(owner, 0, false);
     for _ in 0..500 {
-        world.now = world.now + Duration::from_millis(10);
-        world.tick_all();
+        world.advance(10);
         for _ in 0..4 {
             if world.shard(next).log().is_leader() {
                 break;
@@ -105,9 +97,8 @@ fn leader_runs_nothing_until_it_knows_the_commit_index() {
             break;
         }
     }
-    assert!(
-        world.shard(next).log().is_leader() && !world.shard(next).log().is_established_leader()
-    );
+    assert!(world.shard(next).log().is_leader());
+    assert!(!world.shard(next).log().is_established_leader());
     // The row may be committed, but the new leader has not applied it yet.
     let id = world.write(next, insert(1));
     while world.step_engine(next) {}
@@ -121,34 +112,25 @@ fn batch_executed_in_an_earlier_term_is_not_appended() {
     reaches!(DeposedWhileRunning);
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
-    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     // The engine is slow. It responds only after the next owner has inserted the same key and
     // ownership has returned.
     let slow = world.write(owner, insert(1));
-    others.iter().for_each(|other| world.cut(owner, *other));
-    let without_engine = |world: &mut World, ms: u64| {
-        for _ in 0..ms / 10 {
-            world.now = world.now + Duration::from_millis(10);
-            world.tick_all();
-            world.settle_but(&[owner]);
-        }
-    };
+    world.isolate(owner);
+    let without_engine = |world: &mut World, ms| world.run_but(ms, &[owner]);
     without_engine(&mut world, 2000);
     let next = world.owner().expect("a new owner");
     let id = world.write(next, insert(1));
     without_engine(&mut world, 100);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.assert_done(id);
     world.cut.clear();
-    world.set_policy(ShardPolicy { preferred: Some(owner), ..world.policy.clone() });
+    world.update_policy(|policy| policy.preferred = Some(owner));
     without_engine(&mut world, 1000);
     assert!(world.shard(owner).log().is_established_leader());
     world.run(500);
     let reply = world.replies.get(&slow);
     assert!(!matches!(reply, Some(Reply::Done { .. })), "{reply:?}");
     assert!([A, B, C].into_iter().all(|n| world.shard(n).broken().is_none()));
-    let id = world.write(owner, insert(2));
-    world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.write_ok(owner, insert(2));
 }
 
 fn static_owner(node: Option<NodeId>) -> Option<StaticOwner> {
@@ -158,26 +140,21 @@ fn static_owner(node: Option<NodeId>) -> Option<StaticOwner> {
 #[test]
 fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let before = world.write(owner, insert(1));
-    world.settle();
-    assert!(matches!(world.replies[&before], Reply::Done { .. }));
-    world.set_policy(ShardPolicy { static_owner: static_owner(None), ..world.policy.clone() });
+    world.write_ok(owner, insert(1));
+    world.update_policy(|policy| policy.static_owner = static_owner(None));
     let refused = world.write(owner, insert(2));
     let mixed = Transaction { statements: [add(1, 7).statements, insert(3).statements].concat() };
     let mixed = world.write(owner, mixed);
-    let update = world.write(owner, add(1, 5));
-    world.settle();
+    let update = world.write_and_settle(owner, add(1, 5));
     let away = ShardError::OwnerAway { owner: "usa".to_owned() };
     assert_eq!(world.error(refused), away);
     assert_eq!(world.error(mixed), away, "the transaction is rejected as a whole");
-    assert!(matches!(world.replies[&update], Reply::Done { .. }));
-    let read = world.read(owner, select(), Consistency::Linearizable);
+    world.assert_done(update);
+    let read = world.read(owner, Consistency::Linearizable);
     world.run(200);
     assert_eq!(world.rows(read)[0].rows, [[Value::Integer(1), Value::Integer(6)]]);
-    world.set_policy(ShardPolicy { static_owner: None, ..world.policy.clone() });
-    let after = world.write(owner, insert(2));
-    world.settle();
-    assert!(matches!(world.replies[&after], Reply::Done { .. }));
+    world.update_policy(|policy| policy.static_owner = None);
+    world.write_ok(owner, insert(2));
 }
 
 #[test]
@@ -186,24 +163,14 @@ fn insert_is_redirected_while_the_static_owner_is_reachable() {
     world.run(200);
     let next = world.other_than(owner);
     // No preferred owner is set, so leadership is not transferred.
-    world
-        .set_policy(ShardPolicy { static_owner: static_owner(Some(next)), ..world.policy.clone() });
-    let id = world.write(owner, insert(1));
-    world.settle();
+    world.update_policy(|policy| policy.static_owner = static_owner(Some(next)));
+    let id = world.write_and_settle(owner, insert(1));
     assert_eq!(world.error(id), ShardError::NotOwner { owner: None });
-    for other in [A, B, C] {
-        if other != next {
-            world.cut(other, next);
-        }
-    }
+    world.isolate(next);
     world.run(1500);
     let leader = world.owner().expect("two of three voters elect a leader");
-    let id = world.write(leader, insert(1));
-    world.settle();
+    let id = world.write_and_settle(leader, insert(1));
     let away = ShardError::OwnerAway { owner: "usa".to_owned() };
-    assert_eq!(
-        world.error(id),
-        away,
-        "the owner is unreachable although the configuration still lists it"
-    );
+    let error = world.error(id);
+    assert_eq!(error, away, "the owner is unreachable although the configuration still lists it");
 }

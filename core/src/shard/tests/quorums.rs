@@ -1,7 +1,5 @@
 //! Write quorums, and the outcome of writes whose owner is deposed.
 
-use std::time::Duration;
-
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
@@ -9,8 +7,7 @@ use crate::marks::reaches;
 
 fn with_quorum(voters: &[NodeId], write_quorum: QuorumRule) -> (World, NodeId) {
     let (mut world, owner) = World::with_owner(voters);
-    let terms = ShardPolicy { write_quorum, ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.write_quorum = write_quorum);
     (world, owner)
 }
 
@@ -39,15 +36,14 @@ fn one_of_two_copies_rejects_writes_and_names_the_missing_voter() {
     world.kill(gone, 0, false);
     world.run(3000);
     assert_eq!(world.owner(), Some(tie));
-    let id = world.write(tie, insert(1));
-    world.settle();
+    let id = world.write_and_settle(tie, insert(1));
     let missing = vec![gone];
     assert_eq!(world.error(id), ShardError::NoQuorum { missing, needed: 2, voters: 2 });
     world.start(gone);
     world.run(3000);
     let id = world.write(tie, insert(2));
     world.run(500);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
+    world.assert_done(id);
     assert_eq!(world.keys(tie), [2].into());
 }
 
@@ -60,57 +56,49 @@ fn write_quorum_of_one_lets_the_tie_breaker_write_alone() {
     let tie = world.owner().expect("the tie-breaker leads");
     let id = world.write(tie, insert(1));
     world.run(100);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
+    world.assert_done(id);
 }
 
 #[test]
 fn losing_a_copy_under_quorum_all_commits_below_quorum() {
     reaches!(BelowQuorum);
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
-    let id = world.write(owner, insert(1));
-    world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.write_ok(owner, insert(1));
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    let id = world.write(owner, insert(2));
-    world.settle();
+    let id = world.write_and_settle(owner, insert(2));
     assert!(!world.replies.contains_key(&id), "committed, but not on all copies");
     assert!(world.keys(owner).contains(&2));
     world.run(5200);
     assert!(matches!(world.error(id), ShardError::CommittedBelowQuorum { .. }));
-    let id = world.write(owner, insert(3));
-    world.settle();
+    let id = world.write_and_settle(owner, insert(3));
     assert_eq!(world.error(id), ShardError::NoQuorum { missing: vec![slow], needed: 3, voters: 3 });
 }
 
 #[test]
 fn asynchronous_write_is_acknowledged_at_commit_and_not_before() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
-    let terms = ShardPolicy { asynchronous: true, ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.asynchronous = true);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     let id = world.write(owner, insert(1));
     while world.step_engine(owner) {}
     assert!(!world.replies.contains_key(&id));
     world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.assert_done(id);
 }
 
 #[test]
 fn partitioned_owner_reports_an_unknown_outcome() {
     reaches!(OpenBatchRolledBack);
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
-    others.iter().for_each(|other| world.cut(owner, *other));
+    world.isolate(owner);
     let id = world.write(owner, insert(1));
     world.run(6000);
     assert_eq!(world.error(id), ShardError::OutcomeUnknown);
     assert!(!world.keys(owner).contains(&1), "the open batch is rolled back");
     let next = world.owner().expect("the majority elects an owner");
-    let id = world.write(next, insert(2));
-    world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.write_ok(next, insert(2));
     world.cut.clear();
     world.run(2000);
     assert_eq!(world.keys(owner), [2].into());
@@ -134,7 +122,7 @@ fn old_owner_acknowledges_an_entry_that_its_successor_commits() {
     assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
     world.cut.clear();
     world.run(1500);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
+    world.assert_done(id);
     assert!([A, B, C].into_iter().all(|n| world.keys(n) == [1].into()));
 }
 
@@ -142,8 +130,7 @@ fn old_owner_acknowledges_an_entry_that_its_successor_commits() {
 fn tie_breaker_commit_waits_for_the_majority_write_quorum() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Majority);
     if owner != A {
-        let terms = ShardPolicy { preferred: Some(A), ..world.policy.clone() };
-        world.set_policy(terms);
+        world.update_policy(|policy| policy.preferred = Some(A));
         world.run(2000);
     }
     world.run(500);
@@ -152,7 +139,7 @@ fn tie_breaker_commit_waits_for_the_majority_write_quorum() {
     assert!(world.keys(A).contains(&1), "the tie-breaker commits it");
     assert!(!world.replies.contains_key(&id), "on one copy of two");
     world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.assert_done(id);
 }
 
 #[test]
@@ -161,14 +148,13 @@ fn new_owner_waits_before_reporting_missing_voters() {
     world.run(500);
     let next = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| ![owner, next].contains(n)).unwrap();
-    world.set_policy(ShardPolicy { preferred: Some(next), ..world.policy.clone() });
+    world.update_policy(|policy| policy.preferred = Some(next));
     // The third voter's responses are delayed.
     for _ in 0..200 {
         if world.shard(next).log().is_established_leader() {
             break;
         }
-        world.now = world.now + Duration::from_millis(1);
-        world.tick_all();
+        world.advance(1);
         for (from, to) in [(owner, next), (next, owner)] {
             while world.deliver(from, to) {}
         }
@@ -182,15 +168,13 @@ fn new_owner_waits_before_reporting_missing_voters() {
     assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
     while world.deliver(third, next) {}
     world.run(100);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
+    world.assert_done(id);
 }
 
 #[test]
 fn failed_transaction_in_a_batch_below_quorum_gets_its_own_error() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
-    let first = world.write(owner, insert(1));
-    world.settle();
-    assert!(matches!(world.replies[&first], Reply::Done { .. }));
+    world.write_ok(owner, insert(1));
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     // While the first write runs, the next two form one batch, whose second write fails.
@@ -207,35 +191,18 @@ fn failed_transaction_in_a_batch_below_quorum_gets_its_own_error() {
 /// A shard with write quorum `all` whose logs are compacted as early as possible.
 fn with_short_logs() -> (World, NodeId) {
     let (mut world, _) = with_quorum(&[A, B, C], QuorumRule::All);
-    world.window = crate::storage::Window { entries_max: 3, bytes_max: usize::MAX };
-    world.limits.sync_after = 1;
-    world.limits.retain_bytes = 1;
-    world.limits.retain_age = Duration::ZERO;
-    for node in [A, B, C] {
-        world.kill(node, usize::MAX, false);
-        world.start(node);
-    }
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    world.compact_eagerly();
+    let owner = world.restart_and_elect();
     (world, owner)
 }
 
 /// Removes `gone` from the shard, then writes until the log is compacted past `at`.
 fn remove_and_compact(world: &mut World, owner: NodeId, gone: NodeId, at: Index) {
-    let voters = [A, B, C].into_iter().filter(|node| *node != gone).collect();
-    let voter_set = crate::raft::VoterSet { voters, tie_breaker: Some(owner) };
-    let version = crate::ids::ConfigVersion(2);
-    let change = crate::raft::MembershipChange {
-        voter_set,
-        learners: std::collections::BTreeSet::new(),
-        version,
-    };
-    world.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
+    let voters: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != gone).collect();
+    world.change_voters(owner, &voters);
     world.settle();
     for key in 100..120 {
-        let later = world.write(owner, insert(key));
-        world.settle();
-        assert!(matches!(world.replies[&later], Reply::Done { .. }), "{:?}", world.replies[&later]);
+        world.write_ok(owner, insert(key));
     }
     assert!(world.shard(owner).log().snapshot().index > at, "the entry is compacted");
 }
@@ -244,15 +211,10 @@ fn remove_and_compact(world: &mut World, owner: NodeId, gone: NodeId, at: Index)
 fn retry_is_not_acknowledged_by_a_later_membership() {
     let (mut world, owner) = with_short_logs();
     let session = world.session(owner);
-    let once = |sequence| {
-        let (session, acknowledged) = (session, 0);
-        let (cluster, log) = (CLUSTER, LOG);
-        WriteKind::Idempotent(IdempotencyKey { cluster, log, session, sequence, acknowledged })
-    };
+    let once = |sequence| WriteKind::Idempotent(idempotency_key(session, sequence, 0));
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    let first = world.send(owner, insert(1), once(1));
-    world.settle();
+    let first = world.send_and_settle(owner, insert(1), once(1));
     let at = world.shard(owner).position().index;
     remove_and_compact(&mut world, owner, slow, at);
     world.run(6000);
@@ -260,9 +222,8 @@ fn retry_is_not_acknowledged_by_a_later_membership() {
     let again = world.send(owner, insert(1), once(1));
     world.run(6000);
     assert!(matches!(world.error(again), ShardError::CommittedBelowQuorum { .. }));
-    let fresh = world.send(owner, insert(2), once(2));
-    world.settle();
-    assert!(matches!(world.replies[&fresh], Reply::Done { .. }), "{:?}", world.replies[&fresh]);
+    let fresh = world.send_and_settle(owner, insert(2), once(2));
+    world.assert_done(fresh);
 }
 
 #[test]
@@ -270,8 +231,7 @@ fn write_quorum_uses_the_entrys_membership_after_compaction() {
     let (mut world, owner) = with_short_logs();
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    let id = world.write(owner, insert(1));
-    world.settle();
+    let id = world.write_and_settle(owner, insert(1));
     assert!(!world.replies.contains_key(&id), "committed, but not on all copies");
     let at = world.shard(owner).position().index;
     // Remove the missing voter, so that later writes reach all remaining voters.
@@ -284,37 +244,27 @@ fn write_quorum_uses_the_entrys_membership_after_compaction() {
 #[test]
 fn write_during_voter_removal_counts_the_removed_voter() {
     let (mut world, _) = with_quorum(&[A, B], QuorumRule::Majority);
-    let terms = ShardPolicy { preferred: Some(A), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.preferred = Some(A));
     world.run(8000);
     assert_eq!(world.owner(), Some(A));
     // The write runs as the change begins, so the joint membership governs it.
     let id = world.write(A, insert(1));
-    let voter_set = crate::raft::VoterSet { voters: [A].into(), tie_breaker: Some(A) };
-    let (learners, version) = (std::collections::BTreeSet::new(), crate::ids::ConfigVersion(2));
-    let change = crate::raft::MembershipChange { voter_set, learners, version };
-    world.with(A, |shard, now| shard.change(now, change)).expect("the owner leads");
+    world.change_voters(A, &[A]);
     while world.step_engine(A) {}
     world.settle();
     assert!(!world.shard(A).log().membership().contains(B));
-    assert!(
-        matches!(world.replies.get(&id), Some(Reply::Done { .. })),
-        "{:?}",
-        world.replies.get(&id)
-    );
+    world.assert_done(id);
 }
 
 #[test]
 fn overwritten_entry_is_reported_as_not_applied() {
     reaches!(InDoubtEntryReplaced);
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
-    others.iter().for_each(|other| world.cut(owner, *other));
+    world.isolate(owner);
     let id = world.write(owner, insert(1));
     world.run(2000);
     let next = world.owner().expect("the majority elects an owner");
-    world.write(next, insert(2));
-    world.settle();
+    world.write_and_settle(next, insert(2));
     assert!(!world.replies.contains_key(&id), "the outcome is not known yet");
     world.cut.clear();
     world.run(1500);

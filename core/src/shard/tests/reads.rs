@@ -10,13 +10,13 @@ fn local_read_never_sees_an_open_batch() {
     world.run(200);
     world.write(owner, insert(1));
     world.step_engine(owner);
-    let id = world.read(owner, select(), Consistency::Local);
+    let id = world.read(owner, Consistency::Local);
     while world.step_engine(owner) {}
     assert!(world.rows(id)[0].rows.is_empty(), "the batch is not committed");
     let other = world.other_than(owner);
     world.settle();
     world.run(200);
-    let id = world.read(other, select(), Consistency::Local);
+    let id = world.read(other, Consistency::Local);
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 1);
 }
@@ -28,12 +28,12 @@ fn read_with_a_position_waits_for_that_entry() {
     world.settle();
     let id = world.write(owner, insert(1));
     world.settle_but(&[slow]);
-    let Reply::Done { at, .. } = world.replies[&id].clone() else { panic!("the write failed") };
-    let id = world.read(slow, select(), Consistency::AtLeast(at));
+    let at = world.done_at(id);
+    let id = world.read(slow, Consistency::AtLeast(at));
     world.run(200);
     assert_eq!(world.rows(id)[0].rows.len(), 1);
     let far = Position { index: crate::ids::Index(at.index.0 + 1000), ..at };
-    let id = world.read(slow, select(), Consistency::AtLeast(far));
+    let id = world.read(slow, Consistency::AtLeast(far));
     world.run(5200);
     assert_eq!(world.error(id), ShardError::TimedOut);
 }
@@ -43,21 +43,18 @@ fn read_with_a_position_waits_for_that_entry() {
 #[test]
 fn read_with_a_position_is_as_fresh_as_a_local_read_at_the_owner() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let first = world.write(owner, insert(1));
-    world.settle();
-    let Reply::Done { at: old, .. } = world.replies[&first].clone() else {
-        panic!("the write failed")
-    };
+    let first = world.write_and_settle(owner, insert(1));
+    let old = world.done_at(first);
     let second = world.write(owner, insert(2));
     world.step_engine(owner);
     world.run_but(200, &[owner]);
-    assert!(matches!(world.replies[&second], Reply::Done { .. }));
+    world.assert_done(second);
     for consistency in [Consistency::Local, Consistency::AtLeast(old)] {
-        let id = world.read(owner, select(), consistency);
+        let id = world.read(owner, consistency);
         world.settle_but(&[owner]);
         assert!(!world.replies.contains_key(&id));
     }
-    let id = world.read(owner, select(), Consistency::AtLeast(old));
+    let id = world.read(owner, Consistency::AtLeast(old));
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 2);
 }
@@ -65,28 +62,26 @@ fn read_with_a_position_is_as_fresh_as_a_local_read_at_the_owner() {
 #[test]
 fn linearizable_read_requires_a_quorum() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.write(owner, insert(1));
-    world.settle();
-    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
-    let id = world.read(owner, select(), Consistency::Linearizable);
+    world.write_and_settle(owner, insert(1));
+    let id = world.read(owner, Consistency::Linearizable);
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 1);
     // A partitioned leader may have been replaced, so it must not answer from local state.
-    others.iter().for_each(|other| world.cut(owner, *other));
-    let id = world.read(owner, select(), Consistency::Linearizable);
+    world.isolate(owner);
+    let id = world.read(owner, Consistency::Linearizable);
     world.run(3000);
     assert!(matches!(world.error(id), ShardError::NotOwner { .. }));
-    let id = world.read(owner, select(), Consistency::Linearizable);
+    let id = world.read(owner, Consistency::Linearizable);
     assert!(matches!(world.error(id), ShardError::NotOwner { .. }));
 }
 
 #[test]
 fn offline_copy_serves_no_local_reads() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let terms = ShardPolicy { online: false, ..world.policy.clone() };
+    let policy = ShardPolicy { online: false, ..world.policy.clone() };
     let other = world.other_than(owner);
-    world.with(other, |shard, now| shard.set_policy(now, terms));
-    let id = world.read(other, select(), Consistency::Local);
+    world.with(other, |shard, now| shard.set_policy(now, policy));
+    let id = world.read(other, Consistency::Local);
     assert!(matches!(world.error(id), ShardError::Unavailable(_)));
 }
 
@@ -95,7 +90,7 @@ fn concurrent_reads_share_a_read_index_round() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.settle();
     let ids: Vec<RequestId> =
-        (0..50).map(|_| world.read(owner, select(), Consistency::Linearizable)).collect();
+        (0..50).map(|_| world.read(owner, Consistency::Linearizable)).collect();
     let other = world.other_than(owner);
     let sent = world.wires.get(&(owner, other)).map_or(0, std::collections::VecDeque::len);
     assert!(sent <= 2, "{sent} messages");
@@ -110,10 +105,10 @@ fn linearizable_read_waits_for_the_read_index_to_be_applied() {
     let next = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[next]);
-    world.set_policy(ShardPolicy { preferred: Some(next), ..world.policy.clone() });
+    world.update_policy(|policy| policy.preferred = Some(next));
     world.settle_but(&[next]);
     assert!(world.shard(next).log().is_established_leader());
-    let id = world.read(next, select(), Consistency::Linearizable);
+    let id = world.read(next, Consistency::Linearizable);
     world.settle_but(&[next]);
     let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
     assert!(!world.hosts[&next].calls.iter().any(is_query), "the row is not in the copy yet");
@@ -126,13 +121,9 @@ fn membership_change_during_a_long_batch_does_not_block_reads() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
-    let voter_set = crate::raft::VoterSet { voters: [owner].into(), tie_breaker: Some(owner) };
-    let version = crate::ids::ConfigVersion(2);
-    let change =
-        MembershipChange { voter_set, learners: std::collections::BTreeSet::new(), version };
-    world.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
+    world.change_voters(owner, &[owner]);
     world.settle_but(&[owner]);
-    world.read(owner, select(), Consistency::Linearizable);
+    world.read(owner, Consistency::Linearizable);
     world.settle_but(&[owner]);
     let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
     assert!(world.hosts[&owner].calls.iter().any(is_query));
@@ -144,32 +135,29 @@ fn copy_ahead_of_its_log_accepts_tokens_for_its_content() {
     let other = world.other_than(owner);
     let id = world.write(owner, insert(1));
     world.run(500);
-    let Reply::Done { at, .. } = world.replies[&id].clone() else { panic!("written") };
+    let at = world.done_at(id);
     world.kill(other, usize::MAX, false);
     // The end of the log is lost, while the copy was synced independently.
-    let log = &mut world.hosts.get_mut(&other).unwrap().disk;
+    let log = &mut world.host(other).disk;
     log.entries.retain(|entry| entry.index < at.index);
     log.hard_state.commit = at.index.previous();
-    world.cut(other, owner);
-    [A, B, C].into_iter().filter(|node| *node != other).for_each(|node| world.cut(other, node));
+    world.isolate(other);
     world.start(other);
     world.settle();
-    let id = world.read(other, select(), Consistency::AtLeast(at));
+    let id = world.read(other, Consistency::AtLeast(at));
     world.settle();
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
+    world.assert_done(id);
 }
 
 #[test]
 fn read_with_an_uncommitted_position_waits_for_that_entry() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let first = world.write(owner, insert(1));
-    world.settle();
-    let Reply::Done { at, .. } = world.replies[&first].clone() else { panic!("written") };
+    let first = world.write_and_settle(owner, insert(1));
+    let at = world.done_at(first);
     // The next entry happens to have the same position as a token from another cluster.
     let named = Position { index: at.index.next(), ..at };
-    let read = world.read(owner, select(), Consistency::LinearizableAtLeast(named));
-    world.write(owner, insert(2));
-    world.settle();
+    let read = world.read(owner, Consistency::LinearizableAtLeast(named));
+    world.write_and_settle(owner, insert(2));
     match world.replies[&read].clone() {
         Reply::Done { at, rows } => assert!(at >= named && rows[0].rows.len() == 2, "{rows:?}"),
         other => panic!("{other:?}"),
@@ -180,30 +168,27 @@ fn read_with_an_uncommitted_position_waits_for_that_entry() {
 #[test]
 fn query_on_an_older_replacement_copy_is_rejected() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.write(owner, insert(1));
-    world.settle();
+    world.write_and_settle(owner, insert(1));
     let mut older = world.hosts[&owner].engine.clone();
     older.kill();
     older.sync().expect("the sync succeeds");
     let base =
         world.shard(owner).snapshot_at(older.position()).expect("the log contains the position");
-    let second = world.write(owner, insert(2));
-    world.settle();
-    let Reply::Done { at, .. } = world.replies[&second].clone() else { panic!("the write failed") };
-    let id = world.read(owner, select(), Consistency::AtLeast(at));
-    let query =
-        world.hosts.get_mut(&owner).unwrap().calls.pop_front().expect("the query was submitted");
+    let second = world.write_and_settle(owner, insert(2));
+    let at = world.done_at(second);
+    let id = world.read(owner, Consistency::AtLeast(at));
+    let query = world.host(owner).calls.pop_front().expect("the query was submitted");
     assert!(matches!(query.kind, EngineCallKind::Query(..)));
     let generation = world.shard(owner).next_generation();
     assert!(world.with(owner, |shard, now| shard.install(now, generation, base)));
     world.settle_but(&[owner]);
-    let host = world.hosts.get_mut(&owner).unwrap();
+    let host = world.host(owner);
     assert!(matches!(host.calls[0].kind, EngineCallKind::Open { .. }));
     host.engine = older;
     host.calls.push_front(query);
     world.step_engine(owner);
     assert!(matches!(world.error(id), ShardError::Unavailable(_)));
-    let id = world.read(owner, select(), Consistency::AtLeast(at));
+    let id = world.read(owner, Consistency::AtLeast(at));
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 2, "the copy has caught up");
 }

@@ -5,23 +5,11 @@ use std::time::Duration;
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
-use crate::engine::{Fault, Position, SqlErrorKind, Transaction, Value};
+use crate::engine::{Position, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
 
 fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> WriteKind {
-    WriteKind::Idempotent(IdempotencyKey {
-        cluster: CLUSTER,
-        log: LOG,
-        session,
-        sequence,
-        acknowledged,
-    })
-}
-
-/// The value of a row on the current owner.
-fn value(world: &mut World, key: i64) -> Option<Value> {
-    let owner = world.owner().expect("an owner");
-    world.hosts[&owner].engine.table("t").remove(&key)
+    WriteKind::Idempotent(idempotency_key(session, sequence, acknowledged))
 }
 
 fn led_with_row() -> (World, NodeId, SessionId) {
@@ -31,32 +19,36 @@ fn led_with_row() -> (World, NodeId, SessionId) {
     (world, owner, session)
 }
 
+/// Sets row 1 to a text of `bytes` bytes and selects it, so that the response is that large.
+fn with_large_response(bytes: usize) -> Transaction {
+    let args = [Value::Text("x".repeat(bytes)), Value::Integer(1)];
+    let mut transaction = sql_with("UPDATE t SET v = ? WHERE k = ?", args);
+    transaction.statements.extend(select().statements);
+    transaction
+}
+
 #[test]
 fn retry_gets_the_cached_response_without_running_again() {
     reaches!(SessionReplayed);
     let (mut world, owner, session) = led_with_row();
-    let first = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
-    let again = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
+    let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
+    let again = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     assert_eq!(world.replies[&first], world.replies[&again]);
-    assert!(matches!(world.replies[&again], Reply::Done { .. }));
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    world.assert_done(again);
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
 
 #[test]
 fn new_owner_deduplicates_requests_of_the_previous_owner() {
     let (mut world, owner, session) = led_with_row();
-    let first = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
+    let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     world.kill(owner, 0, true);
     world.run(3000);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
-    let again = world.send(next, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
+    let again = world.send_and_settle(next, add(1, 1), idempotent(session, 1, 0));
     assert_eq!(world.replies[&first], world.replies[&again]);
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
 
 #[test]
@@ -65,12 +57,11 @@ fn duplicate_of_a_running_request_is_applied_once() {
     let ids: Vec<RequestId> =
         (0..3).map(|_| world.send(owner, add(1, 1), idempotent(session, 1, 0))).collect();
     world.step_engine(owner);
-    let late = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
+    let late = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     for id in ids.iter().chain([&late]) {
-        assert!(matches!(world.replies[id], Reply::Done { .. }), "{:?}", world.replies[id]);
+        world.assert_done(*id);
     }
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
 
 #[test]
@@ -82,41 +73,33 @@ fn duplicates_in_one_batch_are_applied_once() {
     world.settle();
     assert_eq!(world.replies[&ids[0]], world.replies[&ids[1]]);
     assert!(matches!(world.replies[&ids[0]], Reply::Done { .. }));
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
 
 #[test]
 fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
     let (mut world, owner, session) = led_with_row();
-    let refused = world.send(owner, insert(1), idempotent(session, 1, 0));
-    world.settle();
+    let refused = world.send_and_settle(owner, insert(1), idempotent(session, 1, 0));
     let kind = |error: ShardError| match error {
         ShardError::Sql(error) => error.kind,
         other => panic!("{other}"),
     };
     assert_eq!(kind(world.error(refused)), SqlErrorKind::Constraint);
-    let statement =
-        crate::engine::Statement::with("DELETE FROM t WHERE k = ?", [Value::Integer(1)]);
-    world.write(owner, Transaction { statements: vec![statement] });
-    world.settle();
-    let late = world.send(owner, insert(1), idempotent(session, 1, 0));
-    world.settle();
+    world.write_and_settle(owner, sql_with("DELETE FROM t WHERE k = ?", [Value::Integer(1)]));
+    let late = world.send_and_settle(owner, insert(1), idempotent(session, 1, 0));
     assert_eq!(kind(world.error(late)), SqlErrorKind::Constraint);
-    assert_eq!(value(&mut world, 1), None);
+    assert_eq!(value(&world, 1), None);
 }
 
 #[test]
 fn response_of_a_write_without_changes_is_cached() {
     let (mut world, owner, session) = led_with_row();
-    let none = world.send(owner, add(7, 1), idempotent(session, 1, 0));
-    world.settle();
+    let none = world.send_and_settle(owner, add(7, 1), idempotent(session, 1, 0));
     assert_eq!(world.rows(none)[0].affected, 0);
-    world.write(owner, insert(7));
-    world.settle();
-    let late = world.send(owner, add(7, 1), idempotent(session, 1, 0));
-    world.settle();
+    world.write_and_settle(owner, insert(7));
+    let late = world.send_and_settle(owner, add(7, 1), idempotent(session, 1, 0));
     assert_eq!(world.rows(late)[0].affected, 0);
-    assert_eq!(value(&mut world, 7), Some(Value::Integer(1)));
+    assert_eq!(value(&world, 7), Some(Value::Integer(1)));
 }
 
 #[test]
@@ -124,28 +107,25 @@ fn acknowledged_responses_are_dropped_and_never_rerun() {
     reaches!(Superseded);
     let (mut world, owner, session) = led_with_row();
     for sequence in 1..=20 {
-        world.send(owner, add(1, 1), idempotent(session, sequence, sequence - 1));
-        world.settle();
+        world.send_and_settle(owner, add(1, 1), idempotent(session, sequence, sequence - 1));
     }
     world.run(200);
-    let notes = world.hosts[&owner].engine.committed_metadata().clone();
-    assert_eq!(notes.len(), 2, "one session record and the identity record");
-    assert!(notes.values().all(|note| note.len() < 100), "{notes:?}");
-    let late = world.send(owner, add(1, 1), idempotent(session, 3, 2));
-    world.settle();
+    let metadata = world.hosts[&owner].engine.committed_metadata().clone();
+    assert_eq!(metadata.len(), 2, "one session record and the identity record");
+    assert!(metadata.values().all(|record| record.len() < 100), "{metadata:?}");
+    let late = world.send_and_settle(owner, add(1, 1), idempotent(session, 3, 2));
     assert_eq!(world.error(late), ShardError::Superseded);
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(21)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(21)));
 }
 
 #[test]
 fn session_requests_may_be_reordered() {
     let (mut world, owner, session) = led_with_row();
     for sequence in [3, 1, 2, 1, 3] {
-        let id = world.send(owner, add(1, 1), idempotent(session, sequence, 0));
-        world.settle();
-        assert!(matches!(world.replies[&id], Reply::Done { .. }));
+        let id = world.send_and_settle(owner, add(1, 1), idempotent(session, sequence, 0));
+        world.assert_done(id);
     }
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(4)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(4)));
 }
 
 #[test]
@@ -156,19 +136,21 @@ fn unused_session_expires_in_log_time() {
     // Log time is carried by entries, so keep writing in another session.
     for sequence in 1..=70 {
         world.run(10_000);
-        let id = world.send(owner, add(1, 1), idempotent(used, sequence, sequence - 1));
-        world.settle();
+        let id = world.send_and_settle(owner, add(1, 1), idempotent(used, sequence, sequence - 1));
         assert!(matches!(world.replies[&id], Reply::Done { .. }), "{sequence}");
     }
     assert_eq!(world.owner(), Some(owner));
-    let id = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
+    let id = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     assert_eq!(world.error(id), ShardError::SessionExpired);
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(71)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(71)));
     world.run(200);
     for node in [A, B, C] {
-        let noted = world.hosts[&node].engine.committed_metadata();
-        assert_eq!(noted.len(), 2, "{node:?} keeps only the live session and its identity record");
+        let metadata = world.hosts[&node].engine.committed_metadata();
+        assert_eq!(
+            metadata.len(),
+            2,
+            "{node:?} keeps only the live session and its identity record"
+        );
     }
 }
 
@@ -177,15 +159,9 @@ fn expired_sessions_do_not_count_towards_the_limit() {
     let (mut world, _) = World::with_owner(&[A, B, C]);
     world.limits.sessions_max = 2;
     world.limits.session_time_to_live = Duration::from_secs(5);
-    for node in [A, B, C] {
-        world.kill(node, usize::MAX, false);
-        world.start(node);
-    }
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.restart_and_elect();
     let old = [(); 2].map(|()| world.session(owner));
-    let third = world.send(owner, Transaction::default(), WriteKind::OpenSession);
-    world.settle();
+    let third = world.send_and_settle(owner, Transaction::default(), WriteKind::OpenSession);
     assert_eq!(world.error(third), ShardError::Busy);
     // Nothing is written meanwhile, and only an entry removes sessions from the table.
     world.run(5000);
@@ -195,12 +171,8 @@ fn expired_sessions_do_not_count_towards_the_limit() {
     world.run(200);
     assert_eq!(world.error(third), ShardError::Busy);
     for node in [A, B, C] {
-        let noted = world.hosts[&node].engine.committed_metadata();
-        assert_eq!(
-            noted.len(),
-            3,
-            "{node:?} keeps only the two live sessions and its identity record"
-        );
+        let metadata = world.hosts[&node].engine.committed_metadata();
+        assert_eq!(metadata.len(), 3, "{node:?} keeps only two sessions and its identity record");
     }
 }
 
@@ -210,8 +182,7 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
     let terms = SessionId { at: Position { term: crate::ids::Term(99), ..session.at }, ..session };
     let never = SessionId { number: 9, ..session };
     for unknown in [terms, never] {
-        let id = world.send(owner, add(1, 1), idempotent(unknown, 1, 0));
-        world.settle();
+        let id = world.send_and_settle(owner, add(1, 1), idempotent(unknown, 1, 0));
         assert_eq!(world.error(id), ShardError::SessionExpired);
     }
     world.write(owner, add(1, 1));
@@ -228,9 +199,8 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
         .collect();
     assert_eq!(sessions.len(), 300);
     for session in sessions {
-        let id = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-        world.settle();
-        assert!(matches!(world.replies[&id], Reply::Done { .. }));
+        let id = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
+        world.assert_done(id);
     }
 }
 
@@ -250,10 +220,7 @@ fn sessions_survive_restarts_and_full_sync() {
     world.run(3000);
     let owner = world.owner().expect("an owner");
     world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    for key in 10..60 {
-        world.write(owner, insert(key));
-        world.settle();
-    }
+    write(&mut world, owner, 10..60);
     world.run(500);
     world.start(gone);
     world.run(1000);
@@ -269,27 +236,19 @@ fn sessions_survive_restarts_and_full_sync() {
         world.run(1000);
     }
     assert_eq!(world.owner(), Some(gone));
-    let again = world.send(gone, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
-    assert!(matches!(world.replies[&again], Reply::Done { .. }), "{:?}", world.replies[&again]);
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    let again = world.send_and_settle(gone, add(1, 1), idempotent(session, 1, 0));
+    world.assert_done(again);
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
 
 #[test]
 fn oversized_response_is_replayed_as_already_done() {
     reaches!(ResultNotCached);
     let (mut world, owner, session) = led_with_row();
-    let text = Value::Text("x".repeat(70_000));
-    let long = crate::engine::Statement::with(
-        "UPDATE t SET v = ? WHERE k = ?",
-        vec![text, Value::Integer(1)],
-    );
-    let both = Transaction { statements: [vec![long], select().statements].concat() };
-    let first = world.send(owner, both.clone(), idempotent(session, 1, 0));
-    world.settle();
-    let Reply::Done { at, .. } = world.replies[&first] else { panic!("the write failed") };
-    let again = world.send(owner, both, idempotent(session, 1, 0));
-    world.settle();
+    let both = with_large_response(70_000);
+    let first = world.send_and_settle(owner, both.clone(), idempotent(session, 1, 0));
+    let at = world.done_at(first);
+    let again = world.send_and_settle(owner, both, idempotent(session, 1, 0));
     assert_eq!(world.error(again), ShardError::AlreadyDone { at });
 }
 
@@ -297,16 +256,13 @@ fn oversized_response_is_replayed_as_already_done() {
 fn acknowledged_responses_free_cache_space() {
     let (mut world, owner, session) = led_with_row();
     for sequence in 1..5 {
-        let text = Value::Text("x".repeat(40_000));
-        let set = crate::engine::Statement::with(
-            "UPDATE t SET v = ? WHERE k = ?",
-            vec![text, Value::Integer(1)],
-        );
-        let both = Transaction { statements: [vec![set], select().statements].concat() };
+        let both = with_large_response(40_000);
         let reply = [(); 2].map(|()| {
-            let request =
-                world.send(owner, both.clone(), idempotent(session, sequence, sequence - 1));
-            world.settle();
+            let request = world.send_and_settle(
+                owner,
+                both.clone(),
+                idempotent(session, sequence, sequence - 1),
+            );
             world.replies[&request].clone()
         });
         assert!(matches!(&reply[0], Reply::Done { rows, .. } if rows.len() == 2));
@@ -318,16 +274,11 @@ fn acknowledged_responses_free_cache_space() {
 fn oversized_error_is_not_replayed_as_success() {
     let (mut world, _) = World::with_owner(&[A, B, C]);
     world.limits.session_bytes_max = 0;
-    for node in [A, B, C] {
-        world.kill(node, usize::MAX, false);
-        world.start(node);
-    }
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.restart_and_elect();
     let session = world.session(owner);
     let twice = [(); 2].map(|()| {
-        let request = world.send(owner, sql("CREATE TABLE t (k)"), idempotent(session, 1, 0));
-        world.settle();
+        let request =
+            world.send_and_settle(owner, sql("CREATE TABLE t (k)"), idempotent(session, 1, 0));
         world.error(request)
     });
     let ShardError::Sql(first) = &twice[0] else { panic!("{twice:?}") };
@@ -339,21 +290,18 @@ fn oversized_error_is_not_replayed_as_success() {
 #[test]
 fn retry_also_waits_for_the_write_quorum() {
     let (mut world, owner, session) = led_with_row();
-    let terms = ShardPolicy { write_quorum: QuorumRule::All, ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| policy.write_quorum = QuorumRule::All);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    let first = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
-    let again = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
+    let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
+    let again = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     assert!(!world.replies.contains_key(&first) && !world.replies.contains_key(&again));
     world.cut.clear();
     world.run(1000);
     for id in [first, again] {
-        assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
+        world.assert_done(id);
     }
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
 
 #[test]
@@ -361,45 +309,35 @@ fn caretaker_rejection_is_not_final_even_below_quorum() {
     let (mut world, owner, session) = led_with_row();
     let write_quorum = QuorumRule::All;
     let usa = StaticOwner { name: "usa".to_owned(), node: None };
-    let terms = ShardPolicy { write_quorum, static_owner: Some(usa), ..world.policy.clone() };
-    world.set_policy(terms);
+    world.update_policy(|policy| {
+        (policy.write_quorum, policy.static_owner) = (write_quorum, Some(usa))
+    });
     world.run(200);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     // The writes queued behind the first form one entry, which reaches two of three copies.
     world.write(owner, add(1, 1));
     let update = world.write(owner, add(1, 5));
-    let refused = world.send(owner, insert(2), idempotent(session, 1, 0));
-    world.settle();
+    let refused = world.send_and_settle(owner, insert(2), idempotent(session, 1, 0));
     world.run(5200);
     assert!(matches!(world.error(update), ShardError::CommittedBelowQuorum { .. }));
     let reply = world.error(refused);
     assert!(!reply.is_final(), "{reply:?}");
     world.cut.clear();
-    world.set_policy(ShardPolicy { static_owner: None, ..world.policy.clone() });
+    world.update_policy(|policy| policy.static_owner = None);
     world.run(1000);
     let owner = world.owner().expect("an owner");
-    let again = world.send(owner, insert(2), idempotent(session, 1, 0));
-    world.settle();
-    assert!(matches!(world.replies[&again], Reply::Done { .. }), "{:?}", world.replies[&again]);
+    let again = world.send_and_settle(owner, insert(2), idempotent(session, 1, 0));
+    world.assert_done(again);
 }
 
 #[test]
 fn stale_leader_does_not_report_a_newer_session_as_expired() {
     let (mut world, old, _) = led_with_row();
     world.run(200);
-    let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != old).collect();
-    for other in &others {
-        world.cut(old, *other);
-    }
-    for _ in 0..100 {
-        // The old owner considers itself the leader until its quorum check fails.
-        world.run(10);
-        if world.owner().is_some_and(|owner| owner != old) {
-            break;
-        }
-    }
-    let new = world.owner().filter(|owner| *owner != old).expect("a new owner is elected");
+    world.isolate(old);
+    // The old owner considers itself the leader until its quorum check fails.
+    let new = world.await_successor(old);
     let session = world.session(new);
     let id = world.send(old, add(1, 1), idempotent(session, 1, 0));
     world.run(100);
@@ -416,11 +354,10 @@ fn session_state_is_rebuilt_after_a_failed_engine_commit() {
     world.step_engine(owner);
     world.settle_but(&[owner]);
     // The engine commit fails, so the entry and its session records are applied from the log.
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
+    world.host(owner).engine.fail = io_fault();
     world.run(1000);
     let owner = world.owner().expect("an owner");
-    let again = world.send(owner, add(1, 1), idempotent(session, 1, 0));
-    world.settle();
-    assert!(matches!(world.replies[&again], Reply::Done { .. }));
-    assert_eq!(value(&mut world, 1), Some(Value::Integer(2)));
+    let again = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
+    world.assert_done(again);
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }

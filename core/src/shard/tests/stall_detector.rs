@@ -13,11 +13,8 @@ fn stalled_owner_steps_down_until_its_engine_responds() {
     world.run(200);
     let caught = world.write(owner, insert(1));
     world.run_but(15_000, &[owner]);
-    assert_eq!(
-        (world.owner(), world.shard(owner).blocked_reason()),
-        (Some(owner), None),
-        "not considered stalled yet"
-    );
+    let status = (world.owner(), world.shard(owner).blocked_reason());
+    assert_eq!(status, (Some(owner), None), "not considered stalled yet");
     world.run_but(7000, &[owner]);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
@@ -25,7 +22,7 @@ fn stalled_owner_steps_down_until_its_engine_responds() {
     assert!(matches!(error, ShardError::NotOwner { .. }), "{error:?}");
     let id = world.write(next, insert(2));
     world.run_but(1000, &[owner]);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.assert_done(id);
     let reason = world.shard(owner).blocked_reason().expect("the copy is blocked");
     assert!(reason.contains("has not responded"), "{reason}");
     world.run(1000);
@@ -53,16 +50,14 @@ fn slow_apply_on_a_new_owner_is_not_a_fault() {
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
     let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
     world.run_but(1000, &others);
-    assert!(matches!(world.replies[&index], Reply::Done { .. }));
+    world.assert_done(index);
     world.kill(owner, usize::MAX, false);
     world.run_but(30_000, &others);
     let now = world.now;
     for other in others {
         assert_eq!(world.shard(other).blocked_reason(), None);
-        assert!(
-            world.shard(other).is_apply_slow(now),
-            "another server should own the shard if possible"
-        );
+        let is_slow = world.shard(other).is_apply_slow(now);
+        assert!(is_slow, "another server should own the shard if possible");
     }
 }
 
@@ -83,5 +78,5 @@ fn stalled_owner_without_a_successor_fails_waiting_requests() {
     assert_eq!(world.keys(owner), [].into(), "the failed writes are not applied");
     let id = world.write(owner, insert(3));
     world.run(100);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
+    world.assert_done(id);
 }

@@ -8,9 +8,7 @@ use crate::ids::Index;
 fn copies_are_hashed_at_one_position_during_writes() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let late = world.other_than(owner);
-    (0..10).for_each(|key| {
-        world.write(owner, insert(key));
-    });
+    (0..10).for_each(|key| _ = world.write(owner, insert(key)));
     let mark = world.mark(owner);
     let behind: Vec<RequestId> = (10..20).map(|key| world.write(owner, insert(key))).collect();
     // One copy lags far behind the mark, while later entries are committed everywhere.
@@ -38,7 +36,7 @@ fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
     let mark = world.mark(owner);
     world.settle();
     world.run(10);
-    let Reply::Done { at, .. } = world.replies[&id] else { panic!("{:?}", world.replies[&id]) };
+    let at = world.done_at(id);
     let hashed = world.hashes[&mark][&owner].clone().unwrap();
     assert!(hashed.at < at);
     assert_eq!(world.hashes[&mark].len(), 3);
@@ -48,12 +46,11 @@ fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
 #[test]
 fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.write(owner, insert(1));
-    world.settle();
+    world.write_and_settle(owner, insert(1));
     world.run(10);
     let bad = world.other_than(owner);
     world.allow_divergence = true;
-    world.hosts.get_mut(&bad).unwrap().engine.corrupt_row("t", 1);
+    world.host(bad).engine.corrupt_row("t", 1);
     let mark = world.mark(owner);
     world.settle();
     world.run(10);
@@ -64,14 +61,12 @@ fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
     assert_ne!(hash(owner), hash(bad));
 
     // The next entry conflicts with the changed row, which breaks the copy.
-    world.write(owner, add(1, 1));
-    world.settle();
+    world.write_and_settle(owner, add(1, 1));
     world.run(10);
     assert!(world.shard(bad).broken().is_some());
     let mark = world.mark(owner);
-    assert!(
-        matches!(&world.hashes[&mark][&bad], Err(HashUnavailable::Failed(why)) if why.contains("conflict with this copy"))
-    );
+    let Err(HashUnavailable::Failed(reason)) = &world.hashes[&mark][&bad] else { panic!("hashed") };
+    assert!(reason.contains("conflict with this copy"), "{reason}");
 }
 
 #[test]
@@ -86,11 +81,8 @@ fn late_mark_times_out_and_is_skipped() {
     assert_eq!(world.hashes[&mark][&away], Err(HashUnavailable::TimedOut));
     world.cut.clear();
     world.run(5000);
-    assert_eq!(
-        world.shard(away).applied(),
-        world.shard(away).log().commit(),
-        "the mark is skipped"
-    );
+    let commit = world.shard(away).log().commit();
+    assert_eq!(world.shard(away).applied(), commit, "the mark is skipped");
 }
 
 #[test]
@@ -103,13 +95,12 @@ fn replay_skips_unexpected_marks() {
     }
     let other = world.other_than(owner);
     world.kill(other, 0, false);
-    let host = world.hosts.get_mut(&other).unwrap();
+    let host = world.host(other);
     host.engine = crate::engine::memory::MemoryEngine::default();
     world.start(other);
     let mut hashes = 0;
     for _ in 0..500 {
-        world.now = world.now + Duration::from_millis(10);
-        world.tick_all();
+        world.advance(10);
         world.settle_but(&[other]);
         let calls = &world.hosts[&other].calls;
         hashes += calls.iter().filter(|call| matches!(call.kind, EngineCallKind::Hash(..))).count();
@@ -128,8 +119,7 @@ fn hash_calls_to_a_stalled_engine_are_bounded() {
     for _ in 0..40 {
         world.mark(owner);
         world.settle_but(&[owner]);
-        world.now = world.now + Duration::from_secs(1);
-        world.tick_all();
+        world.advance(1000);
     }
     let calls = &world.hosts[&owner].calls;
     let hashes = calls.iter().filter(|call| matches!(call.kind, EngineCallKind::Hash(..))).count();

@@ -13,8 +13,8 @@ use crate::engine::{
 };
 use crate::ids::LogId;
 use crate::raft::{
-    ConfigVersion, Entry, Limits, Membership, Payload, RaftSettings, Snapshot, UnreadableEntry,
-    VoterSet,
+    ConfigVersion, Entry, Limits, Membership, MembershipChange, Payload, RaftSettings, Snapshot,
+    UnreadableEntry, VoterSet,
 };
 use crate::storage::{HardState, RecoveredLog};
 
@@ -27,6 +27,7 @@ pub(super) const CLUSTER: crate::ids::ClusterId = crate::ids::ClusterId(5);
 pub(super) const SHARD: ShardId =
     ShardId { cluster: CLUSTER, database: crate::ids::DatabaseId(6), log: LOG };
 
+#[derive(Default)]
 pub(super) struct Host {
     pub shard: Option<Shard>,
     pub disk: RecoveredLog,
@@ -48,6 +49,7 @@ pub(super) struct Host {
 }
 
 /// The copies of one shard. Nothing happens except through the methods below.
+#[derive(Default)]
 pub(super) struct World {
     pub now: Time,
     pub hosts: BTreeMap<NodeId, Host>,
@@ -61,7 +63,6 @@ pub(super) struct World {
     requests: u64,
     /// The number of completed log reads.
     pub reads: u64,
-    first: Membership,
     /// The content that was first seen at each position, which all copies must match.
     contents: BTreeMap<Position, (NodeId, ContentHash, BTreeMap<u64, bytes::Bytes>)>,
     /// A test has modified a copy directly, so hashes may differ.
@@ -75,19 +76,42 @@ pub(super) fn identity() -> CopyIdentity {
 }
 
 pub(super) fn insert(key: i64) -> Transaction {
-    let sql = "INSERT INTO t (k, v) VALUES (?, ?)";
-    let args = vec![Value::Integer(key), Value::Integer(1)];
-    Transaction { statements: vec![Statement::with(sql, args)] }
+    sql_with("INSERT INTO t (k, v) VALUES (?, ?)", [key, 1].map(Value::Integer))
 }
 
 pub(super) fn add(key: i64, more: i64) -> Transaction {
-    let sql = "UPDATE t SET v = v + ? WHERE k = ?";
-    let args = vec![Value::Integer(more), Value::Integer(key)];
-    Transaction { statements: vec![Statement::with(sql, args)] }
+    sql_with("UPDATE t SET v = v + ? WHERE k = ?", [more, key].map(Value::Integer))
 }
 
 pub(super) fn sql(text: &str) -> Transaction {
-    Transaction { statements: vec![Statement::new(text)] }
+    sql_with(text, [])
+}
+
+pub(super) fn sql_with(text: &str, args: impl Into<Vec<Value>>) -> Transaction {
+    Transaction { statements: vec![Statement::with(text, args)] }
+}
+
+pub(super) fn idempotency_key(
+    session: SessionId,
+    sequence: u64,
+    acknowledged: u64,
+) -> IdempotencyKey {
+    IdempotencyKey { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
+}
+
+pub(super) fn io_fault() -> Option<Fault> {
+    Some(Fault::Io("injected".to_owned()))
+}
+
+pub(super) fn raft_settings(node: NodeId, limits: Limits) -> RaftSettings {
+    let [heartbeat, election_min, election_max] = [100, 300, 600].map(Duration::from_millis);
+    let snapshot_data = crate::raft::SnapshotData::External;
+    RaftSettings { node, log: LOG, snapshot_data, heartbeat, election_min, election_max, limits }
+}
+
+/// Inserts each key as an entry of its own.
+pub(super) fn write(world: &mut World, owner: NodeId, keys: std::ops::Range<i64>) {
+    keys.for_each(|key| _ = world.write_and_settle(owner, insert(key)));
 }
 
 pub(super) fn select() -> Transaction {
@@ -100,53 +124,17 @@ pub(super) fn create() -> Transaction {
 
 impl World {
     pub(super) fn new(voters: &[NodeId]) -> Self {
-        let half = VoterSet {
-            voters: voters.iter().copied().collect(),
-            tie_breaker: voters.first().copied(),
-        };
-        let first = Membership {
-            incoming: half,
-            outgoing: None,
-            learners: BTreeSet::new(),
-            version: ConfigVersion(1),
-        };
-        let mut world = Self {
-            now: Time::from_millis(1000),
-            hosts: BTreeMap::new(),
-            wires: BTreeMap::new(),
-            cut: BTreeSet::new(),
-            replies: BTreeMap::new(),
-            policy: ShardPolicy { shard: Some(SHARD), online: true, ..ShardPolicy::default() },
-            limits: ShardLimits::default(),
-            sql: SqlLimits::default(),
-            window: crate::storage::Window::default(),
-            requests: 0,
-            reads: 0,
-            first,
-            contents: BTreeMap::new(),
-            allow_divergence: false,
-            hashes: BTreeMap::new(),
-        };
+        let tie_breaker = voters.first().copied();
+        let incoming = VoterSet { voters: voters.iter().copied().collect(), tie_breaker };
+        let first = Membership { incoming, version: ConfigVersion(1), ..Membership::default() };
+        let policy = ShardPolicy { shard: Some(SHARD), online: true, ..ShardPolicy::default() };
+        let mut world = Self { now: Time::from_millis(1000), policy, ..Self::default() };
         for node in voters {
-            let payload = Payload::Membership(world.first.clone());
+            let payload = Payload::Membership(first.clone());
             let entry = Entry { index: Index(1), term: Term(1), payload };
             let hard_state = HardState { term: Term(1), vote: None, commit: Index(1) };
             let disk = RecoveredLog { hard_state, entries: vec![entry], ..RecoveredLog::default() };
-            let host = Host {
-                shard: None,
-                disk,
-                unwritten: VecDeque::new(),
-                engine: MemoryEngine::default(),
-                disk_full: false,
-                sync_fails: false,
-                calls: VecDeque::new(),
-                log_reads: VecDeque::new(),
-                unreadable: None,
-                failed_epoch: 0,
-                opened: false,
-                starts: 0,
-            };
-            world.hosts.insert(*node, host);
+            world.hosts.insert(*node, Host { disk, ..Host::default() });
             world.start(*node);
         }
         world
@@ -157,9 +145,7 @@ impl World {
         let mut world = Self::new(voters);
         world.run(3000);
         let leader = world.owner().expect("an owner");
-        let id = world.write(leader, create());
-        world.settle();
-        assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
+        world.write_ok(leader, create());
         (world, leader)
     }
 
@@ -167,15 +153,7 @@ impl World {
         let (limits, now) = (self.limits, self.now);
         let host = self.hosts.get_mut(&node).expect("a host");
         host.starts += 1;
-        let settings = RaftSettings {
-            node,
-            log: LOG,
-            snapshot_data: crate::raft::SnapshotData::External,
-            heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(300),
-            election_max: Duration::from_millis(600),
-            limits: Limits { window: self.window, ..Limits::default() },
-        };
+        let settings = raft_settings(node, Limits { window: self.window, ..Limits::default() });
         let mut seed = [0; 32];
         seed[0] = u8::try_from(node.0).unwrap();
         seed[1] = u8::try_from(host.starts % 251).unwrap();
@@ -209,6 +187,32 @@ impl World {
         self.wires.retain(|(from, to), _| *from != node && *to != node);
     }
 
+    /// Restarts the process of every node, so that it picks up changed limits.
+    pub(super) fn restart_all(&mut self) {
+        for node in self.hosts.keys().copied().collect::<Vec<_>>() {
+            self.kill(node, usize::MAX, false);
+            self.start(node);
+        }
+    }
+
+    /// Like [`World::restart_all`], then waits for an owner and returns it.
+    pub(super) fn restart_and_elect(&mut self) -> NodeId {
+        self.restart_all();
+        self.run(3000);
+        self.owner().expect("an owner")
+    }
+
+    /// Sets limits under which logs are compacted as early as possible after the next start.
+    pub(super) fn compact_eagerly(&mut self) {
+        self.window = crate::storage::Window { entries_max: 3, bytes_max: usize::MAX };
+        (self.limits.sync_after, self.limits.retain_bytes) = (1, 1);
+        self.limits.retain_age = Duration::ZERO;
+    }
+
+    pub(super) fn host(&mut self, node: NodeId) -> &mut Host {
+        self.hosts.get_mut(&node).expect("a host")
+    }
+
     pub(super) fn shard(&self, node: NodeId) -> &Shard {
         self.hosts[&node].shard.as_ref().expect("the node is running")
     }
@@ -237,20 +241,15 @@ impl World {
         host.log_reads.extend(std::iter::from_fn(|| shard.next_read()));
         let base = shard.log().snapshot().index;
         let synced = host.engine.synced_at().index;
-        assert!(
-            base <= synced,
-            "{node:?}: the log is compacted to {base}, but the copy is synced only to {synced}"
-        );
+        assert!(base <= synced, "{node:?}: compacted to {base}, but synced only to {synced}");
         while let Some((mark, hashed)) = shard.next_hash() {
             let results = self.hashes.entry(mark).or_default();
             let before = results.insert(node, hashed);
             assert_eq!(before, None, "{node:?} answers {mark:?} twice");
             let mut hashes = results.values().filter_map(|hashed| hashed.as_ref().ok());
             let first = hashes.next();
-            assert!(
-                self.allow_divergence || hashes.all(|other| Some(other) == first),
-                "{results:?}"
-            );
+            let agree = self.allow_divergence || hashes.all(|other| Some(other) == first);
+            assert!(agree, "{results:?}");
         }
         while let Some((id, reply)) = shard.next_reply() {
             let before = self.replies.insert(id, reply.clone());
@@ -262,13 +261,30 @@ impl World {
         self.send(node, transaction, WriteKind::Plain)
     }
 
-    pub(super) fn send(
+    pub(super) fn write_and_settle(&mut self, node: NodeId, sql: Transaction) -> RequestId {
+        self.send_and_settle(node, sql, WriteKind::Plain)
+    }
+
+    pub(super) fn send(&mut self, node: NodeId, sql: Transaction, kind: WriteKind) -> RequestId {
+        self.send_within(node, sql, kind, Duration::from_secs(5))
+    }
+
+    pub(super) fn send_and_settle(
         &mut self,
         node: NodeId,
-        transaction: Transaction,
-        delivery: WriteKind,
+        sql: Transaction,
+        kind: WriteKind,
     ) -> RequestId {
-        self.send_within(node, transaction, delivery, Duration::from_secs(5))
+        let id = self.send(node, sql, kind);
+        self.settle();
+        id
+    }
+
+    /// Writes, settles and asserts that the write succeeded.
+    #[track_caller]
+    pub(super) fn write_ok(&mut self, node: NodeId, sql: Transaction) {
+        let id = self.write_and_settle(node, sql);
+        self.assert_done(id);
     }
 
     pub(super) fn send_within(
@@ -299,14 +315,9 @@ impl World {
         }
     }
 
-    pub(super) fn step(
-        &mut self,
-        node: NodeId,
-        txn: TransactionId,
-        transaction: Transaction,
-    ) -> RequestId {
+    pub(super) fn step(&mut self, node: NodeId, txn: TransactionId, sql: Transaction) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + Duration::from_secs(5));
-        let step = TransactionStep { id, transaction_id: txn, transaction, deadline };
+        let step = TransactionStep { id, transaction_id: txn, transaction: sql, deadline };
         self.with(node, |shard, now| shard.step(now, step));
         id
     }
@@ -336,14 +347,10 @@ impl World {
         }
     }
 
-    pub(super) fn read(
-        &mut self,
-        node: NodeId,
-        transaction: Transaction,
-        consistency: Consistency,
-    ) -> RequestId {
+    /// Selects all rows.
+    pub(super) fn read(&mut self, node: NodeId, consistency: Consistency) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + Duration::from_secs(5));
-        let read = Read { id, transaction, consistency, snapshot: None, deadline };
+        let read = Read { id, transaction: select(), consistency, snapshot: None, deadline };
         self.with(node, |shard, now| shard.read(now, read));
         id
     }
@@ -353,15 +360,21 @@ impl World {
         let term = self.shard(node).log().term();
         let mark = VerifyMark { term, number: self.next_id().0 };
         let until = self.now + Duration::from_secs(5);
-        let all: Vec<NodeId> = self.hosts.keys().copied().collect();
-        for other in all {
-            if self.hosts[&other].shard.is_some() {
-                self.with(other, |shard, now| shard.expect_mark(now, mark, until));
-            }
+        for other in self.running() {
+            self.with(other, |shard, now| shard.expect_mark(now, mark, until));
         }
         // Fails if the node is not the leader.
         let _ = self.with(node, |shard, now| shard.propose_mark(now, mark));
         mark
+    }
+
+    /// Starts a change to these voters on `owner`, which becomes the tie-breaker.
+    pub(super) fn change_voters(&mut self, owner: NodeId, voters: &[NodeId]) {
+        let voters = voters.iter().copied().collect();
+        let voter_set = VoterSet { voters, tie_breaker: Some(owner) };
+        let (learners, version) = (BTreeSet::new(), ConfigVersion(2));
+        let change = MembershipChange { voter_set, learners, version };
+        self.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
     }
 
     fn next_id(&mut self) -> RequestId {
@@ -470,13 +483,13 @@ impl World {
             let fault = host.engine.fail.take();
             let hash = host.engine.content_hash().expect("hashing succeeds");
             host.engine.fail = fault;
-            let notes = host.engine.committed_metadata().clone();
-            let held = self.contents.entry(at).or_insert_with(|| (node, hash, notes.clone()));
-            assert_eq!(held.1, hash, "{node:?} differs from {:?} at {at:?}", held.0);
+            let records = host.engine.committed_metadata().clone();
+            let first = self.contents.entry(at).or_insert_with(|| (node, hash, records.clone()));
+            assert_eq!(first.1, hash, "{node:?} differs from {:?} at {at:?}", first.0);
             assert_eq!(
-                held.2, notes,
-                "{node:?} has different metadata than {:?} at {at:?}",
-                held.0
+                first.2, records,
+                "{node:?} has other metadata than {:?} at {at:?}",
+                first.0
             );
         }
         if let Some(answer) = answer {
@@ -526,16 +539,28 @@ impl World {
     /// Like [`World::run`], but the engines of `stuck` do not run.
     pub(super) fn run_but(&mut self, ms: u64, stuck: &[NodeId]) {
         for _ in 0..ms / 10 {
-            self.now = self.now + Duration::from_millis(10);
-            self.tick_all();
+            self.advance(10);
             self.settle_but(stuck);
         }
     }
 
-    pub(super) fn tick_all(&mut self) {
-        let running: Vec<NodeId> =
-            self.hosts.iter().filter(|(_, h)| h.shard.is_some()).map(|(n, _)| *n).collect();
-        for node in running {
+    /// Runs for up to a second, until a node other than `old` is the owner.
+    pub(super) fn await_successor(&mut self, old: NodeId) -> NodeId {
+        let successor = (0..100).find_map(|_| {
+            self.run(10);
+            self.owner().filter(|owner| *owner != old)
+        });
+        successor.expect("a new owner is elected")
+    }
+
+    fn running(&self) -> Vec<NodeId> {
+        self.hosts.iter().filter(|(_, host)| host.shard.is_some()).map(|(node, _)| *node).collect()
+    }
+
+    /// Advances time by `ms` and fires the timers that are due, without settling.
+    pub(super) fn advance(&mut self, ms: u64) {
+        self.now = self.now + Duration::from_millis(ms);
+        for node in self.running() {
             if self.shard(node).next_timeout() <= self.now {
                 self.with(node, |shard, now| shard.tick(now));
             }
@@ -546,13 +571,18 @@ impl World {
         self.cut.insert((one.min(other), one.max(other)));
     }
 
-    pub(super) fn set_policy(&mut self, policy: ShardPolicy) {
-        self.policy = policy.clone();
-        let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
-        for node in nodes {
-            if self.hosts[&node].shard.is_some() {
-                self.with(node, |shard, now| shard.set_policy(now, policy.clone()));
-            }
+    /// Cuts all links of `node`.
+    pub(super) fn isolate(&mut self, node: NodeId) {
+        let others = self.hosts.keys().filter(|other| **other != node);
+        self.cut.extend(others.map(|other| (node.min(*other), node.max(*other))));
+    }
+
+    /// Changes the policy of all copies.
+    pub(super) fn update_policy(&mut self, change: impl FnOnce(&mut ShardPolicy)) {
+        change(&mut self.policy);
+        for node in self.running() {
+            let policy = self.policy.clone();
+            self.with(node, |shard, now| shard.set_policy(now, policy));
         }
     }
 
@@ -576,6 +606,20 @@ impl World {
         }
     }
 
+    /// The position of a successful request.
+    #[track_caller]
+    pub(super) fn done_at(&self, id: RequestId) -> Position {
+        match self.replies.get(&id) {
+            Some(Reply::Done { at, .. }) => *at,
+            other => panic!("{id:?} did not succeed: {other:?}"),
+        }
+    }
+
+    #[track_caller]
+    pub(super) fn assert_done(&self, id: RequestId) {
+        self.done_at(id);
+    }
+
     pub(super) fn error(&self, id: RequestId) -> ShardError {
         match &self.replies[&id] {
             Reply::Failed(error) => error.clone(),
@@ -586,6 +630,11 @@ impl World {
     pub(super) fn keys(&self, node: NodeId) -> BTreeSet<i64> {
         self.hosts[&node].engine.table("t").into_keys().collect()
     }
+}
+
+/// The value of a row on the current owner.
+pub(super) fn value(world: &World, key: i64) -> Option<Value> {
+    world.hosts[&world.owner().expect("an owner")].engine.table("t").remove(&key)
 }
 
 /// The snapshot metadata and content that a full sync from `donor` would deliver.
@@ -604,10 +653,8 @@ fn run_engine_call(
     sql: &SqlLimits,
 ) -> Result<EngineResponse, Fault> {
     let engine = &mut host.engine;
-    assert!(
-        host.opened || matches!(kind, EngineCallKind::Open { .. }),
-        "{kind:?} before the copy is open"
-    );
+    let is_allowed = host.opened || matches!(kind, EngineCallKind::Open { .. });
+    assert!(is_allowed, "{kind:?} before the copy is open");
     let writes = matches!(
         kind,
         EngineCallKind::Execute(..) | EngineCallKind::Commit(..) | EngineCallKind::Apply(..)
@@ -632,12 +679,12 @@ fn run_engine_call(
         }
         EngineCallKind::Step(statements) => EngineResponse::Stepped(engine.step(&statements)?),
         EngineCallKind::Finish => EngineResponse::Executed(engine.finish()?),
-        EngineCallKind::Commit(at, notes) => {
-            engine.commit(at, &notes).map(|()| EngineResponse::Committed)?
+        EngineCallKind::Commit(at, metadata) => {
+            engine.commit(at, &metadata).map(|()| EngineResponse::Committed)?
         }
         EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
-        EngineCallKind::Apply(entries, notes) => {
-            engine.apply(&entries, &notes).map(|()| EngineResponse::Applied)?
+        EngineCallKind::Apply(entries, metadata) => {
+            engine.apply(&entries, &metadata).map(|()| EngineResponse::Applied)?
         }
         EngineCallKind::Sync if host.sync_fails => return Err(Fault::Io("injected".to_owned())),
         EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),

@@ -42,7 +42,7 @@ fn acknowledged_but_unapplied(world: &mut World, owner: NodeId) -> RequestId {
     let id = world.write(owner, insert(1));
     assert!(world.step_engine(owner));
     world.settle_but(&[owner]);
-    assert!(matches!(world.replies[&id], Reply::Done { .. }));
+    world.assert_done(id);
     assert!(world.keys(owner).is_empty(), "the engine has not committed it yet");
     id
 }
@@ -51,7 +51,7 @@ fn acknowledged_but_unapplied(world: &mut World, owner: NodeId) -> RequestId {
 fn local_read_at_the_owner_sees_acknowledged_writes() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     acknowledged_but_unapplied(&mut world, owner);
-    let read = world.read(owner, select(), Consistency::Local);
+    let read = world.read(owner, Consistency::Local);
     let is_query = |call: &EngineCall| matches!(call.kind, EngineCallKind::Query(..));
     assert!(!world.hosts[&owner].calls.iter().any(is_query), "the copy does not hold it yet");
     world.settle();
@@ -62,7 +62,7 @@ fn local_read_at_the_owner_sees_acknowledged_writes() {
 fn acknowledged_write_is_reapplied_after_a_failed_engine_commit() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     acknowledged_but_unapplied(&mut world, owner);
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
+    world.host(owner).engine.fail = io_fault();
     world.settle();
     assert!(world.keys(owner).is_empty());
     world.run(1000);
@@ -74,16 +74,11 @@ fn follower_batches_applies_unless_a_read_waits() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
-    let ids: Vec<RequestId> = (0..6)
-        .map(|key| {
-            let id = world.write(owner, insert(key));
-            world.settle();
-            id
-        })
-        .collect();
+    let ids: Vec<RequestId> =
+        (0..6).map(|key| world.write_and_settle(owner, insert(key))).collect();
     assert_eq!(world.keys(other), [0].into(), "the first at once, the others later");
-    let Reply::Done { at, .. } = world.replies[&ids[3]] else { panic!("the write failed") };
-    let read = world.read(other, select(), Consistency::AtLeast(at));
+    let at = world.done_at(ids[3]);
+    let read = world.read(other, Consistency::AtLeast(at));
     world.settle();
     assert!(world.rows(read)[0].rows.len() >= 4);
     world.run(20);
@@ -109,12 +104,9 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
     let twice = world.write(owner, both);
     let third = world.write(owner, insert(3));
     world.run(200);
-    let error = world.error(twice);
-    assert!(
-        matches!(&error, ShardError::Sql(e) if e.kind == SqlErrorKind::Constraint && e.statement == 1),
-        "{error:?}"
-    );
-    assert!(matches!(world.replies[&third], Reply::Done { .. }));
+    let ShardError::Sql(error) = world.error(twice) else { panic!("not a SQL error") };
+    assert_eq!((error.kind, error.statement), (SqlErrorKind::Constraint, 1));
+    world.assert_done(third);
     assert_eq!(world.keys(world.other_than(owner)), [1, 3].into());
 }
 
@@ -126,8 +118,7 @@ fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
     let ids: Vec<RequestId> = (1..20).map(|key| world.write(owner, insert(key))).collect();
     let mut large = insert(20);
     (21..40).for_each(|key| large.statements.extend(insert(key).statements));
-    let refused = world.write(owner, large);
-    world.settle();
+    let refused = world.write_and_settle(owner, large);
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
     let error = world.error(refused);
     assert!(matches!(error, ShardError::Sql(e) if e.kind == SqlErrorKind::TooLarge));
@@ -165,11 +156,7 @@ fn full_queue_reports_busy_and_timed_out_writes_are_not_applied() {
         (0..i64::try_from(max).unwrap() + 2).map(|key| world.write(owner, insert(key))).collect();
     // The first write is executing, so one more than the limit is accepted.
     assert_eq!(world.error(ids[max + 1]), ShardError::Busy);
-    for _ in 0..600 {
-        world.now = world.now + Duration::from_millis(10);
-        world.tick_all();
-        world.settle_but(&[owner]);
-    }
+    world.run_but(6000, &[owner]);
     assert_eq!(world.error(ids[5]), ShardError::TimedOut);
     world.settle();
     assert!(!world.keys(owner).contains(&5));
@@ -183,10 +170,7 @@ fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
     world.kill(other, usize::MAX, false);
     world.start(other);
     world.run(1000);
-    for key in 0..30 {
-        world.write(owner, insert(key));
-        world.settle();
-    }
+    write(&mut world, owner, 0..30);
     world.run(200);
     let shard = world.shard(other);
     let (held, durable) = (shard.position().index.0, shard.synced().index.0);
@@ -234,7 +218,7 @@ fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
     world.run_but(6000, &[owner]);
     assert_eq!(world.error(waits), ShardError::TimedOut);
     world.settle();
-    assert!(matches!(world.replies[&index], Reply::Done { .. }));
+    world.assert_done(index);
     assert!(world.keys(owner).is_empty());
 }
 
@@ -242,10 +226,7 @@ fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
 fn sync_runs_between_batches_under_continuous_load() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.limits.sync_after = 4;
-    for node in [A, B, C] {
-        world.kill(node, usize::MAX, false);
-        world.start(node);
-    }
+    world.restart_all();
     world.run(3000);
     let owner = world.owner().unwrap_or(owner);
     let (mut open, mut synced) = (false, 0);
@@ -273,10 +254,8 @@ fn sync_runs_between_batches_under_continuous_load() {
 fn preparatory_engine_work_becomes_its_own_entry() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let id = world.write(owner, insert(1));
-    let host = world.hosts.get_mut(&owner).unwrap();
-    let Some(EngineCall { epoch, .. }) = host.calls.pop_front() else {
-        panic!("no engine call was issued")
-    };
+    let host = world.host(owner);
+    let EngineCall { epoch, .. } = host.calls.pop_front().expect("an engine call was issued");
     let first = host.engine.execute(&[insert(7)], &SqlLimits::default()).unwrap();
     let answer = EngineResponse::Executed(ExecuteResult { outcomes: Vec::new(), ..first });
     world.with(owner, |shard, now| shard.on_engine_response(now, epoch, answer));
