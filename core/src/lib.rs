@@ -89,6 +89,4 @@ pub use storage::{
 pub use time::Time;
 
 #[cfg(quorate_faults)]
-pub use faults::active as has_fault;
-#[cfg(quorate_faults)]
-pub use faults::set as set_fault;
+pub use faults::{active as has_fault, set as set_fault};

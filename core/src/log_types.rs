@@ -34,12 +34,8 @@ impl Membership {
     /// A membership with `node` as its only voter and tie-breaker.
     #[must_use]
     pub fn single_voter(node: NodeId, version: ConfigVersion) -> Self {
-        Self {
-            incoming: VoterSet { voters: BTreeSet::from([node]), tie_breaker: Some(node) },
-            outgoing: None,
-            learners: BTreeSet::new(),
-            version,
-        }
+        let incoming = VoterSet { voters: BTreeSet::from([node]), tie_breaker: Some(node) };
+        Self { incoming, version, ..Self::default() }
     }
 
     /// Whether this is a joint membership.

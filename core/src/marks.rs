@@ -148,7 +148,8 @@ mod counts {
     use super::Mark;
 
     thread_local! {
-        pub(super) static REACHED: [Cell<u64>; Mark::ALL.len()] = const { [const { Cell::new(0) }; Mark::ALL.len()] };
+        pub(super) static REACHED: [Cell<u64>; Mark::ALL.len()] =
+            const { [const { Cell::new(0) }; Mark::ALL.len()] };
     }
 
     pub(crate) fn reach(mark: Mark) {
@@ -177,9 +178,7 @@ mod counts {
 #[cfg(any(test, feature = "marks"))]
 pub(crate) use counts::reach;
 #[cfg(any(test, feature = "marks"))]
-pub use counts::reached;
-#[cfg(any(test, feature = "marks"))]
-pub use counts::take;
+pub use counts::{reached, take};
 
 /// Does nothing, because marks are not counted in this build.
 #[cfg(not(any(test, feature = "marks")))]

@@ -1,4 +1,4 @@
-//! The categories of peer traffic, shared by `wire` and `measures`. Re-exported from `wire`.
+//! The categories of peer traffic, shared by `wire` and `stats`. Re-exported from `wire`.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ pub enum PacketKind {
 }
 
 impl PacketKind {
-    /// The total number of voters.
+    /// The number of kinds.
     pub const COUNT: usize = 13;
 
     /// All kinds, indexed by their discriminant.

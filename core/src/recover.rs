@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 
 use thiserror::Error;
 
-use crate::configuration;
-use crate::configuration::{ConfigCommand, Configuration, Rejection};
+use crate::configuration::{self, ConfigCommand, Configuration, Rejection};
 use crate::engine::Position;
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Snapshot};
@@ -129,9 +128,8 @@ pub fn recover_unsafe(
     for (log, stored) in &recovered.logs {
         let kept = configuration.shard_of(*log);
         let uninitialized = stored.entries.is_empty() && stored.snapshot.index == Index::ZERO;
-        let is_import = |founding: &configuration::ShardBootstrap| founding.origin.is_some();
-        if uninitialized && kept.is_some_and(|s| s.shard.bootstrap.as_ref().is_some_and(is_import))
-        {
+        let bootstrap = kept.and_then(|shard| shard.shard.bootstrap.as_ref());
+        if uninitialized && bootstrap.is_some_and(|bootstrap| bootstrap.origin.is_some()) {
             continue; // The import is still pending, and will initialize the log.
         }
         if !kept.is_some_and(|shard| shard.shard.copies.contains_key(&survivor)) {
@@ -159,11 +157,8 @@ pub fn recover_unsafe(
         let term = term.max(stored.end().1).max(stored.hard_state.term);
         ops.extend(make_sole_voter(*log, survivor, (index, term), &configuration));
     }
-    ops.push(StorageOp::Snapshot {
-        log: id,
-        snapshot: Snapshot { index, term, membership, data },
-        reset: true,
-    });
+    let snapshot = Snapshot { index, term, membership, data };
+    ops.push(StorageOp::Snapshot { log: id, snapshot, reset: true });
     let state = HardState { term, vote: None, commit: index };
     ops.push(StorageOp::HardState { log: id, state });
     let kept = |(id, log): (&LogId, &RecoveredLog)| {
@@ -193,12 +188,8 @@ fn first_new_term(known: Term) -> Term {
 /// The entries of a corrupt log that follow the copy's position, up to the first gap.
 fn readable_suffix(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
     let readable = log.entries.iter().skip_while(|entry| entry.index <= copy.index);
-    let next = (copy.index.next().0..).map(Index);
-    readable
-        .zip(next)
-        .take_while(|(entry, next)| entry.index == *next)
-        .map(|(e, _)| e.clone())
-        .collect()
+    let consecutive = readable.zip(copy.index.next().0..).take_while(|(e, i)| e.index.0 == *i);
+    consecutive.map(|(entry, _)| entry.clone()).collect()
 }
 
 /// Resets a log to the copy's position.

@@ -63,7 +63,7 @@ impl SnapshotRequest {
         decode(&statements.last().filter(|last| last.sql == MARKER)?.args)
     }
 
-    /// The only server that can serve the request; `NotNeeded` if any copy can.
+    /// The only server that can serve the request; `None` if any copy can.
     pub(crate) fn holder(self) -> Option<NodeId> {
         match self {
             Self::Open => None,

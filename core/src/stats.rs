@@ -55,7 +55,7 @@ pub struct OwnedShard {
     pub log: LogId,
     /// The owner's term.
     pub term: Term,
-    /// The error that a write would get now; `NotNeeded` if the shard accepts writes.
+    /// The error that a write would get now; `None` if the shard accepts writes.
     pub write_error: Option<ShardError>,
 }
 

@@ -17,7 +17,7 @@ use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_en
 pub struct Identity {
     /// The node ID, generated with the data directory.
     pub node: NodeId,
-    /// The server name; `NotNeeded` until one is chosen.
+    /// The server name; `None` until one is chosen.
     pub name: Option<String>,
     /// The node's cluster. A node that has one never bootstraps another.
     pub cluster: Option<ClusterId>,
@@ -48,8 +48,8 @@ impl Identity {
         }
     }
 
-    /// Whether `incarnation` is an incarnation of this directory. One that is older than all remembered
-    /// incarnations is assumed to be.
+    /// Whether `incarnation` is an incarnation of this directory. One that is older than all
+    /// remembered incarnations is assumed to be.
     #[must_use]
     pub fn knows_incarnation(&self, incarnation: Incarnation) -> bool {
         match self.incarnations.first() {
@@ -129,7 +129,7 @@ pub enum StorageOp {
 }
 
 impl StorageOp {
-    /// The log that the operation affects; `NotNeeded` for node-level state.
+    /// The log that the operation affects; `None` for node-level state.
     #[must_use]
     pub fn log(&self) -> Option<LogId> {
         match self {
@@ -155,7 +155,7 @@ pub struct RecoveredLog {
     pub on_disk: UnloadedEntries,
     /// The most recent entries, consecutive. Includes at least the last entry, if there is one.
     pub entries: Vec<Entry>,
-    /// The live copy; `NotNeeded` if none was ever completed or the log has no copy.
+    /// The live copy; `None` if none was ever completed or the log has no copy.
     pub copy: Option<Generation>,
     /// Whether durable entries are known or suspected to be corrupt, as shown by a checksum failure
     /// that is not a torn final write. The node must then abstain, because it may have acknowledged
@@ -274,11 +274,8 @@ impl Recovered {
     /// The state of a new data directory.
     #[must_use]
     pub fn fresh(node: NodeId) -> Self {
-        Self {
-            identity: Identity::new(node),
-            peer_incarnations: BTreeMap::new(),
-            logs: BTreeMap::new(),
-        }
+        let identity = Identity::new(node);
+        Self { identity, peer_incarnations: BTreeMap::new(), logs: BTreeMap::new() }
     }
 
     /// The state of a new data directory that replaces one of the dissolved cluster `from`.
@@ -325,9 +322,7 @@ impl Recovered {
             StorageOp::Copy { log, generation } => {
                 self.logs.entry(*log).or_default().copy = Some(*generation);
             }
-            StorageOp::DropLog { log } => {
-                self.logs.remove(log);
-            }
+            StorageOp::DropLog { log } => _ = self.logs.remove(log),
         }
     }
 }

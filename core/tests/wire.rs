@@ -10,12 +10,10 @@ use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, S
 use quorate_core::shard::{HashUnavailable, Reply, ShardError, SqlKind, VerifyMark};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::transfer::CopyMessage;
-use quorate_core::wire::{
-    Announce, DATAGRAM_BYTES_MAX, Hello, LastHeard, PACKET_BYTES_MAX, Packet, PacketKind, Request,
-    Response, StaleReason, WireError, decode_announce, decode_packet, encode_announce,
-    encode_packet, group_hash,
+use quorate_core::wire::*;
+use quorate_core::{
+    ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term, configuration,
 };
-use quorate_core::{ClusterId, Incarnation, Index, LogId, NodeId, Term, configuration};
 
 fn address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 2434))
@@ -33,48 +31,27 @@ fn samples() -> Vec<Packet> {
         acknowledged: None,
         addresses,
     };
-    let entry = |index| Entry {
-        index: Index(index),
-        term: Term(2),
-        payload: Payload::Data(vec![7; 300].into()),
-    };
-    let append = Body::Append {
-        prev_index: Index(4),
-        prev_term: Term(1),
-        entries: (5..9).map(entry).collect(),
-        commit: Index(5),
-    };
+    let payload = Payload::Data(vec![7; 300].into());
+    let entry = |index| Entry { index: Index(index), term: Term(2), payload: payload.clone() };
+    let (prev_index, prev_term, entries) = (Index(4), Term(1), (5..9).map(entry).collect());
+    let body = Body::Append { prev_index, prev_term, entries, commit: Index(5) };
+    let message = Message { term: Term(2), body };
+    let name = "n2".to_owned();
+    let request = Request::Join { name, addresses, dissolved_from: None, imports_from: None };
     vec![
         Packet::Hello(hello),
         Packet::Welcome { incarnation: Incarnation::new(1, 2) },
-        Packet::Raft {
-            cluster: ClusterId(5),
-            log: LogId(0),
-            message: Message { term: Term(2), body: append },
-        },
+        Packet::Raft { cluster: ClusterId(5), log: LogId(0), message },
         Packet::Alive { heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }] },
-        Packet::Request {
-            id: 4,
-            request: Request::Join {
-                name: "n2".to_owned(),
-                addresses,
-                dissolved_from: None,
-                imports_from: None,
-            },
-        },
+        Packet::Request { id: 4, request },
         Packet::StatsRequest { id: 300 },
         Packet::StatsResponse { id: 300, stats: Box::new(stats()) },
     ]
 }
 
 fn stats() -> NodeStats {
-    let latency = Latency {
-        acknowledged: 900,
-        total_us: 1 << 40,
-        worst_us: 70_000,
-        waiting_us: 3,
-        behind: 5,
-    };
+    let (total_us, worst_us) = (1 << 40, 70_000);
+    let latency = Latency { acknowledged: 900, total_us, worst_us, waiting_us: 3, behind: 5 };
     let tally = PacketCount { messages: 1 << 33, bytes: 1 << 50 };
     let traffic = Traffic {
         sent: [tally; PacketKind::COUNT],
@@ -132,7 +109,7 @@ fn config() -> Configuration {
 fn others() -> Vec<Packet> {
     let (cluster, log, id) = (ClusterId(u128::MAX), LogId(u64::MAX), 1 << 50);
     let mark = VerifyMark { term: Term(1), number: 1 };
-    let error = ShardError::Busy;
+    let (error, transaction) = (ShardError::Busy, Transaction::default());
     let message = |body| Message { term: Term(1 << 20), body };
     let raft = |body| Packet::Raft { cluster, log, message: message(body) };
     let mut all: Vec<Packet> = bodies().into_iter().map(raft).collect();
@@ -140,13 +117,7 @@ fn others() -> Vec<Packet> {
         Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
         Packet::Response { id, response: Response::Unknown },
         Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))] },
-        Packet::Sql {
-            id,
-            log,
-            transaction: Transaction::default(),
-            kind: SqlKind::Write,
-            timeout_ms: 5,
-        },
+        Packet::Sql { id, log, transaction, kind: SqlKind::Write, timeout_ms: 5 },
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },
         Packet::SqlReply { id, reply: Reply::Failed(error) },
@@ -156,13 +127,9 @@ fn others() -> Vec<Packet> {
         Packet::AckWatermarks { cluster, logs: vec![(log, AckWatermark::default())] },
         Packet::LocalPeers(Default::default()),
         Packet::SqliteVersions(Vec::new()),
-        Packet::Barrier {
-            id: 1,
-            version: quorate_core::ConfigVersion(2),
-            scope: quorate_core::wire::BarrierScope::Membership,
-        },
+        Packet::Barrier { id: 1, version: ConfigVersion(2), scope: BarrierScope::Membership },
         Packet::BarrierReached { id: 1 },
-        Packet::Merge(quorate_core::wire::MergeMessage::RequestLeadership),
+        Packet::Merge(MergeMessage::RequestLeadership),
     ]);
     all
 }
@@ -200,10 +167,7 @@ fn oversized_statistics_are_rejected() {
         traffic: traffic.iter().cycle().take(64).cloned().collect(),
     };
     assert!(!refused(at_limit()));
-    assert!(refused(NodeStats {
-        owned: owned.iter().cycle().take(4097).cloned().collect(),
-        ..at_limit()
-    }));
+    assert!(refused(NodeStats { owned: vec![owned[0].clone(); 4097], ..at_limit() }));
     assert!(refused(NodeStats { followers: vec![followers[0]; 65], ..at_limit() }));
     assert!(refused(NodeStats { traffic: vec![traffic[0].clone(); 65], ..at_limit() }));
 }
@@ -241,10 +205,8 @@ fn oversized_input_is_rejected() {
 #[test]
 fn oversized_lists_are_rejected() {
     let heard = vec![LastHeard { node: NodeId(3), age_ms: 12 }; 257];
-    assert_eq!(
-        decode_packet(&encode_packet(&Packet::Alive { heard })),
-        Err(WireError::ListTooLong)
-    );
+    let decoded = decode_packet(&encode_packet(&Packet::Alive { heard }));
+    assert_eq!(decoded, Err(WireError::ListTooLong));
 }
 
 #[test]

@@ -171,7 +171,7 @@ pub enum CopyMessage {
     Staged {
         /// The staged file.
         stage: StageId,
-        /// The error; `NotNeeded` if the file is durably staged.
+        /// The error; `None` if the file is durably staged.
         failed: Option<String>,
     },
     /// Leader to member: delete a staged file, because no log entry will ever refer to it.
@@ -245,7 +245,7 @@ pub enum CopyCall {
         transfer: u64,
         /// File size and chunk size.
         shape: ChunkLayout,
-        /// The ID to stage the file under; `NotNeeded` if it is to become the live copy.
+        /// The ID to stage the file under; `None` if it is to become the live copy.
         stage: Option<StageId>,
     },
     /// Verifies a chunk against its hash and writes it. Answered by [`CopyResult::Written`].
@@ -338,7 +338,7 @@ pub enum CopyCall {
     /// if they were never complete. Partially received data is deleted unless a transfer is in
     /// progress. Idempotent. Answered by [`CopyResult::CleanedUp`].
     Cleanup {
-        /// The live copy; `NotNeeded` if the shard was removed.
+        /// The live copy; `None` if the shard was removed.
         live: Option<Generation>,
         /// Whether a transfer is in progress.
         receiving: bool,
@@ -470,7 +470,7 @@ impl CopyProgress {
         Self { donor, done: 0, total: 0, rate: 0, reused: 0 }
     }
 
-    /// Estimated seconds remaining; `NotNeeded` until the size and the rate are known.
+    /// Estimated seconds remaining; `None` until the size and the rate are known.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
         (self.total > 0 && self.rate > 0).then(|| (self.total - self.done).div_ceil(self.rate))

@@ -40,13 +40,13 @@ type ReceiverId = (NodeId, u64);
 #[derive(Debug)]
 pub(crate) struct SnapshotDonor {
     export: u64,
-    /// The uploaded file being sent; `NotNeeded` for a snapshot of the local copy.
+    /// The uploaded file being sent; `None` for a snapshot of the local copy.
     upload: Option<u64>,
     /// The generation of the local copy, for a snapshot.
     live: Option<Generation>,
     /// The copy's applied index when the snapshot was requested.
     after: Index,
-    /// The snapshot's position and size; `NotNeeded` while it is being created.
+    /// The snapshot's position and size; `None` while it is being created.
     snapshot: Option<(Box<Snapshot>, ChunkLayout)>,
     /// When snapshot creation last made progress.
     last_progress: Time,
@@ -173,14 +173,8 @@ impl SnapshotDonor {
         self.receivers.insert(receiver, now);
         self.last_used = now;
         self.reading.push_back((receiver, chunk));
-        let export = self.export;
-        self.actions.push_back(DonorAction::Call(CopyCall::Read {
-            export,
-            at,
-            len,
-            known,
-            compress,
-        }));
+        let read = CopyCall::Read { export: self.export, at, len, known, compress };
+        self.actions.push_back(DonorAction::Call(read));
     }
 
     /// Keeps the snapshot at index `at` alive for `node`, which is still receiving but may not be
@@ -300,8 +294,6 @@ impl SnapshotDonor {
 }
 
 fn stall_refusal() -> CopyRefusal {
-    CopyRefusal::Failed(format!(
-        "the donor's disk has not responded for {} s",
-        STALL_TIMEOUT.as_secs()
-    ))
+    let seconds = STALL_TIMEOUT.as_secs();
+    CopyRefusal::Failed(format!("the donor's disk has not responded for {seconds} s"))
 }

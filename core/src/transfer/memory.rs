@@ -63,8 +63,16 @@ impl MemoryFiles {
     /// Performs a file operation and returns its result, if it has one.
     pub fn perform(&mut self, call: CopyCall) -> Option<CopyResult> {
         match call {
-            CopyCall::Export { export, live } => Some(self.export(export, live)),
-            CopyCall::ExportUpload { export, upload } => Some(self.export_upload(export, upload)),
+            CopyCall::Export { export, live } => {
+                let copy =
+                    self.generations.get(&live).map(|copy| (copy.position(), copy.to_file()));
+                Some(self.export(export, copy.ok_or(format!("generation {live}"))))
+            }
+            CopyCall::ExportUpload { export, upload } => {
+                let file =
+                    self.uploads.get(&upload).map(|file| (Position::default(), file.clone()));
+                Some(self.export(export, file.ok_or(format!("upload {upload}"))))
+            }
             CopyCall::Read { export, at, len, known, compress: _ } => {
                 Some(self.read(export, (at, len), known))
             }
@@ -87,22 +95,16 @@ impl MemoryFiles {
                 Some(CopyResult::Receiving { transfer, known })
             }
             CopyCall::Write { transfer, at, len, hash, data } => {
-                Some(match self.write(transfer, (at, len), hash, data) {
-                    Ok(()) => CopyResult::Written { transfer, at },
-                    Err(fault) => CopyResult::ReceiveFailed { transfer, fault },
-                })
+                let written = self.write(transfer, (at, len), hash, data);
+                received(transfer, written.map(|()| CopyResult::Written { transfer, at }))
             }
             CopyCall::Finish { transfer, bytes, at, generation } => {
-                Some(match self.finish(bytes, at, generation) {
-                    Ok(()) => CopyResult::Finished { transfer },
-                    Err(fault) => CopyResult::ReceiveFailed { transfer, fault },
-                })
+                let finished = self.finish(bytes, at, generation);
+                received(transfer, finished.map(|()| CopyResult::Finished { transfer }))
             }
             CopyCall::FinishStage { transfer, bytes, stage } => {
-                Some(match self.finish_stage(transfer, bytes, stage) {
-                    Ok(()) => CopyResult::Finished { transfer },
-                    Err(fault) => CopyResult::ReceiveFailed { transfer, fault },
-                })
+                let finished = self.finish_stage(transfer, bytes, stage);
+                received(transfer, finished.map(|()| CopyResult::Finished { transfer }))
             }
             CopyCall::StageUpload { stage, upload } => {
                 let file = self.uploads.get(&upload).cloned();
@@ -120,8 +122,7 @@ impl MemoryFiles {
                 Some(CopyResult::RowsChecked { link, result: self.fail.take().map_or(found, Err) })
             }
             CopyCall::CheckSpace { .. } => {
-                let result = self.fail.take().map_or(Ok(()), Err);
-                Some(CopyResult::SpaceChecked { result })
+                Some(CopyResult::SpaceChecked { result: self.take_fault() })
             }
             // Only the test harness can reach another node's files, so it handles imports itself.
             CopyCall::Import { origin, .. } => {
@@ -150,41 +151,24 @@ impl MemoryFiles {
         self.generations.insert(to, source.with_position(at, metadata));
     }
 
-    fn export(&mut self, export: u64, live: Generation) -> CopyResult {
-        let fault = self.fail.take();
-        match (fault, self.generations.get(&live)) {
-            (None, Some(engine)) => {
-                let file = engine.to_file();
-                let (at, bytes) = (engine.position(), file.len() as u64);
+    fn take_fault(&mut self) -> Result<(), Fault> {
+        self.fail.take().map_or(Ok(()), Err)
+    }
+
+    /// Exports `source`: a position and a file, or the name of the file if it is missing.
+    fn export(&mut self, export: u64, source: Result<(Position, Vec<u8>), String>) -> CopyResult {
+        match self.take_fault().and(source.map_err(Fault::Missing)) {
+            Ok((at, file)) => {
+                let bytes = file.len() as u64;
                 self.exports.insert(export, file);
                 CopyResult::Exported { export, at, bytes }
             }
-            (fault, _) => {
-                let fault = fault.unwrap_or_else(|| Fault::Missing(format!("generation {live}")));
-                CopyResult::ExportFailed { export, fault }
-            }
-        }
-    }
-
-    fn export_upload(&mut self, export: u64, upload: u64) -> CopyResult {
-        let fault = self.fail.take();
-        match (fault, self.uploads.get(&upload)) {
-            (None, Some(file)) => {
-                let (at, bytes) = (Position::default(), file.len() as u64);
-                self.exports.insert(export, file.clone());
-                CopyResult::Exported { export, at, bytes }
-            }
-            (fault, _) => {
-                let fault = fault.unwrap_or_else(|| Fault::Missing(format!("upload {upload}")));
-                CopyResult::ExportFailed { export, fault }
-            }
+            Err(fault) => CopyResult::ExportFailed { export, fault },
         }
     }
 
     fn finish_stage(&mut self, transfer: u64, bytes: u64, stage: StageId) -> Result<(), Fault> {
-        if let Some(fault) = self.fail.take() {
-            return Err(fault);
-        }
+        self.take_fault()?;
         let file =
             self.staging.take().filter(|(of, file)| *of == transfer && file.len() as u64 == bytes);
         let (_, file) =
@@ -206,9 +190,7 @@ impl MemoryFiles {
         (at, metadata): (Position, &[MetadataRecord]),
         to: Generation,
     ) -> Result<(), Fault> {
-        if let Some(fault) = self.fail.take() {
-            return Err(fault);
-        }
+        self.take_fault()?;
         let staged = self.staged.get(&stage);
         let staged = staged.ok_or_else(|| Fault::Missing(format!("stage {stage}")))?;
         self.generations.insert(to, staged.with_position(at, metadata));
@@ -241,9 +223,7 @@ impl MemoryFiles {
         expected_hash: ChunkHash,
         data: ChunkData,
     ) -> Result<(), Fault> {
-        if let Some(fault) = self.fail.take() {
-            return Err(fault);
-        }
+        self.take_fault()?;
         let (ChunkData::Plain(bytes) | ChunkData::Compressed(bytes)) = data else {
             return Err(Fault::Corrupt("the chunk has no data".to_owned()));
         };
@@ -263,9 +243,7 @@ impl MemoryFiles {
     }
 
     fn finish(&mut self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
-        if let Some(fault) = self.fail.take() {
-            return Err(fault);
-        }
+        self.take_fault()?;
         let file = self.incoming.take().unwrap_or_default();
         let engine = MemoryEngine::from_file(&file).filter(|_| file.len() as u64 == bytes);
         let engine = engine.filter(|engine| engine.position() == at);
@@ -304,6 +282,10 @@ impl MemoryFiles {
         }
         Ok(())
     }
+}
+
+fn received(transfer: u64, result: Result<CopyResult, Fault>) -> Option<CopyResult> {
+    Some(result.unwrap_or_else(|fault| CopyResult::ReceiveFailed { transfer, fault }))
 }
 
 fn range((at, len): (u64, u32)) -> std::ops::Range<usize> {

@@ -31,7 +31,7 @@ pub struct DonorCandidate {
     pub is_owner: bool,
     /// Whether the node failed recently as a donor and is still in backoff.
     pub in_backoff: bool,
-    /// The end of the node's latest backoff; `NotNeeded` if it has not failed during this sync.
+    /// The end of the node's latest backoff; `None` if it has not failed during this sync.
     pub backoff_until: Option<Time>,
     /// The number of transfers in progress from that node to this one.
     pub active_transfers: usize,

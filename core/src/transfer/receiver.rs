@@ -249,19 +249,15 @@ impl SnapshotReceiver {
         if !matches!(self.phase, Phase::Requesting) {
             return;
         }
-        let at_least = match self.goal {
-            TransferGoal::Copy { at_least, .. } => at_least,
-            TransferGoal::Stage { .. } => Index::ZERO,
+        let (at_least, stage) = match self.goal {
+            TransferGoal::Copy { at_least, .. } => (at_least, None),
+            TransferGoal::Stage { stage, .. } => (Index::ZERO, Some(stage)),
         };
         if base.index < at_least || !shape.is_valid() {
             self.give_up("the donor offered an outdated or invalid snapshot", false);
             return;
         }
         self.progress.total = shape.bytes;
-        let stage = match self.goal {
-            TransferGoal::Copy { .. } => None,
-            TransferGoal::Stage { stage, .. } => Some(stage),
-        };
         let receive = CopyCall::Receive { transfer: self.transfer, shape, stage };
         self.actions.push_back(ReceiverAction::Call(receive));
         self.phase = Phase::Opening { base, shape };

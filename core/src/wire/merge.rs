@@ -32,7 +32,8 @@ pub enum MergeMessage {
         /// The receiver's configuration version. A delayed message no longer matches it.
         version: ConfigVersion,
     },
-    /// Asks the sender's own coordinator to transfer leadership, so that the sender can run a merge.
+    /// Asks the sender's own coordinator to transfer leadership, so that the sender can run a
+    /// merge.
     RequestLeadership,
 }
 

@@ -10,6 +10,7 @@ mod merge;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -20,12 +21,13 @@ use crate::configuration::{
 use crate::engine::Transaction;
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::node::LocalPeers;
-pub use crate::packet_kind::PacketKind;
 use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
 use crate::shard::{HashResult, Reply, SqlKind, VerifyMark};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
+
+pub use crate::packet_kind::PacketKind;
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
 /// Maximum packet size, in bytes.
@@ -267,8 +269,8 @@ impl Hello {
     /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
     pub const RECENT_MAX: usize = 32;
 
-    /// Whether the sender's history rules out `incarnation`: it falls in or after the listed range, but
-    /// is not listed.
+    /// Whether the sender's history rules out `incarnation`: it falls in or after the listed range,
+    /// but is not listed.
     #[must_use]
     pub fn contradicts(&self, incarnation: Incarnation) -> bool {
         let oldest = self.recent.first().unwrap_or(&self.incarnation);
@@ -442,9 +444,6 @@ pub enum WireError {
 }
 
 /// Encodes a packet.
-///
-/// # Panics
-/// Never in practice: encoding to memory cannot fail for these types.
 #[must_use]
 pub fn encode_packet(packet: &Packet) -> Vec<u8> {
     // Preallocate for the entries, to avoid copying them as the buffer grows.
@@ -466,11 +465,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     if bytes.len() > PACKET_BYTES_MAX {
         return Err(WireError::TooLong);
     }
-    let (packet, rest): (Packet, &[u8]) =
-        postcard::take_from_bytes(bytes).map_err(|_| WireError::Malformed)?;
-    if !rest.is_empty() {
-        return Err(WireError::Malformed);
-    }
+    let packet: Packet = decode_exactly(bytes)?;
     let within_bounds = match &packet {
         Packet::Alive { heard } => heard.len() <= HEARD_MAX,
         Packet::Logs { messages, .. } => messages.len() <= LOGS_MAX,
@@ -493,15 +488,10 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
 }
 
 /// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].
-///
-/// # Panics
-/// Never in practice: see [`encode_packet`].
 #[must_use]
 pub fn encode_announce(announce: &Announce) -> Vec<u8> {
-    let mut bytes = DATAGRAM_MAGIC.to_vec();
-    let body = postcard::to_allocvec(announce)
+    let bytes = postcard::to_extend(announce, DATAGRAM_MAGIC.to_vec())
         .unwrap_or_else(|e| unreachable!("an announcement always encodes: {e}"));
-    bytes.extend(body);
     debug_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
     bytes
 }
@@ -514,9 +504,13 @@ pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return Err(WireError::TooLong);
     }
-    let body = bytes.strip_prefix(&DATAGRAM_MAGIC).ok_or(WireError::Foreign)?;
-    let (announce, rest) = postcard::take_from_bytes(body).map_err(|_| WireError::Malformed)?;
-    if rest.is_empty() { Ok(announce) } else { Err(WireError::Malformed) }
+    decode_exactly(bytes.strip_prefix(&DATAGRAM_MAGIC).ok_or(WireError::Foreign)?)
+}
+
+/// Decodes a value that occupies all of `bytes`.
+fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| WireError::Malformed)?;
+    if rest.is_empty() { Ok(value) } else { Err(WireError::Malformed) }
 }
 
 /// The 64-bit FNV-1a hash of a group name, used in announcements. It only separates groups on one

@@ -53,8 +53,6 @@ fn offline_donor_is_tried_only_after_all_online_ones() {
     assert_eq!(chosen(&[offline_donor(4, rested(6)), one, other]), 2);
     assert_eq!(chosen(&[offline_donor(4, rested(3)), one, other]), 4);
     assert_eq!(chosen(&[offline_donor(4, rested(5)), one]), 1);
-    assert_eq!(
-        chosen(&[offline_donor(4, rested(6)), DonorCandidate { in_backoff: true, ..one }]),
-        4
-    );
+    let in_backoff = DonorCandidate { in_backoff: true, ..one };
+    assert_eq!(chosen(&[offline_donor(4, rested(6)), in_backoff]), 4);
 }
