@@ -25,8 +25,7 @@ fn write_is_applied_once_when_its_response_is_lost() {
     let first = world.server();
     world.set_behavior(first, Behavior::AppliesAndDisconnects);
     let tickets: Vec<TicketId> = (1..=5).map(|key| world.write(key, 2000)).collect();
-    world.run_until_idle();
-    world.run_for(1000);
+    world.deliver_and_run_for(1000);
     assert!(tickets.iter().all(|ticket| world.is_done(*ticket)), "{:?}", world.results);
     assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
     assert_ne!(world.current_server(), Some(NodeId(first.into())));
@@ -38,8 +37,7 @@ fn fails_over_after_the_idle_timeout() {
     let first = world.current_server().expect("the client is connected");
     world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Frozen);
     let ticket = world.write(1, 10_000);
-    world.run_until_idle();
-    world.run_for(1400);
+    world.deliver_and_run_for(1400);
     assert!(!world.is_done(ticket));
     world.run_for(300);
     assert!(world.is_done(ticket), "{:?}", world.results);
@@ -60,8 +58,7 @@ fn fails_over_instead_of_reporting_a_server_local_error() {
         let first = world.current_server().expect("the client is connected");
         world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Fails(error.clone()));
         let ticket = world.write(1, 5000);
-        world.run_until_idle();
-        world.run_for(500);
+        world.deliver_and_run_for(500);
         assert!(world.is_done(ticket), "{error}: {:?}", world.results);
         assert_ne!(world.current_server(), Some(first), "{error}");
     }
@@ -74,8 +71,7 @@ fn error_from_all_servers_is_reported() {
     let error = ShardError::NoQuorum { missing, needed: 2, voters: 3 };
     world.set_all(&Behavior::Fails(error.clone()));
     let ticket = world.write(1, 60_000);
-    world.run_until_idle();
-    world.run_for(3000);
+    world.deliver_and_run_for(3000);
     assert_eq!(world.results[&ticket], Err(ClientError::Shard(error)));
 }
 
@@ -90,8 +86,7 @@ fn brief_quorum_loss_is_not_reported() {
     let error = ShardError::NoQuorum { missing, needed, voters: 2 };
     world.set_behavior(1, Behavior::Fails(error.clone()));
     let ticket = world.write(1, 10_000);
-    world.run_until_idle();
-    world.run_for(5500);
+    world.deliver_and_run_for(5500);
     assert_eq!(world.results.get(&ticket), None);
     world.set_behavior(1, Behavior::Healthy);
     world.run_for(1500);
@@ -101,8 +96,7 @@ fn brief_quorum_loss_is_not_reported() {
     world.set_behavior(1, Behavior::Fails(error.clone()));
     for waits in [9500, 500, 500] {
         let ticket = world.write(2, 60_000);
-        world.run_until_idle();
-        world.run_for(waits);
+        world.deliver_and_run_for(waits);
         assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Shard(error.clone()))));
     }
 }
@@ -170,8 +164,7 @@ fn expired_session_is_replaced_without_resending_in_doubt_writes() {
     let third = world.write(3, 5000);
     world.deliver_to_server();
     world.sessions.clear();
-    world.run_until_idle();
-    world.run_for(1000);
+    world.deliver_and_run_for(1000);
     let answer = &world.results[&third];
     assert!(matches!(answer, Err(ClientError::OutcomeUnknown { .. })), "{answer:?}");
     assert_eq!(world.keys[&3], 1);
@@ -325,8 +318,7 @@ fn one_live_seed_is_enough_to_find_all_servers() {
 /// Lets the client connect, performs `writes` writes, and returns the requests that each server
 /// got.
 fn requests_per_server(world: &mut World, writes: i64) -> Vec<u64> {
-    world.run_until_idle();
-    world.run_for(2000);
+    world.deliver_and_run_for(2000);
     world.servers.values_mut().for_each(|server| server.requests = 0);
     for key in 0..writes {
         world.write(key, 1000);

@@ -20,8 +20,7 @@ fn hung_write_is_retried_elsewhere_and_applied_once() {
     for (session, within) in [(false, 6_000), (true, 16_000)] {
         let (mut world, first) = hanging(session);
         let tickets: Vec<TicketId> = (1..=3).map(|key| world.write(key, 60_000)).collect();
-        world.run_until_idle();
-        world.run_for(within);
+        world.deliver_and_run_for(within);
         assert!(tickets.iter().all(|ticket| world.is_done(*ticket)), "{:?}", world.results);
         assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
         assert_ne!(world.current_server(), Some(first));
@@ -46,8 +45,7 @@ fn short_timeouts_still_detect_a_hung_server() {
         let (mut world, first) = hanging(session);
         for key in 1..=20 {
             world.write(key, 500);
-            world.run_until_idle();
-            world.run_for(1000);
+            world.deliver_and_run_for(1000);
         }
         let last = world.write(100, 500);
         world.run_until_idle();

@@ -80,8 +80,7 @@ fn copy_reports_follow_the_current_server() {
     // After failover, the new server reports no unhealthy copies.
     let first = world.server();
     world.crash(first);
-    world.run_until_idle();
-    world.run_for(3000);
+    world.deliver_and_run_for(3000);
     assert!(world.current_server().is_some_and(|node| node != NodeId(first.into())));
     assert_eq!(reported(&world).last(), Some(&vec![]));
     assert_eq!(reported(&world).len(), 3);

@@ -12,8 +12,7 @@ fn session_below_write_quorum_does_not_complete_waiting_writes() {
     let at = Position { index: Index(9), term: Term(1) };
     world.set_all(&Behavior::Fails(ShardError::CommittedBelowQuorum { at }));
     let (short, long) = (world.write(1, 500), world.write(2, 5000));
-    world.run_until_idle();
-    world.run_for(600);
+    world.deliver_and_run_for(600);
     let answer = &world.results[&short];
     assert!(matches!(answer, Err(ClientError::TimedOut { .. })), "{answer:?}");
     assert!(!world.results.contains_key(&long), "the deadline has not passed");
@@ -40,8 +39,7 @@ fn reopening_unused_sessions_backs_off() {
     let opened = world.index;
     assert!(!world.results.contains_key(&ticket));
     assert!((15..60).contains(&opened), "{opened} sessions in 20 seconds");
-    world.run_until_idle();
-    world.run_for(3000);
+    world.deliver_and_run_for(3000);
     assert!(world.results[&ticket].is_ok(), "{:?}", world.results[&ticket]);
 }
 

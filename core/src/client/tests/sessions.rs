@@ -23,8 +23,7 @@ fn failed_write_does_not_delay_the_next_one() {
         assert_eq!(world.results[&refused], Err(ClientError::Shard(error.clone())));
         world.set_all(&Behavior::Healthy);
         let next = world.write(2, 60_000);
-        world.run_until_idle();
-        world.run_for(5000);
+        world.deliver_and_run_for(5000);
         assert!(matches!(world.results.get(&next), Some(Ok(_))), "{error}: {:?}", world.results);
     }
 }
@@ -53,8 +52,7 @@ fn abandoned_sessions_are_bounded() {
         world.set_behavior(1, behavior.clone());
         for key in 0..2000 {
             world.submit(&format!("name-{key}"), RequestKind::Write, insert(key), 2);
-            world.run_until_idle();
-            world.run_for(2);
+            world.deliver_and_run_for(2);
             let usage = world.client.usage();
             assert!(usage.sessions <= 100 && usage.in_flight <= 100, "{behavior:?}: {usage:?}");
         }

@@ -99,8 +99,7 @@ fn lost_step_response_rolls_back_the_transaction() {
         let first = world.server();
         world.set_behavior(first, behavior.clone());
         let step = world.request(RequestKind::Step(of), 1, 2000);
-        world.run_until_idle();
-        world.run_for(100);
+        world.deliver_and_run_for(100);
         assert!(is_lost(world.results.get(&step)), "{behavior:?}: {:?}", world.results);
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(2000);
@@ -122,8 +121,7 @@ fn reads_and_steps_drain_on_the_old_server_after_failover() {
     let answers = std::mem::take(&mut world.to_client);
     world.set_behavior(first, Behavior::Fails(ShardError::NotOwner { owner: None }));
     let elsewhere = world.submit("other", RequestKind::Write, insert(2), 5000);
-    world.run_until_idle();
-    world.run_for(500);
+    world.deliver_and_run_for(500);
     assert!(world.results[&elsewhere].is_ok(), "{:?}", world.results);
     assert_ne!(world.server(), first);
     assert!(!world.results.contains_key(&read), "the read must not be resent");
@@ -142,8 +140,7 @@ fn step_timeout_loses_the_transaction() {
     let first = world.server();
     world.set_behavior(first, Behavior::Frozen);
     let step = world.request(RequestKind::Step(of), 1, 300);
-    world.run_until_idle();
-    world.run_for(301);
+    world.deliver_and_run_for(301);
     assert!(is_lost(world.results.get(&step)), "{:?}", world.results);
 }
 

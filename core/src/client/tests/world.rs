@@ -467,6 +467,12 @@ impl World {
         panic!("messages never stop flowing");
     }
 
+    /// Delivers everything in flight before time advances by `ms`.
+    pub(super) fn deliver_and_run_for(&mut self, ms: u64) {
+        self.run_until_idle();
+        self.run_for(ms);
+    }
+
     /// Advances time by `ms`, firing timers and delivering messages.
     pub(super) fn run_for(&mut self, ms: u64) {
         let until = self.now + Duration::from_millis(ms);

@@ -294,8 +294,7 @@ fn copy_syncs_after_enough_bytes() {
 
 #[test]
 fn commit_index_is_recovered_from_the_copy() {
-    let (mut world, _) = World::with_owner(&[A, B, C]);
-    let owner = world.owner().expect("an owner");
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
     write(&mut world, owner, 0..5);
     world.run(500);
     let held = world.shard(owner).applied();

@@ -49,8 +49,7 @@ fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
 
 #[test]
 fn failing_engine_is_retried_with_backoff() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     let epoch = world.shard(other).apply_state.epoch;
     world.host(other).engine.fail = io_fault();
@@ -71,8 +70,7 @@ fn failing_engine_is_retried_with_backoff() {
 fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
     for (fault, replaced) in [(io_fault(), true), (Some(Fault::Full("injected".to_owned())), false)]
     {
-        let (mut world, owner) = World::with_owner(&[A, B, C]);
-        world.run(200);
+        let (mut world, owner) = World::caught_up(&[A, B, C]);
         let other = world.other_than(owner);
         world.host(other).engine.fail = fault.clone();
         world.write(owner, insert(1));
@@ -98,8 +96,7 @@ fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
 
 #[test]
 fn copy_that_applies_but_cannot_sync_is_replaced() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     world.host(other).sync_fails = true;
     world.with(other, |shard, _| shard.limits.sync_after = 4);
@@ -117,8 +114,7 @@ fn copy_that_applies_but_cannot_sync_is_replaced() {
 
 #[test]
 fn backoff_grows_across_reopens_and_resets_on_progress() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     let epoch = world.shard(other).apply_state.epoch;
     world.host(other).disk_full = true;
@@ -140,8 +136,7 @@ fn backoff_grows_across_reopens_and_resets_on_progress() {
 fn diverged_copy_stops_and_is_not_overwritten() {
     // Either a different term, or the same term with a row that bypassed the log.
     for term_offset in [7, 0] {
-        let (mut world, owner) = World::with_owner(&[A, B, C]);
-        world.run(200);
+        let (mut world, owner) = World::caught_up(&[A, B, C]);
         let other = world.other_than(owner);
         let engine = &mut world.host(other).engine;
         let position = engine.position();
@@ -166,24 +161,20 @@ fn diverged_copy_stops_and_is_not_overwritten() {
 
 #[test]
 fn owner_with_a_corrupt_copy_transfers_ownership() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     world.host(owner).engine.fail = Some(Fault::Corrupt("injected".to_owned()));
     world.write(owner, insert(1));
-    world.run(3000);
-    let next = world.owner().expect("a new owner");
+    let next = world.owner_after(3000);
     assert_ne!(next, owner);
     world.write_ok(next, insert(2));
 }
 
 #[test]
 fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     world.host(owner).disk_full = true;
     let id = world.write(owner, insert(1));
-    world.run(3000);
-    let next = world.owner().expect("a new owner");
+    let next = world.owner_after(3000);
     assert_ne!(next, owner);
     assert!(!matches!(world.replies.get(&id), Some(Reply::Done { .. })));
     world.write_ok(next, insert(2));
@@ -200,8 +191,7 @@ fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
 
 #[test]
 fn transient_failure_does_not_change_the_owner() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     world.host(owner).disk_full = true;
     let id = world.write(owner, insert(1));
     world.run(100);
@@ -213,8 +203,7 @@ fn transient_failure_does_not_change_the_owner() {
 
 #[test]
 fn batches_of_one_owner_at_the_same_index_are_both_answered() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     // Propose two marks while a batch runs, so that its entry follows them. No peer receives any.
     world.isolate(owner);
     let first = world.write(owner, insert(1));
@@ -261,8 +250,7 @@ fn crash_between_log_commit_and_engine_commit_replays_the_entry() {
 fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
     // The followers persisted the entry, so it was committed and applied before the owner's own log
     // had it on disk.
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     let id = world.write(owner, insert(1));
     world.step_engine(owner);
@@ -286,8 +274,7 @@ fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
 
 #[test]
 fn entry_of_a_newer_version_stops_the_copy() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[other]);
@@ -322,8 +309,7 @@ fn replica_without_log_state_ignores_vote_requests() {
 #[test]
 fn copy_of_another_history_is_detected_on_open() {
     reaches!(CopyDiverged);
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     let position = world.hosts[&other].engine.position();
     // Write more entries, so that the persisted commit index covers this one.

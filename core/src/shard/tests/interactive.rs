@@ -4,8 +4,29 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Rows, SqlErrorKind, Value};
+use crate::engine::{Rows, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
+
+/// Three voters, their owner and a transaction open on it.
+fn with_transaction() -> (World, NodeId, TransactionId) {
+    let (mut world, owner) = World::with_owner(&[A, B, C]);
+    let txn = world.open_transaction(owner);
+    (world, owner, txn)
+}
+
+#[track_caller]
+fn step_ok(world: &mut World, owner: NodeId, txn: TransactionId, sql: Transaction) {
+    let id = world.step(owner, txn, sql);
+    world.settle();
+    stepped(world, id);
+}
+
+#[track_caller]
+fn finish_ok(world: &mut World, owner: NodeId, txn: TransactionId) {
+    let id = world.finish(owner, txn, None);
+    world.settle();
+    world.assert_done(id);
+}
 
 /// The results of a successful step.
 #[track_caller]
@@ -24,15 +45,9 @@ fn assert_lost(world: &World, id: RequestId, expected: &str) {
     }
 }
 
-fn value(world: &World, key: i64) -> Option<Value> {
-    let owner = world.owner().expect("an owner");
-    world.hosts[&owner].engine.table("t").remove(&key)
-}
-
 #[test]
 fn steps_become_one_entry_and_are_invisible_until_commit() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let last = world.shard(owner).log().last_index();
     let first = world.step(owner, txn, insert(1));
     let second = world.step(owner, txn, add(1, 5));
@@ -68,9 +83,7 @@ fn failed_statement_ends_the_step_but_not_the_transaction() {
         panic!("{:?}", world.replies[&id]);
     };
     assert_eq!((rows.len(), error.kind, error.statement), (1, SqlErrorKind::Constraint, 1));
-    let id = world.finish(owner, txn, None);
-    world.settle();
-    world.assert_done(id);
+    finish_ok(&mut world, owner, txn);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1, 2]);
 }
 
@@ -93,8 +106,7 @@ fn sqlite_rollback_aborts_the_transaction_and_unblocks_writes() {
 
 #[test]
 fn queued_writes_wait_and_run_before_the_next_transaction() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let second = world.begin(owner);
     let writes: Vec<RequestId> = (1..5).map(|key| world.write(owner, insert(key))).collect();
     let third = world.begin(owner);
@@ -118,17 +130,14 @@ fn queued_writes_wait_and_run_before_the_next_transaction() {
     // A later write runs after the second transaction ends and before the third begins.
     let late = world.write_and_settle(owner, insert(9));
     assert!(!world.replies.contains_key(&late));
-    let id = world.finish(owner, transaction, None);
-    world.settle();
-    world.assert_done(id);
+    finish_ok(&mut world, owner, transaction);
     world.assert_done(late);
     assert!(matches!(world.replies[&third], Reply::Began { .. }));
 }
 
 #[test]
 fn rollback_discards_changes_and_is_idempotent() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let step = world.step(owner, txn, insert(1));
     // Roll back while a step is running.
     let first = world.rollback(owner, txn);
@@ -148,18 +157,13 @@ fn rollback_discards_changes_and_is_idempotent() {
 
 #[test]
 fn transaction_is_aborted_at_the_time_limit() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let begun = world.now;
-    let step = world.step(owner, txn, insert(1));
-    world.settle();
-    stepped(&world, step);
+    step_ok(&mut world, owner, txn, insert(1));
     let waits = world.write(owner, insert(2));
     for _ in 0..4 {
         world.run(1000);
-        let step = world.step(owner, txn, add(1, 1));
-        world.settle();
-        stepped(&world, step);
+        step_ok(&mut world, owner, txn, add(1, 1));
         assert!(!world.replies.contains_key(&waits));
     }
     world.run(990);
@@ -176,10 +180,8 @@ fn transaction_is_aborted_at_the_time_limit() {
 
 #[test]
 fn idle_transaction_is_aborted_and_unblocks_writes() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
-    world.step(owner, txn, insert(1));
-    world.settle();
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, insert(1));
     let waits = world.write(owner, insert(2));
     world.run(1950);
     assert!(!world.replies.contains_key(&waits));
@@ -193,8 +195,7 @@ fn idle_transaction_is_aborted_and_unblocks_writes() {
 
 #[test]
 fn step_timeout_aborts_the_transaction() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let id = RequestId(1 << 40);
     let deadline = world.now + Duration::from_millis(300);
     let step = TransactionStep { id, transaction_id: txn, transaction: insert(1), deadline };
@@ -209,14 +210,10 @@ fn step_timeout_aborts_the_transaction() {
 #[test]
 fn transaction_does_not_outlive_its_term() {
     reaches!(InteractiveAbortedByTerm);
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
-    let step = world.step(owner, txn, insert(1));
-    world.settle();
-    stepped(&world, step);
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, insert(1));
     world.isolate(owner);
-    world.run(1500);
-    let next = world.owner().expect("a new owner");
+    let next = world.owner_after(1500);
     assert_ne!(next, owner);
     let write = world.write(next, insert(2));
     let here = world.finish(next, txn, None);
@@ -262,8 +259,7 @@ fn retried_finish_is_answered_from_the_session_by_any_owner() {
     world.assert_done(first);
     assert_eq!(world.replies[&first], world.replies[&second]);
     world.kill(owner, 0, true);
-    world.run(3000);
-    let next = world.owner().expect("a new owner");
+    let next = world.owner_after(3000);
     let again = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
     world.settle();
     assert_eq!(world.replies[&first], world.replies[&again]);
@@ -275,11 +271,9 @@ fn finish_of_a_lost_transaction_is_never_executed() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let session = world.session(owner);
     let txn = world.open_transaction(owner);
-    world.step(owner, txn, insert(1));
-    world.settle();
+    step_ok(&mut world, owner, txn, insert(1));
     world.kill(owner, 0, true);
-    world.run(3000);
-    let next = world.owner().expect("a new owner");
+    let next = world.owner_after(3000);
     let finish = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
     let unknown = SessionId { number: 9, ..session };
     let elsewhere = world.finish(next, txn, Some(idempotency_key(unknown, 1, 0)));
@@ -288,11 +282,7 @@ fn finish_of_a_lost_transaction_is_never_executed() {
     assert_eq!(world.error(elsewhere), ShardError::SessionExpired);
     assert!(world.keys(next).is_empty());
     // The session recorded nothing, so the sequence number can be reused.
-    let write = world.send_and_settle(
-        next,
-        insert(2),
-        WriteKind::Idempotent(idempotency_key(session, 1, 0)),
-    );
+    let write = world.send_and_settle(next, insert(2), idempotent(session, 1, 0));
     world.assert_done(write);
 }
 
@@ -326,8 +316,7 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
         let (mut world, owner) = World::with_owner(&[A, B, C]);
         let session = world.session(owner);
         let txn = world.open_transaction(owner);
-        world.step(owner, txn, insert(1));
-        world.settle();
+        step_ok(&mut world, owner, txn, insert(1));
         if !committed {
             world.isolate(owner);
         }
@@ -339,8 +328,7 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
         }
         world.kill(owner, 0, true);
         world.cut.clear();
-        world.run(3000);
-        let next = world.owner().expect("a new owner");
+        let next = world.owner_after(3000);
         let again = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
         world.settle();
         match committed {
@@ -353,8 +341,7 @@ fn appended_finish_succeeds_only_if_its_entry_commits() {
 
 #[test]
 fn second_finish_without_a_session_reports_already_done() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     world.step(owner, txn, insert(1));
     let first = world.finish(owner, txn, None);
     let second = world.finish(owner, txn, None);
@@ -372,10 +359,8 @@ fn second_finish_without_a_session_reports_already_done() {
 
 #[test]
 fn finish_without_changes_waits_for_leadership_confirmation() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
-    world.step(owner, txn, select());
-    world.settle();
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, select());
     world.isolate(owner);
     let id = world.finish(owner, txn, None);
     world.settle();
@@ -387,10 +372,8 @@ fn finish_without_changes_waits_for_leadership_confirmation() {
 
 #[test]
 fn finish_without_a_write_quorum_leaves_the_transaction_open() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
-    world.step(owner, txn, insert(1));
-    world.settle();
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, insert(1));
     world.update_policy(|policy| policy.write_quorum = crate::configuration::QuorumRule::All);
     let other = world.other_than(owner);
     world.kill(other, 0, false);
@@ -407,11 +390,9 @@ fn finish_without_a_write_quorum_leaves_the_transaction_open() {
 
 #[test]
 fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let begin = world.begin(owner);
-    world.step(owner, txn, insert(1));
-    world.settle();
+    step_ok(&mut world, owner, txn, insert(1));
     world.host(owner).engine.fail = io_fault();
     let step = world.step(owner, txn, insert(2));
     world.settle();
@@ -465,8 +446,7 @@ fn transfer_waits_no_longer_than_the_transaction_limits() {
 
 #[test]
 fn shutdown_aborts_the_transaction_immediately() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let step = world.step(owner, txn, insert(1));
     let next = world.other_than(owner);
     world.with(owner, |shard, now| shard.transfer_ownership(now, next));
@@ -478,10 +458,8 @@ fn shutdown_aborts_the_transaction_immediately() {
 
 #[test]
 fn sealing_aborts_the_transaction_immediately() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
-    world.step(owner, txn, insert(1));
-    world.settle();
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, insert(1));
     world.with(owner, |shard, now| shard.seal(now, true));
     let step = world.step(owner, txn, insert(2));
     world.run(100);
@@ -494,16 +472,13 @@ fn sealing_aborts_the_transaction_immediately() {
 
 #[test]
 fn restore_waits_and_blocks_new_transactions() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let term = world.shard(owner).log().term();
     let stage = StageId { term, number: 1 };
     let holders = [A, B, C].into_iter().collect();
     world.with(owner, |shard, now| shard.request_restore(now, stage, holders));
     let next = world.begin(owner);
-    let step = world.step(owner, txn, insert(1));
-    world.settle();
-    stepped(&world, step);
+    step_ok(&mut world, owner, txn, insert(1));
     assert_eq!(world.shard(owner).restore_state(stage), Some(&RestoreState::Waiting));
     let id = world.finish(owner, txn, None);
     world.settle();
@@ -518,11 +493,8 @@ fn restore_waits_and_blocks_new_transactions() {
 
 #[test]
 fn change_of_owner_rights_aborts_the_transaction() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
-    let step = world.step(owner, txn, insert(1));
-    world.settle();
-    stepped(&world, step);
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, insert(1));
     let away = StaticOwner { name: "away".to_owned(), node: None };
     world.update_policy(|policy| policy.static_owner = Some(away));
     let finish = world.finish(owner, txn, None);
@@ -540,31 +512,25 @@ fn change_of_owner_rights_aborts_the_transaction() {
 
 #[test]
 fn copies_can_be_compared_during_a_transaction() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let step = world.step(owner, txn, insert(1));
     let mark = world.mark(owner);
     world.run(100);
     stepped(&world, step);
     assert_eq!(world.hashes[&mark].values().filter(|hash| hash.is_ok()).count(), 3);
-    let id = world.finish(owner, txn, None);
-    world.settle();
-    world.assert_done(id);
+    finish_ok(&mut world, owner, txn);
 }
 
 #[test]
 fn queued_requests_are_bounded() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let txn = world.open_transaction(owner);
+    let (mut world, owner, txn) = with_transaction();
     let steps: Vec<RequestId> = (0..40).map(|key| world.step(owner, txn, insert(key))).collect();
     let finish = world.finish(owner, txn, None);
     let busy = steps.iter().filter(|id| world.replies.contains_key(id)).count();
     assert_eq!(busy, 40 - 17, "one runs, and sixteen wait");
     assert_eq!(world.error(finish), ShardError::Busy);
     world.settle();
-    let id = world.finish(owner, txn, None);
-    world.settle();
-    world.assert_done(id);
+    finish_ok(&mut world, owner, txn);
     assert_eq!(world.keys(owner).len(), 17);
 }
 
@@ -575,9 +541,7 @@ fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
         .map(|key| {
             let txn = world.open_transaction(owner);
             world.step(owner, txn, insert(key));
-            let id = world.finish(owner, txn, None);
-            world.settle();
-            world.assert_done(id);
+            finish_ok(&mut world, owner, txn);
             txn
         })
         .collect();

@@ -46,8 +46,7 @@ fn preferred_node_regains_ownership_after_catching_up() {
     world.update_policy(|policy| policy.preferred = Some(preferred));
     world.run(2000);
     world.kill(preferred, 0, false);
-    world.run(2000);
-    let other = world.owner().expect("a new owner");
+    let other = world.owner_after(2000);
     (0..50).for_each(|key| _ = world.write(other, insert(key)));
     world.settle();
     world.start(preferred);
@@ -72,8 +71,7 @@ fn new_owner_applies_its_log_before_running_writes() {
 
 #[test]
 fn leader_runs_nothing_until_it_knows_the_commit_index() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let next = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| ![owner, next].contains(n)).unwrap();
     // The entry reaches only one follower, and then the owner crashes.
@@ -110,8 +108,7 @@ fn leader_runs_nothing_until_it_knows_the_commit_index() {
 #[test]
 fn batch_executed_in_an_earlier_term_is_not_appended() {
     reaches!(DeposedWhileRunning);
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     // The engine is slow. It responds only after the next owner has inserted the same key and
     // ownership has returned.
     let slow = world.write(owner, insert(1));
@@ -159,16 +156,14 @@ fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
 
 #[test]
 fn insert_is_redirected_while_the_static_owner_is_reachable() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let next = world.other_than(owner);
     // No preferred owner is set, so leadership is not transferred.
     world.update_policy(|policy| policy.static_owner = static_owner(Some(next)));
     let id = world.write_and_settle(owner, insert(1));
     assert_eq!(world.error(id), ShardError::NotOwner { owner: None });
     world.isolate(next);
-    world.run(1500);
-    let leader = world.owner().expect("two of three voters elect a leader");
+    let leader = world.owner_after(1500);
     let id = world.write_and_settle(leader, insert(1));
     let away = ShardError::OwnerAway { owner: "usa".to_owned() };
     let error = world.error(id);

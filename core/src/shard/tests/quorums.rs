@@ -52,8 +52,7 @@ fn write_quorum_of_one_lets_the_tie_breaker_write_alone() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Count(1));
     let gone = if owner == A { world.other_than(owner) } else { owner };
     world.kill(gone, 0, false);
-    world.run(3000);
-    let tie = world.owner().expect("the tie-breaker leads");
+    let tie = world.owner_after(3000);
     let id = world.write(tie, insert(1));
     world.run(100);
     world.assert_done(id);
@@ -262,8 +261,7 @@ fn overwritten_entry_is_reported_as_not_applied() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.isolate(owner);
     let id = world.write(owner, insert(1));
-    world.run(2000);
-    let next = world.owner().expect("the majority elects an owner");
+    let next = world.owner_after(2000);
     world.write_and_settle(next, insert(2));
     assert!(!world.replies.contains_key(&id), "the outcome is not known yet");
     world.cut.clear();

@@ -6,8 +6,7 @@ use crate::engine::{Engine, Position};
 
 #[test]
 fn local_read_never_sees_an_open_batch() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     world.write(owner, insert(1));
     world.step_engine(owner);
     let id = world.read(owner, Consistency::Local);
@@ -100,8 +99,7 @@ fn concurrent_reads_share_a_read_index_round() {
 
 #[test]
 fn linearizable_read_waits_for_the_read_index_to_be_applied() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let next = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[next]);
@@ -118,8 +116,7 @@ fn linearizable_read_waits_for_the_read_index_to_be_applied() {
 
 #[test]
 fn membership_change_during_a_long_batch_does_not_block_reads() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
     world.change_voters(owner, &[owner]);
     world.settle_but(&[owner]);

@@ -8,10 +8,6 @@ use crate::configuration::QuorumRule;
 use crate::engine::{Position, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
 
-fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> WriteKind {
-    WriteKind::Idempotent(idempotency_key(session, sequence, acknowledged))
-}
-
 fn led_with_row() -> (World, NodeId, SessionId) {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
@@ -43,8 +39,7 @@ fn new_owner_deduplicates_requests_of_the_previous_owner() {
     let (mut world, owner, session) = led_with_row();
     let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     world.kill(owner, 0, true);
-    world.run(3000);
-    let next = world.owner().expect("a new owner");
+    let next = world.owner_after(3000);
     assert_ne!(next, owner);
     let again = world.send_and_settle(next, add(1, 1), idempotent(session, 1, 0));
     assert_eq!(world.replies[&first], world.replies[&again]);
@@ -217,8 +212,7 @@ fn sessions_survive_restarts_and_full_sync() {
         world.kill(node, usize::MAX, false);
         world.start(node);
     }
-    world.run(3000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.owner_after(3000);
     world.send(owner, add(1, 1), idempotent(session, 1, 0));
     write(&mut world, owner, 10..60);
     world.run(500);
@@ -229,8 +223,7 @@ fn sessions_survive_restarts_and_full_sync() {
     // Make the fully synced copy the owner.
     let third = [A, B, C].into_iter().find(|n| *n != gone && *n != owner).expect("a third");
     world.kill(owner, 0, false);
-    world.run(3000);
-    let next = world.owner().expect("one of the others");
+    let next = world.owner_after(3000);
     if next == third {
         world.with(third, |shard, now| shard.transfer_ownership(now, gone));
         world.run(1000);
@@ -325,8 +318,7 @@ fn caretaker_rejection_is_not_final_even_below_quorum() {
     assert!(!reply.is_final(), "{reply:?}");
     world.cut.clear();
     world.update_policy(|policy| policy.static_owner = None);
-    world.run(1000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.owner_after(1000);
     let again = world.send_and_settle(owner, insert(2), idempotent(session, 1, 0));
     world.assert_done(again);
 }
@@ -355,8 +347,7 @@ fn session_state_is_rebuilt_after_a_failed_engine_commit() {
     world.settle_but(&[owner]);
     // The engine commit fails, so the entry and its session records are applied from the log.
     world.host(owner).engine.fail = io_fault();
-    world.run(1000);
-    let owner = world.owner().expect("an owner");
+    let owner = world.owner_after(1000);
     let again = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     world.assert_done(again);
     assert_eq!(value(&world, 1), Some(Value::Integer(2)));

@@ -9,8 +9,7 @@ use crate::shard::*;
 #[test]
 fn stalled_owner_steps_down_until_its_engine_responds() {
     reaches!(EngineStalled);
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let caught = world.write(owner, insert(1));
     world.run_but(15_000, &[owner]);
     let status = (world.owner(), world.shard(owner).blocked_reason());
@@ -32,8 +31,7 @@ fn stalled_owner_steps_down_until_its_engine_responds() {
 
 #[test]
 fn long_ddl_is_not_a_stall_before_its_deadline() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let index = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
     world.send_within(owner, index, WriteKind::Plain, Duration::from_secs(60));
     world.run_but(75_000, &[owner]);
@@ -45,8 +43,7 @@ fn long_ddl_is_not_a_stall_before_its_deadline() {
 /// Building an index takes as long on the followers as it did on the owner.
 #[test]
 fn slow_apply_on_a_new_owner_is_not_a_fault() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
     let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
     world.run_but(1000, &others);
@@ -64,8 +61,7 @@ fn slow_apply_on_a_new_owner_is_not_a_fault() {
 #[test]
 fn stalled_owner_without_a_successor_fails_waiting_requests() {
     reaches!(EngineStalled);
-    let (mut world, owner) = World::with_owner(&[A]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A]);
     let running = world.write(owner, insert(1));
     world.run_but(20_500, &[owner]);
     let waiting = world.write(owner, insert(2));

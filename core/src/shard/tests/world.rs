@@ -143,10 +143,16 @@ impl World {
     /// An idle shard with an owner and a table.
     pub(super) fn with_owner(voters: &[NodeId]) -> (Self, NodeId) {
         let mut world = Self::new(voters);
-        world.run(3000);
-        let leader = world.owner().expect("an owner");
+        let leader = world.owner_after(3000);
         world.write_ok(leader, create());
         (world, leader)
+    }
+
+    /// Like `with_owner`, after the followers have had time to catch up.
+    pub(super) fn caught_up(voters: &[NodeId]) -> (Self, NodeId) {
+        let (mut world, owner) = Self::with_owner(voters);
+        world.run(200);
+        (world, owner)
     }
 
     pub(super) fn start(&mut self, node: NodeId) {
@@ -553,6 +559,13 @@ impl World {
         successor.expect("a new owner is elected")
     }
 
+    /// Runs for `ms`, by which time there must be an owner.
+    #[track_caller]
+    pub(super) fn owner_after(&mut self, ms: u64) -> NodeId {
+        self.run(ms);
+        self.owner().expect("an owner is elected")
+    }
+
     fn running(&self) -> Vec<NodeId> {
         self.hosts.iter().filter(|(_, host)| host.shard.is_some()).map(|(node, _)| *node).collect()
     }
@@ -700,4 +713,8 @@ fn apply(disk: &mut RecoveredLog, op: &StorageOp) {
     whole.logs.insert(LOG, std::mem::take(disk));
     whole.apply(op);
     *disk = whole.logs.remove(&LOG).unwrap_or_default();
+}
+
+pub(super) fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> WriteKind {
+    WriteKind::Idempotent(idempotency_key(session, sequence, acknowledged))
 }

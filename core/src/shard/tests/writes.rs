@@ -71,8 +71,7 @@ fn acknowledged_write_is_reapplied_after_a_failed_engine_commit() {
 
 #[test]
 fn follower_batches_applies_unless_a_read_waits() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     let ids: Vec<RequestId> =
         (0..6).map(|key| world.write_and_settle(owner, insert(key))).collect();
@@ -127,8 +126,7 @@ fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
 
 #[test]
 fn non_owner_redirects_writes_to_the_owner() {
-    let (mut world, owner) = World::with_owner(&[A, B, C]);
-    world.run(200);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     let id = world.write(other, insert(1));
     assert_eq!(world.error(id), ShardError::NotOwner { owner: Some(owner) });
