@@ -7,9 +7,9 @@
 //! acknowledgements:
 //!
 //! > `{A, B, C}` bootstrap the log. The shard moves to `{A, D, E}`, and B and C delete their
-//! copies. Later the shard is placed on both again. If they could rewrite the first entry, they
-//! would be two of its three voters and elect a leader of an empty log, next to the log of `{A, D,
-//! E}`. The shard would have two histories.
+//! > copies. Later the shard is placed on both again. If they could rewrite the first entry, they
+//! > would be two of its three voters and elect a leader of an empty log, next to the log of
+//! > `{A, D, E}`. The shard would have two histories.
 //!
 //! A voter may therefore write the first entry only while it is in
 //! [`ShardBootstrap::pending_voters`]. It leaves that set permanently when the log's leader has
