@@ -280,7 +280,6 @@ pub struct ShardBootstrap {
     pub first: Membership,
     /// The initial voters that may still write the first entry. The set only shrinks, and the
     /// bootstrap state is deleted when it becomes empty.
-    #[serde(rename = "unborn")]
     pub pending_voters: BTreeSet<NodeId>,
     /// Whether the log has had a leader, which implies that a quorum of the initial voters holds
     /// it.

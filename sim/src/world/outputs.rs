@@ -58,7 +58,7 @@ pub(super) enum DeferredCheck {
 }
 
 /// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
-/// `Stale`, `Alive`, `Copies`, `Verify`, `Verified` and `Measure`.
+/// `Stale`, `Alive`, `Copies`, `Verify`, `Verified` and `StatsRequest`.
 const UNCHECKED_PACKET_TAGS: [u8; 6] = [2, 5, 11, 13, 14, 15];
 
 /// The time that the transport takes to report its traffic counters.

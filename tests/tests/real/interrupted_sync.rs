@@ -232,7 +232,7 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     let before = log_fields(&nodes[2], NO_SPACE, "shard").len();
     disk.resize(used + 90);
     await_received(&nodes[2], 4_000_000);
-    let filler_path = nodes[2].data.join("somebody-elses");
+    let filler_path = nodes[2].data.join("filler");
     let mut filler = fs::File::create(&filler_path).expect("a file");
     while log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").is_empty() {
         let (free, all) = disk.space();

@@ -76,7 +76,7 @@ pub enum Reply {
     /// The result of [`Command::CollectStats`](super::Command::CollectStats).
     Stats {
         /// The statistics of each server, including this node. At most
-        /// [`Configuration::SERVERS_MAX`] + 1 entries.
+        /// `Configuration::SERVERS_MAX` + 1 entries.
         servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
     },
     /// The result of [`Command::Barrier`](super::Command::Barrier).
@@ -174,7 +174,7 @@ pub enum Output {
     /// Call a copy's SQL engine. [`EngineCallKind`] says which calls are followed by an
     /// [`Input::Engine`](super::Input::Engine).
     ///
-    /// [`EngineCallKind`]: crate::shard::CallKind
+    /// [`EngineCallKind`]: crate::shard::EngineCallKind
     Engine {
         /// The shard's log.
         log: LogId,

@@ -27,7 +27,7 @@ use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyReport, CopyResult, CopyState};
 use crate::wire::{Content, Request};
 
-/// The interval between `Hold` messages, which keep peers from compacting their logs for five
+/// The interval between `RetainLog` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
 pub(super) const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 

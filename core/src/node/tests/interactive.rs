@@ -43,7 +43,7 @@ fn any_node_forwards_each_call_to_the_owner() {
     let of = begin(&mut world, third);
     step(&mut world, third, of, insert(2));
     assert_done(&call(&mut world, other, SqlKind::Rollback(of)));
-    assert_lost(&finish(&mut world, owner, of, None), "abandoned");
+    assert_lost(&finish(&mut world, owner, of, None), "rolled it back");
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1, 3]));

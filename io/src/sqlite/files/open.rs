@@ -89,7 +89,7 @@ pub(crate) struct Meta {
     pub(crate) foreign_keys: bool,
 }
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ConnectionRole {
     /// Runs transactions and captures what they change.
