@@ -174,8 +174,15 @@ fn shards_are_stored_only_on_their_servers_and_fail_independently() {
     let (code, output) = nodes[0].post(&path("client_china"), &body).expect("a response");
     assert_eq!(code, 200, "other shards must keep working: {output}");
     nodes[1].start();
+    // A duplicate key is expected only after an attempt with an unknown outcome.
+    let mut maybe_applied = false;
     eventually("the shard accepts writes again", SETTLE_TIMEOUT, || {
-        nodes[0].post_ok(&path("client_europe"), &body)
+        let response = nodes[0].post(&path("client_europe"), &body);
+        let (code, output) = response.inspect_err(|_| maybe_applied = true)?;
+        let is_duplicate = output["error"].as_str().is_some_and(|e| e.contains("UNIQUE"));
+        assert!(maybe_applied || !is_duplicate, "a rejected write was applied: {output}");
+        maybe_applied |= code == 504;
+        if code == 200 || is_duplicate { Ok(()) } else { Err(output.to_string()) }
     });
     nodes[2].sql("world/client_europe", "SELECT 'rows ' || count(*) FROM c").assert(0, &["rows 2"]);
 }
