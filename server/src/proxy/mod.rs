@@ -137,7 +137,7 @@ impl ProxyState {
                 );
             }
             Credentials::Malformed => {
-                return reject("malformed Authorization header: expected `Bearer TOKEN`");
+                return reject("malformed Authorization header: expected `Bearer` and a token");
             }
         };
         Ok(ProxyCaller::new(self.clone(), token))
