@@ -15,7 +15,7 @@ use crate::node::context::{View, view};
 use crate::node::peers::failure_detector::FailureDetector;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::sync::Copies;
-use crate::node::{NoQuorum, Node, State};
+use crate::node::{NoQuorum, Node, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::{Quorum, Raft};
 use crate::transfer::CopyState;
 
@@ -56,6 +56,9 @@ pub enum NotReady {
         /// The number of servers that have not joined.
         missing: u32,
     },
+    /// The node may be about to replace its databases with those of another cluster.
+    #[error("joining another cluster, which may replace this node's databases")]
+    MergePending,
     /// The node's configuration predates its start or its return.
     #[error("catching up with the cluster configuration")]
     ConfigurationBehind,
@@ -201,6 +204,9 @@ impl Node {
         };
         let config = self.cluster_config.as_deref().filter(is_current);
         let config = config.ok_or(NotReady::ConfigurationBehind)?;
+        if self.may_archive_databases(config) {
+            return Err(NotReady::MergePending);
+        }
         let expected = config.defaults.expect;
         let missing =
             expected.saturating_sub(u32::try_from(config.servers.len()).unwrap_or(u32::MAX));
@@ -208,6 +214,19 @@ impl Node {
             return Err(NotReady::Expecting { expected, missing });
         }
         Ok(config)
+    }
+
+    /// Whether this single server has just started and may yet give way to another cluster.
+    fn may_archive_databases(&self, config: &Configuration) -> bool {
+        let is_unresolved = |source: &SeedSource| {
+            source.kind == SeedSourceKind::Join && source.state == SeedSourceState::Pending
+        };
+        let has_join_target = self.config.seed_sources.iter().any(is_unresolved)
+            || self.config.join.targets.iter().any(|addr| *addr != self.config.addresses.node);
+        self.config.join.auto_archive
+            && config.never_had_other_members()
+            && !config.databases.is_empty()
+            && self.merge.resolver.may_merge_at_startup(self.now, has_join_target)
     }
 }
 

@@ -56,6 +56,21 @@ fn await_reservation(world: &mut World) {
 }
 
 #[test]
+fn a_starting_server_is_not_ready_while_it_may_archive_its_database() {
+    for reachable in [true, false] {
+        let mut world = conflict(2, 1);
+        point(&mut world, JOINER, 0);
+        world.restart(JOINER);
+        if reachable {
+            world.heal();
+        }
+        let is_ready = |w: &World| w.node(JOINER).readiness(ReadyFor::Write, None).is_ok();
+        world.wait(SECOND * 14, |w| w[JOINER].stopped.is_some() || is_ready(w));
+        assert_eq!(world[JOINER].stopped.is_some(), reachable, "{world:?}");
+    }
+}
+
+#[test]
 fn a_starting_server_archives_conflicts_and_imports_the_rest() {
     let mut world = conflict(2, 1);
     fill(&mut world, JOINER, "solo", 20..22);

@@ -102,6 +102,13 @@ impl Resolver {
         self.met_at_startup.contains(&cluster) && now.since(self.started) <= STARTUP_DEADLINE
     }
 
+    /// Whether a start-up merge is planned, or may still be if a `--join` target responds.
+    pub(crate) fn may_merge_at_startup(&self, now: Time, has_join_target: bool) -> bool {
+        let uptime = now.since(self.started);
+        (self.active.is_some() && uptime <= STARTUP_DEADLINE)
+            || (has_join_target && self.declined.is_empty() && uptime <= STARTUP)
+    }
+
     pub(super) fn predates_start(&self, log: LogId) -> bool {
         self.logs_at_start.contains(&log)
     }
