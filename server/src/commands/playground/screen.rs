@@ -33,7 +33,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, selected: usize, note: 
 
 fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &BoardState, selected: usize) {
     let head = ["", "NODE", "PROCESS", "SERVER", "OWNER", "COPY", "LSN", ""];
-    let widths = [2, 5, 8, 8, 6, 14, 9].map(Length).into_iter().chain([Min(6)]);
+    let widths = [2, 5, 8, 11, 6, 14, 9].map(Length).into_iter().chain([Min(6)]);
     let rows = state.rows.iter().enumerate().map(|(at, row)| node_row(row, at == selected));
     let table = Table::new(rows, widths)
         .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
@@ -47,8 +47,11 @@ fn node_row(row: &NodeRow, selected: bool) -> Row<'static> {
         ProcessState::Frozen | ProcessState::Leaving => Color::Yellow,
         ProcessState::Killed | ProcessState::Stopped | ProcessState::Exited => Color::Red,
     };
+    let is_up = matches!(row.process, ProcessState::Running | ProcessState::Leaving);
     let server = match row.online {
-        Some(true) => "ONLINE",
+        Some(true) if is_up => "ONLINE",
+        // Without a quorum, the cluster cannot record that a server is away.
+        Some(true) => "UNREACHABLE",
         Some(false) => "AWAY",
         None => "-",
     };
@@ -160,7 +163,7 @@ mod tests {
         for nodes in [3, 9] {
             let screen = drawn(&board(nodes), (80, 24));
             for wanted in [
-                "n1    running  ONLINE   X      SYNCHRONIZING  123456",
+                "n1    running  ONLINE      X      SYNCHRONIZING  123456",
                 "<- write",
                 ">  n2    killed",
                 "written 4711   errors 0",
