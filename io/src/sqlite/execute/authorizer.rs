@@ -295,7 +295,7 @@ const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not s
     statement";
 const TRANSACTION_CONTROL: &str = "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not allowed \
     here: the statements of one request already form one transaction. Savepoints can be used in an \
-    interactive transaction";
+    interactive transaction: on a driver's connection, send BEGIN first";
 
 fn function(name: &str) -> Result<(), String> {
     if ["load_extension", "fts3_tokenizer"].iter().any(|denied| name.eq_ignore_ascii_case(denied)) {
