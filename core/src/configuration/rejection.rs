@@ -16,7 +16,7 @@ pub enum Rejection {
     /// Another server has this name.
     #[error(
         "the name '{name}' is taken by the server at {holder}; choose another with --name, or \
-         wait until that server is recorded as away"
+         wait until that server has stopped and is recorded as away"
     )]
     DuplicateName {
         /// The name.

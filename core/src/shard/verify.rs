@@ -85,7 +85,7 @@ impl Verification {
         true
     }
 
-    /// Fails the marks that cannot be reached. `open` is the engine's epoch if the copy is open.
+    /// Fails the marks that cannot be reached. `open_epoch` is `None` unless the copy is open.
     fn expire(&mut self, now: Time, broken: Option<String>, open: Option<u64>) {
         let ended = |expected: &ExpectedMark| {
             if let Some(reason) = &broken {

@@ -180,7 +180,7 @@ struct TransferProgress {
 }
 
 impl TransferProgress {
-    /// Records a write of `written` bytes that left `left` bytes unsent.
+    /// Records a write of `written` bytes, after which `left` bytes remain to be sent.
     fn record_write(&mut self, written: usize, left: usize) {
         self.sent_more |= self.socket_full && written > 0;
         self.socket_full = left > 0;

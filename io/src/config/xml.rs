@@ -20,7 +20,7 @@ pub(crate) struct Element {
     pub(crate) name: String,
     /// The line of the start tag.
     pub(crate) line: u32,
-    /// Names and values. Names are normalized like element names.
+    /// Names and values. Names are in lower case, without a namespace prefix.
     pub(crate) attributes: Vec<(String, String)>,
     /// The child elements in file order.
     pub(crate) children: Vec<Element>,

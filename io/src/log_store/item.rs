@@ -55,7 +55,7 @@ pub(super) struct Checkpoint {
     pub(super) logs: Vec<(LogId, Index)>,
 }
 
-/// The position of an item within its batch or frame. `at` is the offset of its header, and `len`
+/// The position of an item within its batch or frame. `offset` is that of its header, and `len`
 /// includes the header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {

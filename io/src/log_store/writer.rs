@@ -156,7 +156,7 @@ impl WriterQueue {
     }
 }
 
-/// Marks the queue as ended when the thread exits, even by a panic, so that later submissions fail.
+/// Marks the thread as exited, even after a panic, so that later submissions fail.
 struct ExitGuard<'a>(&'a WriterQueue);
 
 impl Drop for ExitGuard<'_> {

@@ -353,9 +353,9 @@ async fn run_link(
         peer_addr.ip().to_canonical().is_loopback() || local_addr.ip() == peer_addr.ip()
     });
     match shared.links.register(peer, dialed, same_host).await {
-        Some(ends) => {
+        Some(parts) => {
             shared.count(|c| c.links_opened += 1);
-            link::run(shared, stream, session, ends).await;
+            link::run(shared, stream, session, parts).await;
         }
         None => {
             let max = shared.limits.links_max;

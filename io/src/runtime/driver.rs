@@ -439,7 +439,7 @@ impl Runtime {
     }
 
     fn handle_request(&mut self, request: NodeRequest) -> Option<Input> {
-        // Sending an answer fails only if the caller is gone.
+        // Sending a response fails only if the caller is gone.
         match request {
             NodeRequest::Status(answer) => _ = answer.send(self.node.status(self.clock.now())),
             NodeRequest::Readiness(traffic, database, answer) => {

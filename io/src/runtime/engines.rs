@@ -177,7 +177,7 @@ fn start(
 }
 
 /// The fault for a call that arrives while the copy is not open.
-const NOT_OPEN: Fault = Fault::Misuse { call: "something", state: "the copy is not open" };
+const NOT_OPEN: Fault = Fault::Misuse { call: "on the writer", state: "the copy is not open" };
 
 struct WriterState {
     files: CopyFiles,

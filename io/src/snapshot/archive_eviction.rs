@@ -92,11 +92,8 @@ impl CopyFiles {
         copy(&self.data, self.live_backup_name(log)?.as_deref(), from, to)
     }
 
-    /// Like [`CopyFiles::ensure_space`], for a duplicate of the file `source`. A missing file
-    /// counts as empty.
-    ///
-    /// # Errors
-    /// As for [`CopyFiles::ensure_space`].
+    /// Like [`CopyFiles::ensure_space`], for a duplicate of the file `from`. A missing file counts
+    /// as empty.
     pub(super) fn ensure_space_for(
         &self,
         log: LogId,

@@ -138,7 +138,8 @@ pub struct SqliteEngine {
     state: EngineState,
     /// Set in [`EngineState::Interactive`].
     interactive: Option<InteractiveState>,
-    /// Set in [`EngineState::Open`] if the applier holds the batch instead of the executor.
+    /// Set in [`EngineState::Open`] if the batch was normalized: rolled back on the executor and
+    /// replayed from its effects on the applier, which now holds the open transaction.
     normalized: Option<Normalized>,
     /// The executor has changed the schema since the applier last loaded it.
     applier_stale: bool,
@@ -354,7 +355,7 @@ impl Engine for SqliteEngine {
 
     fn metadata(&mut self) -> Result<Vec<MetadataRecord>, Fault> {
         if self.state == EngineState::Failed {
-            self.require_state("notes", EngineState::Idle)?;
+            self.require_state("metadata", EngineState::Idle)?;
         }
         read_notes(&self.viewer).map_err(fault)
     }

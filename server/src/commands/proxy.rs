@@ -88,10 +88,12 @@ pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let _logging = logging::start(&args.log)?;
     raise_open_files();
     // Single-threaded, because a request costs less than waking another thread.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::Refused(format!("cannot start the runtime: {error}")))?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
+            Failure::Refused(format!(
+                "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
+            ))
+        })?;
     runtime.block_on(serve(args, options, database))
 }
 

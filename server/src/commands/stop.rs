@@ -25,7 +25,7 @@ pub(crate) struct Stop {
 pub(crate) fn run(args: &Stop) -> Result<(), Failure> {
     let client = Client::find(&args.target)?;
     let StopResponse { in_good_order, reason } = client.post("/admin/stop", &json!({}))?;
-    let message = format!("the node at {} has stopped: {reason}", client.label);
+    let message = format!("the node at {} is no longer running: {reason}", client.label);
     if !in_good_order {
         return Err(Failure::LeaveUnconfirmed(message));
     }

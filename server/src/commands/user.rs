@@ -15,11 +15,14 @@ use crate::output::{print, print_json, table};
 
 /// Subcommands of `quorate user`.
 #[derive(Subcommand, Debug)]
-#[command(after_help = "\
-Roles: a reader can view the cluster and query databases, a writer can also write, and an admin can
-do everything. Until a user exists, each node accepts only local connections. The first user must
-be an admin; after that, every request needs a token or password. The admin.token in a node's data
-directory always works on that node's host, so you cannot lock yourself out.")]
+#[command(
+    after_help = "Roles: a reader can view the cluster and query databases, a writer can also write, and an \
+     admin can do everything. Until a user exists, each node accepts only local connections: they \
+     can view the status, but SQL and changes need the node's admin token, which commands read \
+     from --data. The first user must be an admin; after that, every request needs a token or \
+     password. The admin.token in a node's data directory always works on that node's host, so \
+     you cannot lock yourself out."
+)]
 pub(crate) enum User {
     /// Add a user
     #[command(after_help = "\

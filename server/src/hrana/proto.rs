@@ -174,7 +174,9 @@ fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> 
 
 fn blob<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     let text = String::deserialize(deserializer)?;
-    BASE64.decode(text).map_err(|error| D::Error::custom(format!("\"base64\": {error}")))
+    BASE64
+        .decode(text)
+        .map_err(|error| D::Error::custom(format!("blob value is not valid base64: {error}")))
 }
 
 /// An SQL value in a response.

@@ -56,7 +56,11 @@ pub(crate) fn is_interactive() -> bool {
 pub(crate) fn runtime() -> Result<Runtime, Failure> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime.map_err(|error| Failure::Refused(format!("cannot start the runtime: {error}")))
+    runtime.map_err(|error| {
+        Failure::Refused(format!(
+            "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
+        ))
+    })
 }
 
 /// A progress bar style from a template.

@@ -154,7 +154,7 @@ fn entries(host: &Host) -> impl Iterator<Item = &Entry> {
     (1..=host.raft.last_index().0).filter_map(|index| host.raft.entry(Index(index)))
 }
 
-/// Checks log matching between `one` and every other node. No other pair has changed.
+/// Checks log matching between the changed node and every other node. No other pair has changed.
 fn log_matching(state: &State, one: NodeId) -> Option<Violation> {
     let host = state.host(one);
     let mut others = state.hosts.iter().filter(|(other, _)| *other != one);

@@ -144,8 +144,8 @@ impl ShardCheck<'_> {
         }
     }
 
-    /// Whether the shard would have a quorum with the unlisted servers that stopped for the reason
-    /// `ended`. That must not hold for a graceful leave, which completes only when no log needs the
+    /// Whether the shard would have a quorum with the unlisted servers that stopped for the given
+    /// reason. That must not hold for a graceful leave, which completes only when no log needs the
     /// server.
     fn needs_departed_server(&self, logs: &[(NodeId, &ShadowLog)], ended: &str) -> bool {
         let left = self.world.hosts.iter().filter(|host| host.ended == Some(ended));

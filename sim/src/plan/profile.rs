@@ -124,8 +124,8 @@ impl FromStr for Profile {
     }
 }
 
-/// Zeroes the weights of all kinds not in `named`. If that leaves none enabled, weights the named
-/// kinds equally.
+/// Zeroes the weights of all kinds not in `named`. If that leaves none enabled, weights those kinds
+/// equally.
 fn restrict_to(kinds: &[&str], weights: &mut [u32], named: &[&str]) {
     for (kind, weight) in kinds.iter().zip(weights.iter_mut()) {
         *weight = if named.contains(kind) { *weight } else { 0 };

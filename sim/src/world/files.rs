@@ -200,7 +200,8 @@ impl World {
         if let Some(fault) = files.store.fail.take() {
             return Err(fault);
         }
-        let missing = || Fault::Missing(format!("what {:?} held", origin.node));
+        let missing =
+            || Fault::Missing(format!("no copy to import from former node {:?}", origin.node));
         let former = self.hosts[host].former_dirs.get(&origin.node).ok_or_else(missing)?;
         let former = self.disks.get(*former);
         let live = former.durable.logs.get(&origin.log).and_then(|stored| stored.copy);

@@ -89,7 +89,7 @@ fn database_file(node: &Node) -> PathBuf {
     let list = |dir: &Path| fs::read_dir(dir).expect("list a directory").flatten();
     let shard = list(&node.data.join("shards")).next().expect("a shard").path();
     let newest = list(&shard).max_by_key(|e| e.file_name().to_string_lossy().parse::<u64>().ok());
-    newest.expect("create the donor's copy").path().join("copy.sqlite")
+    newest.expect("a generation directory").path().join("copy.sqlite")
 }
 
 fn megabytes(file: &Path) -> f64 {

@@ -375,7 +375,7 @@ fn thousand_listeners_see_a_server_join_and_leave_in_order() {
     let url = url(&nodes, &format!("token={token}&timeout-ms=60000"));
     let before: u64 = nodes.iter().map(|node| resident_kb(node.id())).max().unwrap_or_default();
     let counts = Arc::new(ListenerCounts::default());
-    let all = |step: &str, by: &AtomicI64| {
+    let await_all = |step: &str, by: &AtomicI64| {
         eventually(step, Duration::from_secs(120), || {
             let count = by.load(Ordering::Relaxed);
             if count == LISTENERS as i64 { Ok(()) } else { Err(count.to_string()) }
@@ -393,14 +393,14 @@ fn thousand_listeners_see_a_server_join_and_leave_in_order() {
                 tokio::time::timeout(Duration::from_secs(300), all.join_all()).await
             })
         });
-        all("all listeners are connected", &counts.ready);
+        await_all("all listeners are connected", &counts.ready);
         let mut fourth = lab.node(4);
         fourth.start();
         lab.await_cluster(nodes.iter().chain([&fourth]));
-        all("all listeners saw n4 join", &counts.joined);
+        await_all("all listeners saw n4 join", &counts.joined);
         assert_eq!(fourth.stop(), 0);
         let after: u64 = nodes.iter().map(|node| resident_kb(node.id())).max().unwrap_or_default();
-        all("all listeners saw n4 go away", &counts.away);
+        await_all("all listeners saw n4 go away", &counts.away);
         nodes[0].run_ok(&["server", "remove", "n4"]);
         (listeners.join().expect("no panic").expect("all listeners saw n4 leave"), after)
     });

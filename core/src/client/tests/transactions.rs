@@ -256,7 +256,7 @@ enum Stage {
     Begin,
     Step(TransactionId, i64),
     Finish(TransactionId),
-    /// Finished. It must have been applied between these minimum and maximum times.
+    /// Finished, with the minimum and maximum number of times that it may have been applied.
     Finished(u32, u32),
 }
 

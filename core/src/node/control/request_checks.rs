@@ -40,9 +40,9 @@ pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &Request) -> bool 
     }
 }
 
-/// Rejects a join under the name of a connected server. A new node may replace a server that is
-/// away, whose disk is presumed lost. A connected one is only shutting down and may hold the last
-/// copy of a shard.
+/// Rejects a join under the name of a connected server. A new node may replace only a server that
+/// is away and disconnected, whose disk is presumed lost. A connected server is never replaced,
+/// even if it is marked AWAY: it may still hold the last copy of a shard.
 pub(crate) fn reject_name_in_use(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Join { node, name, .. } = command else { return None };
     let (holder, server) = cx.cluster_config?.by_name(name)?;

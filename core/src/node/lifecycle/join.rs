@@ -125,7 +125,7 @@ impl Node {
         else {
             return;
         };
-        // An entry that lacks the current start is out of date.
+        // An entry that lacks the current incarnation is out of date.
         let is_current = |server: &&Server| server.incarnation == Some(self.identity.incarnation());
         let Some(server) = config.servers.get(&node).filter(is_current) else { return };
         if self.joining.options_applied == Some(server.joined) {

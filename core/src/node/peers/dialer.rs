@@ -106,7 +106,7 @@ impl Dialer {
         (target.dialing.is_none() && target.next_attempt <= now).then_some(target.next_attempt)
     }
 
-    /// Whether a dial to `addr` has finished, or has been in flight for at least `moment`.
+    /// Whether a dial to `addr` has finished, or has been in flight for at least `grace`.
     fn was_tried(&self, now: Time, addr: SocketAddr, moment: Duration) -> bool {
         self.targets.get(&addr).is_some_and(|target| {
             let long_ago = |first: Time| target.dialing.is_none() || now.since(first) >= moment;
@@ -131,8 +131,9 @@ impl Dialer {
         target.next_attempt = now + target.backoff;
     }
 
-    /// Schedules a redial after an outbound link, open since `up`, closed. A long-lived link is
-    /// redialled immediately; a short-lived one counts as a failure and increases the backoff.
+    /// Schedules a redial after an outbound link closed. A long-lived link is redialled
+    /// immediately; a short-lived one counts as a failure and doubles the backoff, starting from
+    /// `base`.
     pub(crate) fn on_link_lost(&mut self, now: Time, addr: SocketAddr, up: Time, first: Duration) {
         let target = self.target(addr);
         target.backoff = if now.since(up) >= first * 8 {

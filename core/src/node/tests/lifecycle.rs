@@ -240,8 +240,8 @@ fn a_restored_old_directory_is_stale() {
     assert!(matches!(world.await_stop(SECOND * 3, 2), StopReason::StaleDisk(_)));
 }
 
-/// Its incarnation is known to all peers. If it rejoined, it would vote without its earlier log and
-/// vote.
+/// Its incarnation is known to all peers. If it rejoined, it would take part in elections although
+/// it has lost its log and its earlier vote.
 #[test]
 fn voter_restored_to_before_its_join_is_stale() {
     for led_by_another in [false, true] {

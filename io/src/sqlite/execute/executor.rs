@@ -45,7 +45,8 @@ impl Executor {
         let watch = StatementWatch::install(&mut conn)?;
         let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch))));
         let captured = Arc::clone(&capture);
-        // The last chance to reject stray changes: a virtual table may flush its writes at commit.
+        // A stray change is one made while capture is off, so it would not be replicated. This is
+        // the last chance to reject one: a virtual table may flush its writes at commit.
         conn.commit_hook(Some(move || lock(&captured).stray().is_some())).map_err(fault)?;
         let authorizer = Authorizer::install(&mut conn).map_err(fault)?;
         let counters = Counters::install(&conn).map_err(fault)?;

@@ -42,7 +42,7 @@ pub(crate) fn replaced_length(text: &[u8], pattern: &[u8], by: &[u8]) -> usize {
     text.len() - found * pattern.len() + found * by.len()
 }
 
-/// Writes `text` with each `pattern` replaced to `into`, whose length must be [`replaced_length`].
+/// Writes `text` with each `pattern` replaced to `out`, whose length must be [`replaced_length`].
 pub(crate) fn replace(text: &[u8], pattern: &[u8], by: &[u8], mut into: &mut [u8]) {
     let mut put = |bytes: &[u8]| {
         if let Some((place, rest)) = std::mem::take(&mut into).split_at_mut_checked(bytes.len()) {
@@ -73,8 +73,8 @@ pub(crate) fn trimmed<'t>(text: &'t [u8], characters: &[u8], ends: TrimEnds) -> 
 }
 
 /// A sorted set of characters, split as SQLite splits possibly invalid UTF-8: a lead byte plus all
-/// following continuation bytes. Each has its position in the original text. One character may be a
-/// prefix of another, and then the earlier one wins.
+/// following continuation bytes. Each has a rank, its position in the original text. One character
+/// may be a prefix of another, and then the lower rank wins.
 struct CharacterSet<'c>(Vec<(&'c [u8], usize)>);
 
 impl<'c> CharacterSet<'c> {
@@ -91,7 +91,7 @@ impl<'c> CharacterSet<'c> {
         Self(all.into_iter().collect())
     }
 
-    /// The length and position of each character that is a prefix of `text`, shortest first.
+    /// The length and rank of each character that is a prefix of `text`, shortest first.
     fn matching_prefixes(&self, text: &[u8]) -> impl Iterator<Item = (usize, usize)> {
         let mut candidates = self.0.as_slice();
         let narrowed = text.iter().enumerate().map_while(move |(at, byte)| {

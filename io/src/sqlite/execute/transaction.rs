@@ -36,7 +36,9 @@ enum TransactionEnd {
     /// It has an outcome, and the batch continues.
     Completed(Outcome),
     /// Deferred to a later batch: its effects do not fit after the earlier ones, a full-text index
-    /// had to be merged first, or its rows must be normalized.
+    /// had to be merged first, or it must be normalized. Normalizing rolls the transaction back and
+    /// applies its effects instead, as a follower would, so that every copy computes the same
+    /// generated values and index entries. It needs a batch of its own.
     Deferred,
     /// It failed, and SQLite rolled back the whole batch. Without an error it is deferred.
     BatchRolledBack(Option<SqlError>),
@@ -81,8 +83,8 @@ impl Executor {
         let foreign_keys = self.foreign_keys;
         let mut upto = transactions.len();
         let mut offender = None;
-        // After a full rollback, rerun only the transactions before the offender. The offender gets
-        // its error, and later transactions are deferred to the next call.
+        // After a full rollback, rerun only the transactions before the one that caused it. That
+        // one gets its error, and later transactions are deferred to the next call.
         let outcomes = loop {
             match self.run_pass(&transactions[..upto], limits)? {
                 PassResult::Done(mut outcomes) => {

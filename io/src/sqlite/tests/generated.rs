@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use super::*;
 use crate::test_util::TestRng;
-/// The columns that every generated table has.
+/// The columns that every randomly created table has.
 const COLUMNS: [&str; 4] = ["k", "u", "n", "x"];
 
 struct SqlGenerator {

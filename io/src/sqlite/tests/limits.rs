@@ -223,7 +223,7 @@ fn run_until_done(copies: &mut Copies, statements: &[&str]) -> (Outcome, u32) {
             return (outcome, merged);
         }
     }
-    panic!("{statements:?} is never answered");
+    panic!("{statements:?} never gets an outcome");
 }
 
 #[test]

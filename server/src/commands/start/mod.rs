@@ -69,7 +69,11 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
         // blocking thread is started up front and kept alive.
         .thread_keep_alive(Duration::from_secs(365 * 24 * 3600))
         .build()
-        .map_err(|error| Failure::Storage(format!("cannot start the runtime: {error}")))?;
+        .map_err(|error| {
+            Failure::Storage(format!(
+                "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
+            ))
+        })?;
     let ended = runtime.block_on(async {
         let _ = tokio::task::spawn_blocking(|| ()).await;
         node(args).await

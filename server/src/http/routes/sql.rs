@@ -216,7 +216,11 @@ fn value(json: serde_json::Value) -> Result<Value, String> {
             let text = object.get("base64").and_then(Json::as_str).filter(|_| object.len() == 1);
             let text =
                 text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
-            Value::Blob(BASE64.decode(text).map_err(|error| format!("invalid base64: {error}"))?)
+            Value::Blob(
+                BASE64
+                    .decode(text)
+                    .map_err(|error| format!("blob value is not valid base64: {error}"))?,
+            )
         }
         Json::Array(_) => return Err("an array is not a valid parameter value".into()),
     })

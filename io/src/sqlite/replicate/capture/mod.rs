@@ -138,7 +138,8 @@ impl Capture {
     }
 
     /// Whether applying the batch's effects may give other generated values or index entries than
-    /// executing it did. If so, [`super::normalize`] computes the checksums of stored values.
+    /// executing it did. If so, [`super::normalize`] replays the batch from its effects and
+    /// computes the checksums of stored values.
     pub(crate) fn needs_normalizing(&self) -> bool {
         self.needs_normalizing
     }

@@ -221,7 +221,7 @@ impl<'a> Decoder<'a> {
                 return Ok(number);
             }
         }
-        Err(DecodeError("a number has more than 64 bits"))
+        Err(DecodeError("a varint has more than 64 bits"))
     }
 }
 

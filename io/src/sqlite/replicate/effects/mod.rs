@@ -50,7 +50,7 @@ pub(crate) enum Segment<'a> {
     Table { name: &'a str, columns: usize, key_columns: usize },
     /// Inserts a row. If it has no rowid, its key is among the values.
     Insert { table: usize, rowid: Option<i64>, values: Vec<ValueRef<'a>> },
-    /// Deletes a row. `check` is the checksum of its old values.
+    /// Deletes a row. The checksum covers its old values.
     Delete { table: usize, key: RowKey<'a>, check: u32 },
     /// Changes some columns of a row, or its rowid.
     Update {
