@@ -181,8 +181,8 @@ fn membership(log: &RecoveredLog) -> &Membership {
 }
 
 /// The new cluster's first term, given the survivor's last.
-fn first_new_term(known: Term) -> Term {
-    Term(known.0.saturating_add(TERM_GAP))
+fn first_new_term(last: Term) -> Term {
+    Term(last.0.saturating_add(TERM_GAP))
 }
 
 /// The entries of a corrupt log that follow the copy's position, up to the first gap.

@@ -92,7 +92,7 @@ impl std::ops::Add for PacketCount {
 }
 
 impl std::iter::Sum for PacketCount {
-    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::default(), |sum, one| sum + one)
+    fn sum<I: Iterator<Item = Self>>(counts: I) -> Self {
+        counts.fold(Self::default(), |sum, count| sum + count)
     }
 }

@@ -233,13 +233,13 @@ impl RecoveredLog {
     pub fn within(mut self, window: Window) -> Self {
         let commit = self.hard_state.commit;
         let mut bytes = 0;
-        let stay = self.entries.iter().rev().enumerate().take_while(|(count, entry)| {
+        let kept = self.entries.iter().rev().enumerate().take_while(|(count, entry)| {
             bytes += size_of_entry(entry);
             let fits = *count < window.entries_max && bytes <= window.bytes_max;
             *count == 0 || fits || entry.index > commit
         });
-        let gone = self.entries.len() - stay.count();
-        for entry in self.entries.drain(..gone) {
+        let unloaded = self.entries.len() - kept.count();
+        for entry in self.entries.drain(..unloaded) {
             self.on_disk.record(&entry);
         }
         self

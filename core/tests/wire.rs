@@ -91,7 +91,7 @@ fn bodies() -> Vec<Body> {
 }
 
 fn config() -> Configuration {
-    let found = ConfigCommand::Bootstrap {
+    let bootstrap = ConfigCommand::Bootstrap {
         cluster: ClusterId(5),
         group: "default".to_owned(),
         node: NodeId(1),
@@ -101,12 +101,12 @@ fn config() -> Configuration {
         defaults: Box::default(),
     };
     let mut config = None;
-    configuration::apply(&mut config, &found).expect("the bootstrap command is valid");
+    configuration::apply(&mut config, &bootstrap).expect("the bootstrap command is valid");
     config.expect("the cluster is bootstrapped")
 }
 
 /// One packet of each type that `samples` does not cover.
-fn others() -> Vec<Packet> {
+fn other_samples() -> Vec<Packet> {
     let (cluster, log, id) = (ClusterId(u128::MAX), LogId(u64::MAX), 1 << 50);
     let mark = VerifyMark { term: Term(1), number: 1 };
     let (error, transaction) = (ShardError::Busy, Transaction::default());
@@ -137,7 +137,7 @@ fn others() -> Vec<Packet> {
 #[test]
 fn packet_kind_is_derived_from_the_first_bytes() {
     let mut kinds = BTreeSet::new();
-    for packet in samples().into_iter().chain(others()) {
+    for packet in samples().into_iter().chain(other_samples()) {
         let bytes = encode_packet(&packet);
         assert_eq!(PacketKind::of(&bytes), packet.kind(), "{packet:?}");
         kinds.insert(packet.kind());

@@ -38,30 +38,30 @@ fn main() {
             SnapshotSource::pin(&donor, LOG, Generation(1), 1, EvictionPolicy::Evict, || true)
                 .expect("take a snapshot");
         let snapshot = started.elapsed();
-        let shape = ChunkLayout { bytes: source.bytes(), chunk: 256 * 1024 };
+        let layout = ChunkLayout { bytes: source.bytes(), chunk: 256 * 1024 };
         let started = Instant::now();
         let mut chunks = Vec::new();
-        for chunk in 0..shape.chunks() {
-            let (from, len) = shape.chunk_range(chunk);
+        for chunk in 0..layout.chunks() {
+            let (from, len) = layout.chunk_range(chunk);
             let (hash, data) = source.read(from, len, None, false).expect("read a chunk");
             chunks.push((from, len, hash, data));
         }
         let read = started.elapsed();
         let started = Instant::now();
         let (mut incoming, _) =
-            IncomingFile::begin(&receiver, LOG, shape).expect("begin receiving");
+            IncomingFile::begin(&receiver, LOG, layout).expect("begin receiving");
         for (from, len, hash, data) in &chunks {
             assert!(!matches!(data, ChunkData::Unchanged));
             incoming.write(*from, *len, *hash, data).expect("write a chunk");
         }
         let written = started.elapsed();
         let started = Instant::now();
-        incoming.finish(shape.bytes, at, Generation(2)).expect("finish receiving");
+        incoming.finish(layout.bytes, at, Generation(2)).expect("finish receiving");
         let finished = started.elapsed();
         println!(
             "{} MB: snapshot {snapshot:.1?}, read and hash {read:.0?}, hash and write \
              {written:.0?}, sync and install {finished:.0?}",
-            shape.bytes / 1_000_000
+            layout.bytes / 1_000_000
         );
     }
 }

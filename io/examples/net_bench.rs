@@ -89,8 +89,8 @@ async fn handshakes(a: &mut Peer, b: &mut Peer) -> BenchResult<()> {
         b.net.close(link_b);
         a.net.close(link_a);
     }
-    let spent = before.elapsed();
-    let each = ms(spent) / f64::from(HANDSHAKES);
+    let elapsed = before.elapsed();
+    let each = ms(elapsed) / f64::from(HANDSHAKES);
     println!("sequential handshakes: {:.0}/s, {each:.2} ms each", 1e3 / each);
     Ok(())
 }
@@ -102,17 +102,17 @@ async fn round_trips(
     link_b: LinkId,
 ) -> BenchResult<()> {
     let ping = Bytes::from_static(&[7; SMALL_PACKET_BYTES]);
-    let mut spent = Vec::with_capacity(ROUND_TRIPS);
+    let mut latencies = Vec::with_capacity(ROUND_TRIPS);
     for _ in 0..ROUND_TRIPS {
         let before = Instant::now();
         a.net.send(link_a, ping.clone());
         let got = b.packet().await?;
         b.net.send(link_b, got);
         a.packet().await?;
-        spent.push(before.elapsed());
+        latencies.push(before.elapsed());
     }
-    spent.sort();
-    let us = |percentile: usize| ms(spent[ROUND_TRIPS * percentile / 100]) * 1e3;
+    latencies.sort();
+    let us = |percentile: usize| ms(latencies[ROUND_TRIPS * percentile / 100]) * 1e3;
     println!("round trip of 100 B: p50 {:.0} µs, p99 {:.0} µs", us(50), us(99));
     Ok(())
 }
@@ -126,15 +126,15 @@ async fn stream(
     packet_bytes: usize,
 ) -> BenchResult<()> {
     let packet = Bytes::from(vec![7; packet_bytes]);
-    let ahead = (WINDOW_BYTES / packet_bytes).max(1).min(packets);
+    let window = (WINDOW_BYTES / packet_bytes).max(1).min(packets);
     let before = Instant::now();
-    for _ in 0..ahead {
+    for _ in 0..window {
         a.net.send(link_a, packet.clone());
     }
     for n in 0..packets {
         let got = b.packet().await?;
         assert_eq!(got.len(), packet_bytes);
-        if n + ahead < packets {
+        if n + window < packets {
             a.net.send(link_a, packet.clone());
         }
     }

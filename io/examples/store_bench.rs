@@ -75,20 +75,20 @@ fn store(scratch: &Path, outstanding: usize, bytes: usize, time: Duration) -> Be
     let (send, done) = channel();
     let (store, _) = open(&dir, Options::default(), move |completion| drop(send.send(completion)))?;
     let data = Bytes::from(vec![7; bytes]);
-    let (mut begun, mut latencies, mut next) = (BTreeMap::new(), Vec::new(), 1);
+    let (mut in_flight, mut latencies, mut next) = (BTreeMap::new(), Vec::new(), 1);
     let start = Instant::now();
     loop {
-        while begun.len() < outstanding && start.elapsed() < time {
-            begun.insert(next, Instant::now());
+        while in_flight.len() < outstanding && start.elapsed() < time {
+            in_flight.insert(next, Instant::now());
             store.submit(PersistId(next), &batch(next, &data))?;
             next += 1;
         }
-        if begun.is_empty() {
+        if in_flight.is_empty() {
             break;
         }
         let completion = done.recv()?;
         completion.result?;
-        latencies.extend(begun.remove(&completion.id.0).map(|at| at.elapsed()));
+        latencies.extend(in_flight.remove(&completion.id.0).map(|at| at.elapsed()));
     }
     let label = format!("store, {outstanding} outstanding, {bytes} B of data");
     report(&label, &mut latencies, start.elapsed());
@@ -110,11 +110,16 @@ fn batch(index: u64, data: &Bytes) -> Vec<StorageOp> {
 
 fn report(label: &str, latencies: &mut [Duration], elapsed: Duration) {
     latencies.sort_unstable();
-    let at = |share: usize| {
-        let found =
-            latencies.get((latencies.len() * share / 1000).min(latencies.len().saturating_sub(1)));
+    let quantile = |per_mille: usize| {
+        let found = latencies
+            .get((latencies.len() * per_mille / 1000).min(latencies.len().saturating_sub(1)));
         found.map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
     };
     let rate = latencies.len() as f64 / elapsed.as_secs_f64();
-    println!("{label:<44} {:>9.1} {:>9.1} {:>9.1} {rate:>11.0}", at(500), at(990), at(1000));
+    println!(
+        "{label:<44} {:>9.1} {:>9.1} {:>9.1} {rate:>11.0}",
+        quantile(500),
+        quantile(990),
+        quantile(1000)
+    );
 }

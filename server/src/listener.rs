@@ -69,7 +69,7 @@ pub(crate) struct BoundListener {
     pub(crate) address: SocketAddr,
 }
 
-/// Binds the address in `listen`. By default, binds on loopback: the previous port `last` if it is
+/// Binds the address in `listen`. By default, binds on loopback: the previous port `previous` if it is
 /// free, otherwise the first free port from the default upwards.
 ///
 /// # Errors
@@ -77,19 +77,19 @@ pub(crate) struct BoundListener {
 pub(crate) async fn bind(
     spec: &ListenerSpec,
     listen: Option<Listen>,
-    last: Option<u16>,
+    previous: Option<u16>,
 ) -> Result<Option<BoundListener>, Failure> {
     let ListenerSpec { name, flag, port } = spec;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    let exactly = match listen {
+    let addr = match listen {
         Some(Listen::Off) => return Ok(None),
         Some(Listen::Port(port)) => SocketAddr::new(loopback, port),
         Some(Listen::Addr(address)) => address,
-        None => return first_free(spec, loopback, last).await.map(Some),
+        None => return first_free(spec, loopback, previous).await.map(Some),
     };
-    bind_exact(exactly).await.map(Some).map_err(|error| {
+    bind_exact(addr).await.map(Some).map_err(|error| {
         Failure::Usage(format!(
-            "{name} cannot listen on {exactly}: {error}. Choose another address with {flag}, or \
+            "{name} cannot listen on {addr}: {error}. Choose another address with {flag}, or \
              omit {flag} to use the first free port from {port}"
         ))
     })
@@ -122,7 +122,7 @@ async fn first_free(
 }
 
 impl BoundListener {
-    /// Serves each connection on its own task until `ended` is set, then waits up to `grace` for
+    /// Serves each connection on its own task until `stop_rx` is set, then waits up to `grace` for
     /// them to finish.
     ///
     /// At most `slots` connections are served at once, or fewer if the open-file limit is low; the
@@ -132,33 +132,33 @@ impl BoundListener {
         self,
         slots: u32,
         grace: Duration,
-        mut ended: watch::Receiver<bool>,
+        mut stop_rx: watch::Receiver<bool>,
         connection: impl Fn(TcpStream, SocketAddr) -> F,
     ) {
-        let all = connection_limit(slots);
-        let slots = Arc::new(Semaphore::new(usize::try_from(all).unwrap_or(usize::MAX)));
+        let limit = connection_limit(slots);
+        let slots = Arc::new(Semaphore::new(usize::try_from(limit).unwrap_or(usize::MAX)));
         let limiter = Arc::new(ConnectionLimiter {
-            per_host_max: all / 4 * 3,
+            per_host_max: limit / 4 * 3,
             ..ConnectionLimiter::default()
         });
         loop {
             let slot = tokio::select! {
                 slot = slots.clone().acquire_owned() => slot,
-                _ = ended.wait_for(|ended| *ended) => break,
+                _ = stop_rx.wait_for(|stop_rx| *stop_rx) => break,
             };
             // The semaphore is never closed.
             let Ok(slot) = slot else { break };
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
-                _ = ended.wait_for(|ended| *ended) => break,
+                _ = stop_rx.wait_for(|stop_rx| *stop_rx) => break,
             };
             match accepted {
                 Ok((stream, from)) => {
                     let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
                     let _ = stream.set_nodelay(true);
-                    let served = connection(stream, from);
+                    let task = connection(stream, from);
                     tokio::spawn(async move {
-                        served.await;
+                        task.await;
                         drop((slot, permit));
                     });
                 }
@@ -174,7 +174,7 @@ impl BoundListener {
         // Close the socket now, so that new clients are refused instead of waiting.
         drop(self.listener);
         // All permits are available again once every connection has ended.
-        let _ = tokio::time::timeout(grace, slots.acquire_many(all)).await;
+        let _ = tokio::time::timeout(grace, slots.acquire_many(limit)).await;
     }
 }
 
@@ -250,18 +250,18 @@ mod tests {
     fn connections_are_limited_per_remote_host() {
         let limiter =
             Arc::new(ConnectionLimiter { per_host_max: 2, ..ConnectionLimiter::default() });
-        let enter = |from: &str| limiter.try_acquire(from.parse().unwrap());
-        let mut here = vec![enter("192.0.2.1").unwrap(), enter("::ffff:192.0.2.1").unwrap()];
-        assert!(enter("192.0.2.1").is_none());
-        assert!(enter("192.0.2.2").is_some());
-        here.pop();
-        assert!(enter("192.0.2.1").is_some());
-        let all = [enter("2001:db8::1"), enter("2001:db8::2")];
-        assert!(all.iter().all(Option::is_some) && enter("2001:db8::3").is_none());
-        assert!(enter("2001:db8:0:1::1").is_some(), "a different /64 prefix");
-        let local: Vec<_> = (0..9).map(|_| enter("127.0.0.1")).collect();
+        let acquire = |from: &str| limiter.try_acquire(from.parse().unwrap());
+        let mut permits = vec![acquire("192.0.2.1").unwrap(), acquire("::ffff:192.0.2.1").unwrap()];
+        assert!(acquire("192.0.2.1").is_none());
+        assert!(acquire("192.0.2.2").is_some());
+        permits.pop();
+        assert!(acquire("192.0.2.1").is_some());
+        let ipv6 = [acquire("2001:db8::1"), acquire("2001:db8::2")];
+        assert!(ipv6.iter().all(Option::is_some) && acquire("2001:db8::3").is_none());
+        assert!(acquire("2001:db8:0:1::1").is_some(), "a different /64 prefix");
+        let local: Vec<_> = (0..9).map(|_| acquire("127.0.0.1")).collect();
         assert!(local.iter().all(Option::is_some));
-        drop((here, all, local));
+        drop((permits, ipv6, local));
         assert!(limiter.open.lock().unwrap().is_empty());
     }
 

@@ -26,13 +26,13 @@ pub(crate) struct Job {
     /// The interval at which each host sends to every other host, in milliseconds.
     pub every_ms: u64,
     /// The simulated duration in milliseconds.
-    pub for_ms: u64,
+    pub duration_ms: u64,
 }
 
 impl Job {
     /// The number of rounds that each host sends.
     pub(crate) fn rounds(&self) -> u64 {
-        self.for_ms / self.every_ms.max(1)
+        self.duration_ms / self.every_ms.max(1)
     }
 
     /// The total number of messages.
@@ -91,7 +91,7 @@ pub(crate) struct MessageBench {
 impl MessageBench {
     /// Sets up the benchmark, with every host dialing those before it. Messages take 1 to 10 ms.
     pub(crate) fn new(seed: u64, job: Job) -> Self {
-        let base_plan = Plan::fault_free(seed, job.hosts, job.for_ms);
+        let base_plan = Plan::fault_free(seed, job.hosts, job.duration_ms);
         let plan = NetworkPlan {
             delay_min_us: 1_000,
             delay_max_us: 1_000,
@@ -109,7 +109,7 @@ impl MessageBench {
         let mut queue = Queue::default();
         for host in 0..hosts.len() {
             for other in 0..host {
-                network.dial(&mut queue, 0, ProcessId { host, run: 1 }, address(other), None);
+                network.dial(&mut queue, 0, ProcessId { host, boot: 1 }, address(other), None);
             }
         }
         Self {
@@ -159,20 +159,20 @@ impl MessageBench {
     fn handle_event(&mut self, payload: SimEvent) {
         match payload {
             SimEvent::Packet { link, side, packet } => self.packet(link, side, &packet.bytes),
-            SimEvent::DialArrives { by, addr, .. } => {
+            SimEvent::DialArrives { process, addr, .. } => {
                 let Some(host) = host_at(addr) else { return };
-                let ends = [by, ProcessId { host, run: 1 }];
+                let ends = [process, ProcessId { host, boot: 1 }];
                 let nodes = ends.map(|end| NodeId(end.host as u128));
                 self.network.open(&mut self.queue, self.now, ends, nodes, addr);
             }
             SimEvent::LinkUp { link, side } => {
-                let Some(by) = self.network.complete_handshake(link, side) else { return };
-                let host_state = &mut self.hosts[by.host];
+                let Some(process) = self.network.complete_handshake(link, side) else { return };
+                let host_state = &mut self.hosts[process.host];
                 host_state.links.push(link.id(side));
                 if host_state.links.len() + 1 == self.job.hosts {
                     host_state.schedule_round(host_state.clock.local(self.now), self.job.every_ms);
                 }
-                self.reset_timer(by.host);
+                self.reset_timer(process.host);
             }
             // The benchmark injects no faults.
             _ => {}
@@ -180,13 +180,13 @@ impl MessageBench {
     }
 
     fn packet(&mut self, link: LinkRef, side: Side, bytes: &Bytes) {
-        let Some(by) = self.network.arrival(link, side) else { return };
-        self.fingerprint.word(0x200 + by.host as u64);
-        let (count, sum) = &mut self.hosts[by.host].received;
+        let Some(process) = self.network.arrival(link, side) else { return };
+        self.fingerprint.word(0x200 + process.host as u64);
+        let (count, sum) = &mut self.hosts[process.host].received;
         *count += 1;
         let number = bytes.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
         *sum = sum.wrapping_add(number);
-        self.reset_timer(by.host);
+        self.reset_timer(process.host);
     }
 
     /// Sends one round of messages to all peers.
@@ -225,16 +225,16 @@ impl MessageBench {
 mod tests {
     use super::*;
 
-    const JOB: Job = Job { hosts: 5, bytes: 64, every_ms: 100, for_ms: 2_000 };
+    const JOB: Job = Job { hosts: 5, bytes: 64, every_ms: 100, duration_ms: 2_000 };
 
     #[test]
     fn every_message_arrives_once_and_in_time() {
         let mut bench = MessageBench::new(1, JOB);
-        let done = bench.run();
-        assert_eq!(done.arrived, JOB.messages());
+        let result = bench.run();
+        assert_eq!(result.arrived, JOB.messages());
         let sum = 4 * JOB.rounds() * (JOB.rounds() + 1) / 2;
         assert!(bench.hosts.iter().all(|host| host.received.1 == sum));
-        assert!((2_000 * MS..2_100 * MS).contains(&done.simulated_ns), "{}", done.simulated_ns);
+        assert!((2_000 * MS..2_100 * MS).contains(&result.simulated_ns), "{}", result.simulated_ns);
     }
 
     #[test]

@@ -66,7 +66,7 @@ impl SimRng {
     }
 
     /// The next 128 bits.
-    pub(crate) fn wide(&mut self) -> u128 {
+    pub(crate) fn bits128(&mut self) -> u128 {
         (u128::from(self.bits()) << 64) | u128::from(self.bits())
     }
 

@@ -36,14 +36,14 @@ pub(crate) struct ShrinkBudget {
 
 struct Shrinker<'a> {
     budget: ShrinkBudget,
-    until: Instant,
+    deadline: Instant,
     runs: u64,
     best: Case,
     violation: Violation,
     on_progress: &'a mut dyn FnMut(&Case, u64),
 }
 
-fn fails(case: &Case) -> Option<Violation> {
+fn violation_of(case: &Case) -> Option<Violation> {
     run_plan(case.plan(), Options::default()).0.violation
 }
 
@@ -60,13 +60,13 @@ pub(crate) fn shrink(
     let Some(violation) = report.violation else {
         return Err(format!("nothing to shrink: seed {} violates no invariant", case.seed));
     };
-    let until = Instant::now() + budget.time;
-    let mut shrinker = Shrinker { budget, until, runs: 1, best: case, violation, on_progress };
+    let deadline = Instant::now() + budget.time;
+    let mut shrinker = Shrinker { budget, deadline, runs: 1, best: case, violation, on_progress };
     // Actions after the violation cannot have caused it.
     let at = report.violated_at;
-    let mut before = shrinker.best.clone();
-    before.schedule.retain(|due| due.at <= at);
-    shrinker.accept_first_failing(vec![before]);
+    let mut truncated = shrinker.best.clone();
+    truncated.schedule.retain(|scheduled| scheduled.at <= at);
+    shrinker.accept_first_failing(vec![truncated]);
     loop {
         let size = size(&shrinker.best);
         shrinker.shrink_schedule();
@@ -91,25 +91,26 @@ fn size(case: &Case) -> [usize; 5] {
 
 impl Shrinker<'_> {
     fn is_out_of_time(&self) -> bool {
-        Instant::now() >= self.until
+        Instant::now() >= self.deadline
     }
 
     /// Adopts the first candidate that violates the same invariant. Returns whether there was one.
     fn accept_first_failing(&mut self, candidates: Vec<Case>) -> bool {
-        for some in candidates.chunks(self.budget.jobs.get()) {
+        for batch in candidates.chunks(self.budget.jobs.get()) {
             if self.is_out_of_time() {
                 return false;
             }
-            self.runs += some.len() as u64;
-            let found: Vec<Option<Violation>> = std::thread::scope(|scope| {
-                let runs: Vec<_> = some.iter().map(|case| scope.spawn(|| fails(case))).collect();
+            self.runs += batch.len() as u64;
+            let outcome: Vec<Option<Violation>> = std::thread::scope(|scope| {
+                let runs: Vec<_> =
+                    batch.iter().map(|case| scope.spawn(|| violation_of(case))).collect();
                 runs.into_iter().map(|run| run.join().unwrap_or_default()).collect()
             });
-            let same = |(index, found): (usize, Option<Violation>)| {
-                found.filter(|f| f.invariant == self.violation.invariant).map(|f| (index, f))
+            let same = |(index, outcome): (usize, Option<Violation>)| {
+                outcome.filter(|f| f.invariant == self.violation.invariant).map(|f| (index, f))
             };
-            if let Some((index, violation)) = found.into_iter().enumerate().find_map(same) {
-                self.best = some[index].clone();
+            if let Some((index, violation)) = outcome.into_iter().enumerate().find_map(same) {
+                self.best = batch[index].clone();
                 self.violation = violation;
                 (self.on_progress)(&self.best, self.runs);
                 return true;
@@ -144,11 +145,11 @@ impl Shrinker<'_> {
     }
 
     /// Removes items one at a time for as long as the case keeps failing.
-    fn shrink_one_by_one<T>(&mut self, all: &[T], leave_out: impl Fn(&mut Case, &T) -> bool) {
+    fn shrink_one_by_one<T>(&mut self, items: &[T], leave_out: impl Fn(&mut Case, &T) -> bool) {
         loop {
-            let candidates = all.iter().filter_map(|one| {
+            let candidates = items.iter().filter_map(|item| {
                 let mut case = self.best.clone();
-                leave_out(&mut case, one).then_some(case)
+                leave_out(&mut case, item).then_some(case)
             });
             let candidates: Vec<Case> = candidates.collect();
             if !self.accept_first_failing(candidates) {
@@ -166,10 +167,10 @@ impl Shrinker<'_> {
     fn shrink_clients(&mut self) {
         let plan = self.best.profile.plan(self.best.seed);
         let (clients, apps) = (plan.clients().len(), plan.apps().len());
-        let mut none = self.best.clone();
-        none.without_clients.extend(0..clients);
-        none.without_apps.extend(0..apps);
-        if size(&none) == size(&self.best) || self.accept_first_failing(vec![none]) {
+        let mut stripped = self.best.clone();
+        stripped.without_clients.extend(0..clients);
+        stripped.without_apps.extend(0..apps);
+        if size(&stripped) == size(&self.best) || self.accept_first_failing(vec![stripped]) {
             return;
         }
         let indexes: Vec<usize> = (0..apps).collect();
@@ -180,9 +181,9 @@ impl Shrinker<'_> {
 
     fn shrink_random_faults(&mut self) {
         let names = RANDOM_FAULTS.map(|(name, _)| name);
-        let mut none = self.best.clone();
-        none.without.extend(names.map(str::to_owned));
-        if size(&none) == size(&self.best) || self.accept_first_failing(vec![none]) {
+        let mut stripped = self.best.clone();
+        stripped.without.extend(names.map(str::to_owned));
+        if size(&stripped) == size(&self.best) || self.accept_first_failing(vec![stripped]) {
             return;
         }
         self.shrink_one_by_one(&names, |case, name| case.without.insert((*name).to_owned()));

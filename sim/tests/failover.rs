@@ -8,7 +8,7 @@ fn at(ms: u64, action: Action) -> ScheduledAction {
     ScheduledAction { at: ms * 1_000_000, action }
 }
 
-fn world(seed: u64, script: Vec<ScheduledAction>) -> Report {
+fn simulate(seed: u64, script: Vec<ScheduledAction>) -> Report {
     let plan = Plan::fault_free(seed, 3, 30_000).with_database().with_failover();
     let (report, _) = run_plan(Plan { script, ..plan }, Options::default());
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
@@ -16,15 +16,15 @@ fn world(seed: u64, script: Vec<ScheduledAction>) -> Report {
     assert!(report.counts["histories-judged"] > 5, "seed {seed}: {:?}", report.counts);
     // Each client may fail once because its table already exists, and once because it does not.
     assert!(report.counts["client-failed"] <= 10, "seed {seed}: {:?}", report.counts);
-    for never in ["client-unknown", "client-timed-out", "client-busy"] {
-        assert_eq!(report.counts[never], 0, "seed {seed}: {never}");
+    for counter in ["client-unknown", "client-timed-out", "client-busy"] {
+        assert_eq!(report.counts[counter], 0, "seed {seed}: {counter}");
     }
     report
 }
 
 #[test]
 fn clients_never_retry_or_fail_without_faults() {
-    let report = world(3, Vec::new());
+    let report = simulate(3, Vec::new());
     assert_eq!(report.counts["client-replays"], 0, "{:?}", report.counts);
     assert_eq!(report.counts["client-sessions-reopened"], 0, "{:?}", report.counts);
 }
@@ -37,7 +37,7 @@ fn rolling_crashes_cause_no_client_errors() {
         let crash = |(turn, host): (u64, u32)| {
             at(8_000 + turn * 7_000, Action::Crash { hosts: 1 << host, power, down: 2_000_000_000 })
         };
-        let report = world(seed, [(0, 0), (1, 1), (2, 2)].map(crash).to_vec());
+        let report = simulate(seed, [(0, 0), (1, 1), (2, 2)].map(crash).to_vec());
         switches += report.counts["client-switches"];
         replays += report.counts["client-replays"];
     }
@@ -51,7 +51,7 @@ fn rolling_pauses_cause_no_client_errors() {
         let pause = |(turn, host): (u64, usize)| {
             at(8_000 + turn * 7_000, Action::Pause { host, lasts: 3_000_000_000 })
         };
-        let report = world(seed, [(0, 0), (1, 1), (2, 2)].map(pause).to_vec());
+        let report = simulate(seed, [(0, 0), (1, 1), (2, 2)].map(pause).to_vec());
         switches += report.counts["client-switches"];
     }
     assert!(switches > 20, "{switches} switches");
@@ -60,7 +60,7 @@ fn rolling_pauses_cause_no_client_errors() {
 #[test]
 fn isolated_server_causes_no_client_errors() {
     for seed in 0..8 {
-        let cut = |(turn, host): (u64, u32)| {
+        let isolate = |(turn, host): (u64, u32)| {
             let (from, to) = (1 << host, 0b111 & !(1 << host));
             let (both, datagrams, streams) = (true, true, true);
             let lasts = 3_000_000_000;
@@ -70,6 +70,6 @@ fn isolated_server_causes_no_client_errors() {
                 Action::Partition { id, from, to, both, datagrams, streams, lasts },
             )
         };
-        world(seed, [(0, 0), (1, 1), (2, 2)].map(cut).to_vec());
+        simulate(seed, [(0, 0), (1, 1), (2, 2)].map(isolate).to_vec());
     }
 }

@@ -10,12 +10,12 @@ pub fn quorate() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         let profile: &[&str] = if cfg!(debug_assertions) { &[] } else { &["--release"] };
-        let built = || build(["quorate"], profile, None)[0].clone();
+        let build_now = || build(["quorate"], profile, None)[0].clone();
         // Cargo sets the second variable for the tests of the server package.
         ["QUORATE_BIN", "CARGO_BIN_EXE_quorate"]
             .iter()
             .find_map(std::env::var_os)
-            .map_or_else(built, PathBuf::from)
+            .map_or_else(build_now, PathBuf::from)
     })
 }
 
@@ -62,10 +62,10 @@ fn build<const N: usize>(
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "failed to build {packages:?}:\n{text}");
     let text = String::from_utf8_lossy(&output.stdout);
-    let built: Vec<serde_json::Value> =
+    let messages: Vec<serde_json::Value> =
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     packages.map(|package| {
-        let mut paths = built.iter().filter(|message| message["target"]["name"] == package);
+        let mut paths = messages.iter().filter(|message| message["target"]["name"] == package);
         let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));
         path.unwrap_or_else(|| panic!("cargo reported no executable for {package}"))
     })

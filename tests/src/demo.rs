@@ -78,13 +78,13 @@ pub fn ids(node: &Node) -> Result<BTreeSet<i64>, String> {
     let mut last = i64::MIN;
     loop {
         let sql = format!("SELECT id FROM t WHERE id > {last} ORDER BY id LIMIT {ID_PAGE_SIZE}");
-        let part: Vec<i64> =
+        let page: Vec<i64> =
             node.query("demo", &sql)?.iter().filter_map(|row| row[0].as_i64()).collect();
-        for id in &part {
+        for id in &page {
             assert!(all.insert(*id), "{}: duplicate row {id}", node.name);
         }
-        match part.last() {
-            Some(id) if part.len() == ID_PAGE_SIZE => last = *id,
+        match page.last() {
+            Some(id) if page.len() == ID_PAGE_SIZE => last = *id,
             _ => return Ok(all),
         }
     }
@@ -143,8 +143,8 @@ pub fn add_token(node: &Node, user: &str, name: &str) -> String {
 
 /// A connection URL with `nodes` as seeds and `query` as the query string.
 pub fn url<'a>(nodes: impl IntoIterator<Item = &'a Node>, query: &str) -> String {
-    let known = nodes.into_iter().map(|node| node.client().expect("a client address"));
-    let hosts: Vec<String> = known.collect();
+    let addresses = nodes.into_iter().map(|node| node.client().expect("a client address"));
+    let hosts: Vec<String> = addresses.collect();
     format!("quorate://{}/demo?{query}", hosts.join(","))
 }
 
@@ -178,8 +178,8 @@ pub fn await_listed_online(node: &Node, count: usize, timeout: Duration) {
 pub fn check_complete_copies(node: &Node, database: &str, count: usize) -> Result<(), String> {
     let (_, copies) = node.get(&format!("/db/{database}/copies"))?;
     let is_complete = |copy: &&Value| copy["status"] == "ONLINE" && copy["state"] == "whole";
-    let found = copies.as_array().into_iter().flatten().filter(is_complete).count();
-    if found == count { Ok(()) } else { Err(copies.to_string()) }
+    let complete = copies.as_array().into_iter().flatten().filter(is_complete).count();
+    if complete == count { Ok(()) } else { Err(copies.to_string()) }
 }
 
 /// Inserts the row `id` into `t`. Returns the status code and the response body.
@@ -237,8 +237,8 @@ pub fn await_big_rows(nodes: &[Node], rows: i64, timeout: Duration) {
 pub fn await_rows(nodes: &[Node], database: &str, sql: &str, rows: &Value, timeout: Duration) {
     for node in nodes {
         eventually(&format!("{}: {sql} returns {rows}", node.name), timeout, || {
-            let found = Value::from(node.query(database, sql)?);
-            if found == *rows { Ok(()) } else { Err(found.to_string()) }
+            let actual = Value::from(node.query(database, sql)?);
+            if actual == *rows { Ok(()) } else { Err(actual.to_string()) }
         });
     }
 }

@@ -155,9 +155,9 @@ fn copy_atomically(from: &Path, to: &Path) {
     // The temporary name must be unique across processes and threads.
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
-    let part = to.with_extension(format!("{}-{count}.part", std::process::id()));
-    fs::copy(from, &part).expect("copied");
-    fs::rename(&part, to).expect("renamed");
+    let temp = to.with_extension(format!("{}-{count}.part", std::process::id()));
+    fs::copy(from, &temp).expect("copied");
+    fs::rename(&temp, to).expect("renamed");
 }
 
 fn run(command: &mut Command) {
@@ -181,11 +181,12 @@ mod tests {
     #[ignore = "needs npm and pip; run by tests/system.sh"]
     fn drivers_are_cached_and_scripts_compile() {
         // Check the syntax without writing a `.pyc` file into the source tree.
-        let compiles = ["-c", "import sys; p = sys.argv[1]; compile(open(p).read(), p, 'exec')"];
+        let compile_args =
+            ["-c", "import sys; p = sys.argv[1]; compile(open(p).read(), p, 'exec')"];
         for (language, name, check_args) in [
             (Language::JavaScript, "javascript.mjs", ["--check"].as_slice()),
-            (Language::Python, "python1.py", &compiles),
-            (Language::Python, "python3.py", &compiles),
+            (Language::Python, "python1.py", &compile_args),
+            (Language::Python, "python3.py", &compile_args),
         ] {
             let (program, path) = script(language, name);
             assert_eq!(script(language, name), (program.clone(), path.clone()));

@@ -64,9 +64,10 @@ impl SmallDisk {
 
     /// Uses up all free space except `left` bytes.
     pub fn fill_except(&self, left: u64) {
-        let taken = self.space().0.checked_sub(left).expect("enough free space");
-        let taken = usize::try_from(taken).expect("a small disk");
-        fs::write(self.0.join("lost+found"), vec![1; taken]).expect("the filler file is written");
+        let filler_bytes = self.space().0.checked_sub(left).expect("enough free space");
+        let filler_bytes = usize::try_from(filler_bytes).expect("a small disk");
+        fs::write(self.0.join("lost+found"), vec![1; filler_bytes])
+            .expect("the filler file is written");
     }
 
     /// Changes the size of the disk.

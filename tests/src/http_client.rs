@@ -43,15 +43,15 @@ impl HttpClient {
     }
 
     fn send_post(&self, path: &str, body: &Value) -> Result<(u16, Value), String> {
-        let text = |name: &str| {
+        let read_file = |name: &str| {
             fs::read_to_string(self.data.join(name)).map_err(|error| format!("{name}: {error}"))
         };
         let node_info: Value =
-            serde_json::from_str(&text("node.json")?).map_err(|e| e.to_string())?;
+            serde_json::from_str(&read_file("node.json")?).map_err(|e| e.to_string())?;
         let address = node_info["http"].as_str().ok_or("node.json has no HTTP address")?;
         let request = self.agent.post(format!("http://{address}{path}"));
         let request =
-            request.header("authorization", format!("Bearer {}", text("admin.token")?.trim()));
+            request.header("authorization", format!("Bearer {}", read_file("admin.token")?.trim()));
         request.send_json(body).and_then(decode_json).map_err(|error| error.to_string())
     }
 }

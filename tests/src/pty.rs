@@ -41,10 +41,10 @@ impl Pty {
         tcsetwinsize(&master, size).expect("a size");
         // `O_NOCTTY` keeps it from becoming the controlling terminal of the test process.
         let flags = i32::try_from(OFlags::NOCTTY.bits()).expect("a flag");
-        let mut end = OpenOptions::new();
-        end.read(true).write(true).custom_flags(flags);
-        let end = || end.open(&path).expect("a terminal");
-        command.stdin(end()).stdout(end()).stderr(end()).env("TERM", "xterm-256color");
+        let mut slave = OpenOptions::new();
+        slave.read(true).write(true).custom_flags(flags);
+        let slave = || slave.open(&path).expect("a terminal");
+        command.stdin(slave()).stdout(slave()).stderr(slave()).env("TERM", "xterm-256color");
         let process = Process::spawn(&mut command);
         // Close our copies of the child's side, so that the reader stops when the program exits.
         drop(command);
@@ -52,9 +52,9 @@ impl Pty {
         let output = Arc::new(Mutex::new(Vec::new()));
         let (mut reader, sink) = (keys.try_clone().expect("a second handle"), Arc::clone(&output));
         let reader = std::thread::spawn(move || {
-            let mut part = [0; 4096];
-            while let Ok(read @ 1..) = reader.read(&mut part) {
-                sink.lock().expect("the lock is not poisoned").extend_from_slice(&part[..read]);
+            let mut buffer = [0; 4096];
+            while let Ok(read @ 1..) = reader.read(&mut buffer) {
+                sink.lock().expect("the lock is not poisoned").extend_from_slice(&buffer[..read]);
             }
         });
         Self { size: (columns, lines), keys, output, reader, process }

@@ -22,7 +22,7 @@ impl ResourceUsage {
     /// If one of the processes is not running.
     #[must_use]
     pub fn now(processes: &[u32]) -> Self {
-        let each = |of: fn(u32) -> u64| processes.iter().copied().map(of).collect();
+        let each = |read: fn(u32) -> u64| processes.iter().copied().map(read).collect();
         Self { cpu_us: each(cpu_us), sleeps: each(sleeps) }
     }
 
@@ -60,12 +60,16 @@ fn cpu_us(process: u32) -> u64 {
 
 fn sleeps(process: u32) -> u64 {
     let tasks = fs::read_dir(format!("/proc/{process}/task")).expect("the process is running");
-    let of = |status: String| {
+    let switches = |status: String| {
         let line = status.lines().find_map(|l| l.strip_prefix("voluntary_ctxt_switches:"));
         line.and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0)
     };
     // A thread may exit between the listing and the read.
-    tasks.flatten().filter_map(|t| fs::read_to_string(t.path().join("status")).ok()).map(of).sum()
+    tasks
+        .flatten()
+        .filter_map(|t| fs::read_to_string(t.path().join("status")).ok())
+        .map(switches)
+        .sum()
 }
 
 /// The busy time of all CPUs since boot, in microseconds.
@@ -78,6 +82,6 @@ pub fn system_busy_us() -> u64 {
     let line = stat.lines().next().unwrap_or_default();
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|t| t.parse().ok()).collect();
     // Exclude idle (3), iowait (4) and the guest columns, which user time already includes.
-    let is_busy = |at: &usize| *at != 3 && *at != 4 && *at < 8;
-    (0..ticks.len()).filter(is_busy).map(|at| ticks[at]).sum::<u64>() * TICK_US
+    let is_busy = |column: &usize| *column != 3 && *column != 4 && *column < 8;
+    (0..ticks.len()).filter(is_busy).map(|column| ticks[column]).sum::<u64>() * TICK_US
 }

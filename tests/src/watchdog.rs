@@ -80,8 +80,8 @@ impl Default for Watchdog {
 
 /// Returns the ids and command lines of this process's children.
 fn children() -> Vec<(i32, String)> {
-    let own = std::process::id().to_string();
-    let Ok(all) = fs::read_dir("/proc") else { return Vec::new() };
+    let own_pid = std::process::id().to_string();
+    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let child = |entry: fs::DirEntry| {
         let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
@@ -89,9 +89,9 @@ fn children() -> Vec<(i32, String)> {
         let parent = stat.rsplit_once(')')?.1.split_whitespace().nth(1)?;
         let command = fs::read(entry.path().join("cmdline")).ok()?;
         let command = String::from_utf8_lossy(&command).replace('\0', " ");
-        (parent == own).then_some((pid, command))
+        (parent == own_pid).then_some((pid, command))
     };
-    all.flatten().filter_map(child).collect()
+    entries.flatten().filter_map(child).collect()
 }
 
 fn log_tails(dir: &Path) -> Vec<String> {

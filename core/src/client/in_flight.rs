@@ -41,17 +41,17 @@ impl Requests {
 }
 
 impl Client {
-    /// Sends a request with the server-side timeout `left`, and returns its wire ID.
+    /// Sends a request with the server-side timeout `timeout`, and returns its wire ID.
     pub(super) fn transmit(
         &mut self,
         connection: ConnectionId,
         flight: InFlightKind,
         (database, shard): ShardKey,
-        (transaction, kind, left): (Transaction, SqlKind, Duration),
+        (transaction, kind, timeout): (Transaction, SqlKind, Duration),
     ) -> u64 {
         let id = self.requests.next_wire_id();
-        let deadline = self.now + left + max_overrun(kind) + self.config.idle_timeout;
-        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
+        let deadline = self.now + timeout + max_overrun(kind) + self.config.idle_timeout;
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
         let message = ToServer::Sql { id, database, shard, transaction, kind, timeout_ms };
         self.requests.in_flight.insert(id, InFlight { connection, kind: flight, deadline });
         self.out.push_back(Output::Send(connection, message));
@@ -62,12 +62,12 @@ impl Client {
     pub(super) fn take_in_flight(
         &mut self,
         connection: ConnectionId,
-        number: u64,
+        id: u64,
     ) -> Option<InFlightKind> {
-        self.servers.clear_abandoned(connection, number);
+        self.servers.clear_abandoned(connection, id);
         let flights = &mut self.requests.in_flight;
-        flights.get(&number).filter(|sent| sent.connection == connection)?;
-        flights.remove(&number).map(|sent| sent.kind)
+        flights.get(&id).filter(|sent| sent.connection == connection)?;
+        flights.remove(&id).map(|sent| sent.kind)
     }
 
     /// Whether the server has missed a response deadline.
@@ -88,30 +88,31 @@ impl Client {
     /// and session requests are safe to send twice and are retried elsewhere. Reads and the other
     /// steps of interactive transactions finish where they are.
     pub(super) fn hand_over(&mut self, connection: ConnectionId) {
-        let all = &self.requests.pending;
+        let requests = &self.requests.pending;
         let stays = |flight: &InFlightKind| match flight {
-            InFlightKind::Request(ticket) => all.get(ticket).is_some_and(|pending| {
+            InFlightKind::Request(ticket) => requests.get(ticket).is_some_and(|pending| {
                 use RequestKind::{Begin, Read, Step};
                 matches!(pending.request.kind, Read(_) | Begin | Step(_))
             }),
             InFlightKind::Session(_) => false,
         };
-        let goes =
+        let moves =
             |_: &u64, sent: &mut InFlight| sent.connection == connection && !stays(&sent.kind);
-        let gone: Vec<_> = self.requests.in_flight.extract_if(.., goes).collect();
-        self.retry_unanswered(gone);
+        let unanswered: Vec<_> = self.requests.in_flight.extract_if(.., moves).collect();
+        self.retry_unanswered(unanswered);
     }
 
     /// Handles a closed connection. Requests that were in flight on it may have been applied.
     pub(super) fn requests_lost(&mut self, connection: ConnectionId) {
-        self.requests.orphans.retain(|_, (of, _)| *of != connection);
-        let gone = self.requests.in_flight.extract_if(.., |_, sent| sent.connection == connection);
-        let gone = gone.collect();
-        self.retry_unanswered(gone);
+        self.requests.orphans.retain(|_, (conn, _)| *conn != connection);
+        let unanswered =
+            self.requests.in_flight.extract_if(.., |_, sent| sent.connection == connection);
+        let unanswered = unanswered.collect();
+        self.retry_unanswered(unanswered);
     }
 
-    fn retry_unanswered(&mut self, gone: Vec<(u64, InFlight)>) {
-        for (_, InFlight { kind, .. }) in gone {
+    fn retry_unanswered(&mut self, unanswered: Vec<(u64, InFlight)>) {
+        for (_, InFlight { kind, .. }) in unanswered {
             match kind {
                 InFlightKind::Request(ticket) => self.request_lost(ticket),
                 InFlightKind::Session(shard) => {

@@ -160,8 +160,10 @@ impl Client {
             ToClient::Refused { reason, permanent } => self.on_refused(id, reason, permanent),
             ToClient::Layout(layout) => self.on_layout(id, layout),
             ToClient::Copies(copies) => self.on_copy_reports(id, copies),
-            ToClient::Reply { id: number, reply, shard } => self.on_reply(id, number, reply, shard),
-            ToClient::Denied { id: number, reason } => self.on_denied(id, number, &reason),
+            ToClient::Reply { id: wire_id, reply, shard } => {
+                self.on_reply(id, wire_id, reply, shard)
+            }
+            ToClient::Denied { id: wire_id, reason } => self.on_denied(id, wire_id, &reason),
             ToClient::Pong(_) => {}
         }
     }

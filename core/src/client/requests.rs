@@ -87,10 +87,10 @@ impl Requests {
 
     /// Removes a session entry that is not open and has no waiters. The shard may not even exist,
     /// so such entries would otherwise accumulate.
-    pub(super) fn forget_idle(&mut self, of: &ShardKey) {
-        if let Some(session) = self.sessions.get(of).filter(|session| session.is_idle()) {
-            self.sessions_due.remove(&(session.not_before, of.clone()));
-            self.sessions.remove(of);
+    pub(super) fn remove_idle_session(&mut self, shard: &ShardKey) {
+        if let Some(session) = self.sessions.get(shard).filter(|session| session.is_idle()) {
+            self.sessions_due.remove(&(session.not_before, shard.clone()));
+            self.sessions.remove(shard);
         }
     }
 }
@@ -200,12 +200,12 @@ impl Client {
                 self.requests.ready.push_back(ticket);
             }
         }
-        while let Some((at, of)) = self.requests.sessions_due.first().cloned() {
+        while let Some((at, shard)) = self.requests.sessions_due.first().cloned() {
             if at > now {
                 break;
             }
-            self.requests.sessions_due.remove(&(at, of.clone()));
-            self.wake(&of);
+            self.requests.sessions_due.remove(&(at, shard.clone()));
+            self.wake(&shard);
         }
         // Stop as soon as no server is available. Requests that need a session wait in its queue
         // instead.
@@ -219,10 +219,10 @@ impl Client {
     }
 
     /// Requeues the requests that wait for the shard's session.
-    pub(super) fn wake(&mut self, of: &ShardKey) {
-        let Some(session) = self.requests.sessions.get_mut(of) else { return };
+    pub(super) fn wake(&mut self, shard: &ShardKey) {
+        let Some(session) = self.requests.sessions.get_mut(shard) else { return };
         if session.waiting.is_empty() {
-            self.requests.forget_idle(of);
+            self.requests.remove_idle_session(shard);
         } else {
             self.requests.ready.extend(std::mem::take(&mut session.waiting));
         }
@@ -244,33 +244,33 @@ impl Client {
             RequestKind::Read(level) => SqlKind::Read(self.consistency(ticket, level)),
             RequestKind::Begin if self.has_session(ticket, connection) => SqlKind::Begin,
             RequestKind::Begin => return true,
-            RequestKind::Step(of) => SqlKind::Step(of),
-            RequestKind::Finish(of) => match self.idempotency_key(ticket, connection) {
-                Some(key) => SqlKind::Finish(of, Some(key)),
+            RequestKind::Step(txn) => SqlKind::Step(txn),
+            RequestKind::Finish(txn) => match self.idempotency_key(ticket, connection) {
+                Some(key) => SqlKind::Finish(txn, Some(key)),
                 None => return true,
             },
-            RequestKind::Abandon(of) => SqlKind::Rollback(of),
+            RequestKind::Abandon(txn) => SqlKind::Rollback(txn),
         };
         let Some(pending) = self.requests.pending.get(&ticket) else { return true };
         let Request { database, shard, transaction, .. } = pending.request.clone();
-        let (left, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
-        let left = match kind {
+        let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
+        let timeout = match kind {
             // A step of a transaction cannot be retried on another server, so it gets all of the
             // remaining time.
-            SqlKind::Step(_) => left,
+            SqlKind::Step(_) => timeout,
             // So does a statement that cannot be split, such as `CREATE INDEX`.
-            _ if transaction.is_indivisible() => left,
+            _ if transaction.is_indivisible() => timeout,
             // `Begin` waits in the owner's queue, and a retry would lose its place. Allow half of
             // the remaining time, and keep the rest for another server in case this one is
             // partitioned or hung.
-            SqlKind::Begin => left.min(attempt.max(left / 2)),
-            _ => left.min(attempt),
+            SqlKind::Begin => timeout.min(attempt.max(timeout / 2)),
+            _ => timeout.min(attempt),
         };
-        let payload = (transaction, kind, left);
-        let number =
+        let payload = (transaction, kind, timeout);
+        let wire_id =
             self.transmit(connection, InFlightKind::Request(ticket), (database, shard), payload);
         if let Some(pending) = self.requests.pending.get_mut(&ticket) {
-            pending.sent_on = Some((connection, number));
+            pending.sent_on = Some((connection, wire_id));
         }
         true
     }
@@ -283,8 +283,8 @@ impl Client {
         connection: ConnectionId,
     ) -> Option<IdempotencyKey> {
         let pending = self.requests.pending.get_mut(&ticket)?;
-        let of = pending.request.shard_key();
-        let session = self.requests.sessions.entry(of.clone()).or_default();
+        let shard = pending.request.shard_key();
+        let session = self.requests.sessions.entry(shard.clone()).or_default();
         if faults::active(Fault::RetryWithNewSequence) && session.key().is_some() {
             pending.sequence = None;
         }
@@ -300,19 +300,19 @@ impl Client {
             }
             pending.sequence = None;
         }
-        let finishes = matches!(pending.request.kind, RequestKind::Finish(_));
-        if finishes && session.key().is_none() {
+        let is_commit = matches!(pending.request.kind, RequestKind::Finish(_));
+        if is_commit && session.key().is_none() {
             // Opening a session is a write, and the open transaction would block it.
             self.lose_transaction(ticket, "its session expired before the commit");
             return None;
         }
-        if let Some((id, sequence)) = session.next_sequence(finishes) {
+        if let Some((id, sequence)) = session.next_sequence(is_commit) {
             pending.sequence = Some((id, sequence));
             return session.idempotency_key(id, sequence);
         }
         session.waiting.push_back(ticket);
         if session.key().is_none() {
-            self.open_session(of, connection);
+            self.open_session(shard, connection);
         }
         None
     }
@@ -321,32 +321,32 @@ impl Client {
     /// commits. If not, queues the request and opens one.
     fn has_session(&mut self, ticket: TicketId, connection: ConnectionId) -> bool {
         let Some(pending) = self.requests.pending.get(&ticket) else { return false };
-        let of = pending.request.shard_key();
-        let session = self.requests.sessions.entry(of.clone()).or_default();
+        let shard = pending.request.shard_key();
+        let session = self.requests.sessions.entry(shard.clone()).or_default();
         if session.will_last(self.now) {
             return true;
         }
         session.waiting.push_back(ticket);
-        self.open_session(of, connection);
+        self.open_session(shard, connection);
         false
     }
 
-    fn open_session(&mut self, of: ShardKey, connection: ConnectionId) {
-        let Some(session) = self.requests.sessions.get_mut(&of) else { return };
+    fn open_session(&mut self, shard: ShardKey, connection: ConnectionId) {
+        let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         if session.opening || self.now < session.not_before {
             return;
         }
         session.opening = true;
-        let left = self.config.attempt_timeout();
-        let payload = (Transaction::default(), SqlKind::OpenSession, left);
-        self.transmit(connection, InFlightKind::Session(of.clone()), of, payload);
+        let timeout = self.config.attempt_timeout();
+        let payload = (Transaction::default(), SqlKind::OpenSession, timeout);
+        self.transmit(connection, InFlightKind::Session(shard.clone()), shard, payload);
     }
 
     /// Translates the application's consistency level into the one sent to the server.
     fn consistency(&self, ticket: TicketId, level: ReadConsistency) -> Consistency {
         let shard = self.requests.pending.get(&ticket).map(|pending| pending.request.shard_key());
         let seen = shard.and_then(|shard| self.requests.seen.get(&shard)).map(|seen| {
-            ConsistencyToken { database: seen.of.database, log: seen.of.log, at: seen.at }
+            ConsistencyToken { database: seen.shard.database, log: seen.shard.log, at: seen.at }
         });
         match level {
             ReadConsistency::Local => Consistency::Local,
@@ -356,12 +356,12 @@ impl Client {
             ReadConsistency::Session => seen.map_or(Consistency::AsConfigured, Consistency::Since),
             // If the tokens belong to different histories, only the server knows which is current,
             // so send the caller's.
-            ReadConsistency::Since(given) => {
+            ReadConsistency::Since(token) => {
                 let newer = |seen: &ConsistencyToken| {
-                    (seen.database, seen.log) == (given.database, given.log)
-                        && seen.at.index > given.at.index
+                    (seen.database, seen.log) == (token.database, token.log)
+                        && seen.at.index > token.at.index
                 };
-                Consistency::Since(seen.filter(newer).unwrap_or(given))
+                Consistency::Since(seen.filter(newer).unwrap_or(token))
             }
         }
     }
@@ -370,33 +370,33 @@ impl Client {
     pub(super) fn on_reply(
         &mut self,
         connection: ConnectionId,
-        number: u64,
+        wire_id: u64,
         reply: Reply,
-        of: Option<ShardId>,
+        shard_id: Option<ShardId>,
     ) {
-        let (connection, number) = match self.requests.in_flight.first_key_value() {
+        let (connection, wire_id) = match self.requests.in_flight.first_key_value() {
             Some((first, sent))
                 if faults::active(Fault::ReplyOfEarlierConnection)
                     && !self.servers.connections.contains_key(&connection) =>
             {
                 (sent.connection, *first)
             }
-            _ => (connection, number),
+            _ => (connection, wire_id),
         };
-        match self.take_in_flight(connection, number) {
+        match self.take_in_flight(connection, wire_id) {
             Some(InFlightKind::Request(ticket)) => {
-                self.on_request_reply(ticket, connection, reply, of)
+                self.on_request_reply(ticket, connection, reply, shard_id)
             }
             Some(InFlightKind::Session(shard)) => {
-                self.on_session_reply(shard, connection, reply, of)
+                self.on_session_reply(shard, connection, reply, shard_id)
             }
-            None => self.on_orphan(connection, number, &reply),
+            None => self.on_orphan(connection, wire_id, &reply),
         }
     }
 
     /// Handles a permission error. It is not retried, because every server would deny the request.
-    pub(super) fn on_denied(&mut self, connection: ConnectionId, number: u64, reason: &str) {
-        match self.take_in_flight(connection, number) {
+    pub(super) fn on_denied(&mut self, connection: ConnectionId, wire_id: u64, reason: &str) {
+        match self.take_in_flight(connection, wire_id) {
             None => {}
             Some(InFlightKind::Request(ticket)) => {
                 self.reject_request(ticket, reason, ClientError::Denied)
@@ -408,7 +408,7 @@ impl Client {
                 for ticket in std::mem::take(&mut session.waiting) {
                     self.complete(ticket, Err(ClientError::Denied(reason.to_owned())));
                 }
-                self.requests.forget_idle(&shard);
+                self.requests.remove_idle_session(&shard);
             }
         }
     }
@@ -427,17 +427,17 @@ impl Client {
         shard: ShardKey,
         connection: ConnectionId,
         reply: Reply,
-        of: Option<ShardId>,
+        shard_id: Option<ShardId>,
     ) {
         let is_quorum_lost = self.is_quorum_lost(&shard, connection, &reply);
-        let behind = self.is_behind(connection, of);
+        let behind = self.is_behind(connection, shard_id);
         let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         session.opening = false;
-        if let (Reply::Session { session: id }, Some(of)) = (&reply, of) {
+        if let (Reply::Session { session: id }, Some(shard_id)) = (&reply, shard_id) {
             // If the previous session came back into use while this one was being opened, keep it:
             // writes in flight are identified by it.
             if !session.will_last(self.now) {
-                session.opened(of, *id, self.now);
+                session.opened(shard_id, *id, self.now);
             }
             self.set_healthy(connection, true);
             self.wake(&shard);
@@ -477,16 +477,16 @@ impl Client {
                 self.postpone_session(shard.clone());
             }
         }
-        self.requests.forget_idle(&shard);
+        self.requests.remove_idle_session(&shard);
     }
 
     /// Removes the sessions of shards that no longer exist, unless they have pending requests.
     pub(super) fn prune_sessions(&mut self) {
         let cluster = self.layout.cluster;
         let logs: BTreeSet<LogId> = self.layout.shards.iter().map(|shard| shard.log).collect();
-        let exists = |of: ShardId| Some(of.cluster) == cluster && logs.contains(&of.log);
+        let exists = |id: ShardId| Some(id.cluster) == cluster && logs.contains(&id.log);
         self.requests.sessions.retain(|_, session| {
-            session.key().is_none_or(|(of, _)| exists(of)) || !session.is_drained()
+            session.key().is_none_or(|(id, _)| exists(id)) || !session.is_drained()
         });
     }
 
@@ -502,20 +502,20 @@ impl Client {
     /// because the client may return to the first.
     pub(super) fn prune_seen(&mut self, before: &Layout) {
         if before.cluster == self.layout.cluster {
-            let [before, now] = [before, &self.layout].map(Layout::databases);
-            let is_gone = |name: &str| before.contains(name) && !now.contains(name);
+            let [before, after] = [before, &self.layout].map(Layout::databases);
+            let is_gone = |name: &str| before.contains(name) && !after.contains(name);
             self.requests.seen.retain(|(database, _), _| !is_gone(database));
         }
     }
 
     /// Backs off before opening the shard's session again. Its waiters are requeued when the delay
     /// ends.
-    fn postpone_session(&mut self, of: ShardKey) {
-        let Some(session) = self.requests.sessions.get_mut(&of) else { return };
+    fn postpone_session(&mut self, shard: ShardKey) {
+        let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         session.failures = session.failures.saturating_add(1);
         let retry = (self.config.backoff_min, self.config.backoff_max);
         session.not_before = self.now + backoff(retry, session.failures, &mut self.rng);
-        self.requests.sessions_due.insert((session.not_before, of));
+        self.requests.sessions_due.insert((session.not_before, shard));
     }
 
     fn on_request_reply(
@@ -523,9 +523,9 @@ impl Client {
         ticket: TicketId,
         connection: ConnectionId,
         reply: Reply,
-        of: Option<ShardId>,
+        shard_id: Option<ShardId>,
     ) {
-        let behind = self.is_behind(connection, of);
+        let behind = self.is_behind(connection, shard_id);
         let Some(shard) = self.requests.pending.get(&ticket).map(|p| p.request.shard_key()) else {
             return;
         };
@@ -536,18 +536,19 @@ impl Client {
             Reply::Done { at: position, rows } => {
                 // A retried write may have run long ago, so only a first execution refreshes the
                 // session.
-                let ran = pending.sequence.filter(|_| !pending.in_doubt);
-                if let (Some((name, _)), Some(session)) =
-                    (ran, self.requests.sessions.get_mut(&shard))
+                let first_run = pending.sequence.filter(|_| !pending.in_doubt);
+                if let (Some((key, _)), Some(session)) =
+                    (first_run, self.requests.sessions.get_mut(&shard))
                 {
-                    session.touch(name, self.now);
+                    session.touch(key, self.now);
                 }
                 if pending.request.kind.can_commit() {
                     self.requests.no_quorum.remove(&shard);
                 }
-                self.record_position(shard, of, position);
+                self.record_position(shard, shard_id, position);
                 self.set_healthy(connection, true);
-                let response = ClientResponse { position, shard: of, rows, transaction: None };
+                let response =
+                    ClientResponse { position, shard: shard_id, rows, transaction: None };
                 return self.complete(ticket, Ok(response));
             }
             Reply::Began { .. } | Reply::Stepped { .. } => {
@@ -558,8 +559,8 @@ impl Client {
             Reply::Compared { .. } | Reply::Session { .. } => ShardError::OutcomeUnknown,
         };
         let kind = pending.request.kind;
-        let given = match kind {
-            RequestKind::Read(ReadConsistency::Since(given)) => Some(given.at),
+        let token_at = match kind {
+            RequestKind::Read(ReadConsistency::Since(token_at)) => Some(token_at.at),
             _ => None,
         };
         if let (RequestKind::Step(_), ShardError::OutcomeUnknown) = (kind, &error) {
@@ -567,7 +568,7 @@ impl Client {
             return;
         }
         if let ShardError::TokenOfAnotherHistory { at } = error
-            && given.is_some_and(|given| given != at)
+            && token_at.is_some_and(|token_at| token_at != at)
         {
             // The client's own position belongs to a discarded history. Retry with the caller's
             // token, which may still be valid.
@@ -580,12 +581,12 @@ impl Client {
         match retry_decision(&error, is_quorum_lost, behind) {
             RetryDecision::Fail if is_final => {
                 if let Some(at) = error.applied_at() {
-                    self.record_position(shard.clone(), of, at);
+                    self.record_position(shard.clone(), shard_id, at);
                 }
                 // If the caller supplied a token, its rejection says nothing about the client's own
                 // position.
                 use ShardError::{StaleToken, TokenOfAnotherHistory};
-                if given.is_none()
+                if token_at.is_none()
                     && matches!(error, StaleToken { .. } | TokenOfAnotherHistory { .. })
                 {
                     self.requests.seen.remove(&shard);
@@ -655,11 +656,11 @@ impl Client {
         }
     }
 
-    fn record_position(&mut self, shard: ShardKey, of: Option<ShardId>, at: Position) {
-        let Some(of) = of.filter(|_| at != Position::default()) else { return };
-        let seen = self.requests.seen.entry(shard).or_insert(SeenPosition { of, at });
-        if seen.of != of || at.index > seen.at.index {
-            *seen = SeenPosition { of, at };
+    fn record_position(&mut self, shard: ShardKey, id: Option<ShardId>, at: Position) {
+        let Some(id) = id.filter(|_| at != Position::default()) else { return };
+        let seen = self.requests.seen.entry(shard).or_insert(SeenPosition { shard: id, at });
+        if seen.shard != id || at.index > seen.at.index {
+            *seen = SeenPosition { shard: id, at };
         }
     }
 
@@ -716,28 +717,28 @@ impl Client {
         if let Some(retry_at) = pending.retry_at {
             self.requests.due.remove(&(retry_at, ticket));
         }
-        let of = pending.request.shard_key();
-        if let Some((connection, number)) = pending.sent_on {
+        let shard = pending.request.shard_key();
+        if let Some((connection, wire_id)) = pending.sent_on {
             // Keep the response deadline, which still shows whether the server is hung.
-            if let Some(sent) = self.requests.in_flight.remove(&number) {
-                self.servers.track_abandoned(connection, (number, sent.deadline));
+            if let Some(sent) = self.requests.in_flight.remove(&wire_id) {
+                self.servers.track_abandoned(connection, (wire_id, sent.deadline));
             }
             if pending.request.kind == RequestKind::Begin {
-                self.requests.track_orphan(number, connection, &of);
+                self.requests.track_orphan(wire_id, connection, &shard);
             }
         } else {
             // Nothing drains the queue while no server is available, so it would grow without
             // bound.
             self.requests.ready.retain(|ready| *ready != ticket);
         }
-        let Some(session) = self.requests.sessions.get_mut(&of) else { return true };
+        let Some(session) = self.requests.sessions.get_mut(&shard) else { return true };
         session.waiting.retain(|waiting| *waiting != ticket);
         if let Some((id, sequence)) = pending.sequence {
             session.completed(id, sequence);
         }
         let next = session.take_runnable(self.now);
         if next.is_empty() {
-            self.requests.forget_idle(&of);
+            self.requests.remove_idle_session(&shard);
         }
         self.requests.ready.extend(next);
         true

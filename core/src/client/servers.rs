@@ -100,15 +100,15 @@ impl Servers {
     }
 
     /// Clears the abandoned request if this response is for it.
-    pub(super) fn clear_abandoned(&mut self, id: ConnectionId, number: u64) {
+    pub(super) fn clear_abandoned(&mut self, id: ConnectionId, wire_id: u64) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.abandoned.take_if(|(abandoned, _)| *abandoned == number);
+            connection.abandoned.take_if(|(abandoned, _)| *abandoned == wire_id);
         }
     }
 
     /// The response deadline of the connection's abandoned request, if any.
     pub(super) fn abandoned_deadline(&self, id: ConnectionId) -> Option<Time> {
-        self.connections.get(&id)?.abandoned.map(|(_, by)| by)
+        self.connections.get(&id)?.abandoned.map(|(_, deadline)| deadline)
     }
 }
 
@@ -158,19 +158,22 @@ impl Client {
             return servers.current.filter(|id| open.contains(id)).or(open.first().copied());
         }
         let is_local = |id: &ConnectionId| self.is_local(servers.connections[id].address);
-        let near: Vec<ConnectionId> = open.iter().copied().filter(is_local).collect();
-        let among = if near.is_empty() { open } else { near };
-        let next =
-            among.iter().find(|id| **id > servers.round_robin_cursor).or(among.first()).copied();
+        let local: Vec<ConnectionId> = open.iter().copied().filter(is_local).collect();
+        let candidates = if local.is_empty() { open } else { local };
+        let next = candidates
+            .iter()
+            .find(|id| **id > servers.round_robin_cursor)
+            .or(candidates.first())
+            .copied();
         self.servers.round_robin_cursor = next.unwrap_or_default();
         next
     }
 
     /// Whether the server is in the client's data centre. Always true if the client has none.
     fn is_local(&self, address: SocketAddr) -> bool {
-        let Some(own) = &self.config.data_center else { return true };
+        let Some(center) = &self.config.data_center else { return true };
         let known = self.layout.servers.iter().find(|server| server.address == Some(address));
-        known.is_some_and(|server| server.data_centers.contains(own))
+        known.is_some_and(|server| server.data_centers.contains(center))
     }
 
     /// Closes idle and hung connections, sends pings, and dials as the strategy requires.
@@ -178,9 +181,9 @@ impl Client {
         let now = self.now;
         let silent =
             |c: &&Connection| now.since(c.last_heard.max(c.dialed_at)) >= self.config.idle_timeout;
-        let gone: Vec<ConnectionId> =
+        let timed_out: Vec<ConnectionId> =
             self.servers.connections.iter().filter(|(_, c)| silent(c)).map(|(id, _)| *id).collect();
-        gone.into_iter().for_each(|id| self.disconnect(id));
+        timed_out.into_iter().for_each(|id| self.disconnect(id));
         let due = |c: &&Connection| c.node.is_some() && now >= c.next_ping;
         let ping_due: Vec<ConnectionId> =
             self.servers.connections.iter().filter(|(_, c)| due(c)).map(|(id, _)| *id).collect();
@@ -225,16 +228,16 @@ impl Client {
     /// Dials the next address if another connection is needed.
     fn dial(&mut self) {
         let now = self.now;
-        let all = self.config.strategy == Strategy::RoundRobinRequest;
-        let open = self.has_healthy_connection();
+        let dial_all = self.config.strategy == Strategy::RoundRobinRequest;
+        let connected = self.has_healthy_connection();
         let dialing = self.servers.connections.values().filter(|c| c.node.is_none()).count();
         // Attempts are staggered, and the first server to respond is used.
-        let wanted = if open { all && dialing == 0 } else { dialing < DIALING_MAX };
+        let wanted = if connected { dial_all && dialing == 0 } else { dialing < DIALING_MAX };
         let backing_off = self.refused.is_some() && now < self.servers.redial_at;
         if backing_off || !wanted || (now < self.servers.next_dial && dialing > 0) {
             return;
         }
-        let Some(address) = self.next_address(open) else { return };
+        let Some(address) = self.next_address(connected) else { return };
         self.servers.last_connection_id += 1;
         self.servers.dial_count += 1;
         let id = ConnectionId(self.servers.last_connection_id);
@@ -285,23 +288,23 @@ impl Client {
         addresses.retain(|address| target(address).is_none_or(|t| now >= t.not_before));
         let rank = |address: &SocketAddr| {
             let failures = target(address).map_or(0, |t| t.failures);
-            let turn = target(address).map_or(0, |t| t.last_dial);
-            if self.servers.dial_count.saturating_sub(turn) > max_skips {
-                return (false, false, false, false, false, turn);
+            let last_dial = target(address).map_or(0, |t| t.last_dial);
+            if self.servers.dial_count.saturating_sub(last_dial) > max_skips {
+                return (false, false, false, false, false, last_dial);
             }
             let online =
                 self.layout.servers.iter().all(|s| s.address != Some(*address) || s.is_online);
             // Degraded servers rank last, even after unreachable ones. Otherwise the client could
             // alternate between two of them forever.
             let degraded = target(address).is_some_and(|t| t.degraded);
-            (true, degraded, !self.is_local(*address), !online, failures > 0, turn)
+            (true, degraded, !self.is_local(*address), !online, failures > 0, last_dial)
         };
         let best = addresses.iter().map(&rank).min()?;
-        let among: Vec<SocketAddr> =
+        let candidates: Vec<SocketAddr> =
             addresses.iter().copied().filter(|address| rank(address) == best).collect();
         // Break ties randomly, so that clients that start together spread over the servers.
-        let which = self.random_below(among.len());
-        among.get(which).copied()
+        let pick = self.random_below(candidates.len());
+        candidates.get(pick).copied()
     }
 
     /// Records activity on a connection. Returns `false` if the connection is unknown.
@@ -317,11 +320,11 @@ impl Client {
     pub(super) fn on_progress(&mut self, id: ConnectionId) {
         let now = self.now;
         let Some(connection) = self.servers.connections.get_mut(&id) else { return };
-        let took = now.since(std::mem::replace(&mut connection.last_heard, now));
-        if let Some((_, by)) = &mut connection.abandoned {
-            *by = *by + took;
+        let elapsed = now.since(std::mem::replace(&mut connection.last_heard, now));
+        if let Some((_, deadline)) = &mut connection.abandoned {
+            *deadline = *deadline + elapsed;
         }
-        self.requests.extend_deadlines(id, took);
+        self.requests.extend_deadlines(id, elapsed);
     }
 
     /// Handles a server's welcome message.
@@ -433,19 +436,20 @@ impl Client {
         connection.layout.clone_from(&layout);
         let current =
             self.servers.current.and_then(|current| self.servers.connections.get(&current));
-        let counts = current.and_then(|current| current.layout.cluster);
-        if counts.is_none_or(|cluster| layout.cluster == Some(cluster)) {
+        let current_cluster = current.and_then(|current| current.layout.cluster);
+        if current_cluster.is_none_or(|cluster| layout.cluster == Some(cluster)) {
             self.merge_layout(layout);
         }
     }
 
     /// Whether a response came from a server's configuration rather than from a shard, and that
     /// configuration is older than the client's layout.
-    pub(super) fn is_behind(&self, id: ConnectionId, of: Option<ShardId>) -> bool {
-        let own = &self.layout;
-        let is_older =
-            |c: &Connection| c.layout.cluster == own.cluster && c.layout.version < own.version;
-        of.is_none() && self.servers.connections.get(&id).is_some_and(is_older)
+    pub(super) fn is_behind(&self, id: ConnectionId, shard: Option<ShardId>) -> bool {
+        let layout = &self.layout;
+        let is_older = |c: &Connection| {
+            c.layout.cluster == layout.cluster && c.layout.version < layout.version
+        };
+        shard.is_none() && self.servers.connections.get(&id).is_some_and(is_older)
     }
 
     fn merge_layout(&mut self, layout: Layout) {
@@ -509,22 +513,22 @@ impl Client {
     /// When connection maintenance is next due.
     pub(super) fn connections_due(&self) -> Option<Time> {
         let silence = self.config.idle_timeout;
-        let each = self.servers.connections.values().map(|connection| {
+        let timers = self.servers.connections.values().map(|connection| {
             let silent = connection.last_heard.max(connection.dialed_at) + silence;
             if connection.node.is_some() { silent.min(connection.next_ping) } else { silent }
         });
         let backing_off = self.refused.is_some() && self.servers.redial_at > self.now;
-        let wants = !backing_off
+        let wants_dial = !backing_off
             && (!self.has_healthy_connection()
                 || self.config.strategy == Strategy::RoundRobinRequest);
         let dialing = self.servers.connections.values().any(|c| c.node.is_none());
         // The next time at which an address leaves its backoff, or the stagger delay of a pending
         // dial ends.
-        let again = self.servers.targets.values().map(|target| target.not_before);
-        let again = again.filter(|at| *at > self.now).min();
+        let retry = self.servers.targets.values().map(|target| target.not_before);
+        let retry = retry.filter(|at| *at > self.now).min();
         let next = (dialing && !self.has_healthy_connection()).then_some(self.servers.next_dial);
-        let dial = next.filter(|at| *at > self.now).into_iter().chain(again).min();
-        let again = backing_off.then_some(self.servers.redial_at);
-        each.chain(dial.filter(|_| wants)).chain(again).min()
+        let dial = next.filter(|at| *at > self.now).into_iter().chain(retry).min();
+        let retry = backing_off.then_some(self.servers.redial_at);
+        timers.chain(dial.filter(|_| wants_dial)).chain(retry).min()
     }
 }

@@ -65,8 +65,8 @@ impl Session {
     }
 
     /// Starts using a newly opened session.
-    pub(super) fn opened(&mut self, of: ShardId, session: SessionId, now: Time) {
-        (self.open, self.last_used) = (Some((of, session)), now);
+    pub(super) fn opened(&mut self, shard: ShardId, session: SessionId, now: Time) {
+        (self.open, self.last_used) = (Some((shard, session)), now);
         (self.last_sequence, self.acknowledged) = (0, 0);
         self.completed.clear();
         self.opening = false;
@@ -75,8 +75,8 @@ impl Session {
     /// Closes `session` if it is the current one. Returns whether it was, and no request had
     /// completed in it.
     pub(super) fn expired(&mut self, session: SessionKey) -> bool {
-        let was = self.open.take_if(|known| *known == session).is_some();
-        was && self.acknowledged == 0 && self.completed.is_empty()
+        let was_open = self.open.take_if(|known| *known == session).is_some();
+        was_open && self.acknowledged == 0 && self.completed.is_empty()
     }
 
     /// Allocates a sequence number. Returns `None` if the session is not open or too many are
@@ -105,12 +105,12 @@ impl Session {
     /// is closed and may be reopened now. Waking more would only requeue them; waking fewer could
     /// strand some.
     pub(super) fn take_runnable(&mut self, now: Time) -> Vec<TicketId> {
-        let next = match self.open {
+        let count = match self.open {
             Some(_) => self.free_slots(),
             None if self.opening || now < self.not_before => 0,
             None => self.waiting.len(),
         };
-        self.waiting.drain(..next.min(self.waiting.len())).collect()
+        self.waiting.drain(..count.min(self.waiting.len())).collect()
     }
 
     /// Builds the idempotency key for a write. Returns `None` if `session` has been closed or
@@ -142,6 +142,6 @@ impl Session {
 /// The highest log position of a shard that the client has observed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SeenPosition {
-    pub(super) of: ShardId,
+    pub(super) shard: ShardId,
     pub(super) at: crate::engine::Position,
 }

@@ -36,8 +36,13 @@ pub(super) fn transaction_result(reply: Reply) -> ClientResult {
 
 impl Requests {
     /// Tracks a `Begin` request that was abandoned in flight.
-    pub(super) fn track_orphan(&mut self, number: u64, connection: ConnectionId, of: &ShardKey) {
-        self.orphans.insert(number, (connection, of.clone()));
+    pub(super) fn track_orphan(
+        &mut self,
+        wire_id: u64,
+        connection: ConnectionId,
+        shard: &ShardKey,
+    ) {
+        self.orphans.insert(wire_id, (connection, shard.clone()));
         if self.orphans.len() > ORPHANS_MAX {
             self.orphans.pop_first();
         }
@@ -60,27 +65,27 @@ impl Client {
     }
 
     /// Handles the reply to an abandoned request. If it began a transaction, rolls that back.
-    pub(super) fn on_orphan(&mut self, connection: ConnectionId, number: u64, reply: &Reply) {
-        let known = self.requests.orphans.get(&number);
-        if known.is_none_or(|(over, _)| *over != connection) {
+    pub(super) fn on_orphan(&mut self, connection: ConnectionId, wire_id: u64, reply: &Reply) {
+        let known = self.requests.orphans.get(&wire_id);
+        if known.is_none_or(|(conn, _)| *conn != connection) {
             return;
         }
-        let of = self.requests.orphans.remove(&number).map(|(_, of)| of);
-        if let (Some(of), Reply::Began { transaction }) = (of, reply) {
+        let shard = self.requests.orphans.remove(&wire_id).map(|(_, shard)| shard);
+        if let (Some(shard), Reply::Began { transaction }) = (shard, reply) {
             sometimes!(OrphanRolledBack);
-            self.abandon(of, *transaction);
+            self.abandon(shard, *transaction);
         }
     }
 
     /// Sends a rollback if a server is reachable, without waiting for the response.
-    fn abandon(&mut self, (database, shard): ShardKey, of: TransactionId) {
+    fn abandon(&mut self, (database, shard): ShardKey, txn: TransactionId) {
         let Some(connection) = self.choose(None) else { return };
         let message = ToServer::Sql {
             id: self.requests.next_wire_id(),
             database,
             shard,
             transaction: Transaction::default(),
-            kind: SqlKind::Rollback(of),
+            kind: SqlKind::Rollback(txn),
             timeout_ms: ROLLBACK_TIMEOUT_MS,
         };
         self.out.push_back(Output::Send(connection, message));

@@ -39,20 +39,24 @@ use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
 
 impl ShardBootstrap {
-    pub(super) fn new(voters: BTreeSet<NodeId>, tie_breaker: NodeId, at: ConfigVersion) -> Self {
+    pub(super) fn new(
+        voters: BTreeSet<NodeId>,
+        tie_breaker: NodeId,
+        version: ConfigVersion,
+    ) -> Self {
         assert!(voters.contains(&tie_breaker), "the tie-breaker is one of the voters");
         let incoming = VoterSet { voters: voters.clone(), tie_breaker: Some(tie_breaker) };
-        let first = Membership { incoming, version: at, ..Membership::default() };
+        let first = Membership { incoming, version, ..Membership::default() };
         Self { first, pending_voters: voters, led: false, origin: None }
     }
 
     /// Removes the pending voters that lost their placement, unless the log could not start without
     /// them.
     fn remove_unplaced(&mut self, placed: &BTreeSet<NodeId>) {
-        let gone: Vec<NodeId> = self.pending_voters.difference(placed).copied().collect();
-        for node in gone {
-            let rest = |id: NodeId| id != node && self.pending_voters.contains(&id);
-            if self.led || Quorum::of(&self.first).is_met(rest) {
+        let unplaced: Vec<NodeId> = self.pending_voters.difference(placed).copied().collect();
+        for node in unplaced {
+            let remains = |id: NodeId| id != node && self.pending_voters.contains(&id);
+            if self.led || Quorum::of(&self.first).is_met(remains) {
                 self.pending_voters.remove(&node);
             }
         }

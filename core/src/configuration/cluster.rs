@@ -151,8 +151,9 @@ impl Configuration {
     #[must_use]
     pub fn data_centers_of(&self, server: &str) -> Vec<String> {
         let all = self.databases.values().flat_map(|database| &database.settings.data_centers);
-        let of = all.filter(|(_, names)| names.iter().any(|name| name == server));
-        let centers: std::collections::BTreeSet<&String> = of.map(|(center, _)| center).collect();
+        let listing = all.filter(|(_, names)| names.iter().any(|name| name == server));
+        let centers: std::collections::BTreeSet<&String> =
+            listing.map(|(center, _)| center).collect();
         centers.into_iter().cloned().collect()
     }
 

@@ -353,11 +353,11 @@ impl Applied {
     }
 }
 
-pub(super) fn change<T: PartialEq>(place: &mut T, value: T) -> Applied {
-    if *place == value {
+pub(super) fn change<T: PartialEq>(field: &mut T, value: T) -> Applied {
+    if *field == value {
         return Applied::Unchanged;
     }
-    *place = value;
+    *field = value;
     Applied::Changed
 }
 

@@ -116,8 +116,8 @@ fn build_and_store(
     validation: Validation,
 ) -> Result<Applied, Rejection> {
     let built = build_database(config, name, database, rules, validation);
-    let (database, last) = built.map_err(|mut problems| problems.swap_remove(0))?;
-    store_database(config, name, database, last)
+    let (database, last_log) = built.map_err(|mut problems| problems.swap_remove(0))?;
+    store_database(config, name, database, last_log)
 }
 
 /// Builds the shards of `database` from `rules`. Returns it with the highest log id in use, or a
@@ -139,17 +139,18 @@ pub(super) fn build_database(
     }
     let inherited = ShardRules::default();
     let mut shards = BTreeMap::new();
-    let mut last = config.last_log;
+    let mut last_log = config.last_log;
     for shard in names {
-        let own = rules.shards.get(&shard).unwrap_or(&inherited);
+        let shard_rules = rules.shards.get(&shard).unwrap_or(&inherited);
         let before = database.shards.get(&shard).map(Arc::as_ref);
         let others = shards.keys().chain(database.shards.keys());
-        let named = if before.is_none() { check_new_shard(name, &shard, others) } else { Ok(()) };
-        let log = before.map_or_else(|| last.next(), |before| before.log);
-        let site = ShardBuilder { config, name, database: &database, validation };
-        match named.and_then(|()| site.build(&shard, own, before, log)) {
+        let name_check =
+            if before.is_none() { check_new_shard(name, &shard, others) } else { Ok(()) };
+        let log = before.map_or_else(|| last_log.next(), |before| before.log);
+        let builder = ShardBuilder { config, name, database: &database, validation };
+        match name_check.and_then(|()| builder.build(&shard, shard_rules, before, log)) {
             Ok(built) => {
-                last = last.max(log);
+                last_log = last_log.max(log);
                 shards.insert(shard, Arc::new(built));
             }
             Err(problem) if problems.contains(&problem) => {}
@@ -160,7 +161,7 @@ pub(super) fn build_database(
         return Err(problems);
     }
     database.shards = shards;
-    Ok((database, last))
+    Ok((database, last_log))
 }
 
 /// Stores `database` in the configuration and reports whether anything changed.

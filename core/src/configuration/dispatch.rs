@@ -48,8 +48,8 @@ pub fn apply(
     };
     if applied == Applied::Changed {
         config.version = config.version.next();
-        let online = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
-        config.expect_met = config.expect_met || online >= config.defaults.expect;
+        let count = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
+        config.expect_met = config.expect_met || count >= config.defaults.expect;
     }
     Ok(applied)
 }

@@ -56,17 +56,17 @@ impl Configuration {
     /// Whether `databases` describes exactly this cluster's databases, ignoring the new ids.
     #[must_use]
     pub fn matches_import(&self, databases: &[ImportedDatabase]) -> bool {
-        let as_here =
-            databases.iter().map(|it| ImportedDatabase { id: it.source_id, ..it.clone() });
-        self.databases_for_import().into_iter().eq(as_here)
+        let expected =
+            databases.iter().map(|db| ImportedDatabase { id: db.source_id, ..db.clone() });
+        self.databases_for_import().into_iter().eq(expected)
     }
 
     /// The cluster's only server, if there is just one and it has a copy of every shard.
     #[must_use]
     pub fn sole_server(&self) -> Option<(NodeId, &Server)> {
         let (id, server) = self.servers.iter().next().filter(|_| self.servers.len() == 1)?;
-        let whole = self.shards().all(|shard| shard.shard.copies.contains_key(id));
-        whole.then_some((*id, server))
+        let has_all = self.shards().all(|shard| shard.shard.copies.contains_key(id));
+        has_all.then_some((*id, server))
     }
 
     /// The source cluster and reservation that hold a database name, if any.
@@ -87,11 +87,11 @@ impl Configuration {
     /// An upper bound on the encoded size after all reserved imports have completed. Commands that
     /// grow the configuration must leave room for them.
     pub(super) fn encoded_bytes_with_reserved(&self) -> usize {
-        let now = self.encoded_bytes();
+        let current = self.encoded_bytes();
         if self.reservations.is_empty() {
-            return now;
+            return current;
         }
-        now.max(self.with_imports_completed().encoded_bytes())
+        current.max(self.with_imports_completed().encoded_bytes())
     }
 
     fn with_imports_completed(&self) -> Self {
@@ -177,12 +177,12 @@ pub(super) fn check_server_capacity(
 ) -> Result<(), Rejection> {
     // A node that joins from the source without databases also ends the reservation, so it may use
     // the slot.
-    let is_its_own = |cluster: &ClusterId, reservation: &ImportReservation| {
-        from.is_some_and(|(from, was)| {
-            from == *cluster && was.is_none_or(|was| was == reservation.importer)
+    let is_own = |cluster: &ClusterId, reservation: &ImportReservation| {
+        from.is_some_and(|(from, old_id)| {
+            from == *cluster && old_id.is_none_or(|old_id| old_id == reservation.importer)
         })
     };
-    let others = config.reservations.iter().filter(|(cluster, r)| !is_its_own(cluster, r)).count();
+    let others = config.reservations.iter().filter(|(cluster, r)| !is_own(cluster, r)).count();
     let max = Configuration::SERVERS_MAX;
     if config.servers.len() + others >= max { Err(Rejection::ClusterFull { max }) } else { Ok(()) }
 }
@@ -225,14 +225,14 @@ fn simulate_import(
 
 /// A server entry for the importer, with the longest encoding for every unknown value.
 fn placeholder_server(config: &Configuration, reservation: &ImportReservation) -> Server {
-    let far = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
+    let addr = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
     let protocol = Protocol(u16::MAX);
     Server {
         name: reservation.name.clone(),
         role: Role::Master,
         registration: Registration::Static,
         status: ServerStatus::Online,
-        addresses: Addresses { node: far, client: Some(far), http: Some(far) },
+        addresses: Addresses { node: addr, client: Some(addr), http: Some(addr) },
         joined: config.version.next(),
         incarnation: Some(Incarnation { number: u64::MAX, nonce: u64::MAX, protocol }),
         replaces: None,
@@ -355,18 +355,18 @@ pub(super) fn ensure_placement(
     shards: &BTreeMap<String, LogId>,
     name: &str,
 ) {
-    let own = PlacementRule::Server(name.to_owned());
+    let rule = PlacementRule::Server(name.to_owned());
     let placed = |places: &[PlacementRule]| {
-        places.contains(&own) || places.contains(&PlacementRule::NewNode)
+        places.contains(&rule) || places.contains(&PlacementRule::NewNode)
     };
     for shard in shards.keys() {
-        let of_all = placed(&rules.settings.placements);
+        let by_default = placed(&rules.settings.placements);
         let shard_rules = rules.shards.entry(shard.clone()).or_default();
         match &mut shard_rules.placements {
-            Some(places) if !placed(places) => places.insert(0, own.clone()),
-            None if !of_all => {
+            Some(places) if !placed(places) => places.insert(0, rule.clone()),
+            None if !by_default => {
                 let mut places = rules.settings.placements.clone();
-                places.insert(0, own.clone());
+                places.insert(0, rule.clone());
                 shard_rules.owner =
                     shard_rules.owner.take().or_else(|| rules.settings.owner.clone());
                 shard_rules.placements = Some(places);

@@ -14,8 +14,8 @@ pub(super) fn absorb(config: &mut Configuration, cluster: ClusterId) -> Result<A
     if cluster == config.cluster || config.absorbed.contains_key(&cluster) {
         return Ok(Applied::Unchanged);
     }
-    let kept = config.absorbed.values().filter(|state| **state != Absorption::Done).count();
-    if kept >= Configuration::ABSORBED_MAX {
+    let unevictable = config.absorbed.values().filter(|state| **state != Absorption::Done).count();
+    if unevictable >= Configuration::ABSORBED_MAX {
         return Err(Rejection::ClusterFull { max: Configuration::ABSORBED_MAX });
     }
     config.absorbed.insert(cluster, Absorption::Offered);
@@ -29,10 +29,10 @@ fn prune_absorbed(config: &mut Configuration, newest: ClusterId) {
     if config.absorbed.len() <= Configuration::ABSORBED_MAX {
         return;
     }
-    let over = |(id, state): &(&ClusterId, &Absorption)| {
+    let evictable = |(id, state): &(&ClusterId, &Absorption)| {
         **state == Absorption::Done && **id != newest && !config.reservations.contains_key(id)
     };
-    let victim = config.absorbed.iter().find(over).map_or(newest, |(id, _)| *id);
+    let victim = config.absorbed.iter().find(evictable).map_or(newest, |(id, _)| *id);
     config.absorbed.remove(&victim);
 }
 

@@ -78,11 +78,11 @@ impl fmt::Display for ShardChange {
 /// recreated appears as both dropped and added.
 #[must_use]
 pub fn placement_changes(before: &Configuration, after: &Configuration) -> Vec<ShardChange> {
-    let same = |shard: ShardRef<'_>, config: &Configuration| {
+    let exists_in = |shard: ShardRef<'_>, config: &Configuration| {
         let other = config.shard(shard.database_name, shard.name);
         other.is_some_and(|other| other.shard.log == shard.shard.log)
     };
-    let dropped = before.shards().filter(|shard| !same(*shard, after));
+    let dropped = before.shards().filter(|shard| !exists_in(*shard, after));
     let mut all: Vec<(LogId, ShardChange)> =
         dropped.map(|shard| (shard.shard.log, moves(Some(shard), None))).collect();
     for shard in after.shards() {
@@ -110,7 +110,7 @@ pub fn preview(
 }
 
 fn moves(before: Option<ShardRef<'_>>, after: Option<ShardRef<'_>>) -> ShardChange {
-    let (any, presence) = match (before, after) {
+    let (subject, presence) = match (before, after) {
         (Some(_), Some(after)) => (after, ShardPresence::Kept),
         (None, Some(after)) => (after, ShardPresence::Added),
         (Some(before), None) => (before, ShardPresence::Dropped),
@@ -131,8 +131,8 @@ fn moves(before: Option<ShardRef<'_>>, after: Option<ShardRef<'_>>) -> ShardChan
         shard.preferred_owner().map(|owner| shard.config.name_of(owner))
     };
     ShardChange {
-        database: any.database_name.to_owned(),
-        shard: any.name.to_owned(),
+        database: subject.database_name.to_owned(),
+        shard: subject.name.to_owned(),
         presence,
         gains: without(after, ids(before)),
         loses: without(before, ids(after)),

@@ -97,7 +97,7 @@ impl<'a> ShardRef<'a> {
     /// the shard without an owner.
     #[must_use]
     pub fn is_last_online_master(self, node: NodeId) -> bool {
-        let online = |of: NodeId| self.shard.copies.get(&of) == Some(&CopyStatus::Online);
+        let online = |id: NodeId| self.shard.copies.get(&id) == Some(&CopyStatus::Online);
         online(node) && !self.masters().any(|(other, _)| other != node && online(other))
     }
 
@@ -156,10 +156,10 @@ impl<'a> ShardRef<'a> {
         };
         let preferred = self.shard.owner.as_deref().and_then(by_name).into_iter().chain(first);
         let slots = &self.config.owner_slots;
-        let in_turn = rotation::order(self.shard.log.previous().0, slots.len());
-        let in_turn = in_turn.into_iter().filter_map(|slot| slots.get(slot).copied());
+        let rotated = rotation::order(self.shard.log.previous().0, slots.len());
+        let rotated = rotated.into_iter().filter_map(|slot| slots.get(slot).copied());
         let order: Vec<NodeId> =
-            preferred.chain(in_turn).filter(|id| eligible.remove(id)).collect();
+            preferred.chain(rotated).filter(|id| eligible.remove(id)).collect();
         assert!(eligible.is_empty(), "every server must have an owner slot");
         order
     }

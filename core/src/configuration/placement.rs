@@ -106,9 +106,9 @@ fn assign_owner_slot(config: &mut Configuration, node: NodeId, replaces: Option<
     if config.owner_slots.contains(&node) {
         return;
     }
-    let of_old = config.owner_slots.iter().position(|id| Some(*id) == replaces);
+    let inherited = config.owner_slots.iter().position(|id| Some(*id) == replaces);
     let free = || config.owner_slots.iter().position(|id| !config.servers.contains_key(id));
-    match of_old.or_else(free) {
+    match inherited.or_else(free) {
         Some(slot) => config.owner_slots[slot] = node,
         None => config.owner_slots.push(node),
     }

@@ -574,7 +574,7 @@ impl Rejection {
 /// [`Rejection::BadName`] unless the name is 1 to 64 ASCII letters, digits, `-` and `_`. Dots are
 /// excluded because OrientDB handles them inconsistently in node names.
 pub fn check_server_name(name: &str) -> Result<(), Rejection> {
-    let fits = (1..=64).contains(&name.len())
+    let valid = (1..=64).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
-    if fits { Ok(()) } else { Err(Rejection::BadName { name: name.chars().take(80).collect() }) }
+    if valid { Ok(()) } else { Err(Rejection::BadName { name: name.chars().take(80).collect() }) }
 }

@@ -8,19 +8,19 @@
 
 /// The preference order of `count` slots for log `number`: a permutation of `0..count`.
 pub(super) fn order(number: u64, count: usize) -> Vec<usize> {
-    let mut left: Vec<usize> = (0..count).collect();
+    let mut unused: Vec<usize> = (0..count).collect();
     let mut order = Vec::with_capacity(count);
     let mut rank = number;
-    while !left.is_empty() {
-        let (slot, within) = turn(rank, left.len());
-        order.push(left.remove(slot));
+    while !unused.is_empty() {
+        let (slot, within) = first_slot(rank, unused.len());
+        order.push(unused.remove(slot));
         rank = within;
     }
     order
 }
 
 /// The first slot for `number`, and how many smaller numbers have the same first slot.
-fn turn(number: u64, count: usize) -> (usize, u64) {
+fn first_slot(number: u64, count: usize) -> (usize, u64) {
     let (mut slot, mut rank) = (0, number);
     for (newest, size) in (1..count).zip(2u64..) {
         // The newest slot takes one in every `size` turns of each earlier slot. The offset differs
@@ -52,9 +52,9 @@ mod tests {
     }
 
     fn spread(shares: &[usize], skipped: &[usize]) -> usize {
-        let of =
+        let counts =
             || shares.iter().enumerate().filter(|(s, _)| !skipped.contains(s)).map(|(_, n)| *n);
-        of().max().unwrap() - of().min().unwrap()
+        counts().max().unwrap() - counts().min().unwrap()
     }
 
     #[test]
@@ -71,13 +71,14 @@ mod tests {
 
     #[test]
     fn logs_are_spread_evenly_even_when_a_slot_is_skipped() {
-        for (count, apart, apart_skipped) in [(2, 1, 0), (3, 1, 2), (4, 2, 3), (5, 2, 3), (7, 3, 4)]
+        for (count, max_gap, max_gap_skip) in
+            [(2, 1, 0), (3, 1, 2), (4, 2, 3), (5, 2, 3), (7, 3, 4)]
         {
             for logs in 1..400 {
-                assert!(spread(&shares(logs, count, &[]), &[]) <= apart, "{count} {logs}");
+                assert!(spread(&shares(logs, count, &[]), &[]) <= max_gap, "{count} {logs}");
                 let skipped = [0];
                 let shares = shares(logs, count, &skipped);
-                assert!(spread(&shares, &skipped) <= apart_skipped, "{count} {logs}");
+                assert!(spread(&shares, &skipped) <= max_gap_skip, "{count} {logs}");
             }
         }
     }

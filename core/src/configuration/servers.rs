@@ -24,12 +24,12 @@ pub(super) fn join(
     let holder = config.by_name(name).map(|(id, s)| (id, s.status, s.addresses.node));
     let replaces = match holder {
         Some((id, _, _)) if id == node => None,
-        Some((_, ServerStatus::Online, at)) => {
-            return Err(Rejection::DuplicateName { name: name.to_owned(), holder: at });
+        Some((_, ServerStatus::Online, addr)) => {
+            return Err(Rejection::DuplicateName { name: name.to_owned(), holder: addr });
         }
         // An existing server cannot take another's name by renaming itself.
-        Some((_, ServerStatus::Away, at)) if config.servers.contains_key(&node) => {
-            return Err(Rejection::DuplicateName { name: name.to_owned(), holder: at });
+        Some((_, ServerStatus::Away, addr)) if config.servers.contains_key(&node) => {
+            return Err(Rejection::DuplicateName { name: name.to_owned(), holder: addr });
         }
         // A wiped server returns under its old name with a new id, and replaces the old entry
         // atomically.
@@ -46,7 +46,7 @@ pub(super) fn join(
         // The importer reached a cluster other than the one that holds its reservation.
         return Err(Rejection::NotReserved { cluster: other });
     }
-    let done = match from {
+    let absorbed = match from {
         Some((other, importer_id)) => {
             if importer_id.is_none() {
                 // The source dissolved without databases, so its reservation is obsolete.
@@ -61,12 +61,12 @@ pub(super) fn join(
         let before = known.name.clone();
         let renamed = change(&mut known.name, name.to_owned());
         let moved = change(&mut known.addresses, addresses);
-        let back = change(&mut known.status, ServerStatus::Online);
-        let back = back.or(record_incarnation(known, incarnation));
+        let returned = change(&mut known.status, ServerStatus::Online);
+        let returned = returned.or(record_incarnation(known, incarnation));
         if renamed == Applied::Changed {
             placement::rename(config, &before, name);
         }
-        return Ok(done.or(renamed).or(moved).or(back));
+        return Ok(absorbed.or(renamed).or(moved).or(returned));
     }
     config.expelled.remove(&node);
     let before = config.departed.remove(&node).map(|(_, incarnation)| incarnation);
@@ -82,8 +82,8 @@ pub(super) fn join(
         Server { name, role, registration, status, addresses, joined, incarnation, replaces };
     config.servers.insert(node, server);
     placement::add_server(config, node, replaces);
-    if let Some((other, Some(was))) = from {
-        import::complete_import(config, other, was, node)?;
+    if let Some((other, Some(old_id))) = from {
+        import::complete_import(config, other, old_id, node)?;
     }
     Ok(Applied::Changed)
 }
@@ -106,8 +106,8 @@ pub(super) fn set_status(
         if faults::active(Fault::StaticOwnerReassigned) {
             let name = config.servers.get(&node).map(|server| server.name.clone());
             placement::change_shards(config, |shard| {
-                let mine = name.is_some() && shard.owner == name;
-                mine.then(|| super::Shard { owner: None, ..shard.clone() })
+                let is_owner = name.is_some() && shard.owner == name;
+                is_owner.then(|| super::Shard { owner: None, ..shard.clone() })
             });
         }
     }
@@ -157,10 +157,10 @@ pub(super) fn set_role(
         check_quorums_remain(config, node)?;
     }
     let server = server_mut(config, node)?;
-    let done = change(&mut server.role, role);
+    let changed = change(&mut server.role, role);
     let server = server.clone();
     if role == Role::Replica {
-        return Ok(done);
+        return Ok(changed);
     }
     let mut promoted = Applied::Unchanged;
     for database in config.databases.values_mut() {
@@ -170,7 +170,7 @@ pub(super) fn set_role(
             promoted = Applied::Changed;
         }
     }
-    Ok(done.or(promoted))
+    Ok(changed.or(promoted))
 }
 
 fn check_master_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
@@ -203,7 +203,7 @@ impl Configuration {
         match command {
             ConfigCommand::Operator { node, change: OperatorChange::Remove, .. } => {
                 let alone = |shard: &ShardRef<'_>| {
-                    shard.shard.copies.contains_key(node) && shard.holders().all(|of| of == *node)
+                    shard.shard.copies.contains_key(node) && shard.holders().all(|id| id == *node)
                 };
                 self.shards().find(alone).map_or(Ok(()), |shard| Err(last_copy(shard, *node)))
             }
@@ -235,11 +235,11 @@ fn check_master_copy_remains(config: &Configuration, node: NodeId) -> Result<(),
             return Err(last_copy(shard, node));
         }
         let is_master = shard.masters().any(|(id, _)| id == node);
-        let Some(own) = shard.shard.copies.get(&node).filter(|_| is_master) else { continue };
+        let Some(status) = shard.shard.copies.get(&node).filter(|_| is_master) else { continue };
         let mut others = shard.masters().filter(|(id, _)| *id != node).peekable();
         let alone = others.peek().is_none();
-        let whole = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_complete());
-        if (own.is_complete() || alone) && !others.any(|(id, _)| whole(&id)) {
+        let complete = |id: &NodeId| shard.shard.copies.get(id).is_some_and(|c| c.is_complete());
+        if (status.is_complete() || alone) && !others.any(|(id, _)| complete(&id)) {
             return Err(last_copy(shard, node));
         }
     }
@@ -297,10 +297,10 @@ fn remove_entry(config: &mut Configuration, node: NodeId) -> Option<Server> {
     Some(server)
 }
 
-fn forget_oldest<T>(of: &mut BTreeMap<NodeId, T>, max: usize, at: impl Fn(&T) -> ConfigVersion) {
-    if of.len() > max
-        && let Some((_, oldest)) = of.iter().map(|(id, value)| (at(value), *id)).min()
+fn forget_oldest<T>(map: &mut BTreeMap<NodeId, T>, max: usize, key: impl Fn(&T) -> ConfigVersion) {
+    if map.len() > max
+        && let Some((_, oldest)) = map.iter().map(|(id, value)| (key(value), *id)).min()
     {
-        of.remove(&oldest);
+        map.remove(&oldest);
     }
 }

@@ -14,10 +14,10 @@ use super::user::{AccessToken, PasswordHash, User, UserChange, UserRole};
 /// # Errors
 /// [`Rejection::BadUserName`].
 pub fn check_user_name(name: &str) -> Result<(), Rejection> {
-    let fits = (1..=64).contains(&name.len())
+    let valid = (1..=64).contains(&name.len())
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
-    if fits {
+    if valid {
         Ok(())
     } else {
         Err(Rejection::BadUserName { name: name.chars().take(80).collect() })

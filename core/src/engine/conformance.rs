@@ -86,12 +86,12 @@ fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(1) }
 }
 
-fn one(sql: &str, args: &[Value]) -> Transaction {
+fn single(sql: &str, args: &[Value]) -> Transaction {
     Transaction { statements: vec![Statement::with(sql, args)] }
 }
 
 fn create() -> Transaction {
-    one("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[])
+    single("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[])
 }
 
 fn insert(key: i64, value: i64) -> Transaction {
@@ -99,7 +99,7 @@ fn insert(key: i64, value: i64) -> Transaction {
 }
 
 fn insert_value(key: i64, value: Value) -> Transaction {
-    one("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(key), value])
+    single("INSERT INTO t (k, v) VALUES (?, ?)", &[Value::Integer(key), value])
 }
 
 /// Inserts a row of 10,000 bytes.
@@ -107,12 +107,12 @@ fn large(key: i64) -> Transaction {
     insert_value(key, Value::Blob(vec![7; 10_000]))
 }
 
-fn add(key: i64, more: i64) -> Transaction {
-    one("UPDATE t SET v = v + ? WHERE k = ?", &[Value::Integer(more), Value::Integer(key)])
+fn add(key: i64, delta: i64) -> Transaction {
+    single("UPDATE t SET v = v + ? WHERE k = ?", &[Value::Integer(delta), Value::Integer(key)])
 }
 
-fn all() -> Transaction {
-    one("SELECT k, v FROM t ORDER BY k", &[])
+fn select_all() -> Transaction {
+    single("SELECT k, v FROM t ORDER BY k", &[])
 }
 
 fn expect_ok<T>(result: Result<T, Fault>) -> T {
@@ -149,7 +149,7 @@ fn filled<B: EngineHarness>(harness: &mut B) -> (B::Copy, Vec<Effect>) {
 }
 
 fn content<B: EngineHarness>(harness: &mut B, copy: &mut B::Copy) -> Vec<(i64, i64)> {
-    let (_, outcome) = harness.query(copy, &all());
+    let (_, outcome) = harness.query(copy, &select_all());
     let pairs = rows(&outcome)[0].rows.iter().map(|row| match row.as_slice() {
         [Value::Integer(key), Value::Integer(value)] => (*key, *value),
         other => panic!("{other:?}"),
@@ -159,9 +159,9 @@ fn content<B: EngineHarness>(harness: &mut B, copy: &mut B::Copy) -> Vec<(i64, i
 
 fn failed_transaction_rolls_back_alone<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
-    let mut twice = insert(4, 40);
-    twice.statements.extend(insert(1, 0).statements);
-    let ExecuteResult { outcomes, .. } = execute(&mut copy, &[insert(3, 30), twice, add(3, 1)]);
+    let mut duplicate = insert(4, 40);
+    duplicate.statements.extend(insert(1, 0).statements);
+    let ExecuteResult { outcomes, .. } = execute(&mut copy, &[insert(3, 30), duplicate, add(3, 1)]);
     rows(&outcomes[0]);
     let error = outcomes[1].as_ref().err();
     assert_eq!(error.map(|e| (e.kind, e.statement)), Some((SqlErrorKind::Constraint, 1)));
@@ -186,7 +186,7 @@ fn uncommitted_changes_are_invisible<B: EngineHarness>(harness: &mut B) {
 fn rollback_leaves_no_trace<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     let hash = expect_ok(copy.content_hash());
-    execute(&mut copy, &[add(1, 5), one("DROP TABLE t", &[])]);
+    execute(&mut copy, &[add(1, 5), single("DROP TABLE t", &[])]);
     expect_ok(copy.rollback());
     assert_eq!(expect_ok(copy.content_hash()), hash);
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
@@ -198,7 +198,7 @@ fn rollback_leaves_no_trace<B: EngineHarness>(harness: &mut B) {
 
 fn no_changes_leave_nothing_open<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
-    let nothing = [all(), add(7, 1), insert(1, 1)];
+    let nothing = [select_all(), add(7, 1), insert(1, 1)];
     let executed = execute(&mut copy, &nothing);
     assert_eq!(executed.outcomes.len(), 3);
     assert!(executed.effects.is_empty());
@@ -233,35 +233,39 @@ fn apply_matches_execute<B: EngineHarness>(harness: &mut B) {
     let (mut copy, mut log) = filled(harness);
     let more = [
         add(1, 7),
-        one("DELETE FROM t WHERE k = ?", &[Value::Integer(2)]),
-        one(
+        single("DELETE FROM t WHERE k = ?", &[Value::Integer(2)]),
+        single(
             "INSERT OR REPLACE INTO t (k, v) VALUES (?, ?)",
             &[Value::Integer(1), Value::Text("one".to_owned())],
         ),
         insert_value(5, Value::Blob(vec![0, 255])),
         insert_value(6, Value::Null),
         insert_value(7, Value::Real(0.5)),
-        one("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]),
-        one("DROP TABLE t", &[]),
+        single("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]),
+        single("DROP TABLE t", &[]),
         create(),
         insert(1, 1),
     ];
-    let mut each = harness.fresh();
-    expect_ok(each.apply(&log, &[]));
+    let mut stepwise = harness.fresh();
+    expect_ok(stepwise.apply(&log, &[]));
     for (index, transaction) in (4..).zip(more) {
         let effect = write(&mut copy, index, transaction);
-        expect_ok(each.apply(std::slice::from_ref(&effect), &[]));
-        assert_eq!(expect_ok(each.content_hash()), expect_ok(copy.content_hash()), "entry {index}");
+        expect_ok(stepwise.apply(std::slice::from_ref(&effect), &[]));
+        assert_eq!(
+            expect_ok(stepwise.content_hash()),
+            expect_ok(copy.content_hash()),
+            "entry {index}"
+        );
         log.push(effect);
     }
-    let mut together = harness.fresh();
-    expect_ok(together.apply(&log, &[]));
-    assert_eq!(expect_ok(together.content_hash()), expect_ok(copy.content_hash()));
-    assert_eq!(together.position(), copy.position());
+    let mut batched = harness.fresh();
+    expect_ok(batched.apply(&log, &[]));
+    assert_eq!(expect_ok(batched.content_hash()), expect_ok(copy.content_hash()));
+    assert_eq!(batched.position(), copy.position());
     // Swap roles: the copy that applied now executes, and vice versa.
-    let effect = write(&mut together, 30, insert(2, 2));
+    let effect = write(&mut batched, 30, insert(2, 2));
     expect_ok(copy.apply(&[effect], &[]));
-    assert_eq!(expect_ok(together.content_hash()), expect_ok(copy.content_hash()));
+    assert_eq!(expect_ok(batched.content_hash()), expect_ok(copy.content_hash()));
 }
 
 fn old_entries_are_skipped<B: EngineHarness>(harness: &mut B) {
@@ -326,7 +330,7 @@ fn effect_size_is_limited<B: EngineHarness>(harness: &mut B) {
     assert_eq!(kind, Some(SqlErrorKind::TooLarge));
     rows(&executed.outcomes[1]);
     expect_ok(copy.commit(at(5), &[]));
-    let (_, keys) = harness.query(&mut copy, &all());
+    let (_, keys) = harness.query(&mut copy, &select_all());
     let keys = rows(&keys)[0].rows.iter().map(|row| row[0].clone());
     assert!(keys.eq([1, 2, 3, 5].map(Value::Integer)));
     let limits = SqlLimits { batch_ms: 0, ..SqlLimits::default() };
@@ -349,13 +353,13 @@ fn caretaker_cannot_insert<B: EngineHarness>(harness: &mut B) {
 
 fn reader_cannot_write<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
-    for write in [insert(3, 30), add(1, 1), one("DROP TABLE t", &[])] {
+    for write in [insert(3, 30), add(1, 1), single("DROP TABLE t", &[])] {
         let (_, outcome) = harness.query(&mut copy, &write);
         let kind = outcome.as_ref().err().map(|error| error.kind);
         assert_eq!(kind, Some(SqlErrorKind::ReadOnly), "{write:?}: {outcome:?}");
     }
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
-    let (position, outcome) = harness.query(&mut copy, &one("SELECT v FROM nowhere", &[]));
+    let (position, outcome) = harness.query(&mut copy, &single("SELECT v FROM nowhere", &[]));
     assert_eq!(position, at(3));
     assert_eq!(outcome.err().map(|error| error.kind), Some(SqlErrorKind::Statement));
 }
@@ -467,7 +471,7 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
         if rng.next_u32() % 16 == 0 && unapplied.is_empty() {
             std::mem::swap(&mut copy, &mut other);
         }
-        let (position, outcome) = harness.query(&mut copy, &all());
+        let (position, outcome) = harness.query(&mut copy, &select_all());
         append(&mut line, &position);
         let brief = outcome.map_err(|error| error.kind);
         append(&mut line, &brief.map(|rows| rows.iter().map(summarize).collect::<Vec<_>>()));
@@ -493,13 +497,15 @@ fn random_transaction(rng: &mut ChaCha8Rng) -> Transaction {
             _ => Value::Integer(i64::from(rng.next_u32() % 100)),
         };
         let transaction = match rng.next_u32() % 16 {
-            0..=4 => one("INSERT INTO t (k, v) VALUES (?, ?)", &[key, value]),
-            5 | 6 => one("INSERT OR REPLACE INTO t (k, v) VALUES (?, ?)", &[key, value]),
-            7..=9 => one("UPDATE t SET v = ? WHERE k = ?", &[value, key]),
-            10 => one("UPDATE t SET v = ? WHERE k = ? AND v = ?", &[value, key, Value::Integer(7)]),
-            11 | 12 => one("DELETE FROM t WHERE k = ?", &[key]),
-            13 => one("SELECT v FROM t WHERE k = ?", &[key]),
-            14 => one("DROP TABLE t", &[]),
+            0..=4 => single("INSERT INTO t (k, v) VALUES (?, ?)", &[key, value]),
+            5 | 6 => single("INSERT OR REPLACE INTO t (k, v) VALUES (?, ?)", &[key, value]),
+            7..=9 => single("UPDATE t SET v = ? WHERE k = ?", &[value, key]),
+            10 => {
+                single("UPDATE t SET v = ? WHERE k = ? AND v = ?", &[value, key, Value::Integer(7)])
+            }
+            11 | 12 => single("DELETE FROM t WHERE k = ?", &[key]),
+            13 => single("SELECT v FROM t WHERE k = ?", &[key]),
+            14 => single("DROP TABLE t", &[]),
             _ => create(),
         };
         transaction.statements

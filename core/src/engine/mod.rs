@@ -126,7 +126,7 @@ impl Transaction {
                 }
         };
         let statement = |statement: &Statement| {
-            let named = statement.named.iter().map(|(name, given)| name.len() + value(given));
+            let named = statement.named.iter().map(|(name, arg)| name.len() + value(arg));
             let args = statement.args.iter().map(value);
             size_of::<Statement>() + statement.sql.len() + args.chain(named).sum::<usize>()
         };

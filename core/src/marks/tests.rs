@@ -17,16 +17,16 @@ impl Drop for Reaches {
 }
 
 /// Collects the mark names in all `reaches!` invocations under a directory.
-fn collect_declared_marks(directory: &Path, found: &mut Vec<String>) {
+fn collect_declared_marks(directory: &Path, declared: &mut Vec<String>) {
     for entry in fs::read_dir(directory).expect("the source directory is readable").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            collect_declared_marks(&path, found);
+            collect_declared_marks(&path, declared);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).expect("the source file is readable");
             for names in text.split("    reaches!(").skip(1).filter_map(|rest| rest.split_once(')'))
             {
-                found.extend(names.0.split(',').map(|name| name.trim().to_owned()));
+                declared.extend(names.0.split(',').map(|name| name.trim().to_owned()));
             }
         }
     }
@@ -34,10 +34,10 @@ fn collect_declared_marks(directory: &Path, found: &mut Vec<String>) {
 
 #[test]
 fn every_mark_has_a_scripted_test() {
-    let mut found = Vec::new();
-    collect_declared_marks(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
+    let mut declared = Vec::new();
+    collect_declared_marks(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut declared);
     let missed: Vec<String> = Mark::ALL.iter().map(|(mark, _)| format!("{mark:?}")).collect();
-    let missed: Vec<&String> = missed.iter().filter(|mark| !found.contains(mark)).collect();
+    let missed: Vec<&String> = missed.iter().filter(|mark| !declared.contains(mark)).collect();
     assert!(missed.is_empty(), "no test declares that it reaches {missed:?}");
 }
 

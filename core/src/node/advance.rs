@@ -52,14 +52,14 @@ impl Node {
     /// Computes until when cluster-level work can be skipped, if at all.
     fn update_idle_deadline(&mut self) {
         // In any other state, or without a leader, the passage of time alone can create work.
-        let settled = self.state == State::Member
+        let is_member = self.state == State::Member
             && self.identity.incarnation_durable()
             && self.identity.known_cluster().is_some();
-        let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
-        let stays = self.merge.dissolved.is_none()
+        let has_leader = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let stays = self.merge.stop_deadline.is_none()
             && !self.coordinator_inputs_changed()
             && !self.was_expelled();
-        let idle = settled && led && self.reported.has_quorum() && stays;
+        let idle = is_member && has_leader && self.reported.has_quorum() && stays;
         self.schedule.set_cluster_due(self.cluster_due(), idle);
     }
 
@@ -148,8 +148,8 @@ impl Node {
         debug_assert!(!idle || configuration.is_none(), "an idle node has configuration writes");
         let mut batches = Vec::from_iter(configuration);
         self.shards.shard_batches(self.now, &mut batches);
-        let nothing = batches.is_empty() && self.persist.is_empty();
-        if !nothing
+        let is_empty = batches.is_empty() && self.persist.is_empty();
+        if !is_empty
             && let Some((id, ops)) = self.persist.take(batches)
             && !self.stopped
         {
@@ -201,8 +201,8 @@ impl Node {
                 _ => {}
             }
         }
-        let machines = [self.coordinator.next(), self.requests.next(), self.merge.dissolved];
-        machines.into_iter().flatten().fold(due, Time::min)
+        let deadlines = [self.coordinator.next(), self.requests.next(), self.merge.stop_deadline];
+        deadlines.into_iter().flatten().fold(due, Time::min)
     }
 
     fn next_deadline(&self) -> Time {

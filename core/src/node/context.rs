@@ -46,12 +46,12 @@ impl<'a> View<'a> {
 
     /// See [`Node::latest_config`](super::Node::latest_config).
     pub(super) fn latest_config(&self) -> Option<&'a Arc<Configuration>> {
-        let own = self.cluster_config;
+        let applied = self.cluster_config;
         let newer = |relayed: &&Arc<Configuration>| {
             Some(relayed.cluster) == self.identity.cluster
-                && own.is_none_or(|own| own.version < relayed.version)
+                && applied.is_none_or(|applied| applied.version < relayed.version)
         };
-        self.relayed_config.filter(newer).or(own)
+        self.relayed_config.filter(newer).or(applied)
     }
 
     /// The version of the applied configuration; zero without one.
@@ -99,12 +99,12 @@ impl<'a> View<'a> {
 
     /// The peer-independent part of this node's hello.
     pub(super) fn hello(&self) -> Hello {
-        let known = self.identity.incarnations.len();
+        let count = self.identity.incarnations.len();
         let raft = self.raft;
         Hello {
             name: self.name(),
             incarnation: self.identity.incarnation(),
-            recent: self.identity.incarnations[known.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
+            recent: self.identity.incarnations[count.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
             remembered: None,
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
@@ -114,7 +114,7 @@ impl<'a> View<'a> {
     }
 
     /// The identity stored inside every copy of the shard.
-    pub(super) fn shard_name(&self, log: LogId) -> Option<CopyIdentity> {
+    pub(super) fn copy_identity(&self, log: LogId) -> Option<CopyIdentity> {
         self.latest_config().map(|config| CopyIdentity::new(config.origin, log))
     }
 }

@@ -10,7 +10,7 @@ use crate::storage::{Identity, StorageOp};
 #[derive(Debug)]
 pub(crate) struct LocalIdentity {
     identity: Identity,
-    start: Incarnation,
+    incarnation: Incarnation,
     /// Whether this incarnation is durable. The node contacts no peer before that.
     incarnation_durable: bool,
     /// Whether the cluster id in the identity is durable. It is not advertised before that.
@@ -21,8 +21,8 @@ impl LocalIdentity {
     /// Adds a new incarnation to the recovered identity.
     pub(super) fn new(mut identity: Identity, config: &NodeConfig, nonce: u64) -> Self {
         let number = identity.incarnations.last().map_or(0, |s| s.number).saturating_add(1);
-        let start = Incarnation { number, nonce, protocol: config.protocol };
-        identity.incarnations.push(start);
+        let incarnation = Incarnation { number, nonce, protocol: config.protocol };
+        identity.incarnations.push(incarnation);
         if identity.incarnations.len() > Identity::INCARNATIONS_MAX {
             identity.incarnations.remove(0);
         }
@@ -31,11 +31,11 @@ impl LocalIdentity {
             // Persist the name, so that a later start without one keeps it.
             identity.name.clone_from(&config.name);
         }
-        Self { identity, start, incarnation_durable: false, cluster_durable: member }
+        Self { identity, incarnation, incarnation_durable: false, cluster_durable: member }
     }
 
     pub(super) fn incarnation(&self) -> Incarnation {
-        self.start
+        self.incarnation
     }
 
     pub(super) fn incarnation_durable(&self) -> bool {

@@ -297,8 +297,8 @@ impl Node {
         let Some(link_state) = self.links.all.get_mut(&link) else { return };
         let packet = wire::decode_packet(bytes);
         // When emulating an older release, treat newer packets as undecodable.
-        let known = packet.ok().filter(|packet| packet.protocol() <= self.config.protocol);
-        let Some(packet) = known else {
+        let supported = packet.ok().filter(|packet| packet.protocol() <= self.config.protocol);
+        let Some(packet) = supported else {
             self.counters.packets_bad += 1;
             // An accepted peer may run a newer release. Keep the link, so that its other packets
             // are not lost.
@@ -340,9 +340,9 @@ impl Node {
             self.coordinator.schedule_now();
         }
         // An idle node skips the coordinator's tasks, so mark the cluster state dirty.
-        let configuration =
+        let is_config_log =
             matches!(&packet, Packet::Raft { log, .. } if *log == LogId::CONFIGURATION);
-        if configuration || !routine {
+        if is_config_log || !routine {
             self.schedule.mark_dirty();
         }
         let own_cluster = self.identity.cluster;

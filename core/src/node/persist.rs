@@ -40,7 +40,7 @@ struct InFlightBatch {
 
 #[derive(Default, Debug)]
 pub(super) struct PersistQueue {
-    next: PersistId,
+    last_id: PersistId,
     ops: Vec<StorageOp>,
     actions: Vec<AfterPersist>,
     in_flight: VecDeque<InFlightBatch>,
@@ -63,18 +63,18 @@ impl PersistQueue {
     pub(super) fn take(&mut self, logs: Vec<LogBatch>) -> Option<(PersistId, Vec<StorageOp>)> {
         let mut ops = std::mem::take(&mut self.ops);
         let mut tickets = Vec::with_capacity(logs.len());
-        for LogBatch { log, ticket, ops: of_log } in logs {
-            ops.extend(of_log);
+        for LogBatch { log, ticket, ops: log_ops } in logs {
+            ops.extend(log_ops);
             tickets.push((log, ticket));
         }
         if ops.is_empty() {
             return None;
         }
-        self.next = PersistId(self.next.0 + 1);
+        self.last_id = PersistId(self.last_id.0 + 1);
         let actions = std::mem::take(&mut self.actions);
         let commit = ops.iter().filter_map(config_commit_in).max().unwrap_or_default();
-        self.in_flight.push_back(InFlightBatch { id: self.next, commit, tickets, actions });
-        Some((self.next, ops))
+        self.in_flight.push_back(InFlightBatch { id: self.last_id, commit, tickets, actions });
+        Some((self.last_id, ops))
     }
 
     /// Completes batch `id`. Returns its Raft tickets and the actions to run.

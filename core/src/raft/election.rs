@@ -195,11 +195,12 @@ impl Raft {
         last_index: Index,
         last_term: Term,
     ) {
-        let open = next > self.term
+        let can_vote = next > self.term
             || (next == self.term
                 && self.leader.is_none()
                 && self.vote.is_none_or(|vote| vote == from));
-        let granted = open && !self.has_lease(now) && self.log.is_up_to_date(last_index, last_term);
+        let granted =
+            can_vote && !self.has_lease(now) && self.log.is_up_to_date(last_index, last_term);
         self.send(from, Body::PreVoteReply { next, granted }, DurabilityBarrier::HardState);
     }
 
@@ -235,9 +236,9 @@ impl Raft {
         last_term: Term,
         transfer: bool,
     ) {
-        let free = self.vote.is_none_or(|vote| vote == from) && self.leader.is_none();
+        let can_vote = self.vote.is_none_or(|vote| vote == from) && self.leader.is_none();
         let lease = self.has_lease(now) && !transfer;
-        let granted = free && !lease && self.log.is_up_to_date(last_index, last_term);
+        let granted = can_vote && !lease && self.log.is_up_to_date(last_index, last_term);
         if granted {
             if self.vote.is_none() {
                 self.vote = Some(from);
@@ -328,8 +329,8 @@ impl Raft {
     /// Transfers leadership to the best successor, or steps down if there is none.
     pub(super) fn transfer_or_step_down(&mut self, now: Time) {
         let best = self.best_successor(now, |_| true);
-        let handed = best.is_some_and(|to| self.transfer(now, to).is_ok());
-        if !handed {
+        let started = best.is_some_and(|to| self.transfer(now, to).is_ok());
+        if !started {
             self.step_down(now);
         }
     }

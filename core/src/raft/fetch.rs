@@ -204,11 +204,11 @@ impl Raft {
         let prev_term = self.log.term_at(prev_index);
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&member) else { return };
-        let waited = progress.state == ProgressState::Read { id };
-        if waited {
+        let was_waiting = progress.state == ProgressState::Read { id };
+        if was_waiting {
             progress.state = ProgressState::Replicate;
         }
-        let wanted = waited && progress.next == pending.from;
+        let wanted = was_waiting && progress.next == pending.from;
         if let (true, Some(Ok(entries)), Some(prev_term)) = (wanted, result, prev_term) {
             progress.on_send(now, entries.len(), self.settings.limits.in_flight_max);
             let body = Body::Append { prev_index, prev_term, entries, commit };

@@ -86,8 +86,8 @@ impl LatencyTracker {
 
     fn record(&mut self, now: Time, took_us: u64) {
         let number = slice_number(now);
-        let place = usize::try_from(number % SLICES as u64).unwrap_or_default();
-        let slice = &mut self.slices[place];
+        let slot = usize::try_from(number % SLICES as u64).unwrap_or_default();
+        let slice = &mut self.slices[slot];
         if slice.number != number {
             *slice = Slice { number, ..Slice::default() };
         }

@@ -865,9 +865,9 @@ impl Raft {
     /// continuous writes.
     #[must_use]
     pub fn is_caught_up(&self, now: Time, member: NodeId) -> bool {
-        let kept_up = self.progress_of(member).and_then(|progress| progress.caught_up_at);
-        let lately = kept_up.is_some_and(|at| now.since(at) <= self.settings.election_max);
-        self.has_all_committed(now, member) || lately && self.is_active(now, member)
+        let caught_up_at = self.progress_of(member).and_then(|progress| progress.caught_up_at);
+        let recent = caught_up_at.is_some_and(|at| now.since(at) <= self.settings.election_max);
+        self.has_all_committed(now, member) || recent && self.is_active(now, member)
     }
 
     /// On the leader, whether `member` is active and has every entry that is committed now.
@@ -916,8 +916,8 @@ impl Raft {
         }
         let mut membership = self.log.membership().clone();
         membership.incoming.tie_breaker = self.config_tie_breaker;
-        if let Some(half) = &mut membership.outgoing {
-            half.tie_breaker = self.config_tie_breaker;
+        if let Some(outgoing) = &mut membership.outgoing {
+            outgoing.tie_breaker = self.config_tie_breaker;
         }
         Cow::Owned(membership)
     }

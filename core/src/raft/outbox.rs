@@ -139,14 +139,14 @@ impl Outbox {
     ) -> Option<&mut Message> {
         let is_heartbeat_reply =
             |message: &Message| matches!(message.body, Body::HeartbeatReply { .. });
-        let many = self.held.len() >= HELD_DEDUP_THRESHOLD;
-        let same = |held: &&mut HeldMessage| {
-            let alike = many && held.message == *message;
-            (alike || is_heartbeat_reply(&held.message) && is_heartbeat_reply(message))
+        let dedup = self.held.len() >= HELD_DEDUP_THRESHOLD;
+        let replaceable = |held: &&mut HeldMessage| {
+            let duplicate = dedup && held.message == *message;
+            (duplicate || is_heartbeat_reply(&held.message) && is_heartbeat_reply(message))
                 && held.to == to
                 && held.until == until
         };
-        self.held.iter_mut().rfind(same).map(|held| &mut held.message)
+        self.held.iter_mut().rfind(replaceable).map(|held| &mut held.message)
     }
 
     /// Drops the held messages, which belong to a term that has ended.
@@ -205,15 +205,20 @@ impl Outbox {
     #[cfg(feature = "model")]
     pub(super) fn hash_state<H: std::hash::Hasher>(&self, hasher: &mut H) {
         use std::hash::Hash as _;
-        let behind = |sequence: u64| sequence.saturating_sub(self.durable);
-        (&self.ops, behind(self.next_batch), behind(self.state_batch), behind(self.log_batch))
+        let relative = |sequence: u64| sequence.saturating_sub(self.durable);
+        (
+            &self.ops,
+            relative(self.next_batch),
+            relative(self.state_batch),
+            relative(self.log_batch),
+        )
             .hash(hasher);
         for batch in &self.pending_batches {
             (batch.ticket.term, batch.last).hash(hasher);
         }
         let held = self.held.iter().map(|held| {
             let mut hasher = std::hash::DefaultHasher::new();
-            (behind(held.until), held.to, &held.message).hash(&mut hasher);
+            (relative(held.until), held.to, &held.message).hash(&mut hasher);
             std::hash::Hasher::finish(&hasher)
         });
         held.collect::<std::collections::BTreeSet<u64>>().hash(hasher);

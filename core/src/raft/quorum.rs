@@ -71,8 +71,8 @@ impl<'a> Quorum<'a> {
         }
         agreeing += self.counted_learners().filter(|l| agrees(**l)).count() * 2;
         if faults::active(Fault::TieBreakAtOddSizes) && odd && set.voters.len() > 1 {
-            let holder = set.tie_breaker.is_some_and(agrees);
-            return agreeing * 2 > total || (holder && agreeing + 2 > set.voters.len());
+            let tie_agrees = set.tie_breaker.is_some_and(agrees);
+            return agreeing * 2 > total || (tie_agrees && agreeing + 2 > set.voters.len());
         }
         agreeing * 2 > total
     }

@@ -52,8 +52,8 @@ impl Raft {
             return;
         }
         let consecutive = entries.iter().zip(prev_index.0 + 1..).all(|(e, i)| e.index.0 == i);
-        let rising = entries.iter().try_fold(prev_term, |t, e| (e.term >= t).then_some(e.term));
-        if !consecutive || rising.is_none_or(|last| last > self.term) {
+        let last_term = entries.iter().try_fold(prev_term, |t, e| (e.term >= t).then_some(e.term));
+        if !consecutive || last_term.is_none_or(|last| last > self.term) {
             // No correct leader sends this, so ignore the whole message.
             return;
         }
@@ -168,11 +168,11 @@ impl Raft {
         hint_index: Index,
         hint_term: Term,
     ) {
-        let (agree, _) = self.log.find_possible_match(hint_index, hint_term);
+        let (hint, _) = self.log.find_possible_match(hint_index, hint_term);
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.mark_active(now);
-        if progress.on_rejected(prev_index, agree) {
+        if progress.on_rejected(prev_index, hint) {
             self.send_entries(now, from, true);
         }
     }
@@ -203,12 +203,12 @@ impl Raft {
             let RoleState::Leader(leading) = &mut self.role_state else { return };
             let Some(progress) = leading.progress.get_mut(&to) else { return };
             let prev_index = progress.next.previous();
-            let open = match progress.state {
+            let can_send = match progress.state {
                 ProgressState::Probe { sent } => sent.is_none(),
                 ProgressState::Replicate => progress.in_flight < limits.in_flight_max,
                 ProgressState::Read { .. } | ProgressState::Install { .. } => false,
             };
-            if !open || (progress.next > last && !even_empty) {
+            if !can_send || (progress.next > last && !even_empty) {
                 return;
             }
             let slice =
@@ -300,9 +300,9 @@ impl Raft {
     fn has_faster_voter(&self, now: Time) -> bool {
         // If all entries are durable, another write is overdue, and any voter with the whole log
         // counts as ahead.
-        let own = self.durable_index.min(self.log.last_index().previous());
+        let durable = self.durable_index.min(self.log.last_index().previous());
         let best = self.best_successor(now, |_| true).and_then(|voter| self.matched(voter));
-        best.is_some_and(|matched| matched > own)
+        best.is_some_and(|matched| matched > durable)
     }
 
     /// The next heartbeat time. Shard logs align theirs, so that a node sends one packet per peer
@@ -346,9 +346,9 @@ impl Raft {
             return;
         }
         let index = quorum.index(match_index);
-        let own = self.log.term_at(index) == Some(self.term);
-        sometimes!(index > self.commit && !own, EarlierTermOnQuorum);
-        if index <= self.commit || !(own || faults::active(Fault::CommitOldTerm)) {
+        let own_term = self.log.term_at(index) == Some(self.term);
+        sometimes!(index > self.commit && !own_term, EarlierTermOnQuorum);
+        if index <= self.commit || !(own_term || faults::active(Fault::CommitOldTerm)) {
             return;
         }
         self.commit_to(index);

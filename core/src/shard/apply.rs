@@ -156,15 +156,15 @@ impl Shard {
             self.generation = Some(Generation(1));
             self.raft.record_copy(Generation(1));
         }
-        let named = CopyIdentity::from_records(metadata);
-        if let (Some(other), Some(name)) = (&named, &self.identity)
-            && other != name
+        let stored = CopyIdentity::from_records(metadata);
+        if let (Some(actual), Some(expected)) = (&stored, &self.identity)
+            && actual != expected
         {
             sometimes!(CopyDiverged);
-            self.mark_broken(Fault::Foreign(format!("found {other}, expected {name}")));
+            self.mark_broken(Fault::Foreign(format!("found {actual}, expected {expected}")));
             return;
         }
-        self.apply_state.has_identity = named.is_some();
+        self.apply_state.has_identity = stored.is_some();
         let (index, base) = (position.index, self.raft.snapshot().index);
         if index < base {
             let reason = format!(
@@ -278,10 +278,10 @@ impl Shard {
 
     /// Whether to delay committed entries for batching. Never on the leader, or while a read waits.
     fn should_delay_apply(&self) -> bool {
-        let some = self.apply_state.next <= self.raft.commit();
+        let pending = self.apply_state.next <= self.raft.commit();
         let many = self.apply_state.next.0 + DELAYED_ENTRIES_MAX <= self.raft.commit().0;
         let early = self.now < self.apply_state.last_submit + APPLY_DELAY_MAX;
-        some && !many && early && !self.raft.is_leader() && !self.reads.has_pending()
+        pending && !many && early && !self.raft.is_leader() && !self.reads.has_pending()
     }
 
     /// Requests a sync if one is due, which allows the log to be compacted. The sync directly
@@ -294,13 +294,13 @@ impl Shard {
         {
             return;
         }
-        let (state, every) = (&self.apply_state, self.limits.sync_after);
+        let (state, interval) = (&self.apply_state, self.limits.sync_after);
         let behind = state.submitted_index().0 - state.synced.index.0;
         let sync_pending =
             state.pending_calls.iter().any(|call| matches!(call, PendingEngineCall::Sync));
-        let heavy = state.unsynced_bytes >= self.limits.sync_after_bytes;
+        let over_bytes = state.unsynced_bytes >= self.limits.sync_after_bytes;
         let failed = self.backoff.sync_failed();
-        let due = behind >= every || ((heavy || self.sealed || failed) && behind > 0);
+        let due = behind >= interval || ((over_bytes || self.sealed || failed) && behind > 0);
         if self.copy == CopyState::Open && due && !sync_pending {
             self.apply_state.unsynced_bytes = 0;
             self.submit(PendingEngineCall::Sync, EngineCallKind::Sync);

@@ -44,9 +44,9 @@ impl FailureBackoff {
         now: Time,
         fault: &Fault,
         sync_failed: bool,
-        first: Duration,
+        initial: Duration,
     ) -> Duration {
-        let longest = first * 64;
+        let max = initial * 64;
         let backoff = self.backoff.get_or_insert_with(|| FailureStreak {
             since: now,
             fault: fault.clone(),
@@ -59,7 +59,7 @@ impl FailureBackoff {
         }
         backoff.fault = fault.clone();
         backoff.sync_failed |= sync_failed;
-        backoff.delay = (backoff.delay * 2).clamp(first, longest);
+        backoff.delay = (backoff.delay * 2).clamp(initial, max);
         backoff.delay
     }
 
@@ -122,10 +122,10 @@ mod tests {
 
     #[test]
     fn delay_doubles_and_persistent_io_errors_trigger_replacement() {
-        let (mut backoff, first) = (FailureBackoff::default(), Duration::from_millis(10));
+        let (mut backoff, initial) = (FailureBackoff::default(), Duration::from_millis(10));
         let fault = Fault::Io("read error".to_owned());
-        assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, first), first);
-        assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, first), first * 2);
+        assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, initial), initial);
+        assert_eq!(backoff.record_failure(Time::ZERO, &fault, false, initial), initial * 2);
         assert_eq!(backoff.persistent_io_fault(Time::ZERO), None);
         assert_eq!(backoff.persistent_io_fault(Time::ZERO + REPLACE_AFTER), Some(&fault));
         backoff.record_progress(false);

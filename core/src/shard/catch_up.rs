@@ -20,7 +20,7 @@ impl CatchUp {
         if raft.leader().is_none() {
             self.current = false;
         } else if raft.is_established_leader() {
-            self.aim_for(raft.commit());
+            self.set_target(raft.commit());
         }
     }
 
@@ -30,11 +30,11 @@ impl CatchUp {
         if let Body::Append { commit, .. } = &message.body
             && message.term >= raft.term()
         {
-            self.aim_for(*commit);
+            self.set_target(*commit);
         }
     }
 
-    fn aim_for(&mut self, commit: Index) {
+    fn set_target(&mut self, commit: Index) {
         if !self.current {
             self.target = self.target.max(Some(commit));
             self.current = true;

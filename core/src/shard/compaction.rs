@@ -63,17 +63,17 @@ impl LogRetention {
 
     /// The latest point that is at least `bytes` before `end` and satisfies `old`.
     fn latest_point_before(&self, end: u64, bytes: u64, old: impl Fn(Time) -> bool) -> Index {
-        let far = |point: &&CompactionPoint| end - point.bytes >= bytes && old(point.at);
+        let qualifies = |point: &&CompactionPoint| end - point.bytes >= bytes && old(point.at);
         // The first point is the farthest and oldest, so if it does not qualify, none does.
-        if self.points.front().filter(far).is_none() {
+        if self.points.front().filter(qualifies).is_none() {
             return Index::ZERO;
         }
-        self.points.iter().rev().find(far).map_or(Index::ZERO, |point| point.index)
+        self.points.iter().rev().find(qualifies).map_or(Index::ZERO, |point| point.index)
     }
 }
 
-fn fraction(whole: u64, step: u64, steps: u64) -> u64 {
-    u64::try_from(u128::from(whole) * u128::from(step) / u128::from(steps)).unwrap_or(whole)
+fn fraction(total: u64, step: u64, steps: u64) -> u64 {
+    u64::try_from(u128::from(total) * u128::from(step) / u128::from(steps)).unwrap_or(total)
 }
 
 impl Shard {
@@ -105,8 +105,9 @@ impl Shard {
         self.now = now;
         let (applied, copy_index) = (self.apply_state.applied, self.apply_state.position.index);
         let idle = self.writer.open.is_none() && self.writer.interactive.is_none();
-        let all = applied == self.raft.last_index() && self.is_open() && idle;
-        if all && copy_index < index && index <= applied && self.raft.is_established_leader() {
+        let caught_up = applied == self.raft.last_index() && self.is_open() && idle;
+        if caught_up && copy_index < index && index <= applied && self.raft.is_established_leader()
+        {
             sometimes!(UnreadableEntrySkipped);
             let empty_batch = entry::encode(&SessionRecords::default(), &Bytes::new());
             // If the proposal fails, the peer will ask again.
@@ -152,9 +153,9 @@ impl Shard {
             points.pop_back();
         }
         let due = points.back().is_none_or(|last| {
-            let many = bytes - last.bytes >= step;
+            let step_reached = bytes - last.bytes >= step;
             index > last.index
-                && (many || now.since(last.at) >= limits.retain_age / COMPACTION_STEPS)
+                && (step_reached || now.since(last.at) >= limits.retain_age / COMPACTION_STEPS)
         });
         if due && index > self.raft.snapshot().index {
             points.push_back(CompactionPoint { index, bytes, at: now });

@@ -45,8 +45,8 @@ fn decode_with_sessions(data: &Bytes) -> Option<EntryContent> {
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
     let records = rest.get(..length)?;
     let (records, trailing) = postcard::take_from_bytes(records).ok()?;
-    let all = trailing.is_empty();
-    all.then(|| EntryContent::Effects(records, data.slice(4 + length..)))
+    let complete = trailing.is_empty();
+    complete.then(|| EntryContent::Effects(records, data.slice(4 + length..)))
 }
 
 /// Encodes a verification mark.
@@ -132,22 +132,22 @@ mod tests {
             let expected = EntryContent::Effects(records.clone(), effects.clone());
             assert_eq!(decode(&encode(records, effects)), Some(expected));
         }
-        let with = encode(&some, &bytes);
-        assert_eq!(records(&with), Some(some.clone()));
+        let encoded = encode(&some, &bytes);
+        assert_eq!(records(&encoded), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);
-        assert_eq!(decode(&with.slice(..6)), None, "a truncated entry must not decode");
-        let put = VerifyMark { term: Term(7), number: 1 << 40 };
-        assert_eq!(decode(&mark(put)), Some(EntryContent::Mark(put)));
-        assert!(is_mark(&mark(put)) && !is_mark(&with));
-        assert_eq!(effects(&mark(put)), None);
+        assert_eq!(decode(&encoded.slice(..6)), None, "a truncated entry must not decode");
+        let verify_mark = VerifyMark { term: Term(7), number: 1 << 40 };
+        assert_eq!(decode(&mark(verify_mark)), Some(EntryContent::Mark(verify_mark)));
+        assert!(is_mark(&mark(verify_mark)) && !is_mark(&encoded));
+        assert_eq!(effects(&mark(verify_mark)), None);
         let stage = StageId { term: Term(7), number: 3 };
         assert_eq!(decode(&restore(stage)), Some(EntryContent::Restore(stage)));
         assert_eq!(effects(&restore(stage)), None);
         assert_eq!(restored_stage(&restore(stage)), Some(stage));
-        assert_eq!(restored_stage(&mark(put)), None);
-        let longer = [&mark(put)[..], &[0]].concat();
-        for later in [vec![], vec![5, 1], vec![MARK, 1], vec![RESTORE, 1], longer] {
-            assert_eq!(decode(&Bytes::from(later)), None);
+        assert_eq!(restored_stage(&mark(verify_mark)), None);
+        let longer = [&mark(verify_mark)[..], &[0]].concat();
+        for invalid in [vec![], vec![5, 1], vec![MARK, 1], vec![RESTORE, 1], longer] {
+            assert_eq!(decode(&Bytes::from(invalid)), None);
         }
     }
 }

@@ -138,9 +138,10 @@ impl Shard {
 
     pub(super) fn begin_swap(&mut self, generation: Generation, base: Snapshot) -> bool {
         let at = Position { index: base.index, term: base.term };
-        let known: Option<Term> =
+        let committed: Option<Term> =
             (at.index <= self.raft.commit()).then(|| self.raft.term_at(at.index)).flatten();
-        if at.index < self.earliest_replay_index() || known.is_some_and(|term| term != at.term) {
+        if at.index < self.earliest_replay_index() || committed.is_some_and(|term| term != at.term)
+        {
             sometimes!(InstallRefused);
             return false;
         }
@@ -172,8 +173,8 @@ impl Shard {
 
     /// Completes the pending swap if its record is in a batch up to `ticket`, which is now durable.
     pub(super) fn on_swap_persisted(&mut self, ticket: u64) {
-        if let CopyState::Swapping(PendingSwap { generation, recorded_by: Some(by) }) = self.copy
-            && by <= ticket
+        if let CopyState::Swapping(PendingSwap { generation, recorded_by: Some(batch) }) = self.copy
+            && batch <= ticket
         {
             self.activate_generation(generation);
         }

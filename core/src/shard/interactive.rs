@@ -365,8 +365,8 @@ impl Shard {
     pub(super) fn interactive_deadline(&self) -> Option<Time> {
         let open = self.writer.interactive.as_ref()?;
         let idle = open.is_idle().then(|| open.idle_since + self.limits.interactive_idle_timeout);
-        let whole = open.begun + self.limits.interactive_timeout;
-        [idle, open.first_deadline()].into_iter().flatten().chain([whole]).min()
+        let limit = open.begun + self.limits.interactive_timeout;
+        [idle, open.first_deadline()].into_iter().flatten().chain([limit]).min()
     }
 
     /// Why the open transaction must be aborted now, if it must.

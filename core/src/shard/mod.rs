@@ -252,8 +252,8 @@ impl Shard {
 
     /// Handles a Raft message from a peer.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
-        let entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
-        if entries && self.awaits_full_sync {
+        let has_entries = matches!(&message.body, Body::Append { entries: has_entries, .. } if !has_entries.is_empty());
+        if has_entries && self.awaits_full_sync {
             return;
         }
         self.now = now;
@@ -278,13 +278,13 @@ impl Shard {
         if let CopyState::Closed { until } = self.copy {
             due = due.min(until);
         }
-        let parts = [
+        let deadlines = [
             self.next_expiry_check,
             self.apply_state.delay_deadline(),
             self.interactive_deadline(),
             self.reads.next_expiry(),
         ];
-        parts.into_iter().flatten().fold(due, Time::min)
+        deadlines.into_iter().flatten().fold(due, Time::min)
     }
 
     /// Reports that a storage batch of the log is durable.
@@ -301,9 +301,9 @@ impl Shard {
     /// [`ChangeError`]: nothing was appended.
     pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
         self.now = now;
-        let done = self.raft.change(now, change);
+        let result = self.raft.change(now, change);
         self.drive();
-        done
+        result
     }
 
     /// Transfers leadership to `to` because this node is shutting down.
@@ -464,8 +464,8 @@ impl Shard {
     /// Clears the write fault once the copy has stayed open for the grace period. Without this, an
     /// idle copy would never recover, since it has no write that could succeed.
     fn clear_stale_faults(&mut self) {
-        let fails = self.write_fault.is_some() || self.backoff.is_active();
-        if !fails || self.copy != CopyState::Open || self.apply_state.stalled {
+        let failing = self.write_fault.is_some() || self.backoff.is_active();
+        if !failing || self.copy != CopyState::Open || self.apply_state.stalled {
             return;
         }
         if self.now.since(self.open_since) >= self.limits.grace_period {
@@ -509,15 +509,15 @@ impl Shard {
     /// Handles a change of leadership or term: rolls back the open transaction and, if this replica
     /// no longer leads, fails the requests that it has not appended.
     fn handle_role_change(&mut self) {
-        let leads = self.raft.is_leader().then(|| self.raft.term());
-        if leads == self.leader_term {
+        let term = self.raft.is_leader().then(|| self.raft.term());
+        if term == self.leader_term {
             return;
         }
-        self.leader_term = leads;
+        self.leader_term = term;
         self.role_since = self.now;
         self.unwritable_since = None;
         self.rollback_open();
-        if leads.is_none() {
+        if term.is_none() {
             self.fail_waiting_requests();
         }
     }

@@ -167,7 +167,7 @@ impl Shard {
         for request in std::mem::take(&mut self.reads.unconfirmed) {
             match request {
                 UnconfirmedRequest::Read(read) => self.wait_for(commit, read),
-                UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.runs),
+                UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.results),
             }
         }
         self.run_reads();
@@ -196,7 +196,7 @@ impl Shard {
                         }
                         _ => self.wait_for(index, read),
                     },
-                    UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.runs),
+                    UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.results),
                 }
             }
         }
@@ -266,8 +266,8 @@ impl Shard {
         id: RequestId,
         result: Result<(Position, Outcome), EngineFault>,
     ) {
-        let place = self.reads.running.iter().position(|(running, _)| *running == id);
-        let Some((_, index)) = place.and_then(|at| self.reads.running.remove(at)) else { return };
+        let slot = self.reads.running.iter().position(|(running, _)| *running == id);
+        let Some((_, index)) = slot.and_then(|at| self.reads.running.remove(at)) else { return };
         let position = result.as_ref().ok().map(|(at, _)| *at);
         let reply = match result {
             // The copy was replaced before the query ran, and the new one has not caught up yet.
@@ -291,7 +291,7 @@ impl Shard {
         for request in confirming.into_iter().chain(request) {
             match request {
                 UnconfirmedRequest::Read(read) => self.fail(read.id, error.clone()),
-                UnconfirmedRequest::Batch(batch) => self.fail_all(&batch.runs, error),
+                UnconfirmedRequest::Batch(batch) => self.fail_all(&batch.results, error),
             }
         }
     }
@@ -308,8 +308,8 @@ impl Shard {
         let mut keep_request = |request: &mut UnconfirmedRequest| match request {
             UnconfirmedRequest::Read(read) => keep(read.id, read.deadline),
             UnconfirmedRequest::Batch(batch) => {
-                batch.runs.retain(|run| keep(run.id, run.deadline));
-                !batch.runs.is_empty()
+                batch.results.retain(|write| keep(write.id, write.deadline));
+                !batch.results.is_empty()
             }
         };
         self.reads.unconfirmed.retain_mut(&mut keep_request);

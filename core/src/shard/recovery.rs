@@ -127,9 +127,9 @@ impl Shard {
             return;
         }
         let Some(cursor) = self.recovery.cursor() else { return };
-        let passed = self.applied().max(self.earliest_replay_index());
-        let passed = passed.max(self.restore.min_replacement_index);
-        let mut index = cursor.max(passed).next();
+        let floor = self.applied().max(self.earliest_replay_index());
+        let floor = floor.max(self.restore.min_replacement_index);
+        let mut index = cursor.max(floor).next();
         while let Some(term) = self.committed_term(index) {
             let content = match self.payload(index) {
                 Some(Payload::Data(data)) => entry::decode(&data),

@@ -14,14 +14,14 @@ use crate::raft::Membership;
 impl Shard {
     /// Acknowledges a committed batch, or holds it until the write quorum is met.
     pub(super) fn on_batch_committed(&mut self, batch: WriteBatch) {
-        let governed = self.raft.membership_at(batch.at.index);
-        if self.policy.asynchronous || self.commit_implies_write_quorum(governed) {
-            self.acknowledge(batch.at, batch.runs);
+        let governing = self.raft.membership_at(batch.at.index);
+        if self.policy.asynchronous || self.commit_implies_write_quorum(governing) {
+            self.acknowledge(batch.at, batch.results);
         } else if let Some(awaiting) = self.writer.awaiting_quorum.get_mut(&batch.at.index) {
             // A retry of a request that is still waiting for the write quorum.
-            awaiting.batch.runs.extend(batch.runs);
+            awaiting.batch.results.extend(batch.results);
         } else {
-            let membership = governed.clone();
+            let membership = governing.clone();
             self.writer.awaiting_quorum.insert(batch.at.index, QuorumWait { batch, membership });
         }
     }
@@ -79,11 +79,11 @@ impl Shard {
                     sometimes!(InDoubtEntryReplaced);
                     let batch = entry.remove();
                     let error = self.not_owner();
-                    self.fail_all(&batch.runs, &error);
+                    self.fail_all(&batch.results, &error);
                 }
                 None => {
                     let batch = entry.remove();
-                    self.fail_all(&batch.runs, &ShardError::OutcomeUnknown);
+                    self.fail_all(&batch.results, &ShardError::OutcomeUnknown);
                 }
             }
         }
@@ -97,28 +97,30 @@ impl Shard {
         if !self.raft.is_leader() {
             // Only the leader tracks replication progress, so the quorum cannot be confirmed now.
             for wait in std::mem::take(&mut self.writer.awaiting_quorum).into_values() {
-                let WriteBatch { at, runs, .. } = wait.batch;
-                runs.iter().for_each(|run| self.fail(run.id, below_quorum_error(run, at)));
+                let WriteBatch { at, results, .. } = wait.batch;
+                results
+                    .iter()
+                    .for_each(|result| self.fail(result.id, below_quorum_error(result, at)));
             }
             return;
         }
         // Check every batch: one that waits for a failed server must not block a batch from a later
         // membership.
-        let all = self.writer.awaiting_quorum.iter();
-        let replicated =
-            all.filter(|(index, awaiting)| self.meets_write_quorum(**index, &awaiting.membership));
+        let waits = self.writer.awaiting_quorum.iter();
+        let replicated = waits
+            .filter(|(index, awaiting)| self.meets_write_quorum(**index, &awaiting.membership));
         let replicated: Vec<Index> = replicated.map(|(index, _)| *index).collect();
         for index in replicated {
             if let Some(awaiting) = self.writer.awaiting_quorum.remove(&index) {
-                self.acknowledge(awaiting.batch.at, awaiting.batch.runs);
+                self.acknowledge(awaiting.batch.at, awaiting.batch.results);
             }
         }
     }
 
     /// Replies to each request in a batch with its outcome.
-    pub(super) fn acknowledge(&mut self, at: Position, runs: Vec<ExecutedWrite>) {
+    pub(super) fn acknowledge(&mut self, at: Position, results: Vec<ExecutedWrite>) {
         self.apply_state.last_acknowledged = self.apply_state.last_acknowledged.max(at.index);
-        for ExecutedWrite { id, outcome, .. } in runs {
+        for ExecutedWrite { id, outcome, .. } in results {
             let reply = match outcome {
                 WriteOutcome::Rows(rows) => Reply::Done { at, rows },
                 WriteOutcome::Session(number) => {
@@ -172,9 +174,9 @@ impl Shard {
         }
     }
 
-    pub(super) fn fail_all(&mut self, runs: &[ExecutedWrite], error: &ShardError) {
-        for run in runs {
-            self.fail(run.id, error.clone());
+    pub(super) fn fail_all(&mut self, results: &[ExecutedWrite], error: &ShardError) {
+        for result in results {
+            self.fail(result.id, error.clone());
         }
     }
 
@@ -215,11 +217,11 @@ impl Shard {
         let mut expire =
             |batch: &mut WriteBatch, error: fn(&ExecutedWrite, Position) -> ShardError| {
                 let at = batch.at;
-                batch.runs.retain(|run| {
-                    if late(run.deadline) {
-                        timed_out.push((run.id, error(run, at)));
+                batch.results.retain(|result| {
+                    if late(result.deadline) {
+                        timed_out.push((result.id, error(result, at)));
                     }
-                    !late(run.deadline)
+                    !late(result.deadline)
                 });
             };
         let unknown = |_: &ExecutedWrite, _| ShardError::OutcomeUnknown;
@@ -230,8 +232,8 @@ impl Shard {
             expire(&mut awaiting.batch, below_quorum_error);
         }
         timed_out.into_iter().for_each(|(id, error)| self.fail(id, error));
-        self.writer.unresolved.retain(|_, batch| !batch.runs.is_empty());
-        self.writer.awaiting_quorum.retain(|_, awaiting| !awaiting.batch.runs.is_empty());
+        self.writer.unresolved.retain(|_, batch| !batch.results.is_empty());
+        self.writer.awaiting_quorum.retain(|_, awaiting| !awaiting.batch.results.is_empty());
         self.expire_reads();
         self.expire_marks();
     }
@@ -239,8 +241,8 @@ impl Shard {
 
 /// The error for a request whose batch is committed but has not reached the write quorum. A failed
 /// transaction changed nothing, so it keeps its own error.
-fn below_quorum_error(run: &ExecutedWrite, at: Position) -> ShardError {
-    match &run.outcome {
+fn below_quorum_error(result: &ExecutedWrite, at: Position) -> ShardError {
+    match &result.outcome {
         WriteOutcome::Rows(_) | WriteOutcome::Session(_) => {
             sometimes!(BelowQuorum);
             ShardError::CommittedBelowQuorum { at }

@@ -89,7 +89,7 @@ impl Shard {
     /// The state of the restore entry for `stage`, or `None` if none was requested.
     #[must_use]
     pub fn restore_state(&self, stage: StageId) -> Option<&RestoreState> {
-        self.restore.requested.as_ref().filter(|w| w.stage == stage).map(|request| &request.state)
+        self.restore.requested.as_ref().filter(|r| r.stage == stage).map(|request| &request.state)
     }
 
     /// Cancels a requested restore. Returns false if its entry has already been proposed.
@@ -121,8 +121,8 @@ impl Shard {
     fn is_restore_quorum_of(&self, membership: &Membership, holders: &BTreeSet<NodeId>) -> bool {
         let mut voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
         let enough = voter_sets.all(|voter_set| {
-            let held = voter_set.voters.iter().filter(|voter| holders.contains(voter)).count();
-            held >= self.policy.write_quorum.copies(voter_set.voters.len())
+            let count = voter_set.voters.iter().filter(|voter| holders.contains(voter)).count();
+            count >= self.policy.write_quorum.copies(voter_set.voters.len())
         });
         enough && Quorum::of(membership).is_met(|node| holders.contains(&node))
     }
@@ -137,8 +137,8 @@ impl Shard {
         let leads = self.raft.is_established_leader()
             && !self.raft.is_transferring()
             && self.raft.term() == stage.term;
-        let runs = self.apply_state.is_executing() || self.writer.interactive.is_some();
-        if leads && (runs || self.raft.membership().is_joint()) {
+        let busy = self.apply_state.is_executing() || self.writer.interactive.is_some();
+        if leads && (busy || self.raft.membership().is_joint()) {
             return;
         }
         let proposed = match leads {
@@ -191,8 +191,8 @@ impl Shard {
         match result {
             Ok(()) => {
                 let base = self.snapshot_at(install.at);
-                let fits = base.is_some_and(|base| self.begin_swap(install.generation, base));
-                if fits {
+                let swapped = base.is_some_and(|base| self.begin_swap(install.generation, base));
+                if swapped {
                     self.restore.installing = Some((stage, install.at.index));
                 } else {
                     let missing = "the log position of the restore entry".to_owned();

@@ -150,11 +150,11 @@ impl SessionTable {
     /// Whether another session can be opened at log time `time`, in addition to `opening` pending
     /// ones. Expired sessions do not count, because the opening entry removes them first.
     pub(super) fn has_capacity(&self, time: u64, opening: usize, sessions_max: usize) -> bool {
-        let ended = self.expiries.range(..=(time, u64::MAX));
+        let expired = self.expiries.range(..=(time, u64::MAX));
         // Visit only as many expired sessions as are needed.
         match (self.by_key.len() + opening + 1).checked_sub(sessions_max) {
             None | Some(0) => true,
-            Some(excess) => ended.take(excess).count() == excess,
+            Some(excess) => expired.take(excess).count() == excess,
         }
     }
 
@@ -192,7 +192,7 @@ impl SessionTable {
         let time_to_live = limits.session_time_to_live.as_millis();
         let time_to_live = u64::try_from(time_to_live).unwrap_or(u64::MAX);
         let mut records = SessionRecords { time, ..SessionRecords::default() };
-        let (mut of_session, mut entry_bytes) = (BTreeMap::<u64, usize>::new(), 0);
+        let (mut per_session, mut entry_bytes) = (BTreeMap::<u64, usize>::new(), 0);
         for (write, outcome) in executed {
             match write.kind {
                 WriteKind::Plain | WriteKind::Begin | WriteKind::Finish(_, None) => {}
@@ -204,8 +204,9 @@ impl SessionTable {
                     let IdempotencyKey { session, sequence, acknowledged, .. } = request;
                     let key = session.key();
                     let mut response = encode(outcome);
-                    let known = || self.by_key.get(&key).map_or(0, |s| s.bytes_after(acknowledged));
-                    let session_bytes = of_session.entry(key).or_insert_with(known);
+                    let cached_bytes =
+                        || self.by_key.get(&key).map_or(0, |s| s.bytes_after(acknowledged));
+                    let session_bytes = per_session.entry(key).or_insert_with(cached_bytes);
                     let size = response.len();
                     let fits = *session_bytes + size <= limits.session_bytes_max
                         && entry_bytes + size <= ENTRY_BYTES_MAX
@@ -236,7 +237,7 @@ impl SessionTable {
         let mut touched = BTreeSet::new();
         while let Some((_, key)) = self.expiries.first().filter(|(end, _)| *end <= records.time) {
             let key = *key;
-            self.forget(key);
+            self.remove(key);
             metadata.insert(key, Bytes::new());
         }
         for (number, time_to_live) in (0..=u8::MAX).zip(&records.opened) {
@@ -278,7 +279,7 @@ impl SessionTable {
         true
     }
 
-    fn forget(&mut self, key: u64) {
+    fn remove(&mut self, key: u64) {
         if let Some(session) = self.by_key.remove(&key) {
             self.expiries.remove(&(session.expires_at(), key));
             self.bytes -= session.bytes();

@@ -57,9 +57,9 @@ impl Shard {
 
     fn has_slow_apply_call(&self, now: Time) -> bool {
         // A failing copy is reopened and reported through its write fault instead.
-        let at_work =
+        let applying =
             self.is_applying() && self.copy == CopyState::Open && self.write_fault.is_none();
-        at_work && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
+        applying && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
     }
 
     /// An indivisible statement may run until its request's deadline, which can be an hour away.

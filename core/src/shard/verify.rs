@@ -86,11 +86,11 @@ impl Verification {
     }
 
     /// Fails the marks that cannot be reached. `open_epoch` is `None` unless the copy is open.
-    fn expire(&mut self, now: Time, broken: Option<String>, open: Option<u64>) {
+    fn expire(&mut self, now: Time, broken: Option<String>, open_epoch: Option<u64>) {
         let ended = |expected: &ExpectedMark| {
             if let Some(reason) = &broken {
                 Some(HashUnavailable::Failed(reason.clone()))
-            } else if expected.call_epoch.is_some() && expected.call_epoch != open {
+            } else if expected.call_epoch.is_some() && expected.call_epoch != open_epoch {
                 let reason = "the copy had to be reopened".to_owned();
                 Some(HashUnavailable::Failed(reason))
             } else {
@@ -148,8 +148,8 @@ impl Shard {
     /// Fails expected marks that have timed out or can no longer be hashed.
     pub(super) fn expire_marks(&mut self) {
         let broken = self.broken().map(Fault::to_string);
-        let open = (self.copy == CopyState::Open).then_some(self.apply_state.epoch);
-        self.verify.expire(self.now, broken, open);
+        let open_epoch = (self.copy == CopyState::Open).then_some(self.apply_state.epoch);
+        self.verify.expire(self.now, broken, open_epoch);
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) struct ExecutedWrite {
 pub(super) struct WriteBatch {
     /// The batch's log entry, or the copy's position if the batch changed nothing.
     pub at: Position,
-    pub runs: Vec<ExecutedWrite>,
+    pub results: Vec<ExecutedWrite>,
     /// The size of its effects.
     pub bytes: u64,
     /// Its session updates.
@@ -40,8 +40,8 @@ pub(super) struct WriteBatch {
 impl WriteBatch {
     /// A batch for a single request that needs no execution.
     fn single(at: Position, write: &Write, outcome: WriteOutcome) -> Self {
-        let runs = vec![ExecutedWrite { id: write.id, deadline: write.deadline, outcome }];
-        Self { at, runs, bytes: 0, records: SessionRecords::default() }
+        let results = vec![ExecutedWrite { id: write.id, deadline: write.deadline, outcome }];
+        Self { at, results, bytes: 0, records: SessionRecords::default() }
     }
 
     /// Whether the batch changed something, so that the engine has a transaction open for it.
@@ -87,7 +87,7 @@ impl Shard {
     pub fn write(&mut self, now: Time, write: Write) {
         self.now = now;
         let elsewhere =
-            matches!(write.kind, WriteKind::Finish(of, _) if self.belongs_to_other_leader(of));
+            matches!(write.kind, WriteKind::Finish(txn, _) if self.belongs_to_other_leader(txn));
         if elsewhere || !self.raft.is_leader() {
             let error = self.not_owner();
             self.fail(write.id, error);
@@ -163,11 +163,11 @@ impl Shard {
     /// and advances with this node's clock.
     pub(super) fn log_time(&mut self) -> u64 {
         let (term, now, last_log_time) = (self.raft.term(), self.now, self.sessions.time());
-        let clock = self.writer.clock.filter(|(of, ..)| *of == term);
-        let (_, began_at, began) =
+        let clock = self.writer.clock.filter(|(clock_term, ..)| *clock_term == term);
+        let (_, base_ms, start) =
             *self.writer.clock.insert(clock.unwrap_or((term, last_log_time, now)));
-        let elapsed = u64::try_from(now.since(began).as_millis()).unwrap_or(u64::MAX);
-        began_at.saturating_add(elapsed).max(last_log_time)
+        let elapsed = u64::try_from(now.since(start).as_millis()).unwrap_or(u64::MAX);
+        base_ms.saturating_add(elapsed).max(last_log_time)
     }
 
     /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
@@ -205,7 +205,7 @@ impl Shard {
                         }
                     }
                 }
-                WriteKind::Finish(of, _) => self.finish_ended(write, of, time),
+                WriteKind::Finish(txn, _) => self.finish_ended(write, txn, time),
                 WriteKind::Begin => {
                     self.writer.queue.push_front(write);
                     break;
@@ -281,14 +281,14 @@ impl Shard {
         else {
             unreachable!("engine responses arrive in call order");
         };
-        let given_up = writes.is_empty();
+        let cancelled = writes.is_empty();
         let ExecuteResult { mut outcomes, effects } = executed;
         self.writer.schema_gate.merge_errors(&writes, &mut outcomes);
         let taken = outcomes.len().min(writes.len());
         self.requeue(writes.split_off(taken));
         let deposed = term != self.raft.term() || !self.raft.is_leader();
         sometimes!(deposed, DeposedWhileRunning);
-        if deposed || given_up {
+        if deposed || cancelled {
             // Nothing was appended, so the current leader can safely run the writes again.
             self.rollback_if(!effects.is_empty());
             self.requeue(writes);
@@ -300,8 +300,8 @@ impl Shard {
         let bytes = effects.len() as u64;
         let ran: Vec<(&Write, &Outcome)> = writes.iter().zip(&outcomes).collect();
         let records = self.sessions.records(time, &self.limits, &ran);
-        let changes = !effects.is_empty() || !records.is_empty();
-        let proposed = changes.then(|| self.raft.propose(entry::encode(&records, &effects)));
+        let has_changes = !effects.is_empty() || !records.is_empty();
+        let proposed = has_changes.then(|| self.raft.propose(entry::encode(&records, &effects)));
         let at = match proposed {
             None => self.apply_state.position,
             Some(Ok((index, term))) => Position { index, term },
@@ -315,7 +315,7 @@ impl Shard {
                 for write in writes {
                     self.record_rolled_back(&write);
                     let error = match write.kind {
-                        WriteKind::Finish(of, _) => self.ended_transaction_error(of),
+                        WriteKind::Finish(txn, _) => self.ended_transaction_error(txn),
                         _ => ShardError::Busy,
                     };
                     self.fail(write.id, error);
@@ -324,15 +324,15 @@ impl Shard {
             }
         };
         self.record_finished(&writes, &outcomes, at);
-        let runs = runs(&writes, outcomes, || self.owner_only_error());
-        let mut batch = WriteBatch { at, runs, bytes, records };
-        if !changes {
+        let results = results(&writes, outcomes, || self.owner_only_error());
+        let mut batch = WriteBatch { at, results, bytes, records };
+        if !has_changes {
             self.confirm_leadership_for(batch);
             return;
         }
         if faults::active(faults::Fault::ReplyBeforeCommit) {
-            let runs = std::mem::take(&mut batch.runs);
-            self.acknowledge(at, runs);
+            let results = std::mem::take(&mut batch.results);
+            self.acknowledge(at, results);
         }
         self.writer.open = Some(batch);
     }
@@ -376,13 +376,13 @@ impl Shard {
 
 /// Pairs each write with its outcome. Owner-only errors are replaced by `owner_only_error`, which
 /// is not final because the static owner may still run the request.
-fn runs(
+fn results(
     writes: &[Write],
     outcomes: Vec<Outcome>,
     owner_only_error: impl Fn() -> ShardError,
 ) -> Vec<ExecutedWrite> {
     let mut opened = 0..=u8::MAX;
-    let run = |(write, outcome): (&Write, Outcome)| {
+    let pair = |(write, outcome): (&Write, Outcome)| {
         let result = match (outcome, write.kind) {
             // `take_next_writes` admits at most 256 session openings per batch.
             (Ok(_), WriteKind::OpenSession) => {
@@ -396,5 +396,5 @@ fn runs(
         };
         ExecutedWrite { id: write.id, deadline: write.deadline, outcome: result }
     };
-    writes.iter().zip(outcomes).map(run).collect()
+    writes.iter().zip(outcomes).map(pair).collect()
 }

@@ -32,8 +32,8 @@ impl ChunkLayout {
     /// `u32`.
     #[must_use]
     pub fn is_valid(self) -> bool {
-        let sound = self.bytes > 0 && (1..=Self::CHUNK_MAX).contains(&self.chunk);
-        sound && self.bytes.div_ceil(u64::from(self.chunk)) < u64::from(u32::MAX)
+        let in_range = self.bytes > 0 && (1..=Self::CHUNK_MAX).contains(&self.chunk);
+        in_range && self.bytes.div_ceil(u64::from(self.chunk)) < u64::from(u32::MAX)
     }
 
     /// The number of chunks.
@@ -45,9 +45,9 @@ impl ChunkLayout {
     /// The offset and length of chunk number `chunk`.
     #[must_use]
     pub fn chunk_range(self, chunk: u32) -> (u64, u32) {
-        let at = u64::from(chunk) * u64::from(self.chunk);
-        let left = self.bytes.saturating_sub(at);
-        (at, u32::try_from(left).unwrap_or(u32::MAX).min(self.chunk))
+        let offset = u64::from(chunk) * u64::from(self.chunk);
+        let left = self.bytes.saturating_sub(offset);
+        (offset, u32::try_from(left).unwrap_or(u32::MAX).min(self.chunk))
     }
 }
 
@@ -195,7 +195,7 @@ impl StageSelector {
     #[must_use]
     pub fn covers(self, stage: StageId) -> bool {
         match self {
-            Self::One(one) => stage == one,
+            Self::One(id) => stage == id,
             Self::Before(term) => stage.term < term,
         }
     }

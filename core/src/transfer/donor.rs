@@ -83,7 +83,7 @@ impl SnapshotDonor {
         Self::begin(export, Some(upload), open, chunk, now)
     }
 
-    fn begin(export: u64, upload: Option<u64>, make: CopyCall, chunk: u32, now: Time) -> Self {
+    fn begin(export: u64, upload: Option<u64>, call: CopyCall, chunk: u32, now: Time) -> Self {
         Self {
             export,
             upload,
@@ -98,7 +98,7 @@ impl SnapshotDonor {
             next_timeout: now + KEEPALIVE_INTERVAL,
             last_used: now,
             closed: false,
-            actions: VecDeque::from([DonorAction::Call(make)]),
+            actions: VecDeque::from([DonorAction::Call(call)]),
         }
     }
 
@@ -164,7 +164,7 @@ impl SnapshotDonor {
         receiver: ReceiverId,
         (chunk, known, compress): (u32, Option<super::ChunkHash>, bool),
     ) {
-        let waiting = self.reading.iter().filter(|(of, _)| *of == receiver).count();
+        let waiting = self.reading.iter().filter(|(id, _)| *id == receiver).count();
         let Some((_, shape)) = &self.snapshot else { return };
         if waiting >= WINDOW_MAX || chunk >= shape.chunks() {
             return;

@@ -54,8 +54,9 @@ impl MemoryFiles {
         if create {
             self.generations.insert(generation, MemoryEngine::default());
         }
-        let found = self.generations.get_mut(&generation);
-        let engine = found.ok_or_else(|| Fault::Missing(format!("generation {generation}")))?;
+        let engine_slot = self.generations.get_mut(&generation);
+        let engine =
+            engine_slot.ok_or_else(|| Fault::Missing(format!("generation {generation}")))?;
         engine.kill();
         Ok(engine)
     }
@@ -117,9 +118,12 @@ impl MemoryFiles {
                 Some(CopyResult::Installed { stage, result })
             }
             CopyCall::CheckRows { link, live } => {
-                let found = self.generations.get(&live).map(MemoryEngine::user_content);
-                let found = found.ok_or_else(|| Fault::Missing(format!("generation {live}")));
-                Some(CopyResult::RowsChecked { link, result: self.fail.take().map_or(found, Err) })
+                let content = self.generations.get(&live).map(MemoryEngine::user_content);
+                let content = content.ok_or_else(|| Fault::Missing(format!("generation {live}")));
+                Some(CopyResult::RowsChecked {
+                    link,
+                    result: self.fail.take().map_or(content, Err),
+                })
             }
             CopyCall::CheckSpace { .. } => {
                 Some(CopyResult::SpaceChecked { result: self.take_fault() })
@@ -130,8 +134,8 @@ impl MemoryFiles {
                     Err(Fault::Missing(format!("the copy of former node {}", origin.node.short())));
                 Some(CopyResult::Imported { result })
             }
-            CopyCall::Unstage(which) => {
-                self.staged.retain(|stage, _| !which.covers(*stage));
+            CopyCall::Unstage(selector) => {
+                self.staged.retain(|stage, _| !selector.covers(*stage));
                 None
             }
             CopyCall::Cleanup { live, receiving, name } => {
@@ -170,7 +174,7 @@ impl MemoryFiles {
     fn finish_stage(&mut self, transfer: u64, bytes: u64, stage: StageId) -> Result<(), Fault> {
         self.take_fault()?;
         let file =
-            self.staging.take().filter(|(of, file)| *of == transfer && file.len() as u64 == bytes);
+            self.staging.take().filter(|(id, file)| *id == transfer && file.len() as u64 == bytes);
         let (_, file) =
             file.ok_or_else(|| Fault::Corrupt("the staged file is incomplete".to_owned()))?;
         self.stage(stage, &file)
@@ -197,9 +201,9 @@ impl MemoryFiles {
         Ok(())
     }
 
-    fn read(&mut self, export: u64, place: (u64, u32), known: Option<ChunkHash>) -> CopyResult {
+    fn read(&mut self, export: u64, span: (u64, u32), known: Option<ChunkHash>) -> CopyResult {
         let fault = self.fail.take();
-        let chunk = self.exports.get(&export).and_then(|file| file.get(range(place)));
+        let chunk = self.exports.get(&export).and_then(|file| file.get(range(span)));
         match (fault, chunk) {
             (None, Some(chunk)) => {
                 let hash = hash(chunk);
@@ -219,7 +223,7 @@ impl MemoryFiles {
     fn write(
         &mut self,
         transfer: u64,
-        place: (u64, u32),
+        span: (u64, u32),
         expected_hash: ChunkHash,
         data: ChunkData,
     ) -> Result<(), Fault> {
@@ -227,18 +231,18 @@ impl MemoryFiles {
         let (ChunkData::Plain(bytes) | ChunkData::Compressed(bytes)) = data else {
             return Err(Fault::Corrupt("the chunk has no data".to_owned()));
         };
-        if hash(&bytes) != expected_hash || bytes.len() != place.1 as usize {
+        if hash(&bytes) != expected_hash || bytes.len() != span.1 as usize {
             return Err(Fault::Corrupt("chunk hash or length mismatch".to_owned()));
         }
         let file = match &mut self.staging {
-            Some((of, file)) if *of == transfer => file,
+            Some((id, file)) if *id == transfer => file,
             _ => self.incoming.get_or_insert_default(),
         };
-        let end = range(place).end;
+        let end = range(span).end;
         if file.len() < end {
             file.resize(end, 0);
         }
-        file[range(place)].copy_from_slice(&bytes);
+        file[range(span)].copy_from_slice(&bytes);
         Ok(())
     }
 
@@ -261,15 +265,15 @@ impl MemoryFiles {
         name: &(String, String),
     ) -> Result<(), Fault> {
         let fault = self.fail.take();
-        let all = self.generations.keys().copied();
+        let keys = self.generations.keys().copied();
         let mut obsolete: Vec<Generation> =
-            all.filter(|generation| Some(*generation) != live).collect();
+            keys.filter(|generation| Some(*generation) != live).collect();
         if fault.is_some() {
             obsolete.pop();
         }
         for generation in obsolete {
-            let gone = self.generations.remove(&generation);
-            self.backups.extend(gone.map(|engine| (name.clone(), engine)));
+            let removed = self.generations.remove(&generation);
+            self.backups.extend(removed.map(|engine| (name.clone(), engine)));
         }
         if let Some(fault) = fault {
             return Err(fault);
@@ -295,13 +299,13 @@ fn range((at, len): (u64, u32)) -> std::ops::Range<usize> {
 
 /// A cheap stand-in for BLAKE3: four FNV-1a lanes with different offsets.
 fn hash(chunk: &[u8]) -> ChunkHash {
-    let mut all = [0; 32];
-    for (lane, part) in (0_u64..).zip(all.chunks_exact_mut(8)) {
+    let mut digest = [0; 32];
+    for (lane, part) in (0_u64..).zip(digest.chunks_exact_mut(8)) {
         let start = 0xcbf2_9ce4_8422_2325 ^ lane.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let word = chunk
             .iter()
             .fold(start, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
         part.copy_from_slice(&word.to_le_bytes());
     }
-    all
+    digest
 }

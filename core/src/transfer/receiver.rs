@@ -133,7 +133,7 @@ pub(crate) struct SnapshotReceiver {
     progress: CopyProgress,
     /// The last message from the donor or completed file operation.
     last_activity: Time,
-    measured: (Time, u64),
+    last_sample: (Time, u64),
     compress: bool,
     actions: VecDeque<ReceiverAction>,
 }
@@ -146,7 +146,7 @@ impl SnapshotReceiver {
         rate_max: Option<u64>,
         now: Time,
     ) -> Self {
-        let ask = ReceiverAction::Send(match goal {
+        let request = ReceiverAction::Send(match goal {
             TransferGoal::Copy { at_least, .. } => CopyMessage::Request { transfer, at_least },
             TransferGoal::Stage { upload, .. } => CopyMessage::RequestUpload { transfer, upload },
         });
@@ -157,9 +157,9 @@ impl SnapshotReceiver {
             phase: Phase::Requesting,
             progress: CopyProgress::from(donor),
             last_activity: now,
-            measured: (now, 0),
+            last_sample: (now, 0),
             compress: false,
-            actions: VecDeque::from([ask]),
+            actions: VecDeque::from([request]),
         }
     }
 
@@ -193,8 +193,9 @@ impl SnapshotReceiver {
     pub(crate) fn next_timeout(&self) -> Time {
         match &self.phase {
             Phase::Fetching(fetching) => {
-                let paced = self.paced_until(fetching).unwrap_or(self.measured.0 + RATE_INTERVAL);
-                paced.min(self.measured.0 + RATE_INTERVAL)
+                let paced =
+                    self.paced_until(fetching).unwrap_or(self.last_sample.0 + RATE_INTERVAL);
+                paced.min(self.last_sample.0 + RATE_INTERVAL)
             }
             Phase::Ended => Time(u64::MAX),
             _ => self.last_activity + DONOR_TIMEOUT,
@@ -209,12 +210,12 @@ impl SnapshotReceiver {
 
     pub(crate) fn tick(&mut self, now: Time) {
         // The donor timeout does not run while the transfer waits only for local file operations.
-        let expected = match &self.phase {
+        let waiting = match &self.phase {
             Phase::Requesting => true,
             Phase::Fetching(fetching) => !fetching.requested.is_empty(),
             Phase::Opening { .. } | Phase::Finishing { .. } | Phase::Ended => false,
         };
-        if !expected {
+        if !waiting {
             self.last_activity = now;
         } else if now.since(self.last_activity) >= DONOR_TIMEOUT {
             sometimes!(DonorTimedOut);
@@ -264,14 +265,14 @@ impl SnapshotReceiver {
     }
 
     pub(crate) fn on_answer(&mut self, now: Time, answer: CopyResult) {
-        let of = match &answer {
+        let id = match &answer {
             CopyResult::Receiving { transfer, .. }
             | CopyResult::Written { transfer, .. }
             | CopyResult::Finished { transfer }
             | CopyResult::ReceiveFailed { transfer, .. } => *transfer,
             _ => return,
         };
-        if of != self.transfer || matches!(self.phase, Phase::Ended) {
+        if id != self.transfer || matches!(self.phase, Phase::Ended) {
             return;
         }
         self.last_activity = now;
@@ -290,7 +291,7 @@ impl SnapshotReceiver {
     fn begin(&mut self, now: Time, known: Vec<ChunkHash>) {
         match std::mem::replace(&mut self.phase, Phase::Ended) {
             Phase::Opening { base, shape } => {
-                self.measured = (now, 0);
+                self.last_sample = (now, 0);
                 self.phase = Phase::Fetching(Fetching {
                     base,
                     shape,
@@ -329,8 +330,8 @@ impl SnapshotReceiver {
             let fetch = CopyMessage::Fetch { transfer, chunk, known, compress };
             self.actions.push_back(ReceiverAction::Send(fetch));
         }
-        let all = fetching.next == chunks;
-        if all && fetching.requested.is_empty() && fetching.writing.is_empty() {
+        let all_requested = fetching.next == chunks;
+        if all_requested && fetching.requested.is_empty() && fetching.writing.is_empty() {
             let (base, bytes) = (fetching.base.clone(), fetching.shape.bytes);
             let finish = match self.goal {
                 TransferGoal::Copy { generation, .. } => {
@@ -348,11 +349,11 @@ impl SnapshotReceiver {
 
     fn paced_until(&self, fetching: &Fetching) -> Option<Time> {
         let rate = self.rate_max?;
-        let open = fetching.next < fetching.shape.chunks()
+        let can_fetch = fetching.next < fetching.shape.chunks()
             && fetching.requested.len() + fetching.writing.len() < fetching.window;
         let nanos = u128::from(fetching.received_bytes) * 1_000_000_000 / u128::from(rate.max(1));
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
-        open.then(|| fetching.began + Duration::from_nanos(nanos))
+        can_fetch.then(|| fetching.began + Duration::from_nanos(nanos))
     }
 
     fn on_chunk(&mut self, now: Time, chunk: u32, hash: ChunkHash, data: ChunkData) {
@@ -402,7 +403,7 @@ impl SnapshotReceiver {
     }
 
     fn update_rate(&mut self, now: Time) {
-        let (since, done) = self.measured;
+        let (since, done) = self.last_sample;
         let elapsed = now.since(since);
         if elapsed < RATE_INTERVAL || !matches!(self.phase, Phase::Fetching(_)) {
             return;
@@ -412,7 +413,7 @@ impl SnapshotReceiver {
         let latest = moved.saturating_mul(1000) / millis;
         let before = self.progress.rate;
         self.progress.rate = if before == 0 { latest } else { (before + latest) / 2 };
-        self.measured = (now, self.progress.done);
+        self.last_sample = (now, self.progress.done);
         // Compression stays on once enabled. It raises the measured rate, so the choice would
         // otherwise oscillate.
         self.compress |= self.progress.rate < COMPRESS_BELOW_RATE

@@ -82,7 +82,7 @@ impl ConnectSettings {
         let by_name = |name: &String| ServerName::try_from(name.clone()).ok();
         let address = ServerName::IpAddress(to.ip().into());
         match self.names.get(&to) {
-            Some(given) => vec![by_name(given).unwrap_or(address)],
+            Some(configured) => vec![by_name(configured).unwrap_or(address)],
             None => {
                 self.layout_name.as_ref().and_then(by_name).into_iter().chain([address]).collect()
             }
@@ -108,8 +108,8 @@ pub(super) async fn run(
     outgoing: mpsc::UnboundedReceiver<ToServer>,
     events: mpsc::Sender<ConnectionEvent>,
 ) {
-    let ended = connect(id, to, &settings, outgoing, &events).await;
-    let reason = ended.err().unwrap_or_else(|| "connection closed by the server".to_owned());
+    let result = connect(id, to, &settings, outgoing, &events).await;
+    let reason = result.err().unwrap_or_else(|| "connection closed by the server".to_owned());
     // The driver may already have stopped.
     let _ = events.send(ConnectionEvent::Closed(id, reason)).await;
 }
@@ -132,11 +132,11 @@ async fn connect(
     while let Some(name) = expected.next() {
         let stream = dial(to, &mut outgoing).await?;
         let token = settings.token_for(&stream, to);
-        let secured = tokio::select! {
-            secured = tls.connect(name, stream) => secured,
+        let handshake = tokio::select! {
+            handshake = tls.connect(name, stream) => handshake,
             () = closed(&mut outgoing) => return Err(CANCELED.to_owned()),
         };
-        match secured {
+        match handshake {
             Ok(stream) => return exchange_messages(id, stream, token, outgoing, events).await,
             Err(error) if is_name_mismatch(&error) && expected.peek().is_some() => {}
             Err(error) => return Err(format!("TLS handshake failed: {error}")),
@@ -180,17 +180,18 @@ struct TransferProgress {
 }
 
 impl TransferProgress {
-    /// Records a write of `written` bytes, after which `left` bytes remain to be sent.
-    fn record_write(&mut self, written: usize, left: usize) {
+    /// Records a write of `written` bytes, after which `unsent` bytes remain to be sent.
+    fn record_write(&mut self, written: usize, unsent: usize) {
         self.sent_more |= self.socket_full && written > 0;
-        self.socket_full = left > 0;
+        self.socket_full = unsent > 0;
     }
 
     /// Returns whether any data was transferred since the last call. `received` is the number of
     /// bytes of the next incoming message that are buffered now.
     fn take_progress(&mut self, received: usize) -> bool {
-        let more = std::mem::replace(&mut self.received, received) != received && received > 0;
-        std::mem::take(&mut self.sent_more) || more
+        let received_more =
+            std::mem::replace(&mut self.received, received) != received && received > 0;
+        std::mem::take(&mut self.sent_more) || received_more
     }
 }
 

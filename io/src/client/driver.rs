@@ -74,11 +74,11 @@ impl ClusterView {
                 state: report.state.clone(),
             })
         });
-        let mut all: Vec<IncompleteCopy> = named.collect();
-        all.sort_by(|a, b| {
+        let mut copies: Vec<IncompleteCopy> = named.collect();
+        copies.sort_by(|a, b| {
             (&a.database, &a.shard, &a.server).cmp(&(&b.database, &b.shard, &b.server))
         });
-        all
+        copies
     }
 
     /// Formats the connection errors as one line, which is empty if there are none.
@@ -102,7 +102,7 @@ const PURGE_INTERVAL_REQUESTS: u64 = 64;
 /// A connection that the state machine has opened and not yet closed.
 struct Connection {
     address: SocketAddr,
-    send: mpsc::UnboundedSender<ToServer>,
+    sender: mpsc::UnboundedSender<ToServer>,
     /// Whether any message was received on this connection.
     has_received: bool,
 }
@@ -114,20 +114,20 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 /// servers are down.
 pub(super) struct SeedResolver {
     servers: Arc<[(String, u16)]>,
-    known: Arc<Layout>,
+    known_layout: Arc<Layout>,
     due: Instant,
     in_flight: Option<JoinHandle<Option<BTreeMap<SocketAddr, String>>>>,
 }
 
 impl SeedResolver {
-    pub(super) fn new(servers: Vec<(String, u16)>, known: Arc<Layout>) -> Self {
+    pub(super) fn new(servers: Vec<(String, u16)>, known_layout: Arc<Layout>) -> Self {
         let due = Instant::now() + RESOLVE_INTERVAL;
-        Self { servers: servers.into(), known, due, in_flight: None }
+        Self { servers: servers.into(), known_layout, due, in_flight: None }
     }
 
     /// The addresses to start from: the `resolved` names and the servers of the known layout.
     pub(super) fn seeds(&self, resolved: &BTreeMap<SocketAddr, String>) -> Vec<SocketAddr> {
-        let known = self.known.servers.iter().filter_map(|server| server.address);
+        let known = self.known_layout.servers.iter().filter_map(|server| server.address);
         resolved.keys().copied().chain(known).collect()
     }
 
@@ -138,12 +138,12 @@ impl SeedResolver {
                 tokio::time::sleep_until(self.due.into()).await;
             }
             let servers = self.servers.clone();
-            let look = || tokio::spawn(async move { super::resolve(&servers).await.ok() });
-            let found = self.in_flight.get_or_insert_with(look).await;
+            let spawn_lookup = || tokio::spawn(async move { super::resolve(&servers).await.ok() });
+            let resolved = self.in_flight.get_or_insert_with(spawn_lookup).await;
             self.in_flight = None;
             self.due = Instant::now() + RESOLVE_INTERVAL;
-            if let Ok(Some(found)) = found {
-                return found;
+            if let Ok(Some(resolved)) = resolved {
+                return resolved;
             }
         }
     }
@@ -154,7 +154,7 @@ struct PendingRequest {
     answer: oneshot::Sender<ClientResult>,
     /// The database and shard, if the request begins a transaction. The transaction is rolled back
     /// if the caller is gone when the response arrives.
-    begins: Option<(String, Option<String>)>,
+    begin_target: Option<(String, Option<String>)>,
 }
 
 pub(super) struct Driver {
@@ -167,7 +167,7 @@ pub(super) struct Driver {
     event_sender: mpsc::Sender<ConnectionEvent>,
     connections: BTreeMap<ConnectionId, Connection>,
     pending: BTreeMap<TicketId, PendingRequest>,
-    tickets: u64,
+    last_ticket: u64,
     view: watch::Sender<ClusterView>,
 }
 
@@ -190,7 +190,7 @@ impl Driver {
             event_sender,
             connections: BTreeMap::new(),
             pending: BTreeMap::new(),
-            tickets: 0,
+            last_ticket: 0,
             view,
         }
     }
@@ -233,19 +233,19 @@ impl Driver {
     }
 
     fn on_request(&mut self, request: DriverRequest) {
-        self.tickets += 1;
-        let ticket = TicketId(self.tickets);
+        self.last_ticket += 1;
+        let ticket = TicketId(self.last_ticket);
         let request = match request {
             DriverRequest::Request(request, answer) => {
-                let begins = (request.kind == RequestKind::Begin)
+                let begin_target = (request.kind == RequestKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
-                self.pending.insert(ticket, PendingRequest { answer, begins });
+                self.pending.insert(ticket, PendingRequest { answer, begin_target });
                 request
             }
             DriverRequest::Detached(request) => request,
         };
         self.handle(Input::Request(ticket, *request));
-        if self.tickets.is_multiple_of(PURGE_INTERVAL_REQUESTS) {
+        if self.last_ticket.is_multiple_of(PURGE_INTERVAL_REQUESTS) {
             self.purge_abandoned();
         }
     }
@@ -253,10 +253,10 @@ impl Driver {
     /// Rolls back a transaction whose caller stopped waiting before it was opened.
     fn roll_back_unclaimed(
         &mut self,
-        begun: Option<(String, Option<String>)>,
+        target: Option<(String, Option<String>)>,
         transaction_id: TransactionId,
     ) {
-        let Some((database, shard)) = begun else { return };
+        let Some((database, shard)) = target else { return };
         let (transaction, kind) = (Transaction::default(), RequestKind::Abandon(transaction_id));
         let timeout = ROLLBACK_TIMEOUT;
         let request = Request { database, shard, transaction, kind, timeout };
@@ -265,9 +265,9 @@ impl Driver {
 
     /// Forgets the requests whose callers have stopped waiting.
     fn purge_abandoned(&mut self) {
-        let gone: Vec<TicketId> =
+        let abandoned: Vec<TicketId> =
             self.pending.iter().filter(|(_, w)| w.answer.is_closed()).map(|(t, _)| *t).collect();
-        for ticket in gone {
+        for ticket in abandoned {
             self.pending.remove(&ticket);
             self.handle(Input::Cancel(ticket));
         }
@@ -307,10 +307,12 @@ impl Driver {
         while let Some(output) = self.machine.poll_output() {
             match output {
                 Output::Dial(id, address) => {
-                    let (send, outgoing) = mpsc::unbounded_channel();
-                    self.connections.insert(id, Connection { address, send, has_received: false });
+                    let (sender, outgoing) = mpsc::unbounded_channel();
+                    self.connections
+                        .insert(id, Connection { address, sender, has_received: false });
                     let layout = self.view.borrow().layout.clone();
-                    let name = layout.name_at(address).or(self.resolver.known.name_at(address));
+                    let name =
+                        layout.name_at(address).or(self.resolver.known_layout.name_at(address));
                     let layout_name = name.map(str::to_owned);
                     let settings = ConnectSettings { layout_name, ..self.settings.clone() };
                     let events = self.event_sender.clone();
@@ -319,7 +321,7 @@ impl Driver {
                 Output::Send(id, message) => {
                     // If the send fails, the connection task reports the closure itself.
                     if let Some(connection) = self.connections.get(&id) {
-                        let _ = connection.send.send(message);
+                        let _ = connection.sender.send(message);
                     }
                 }
                 Output::Close(id) => {
@@ -333,7 +335,7 @@ impl Driver {
                     if let Err(Ok(ClientResponse { transaction: Some(transaction_id), .. })) =
                         pending.answer.send(answer)
                     {
-                        self.roll_back_unclaimed(pending.begins, transaction_id);
+                        self.roll_back_unclaimed(pending.begin_target, transaction_id);
                     }
                 }
                 Output::Event(event) => self.view.send_modify(|view| match event {

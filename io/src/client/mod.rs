@@ -216,8 +216,8 @@ impl Options {
     pub fn parse_cluster(
         url: &str,
     ) -> Result<(Self, Option<String>, Option<String>), ConnectError> {
-        let (options, place) = ConnectionUrl::parse_cluster(url)?;
-        let (database, shard) = place.map_or((None, None), |(db, shard)| (Some(db), shard));
+        let (options, target) = ConnectionUrl::parse_cluster(url)?;
+        let (database, shard) = target.map_or((None, None), |(db, shard)| (Some(db), shard));
         Ok((options, database, shard))
     }
 }
@@ -393,20 +393,20 @@ impl Client {
     ) -> Result<Self, ConnectError> {
         let (deadline, timeout) = (Instant::now() + options.timeout, options.timeout);
         let client = loop {
-            let begun = Self::connect_lazy(options.clone(), database, shard);
-            match tokio::time::timeout_at(deadline, begun).await {
+            let attempt = Self::connect_lazy(options.clone(), database, shard);
+            match tokio::time::timeout_at(deadline, attempt).await {
                 // If the client and the servers start together, the DNS records may not exist yet.
                 Ok(Err(ConnectError::Resolve { .. }))
                     if Instant::now() + RESOLVE_RETRY_DELAY < deadline =>
                 {
                     tokio::time::sleep(RESOLVE_RETRY_DELAY).await;
                 }
-                Ok(begun) => break begun?,
+                Ok(attempt) => break attempt?,
                 Err(_) => return Err(resolve_error(&options.servers, "DNS lookup timed out")),
             }
         };
-        let left = deadline.saturating_duration_since(Instant::now());
-        client.timeout(left).wait_until_connected().await?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        client.timeout(remaining).wait_until_connected().await?;
         Ok(client.timeout(timeout))
     }
 
@@ -506,8 +506,8 @@ impl Client {
     /// See [`enum@Error`].
     pub async fn query(&self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statements = vec![params.statement(sql)];
-        let done = self.call(statements, RequestKind::Read(self.read_consistency)).await?;
-        Ok(first_result(done.rows))
+        let response = self.call(statements, RequestKind::Read(self.read_consistency)).await?;
+        Ok(first_result(response.rows))
     }
 
     /// Runs a read-only statement and converts each row to `T`, usually a tuple.
@@ -544,8 +544,8 @@ impl Client {
     /// # Errors
     /// See [`enum@Error`].
     pub async fn execute(&self, sql: &str, params: impl Params) -> Result<WriteResult, Error> {
-        let done = self.call(vec![params.statement(sql)], RequestKind::Write).await?;
-        Ok(WriteResult { lsn: done.position.index.0, rows: first_result(done.rows) })
+        let response = self.call(vec![params.statement(sql)], RequestKind::Write).await?;
+        Ok(WriteResult { lsn: response.position.index.0, rows: first_result(response.rows) })
     }
 
     /// Sends `statements` as one request of the given `kind`: a read of one consistent state, an
@@ -581,14 +581,14 @@ impl Client {
             if writes { RequestKind::Write } else { RequestKind::Read(self.read_consistency) };
         let mut result = self.call(vec![Statement::new(sql), state.marker()], kind).await;
         match &mut result {
-            Ok(done) => state.update_from_results(&mut done.rows),
+            Ok(response) => state.update_from_results(&mut response.rows),
             Err(Error::Sql(error)) => {
                 state.update_from_error(&mut error.message);
                 state.autocommit_failed(error);
             }
             Err(_) => {}
         }
-        result.map(|done| first_result(done.rows))
+        result.map(|response| first_result(response.rows))
     }
 
     /// Starts a batch of statements that are applied atomically.
@@ -696,8 +696,8 @@ impl Batch {
     /// # Errors
     /// See [`enum@Error`]. The batch is never applied partially.
     pub async fn run_with_position(self) -> Result<(Position, Vec<Rows>), Error> {
-        let done = self.client.call(self.statements, RequestKind::Write).await?;
-        Ok((done.position, done.rows.into_iter().map(Rows::from_raw).collect()))
+        let response = self.client.call(self.statements, RequestKind::Write).await?;
+        Ok((response.position, response.rows.into_iter().map(Rows::from_raw).collect()))
     }
 }
 
@@ -720,14 +720,14 @@ async fn resolve(servers: &[(String, u16)]) -> Result<BTreeMap<SocketAddr, Strin
             Ok::<Vec<(SocketAddr, String)>, std::io::Error>(named.collect())
         });
     }
-    let (mut found, mut problem) = (BTreeMap::new(), "no servers are configured".to_owned());
-    while let Some(looked_up) = lookups.join_next().await {
-        match looked_up.map_err(std::io::Error::other).flatten() {
-            Ok(addresses) => found.extend(addresses),
+    let (mut resolved, mut problem) = (BTreeMap::new(), "no servers are configured".to_owned());
+    while let Some(lookup) = lookups.join_next().await {
+        match lookup.map_err(std::io::Error::other).flatten() {
+            Ok(addresses) => resolved.extend(addresses),
             Err(error) => problem = error.to_string(),
         }
     }
-    if found.is_empty() { Err(resolve_error(servers, &problem)) } else { Ok(found) }
+    if resolved.is_empty() { Err(resolve_error(servers, &problem)) } else { Ok(resolved) }
 }
 
 fn resolve_error(servers: &[(String, u16)], problem: &str) -> ConnectError {

@@ -129,8 +129,8 @@ impl ColumnIndex for usize {
 
 impl ColumnIndex for &str {
     fn find(&self, columns: &[Column]) -> Option<usize> {
-        let exactly = columns.iter().position(|column| column.name == *self);
-        exactly.or_else(|| columns.iter().position(|c| c.name.eq_ignore_ascii_case(self)))
+        let exact_match = columns.iter().position(|column| column.name == *self);
+        exact_match.or_else(|| columns.iter().position(|c| c.name.eq_ignore_ascii_case(self)))
     }
 
     fn describe(&self) -> String {
@@ -165,7 +165,7 @@ impl Rows {
     pub(super) fn fetch_optional<T: FromRow>(&self) -> Result<Option<T>, super::Error> {
         match self.len() {
             0 | 1 => Ok(self.first().map(T::from_row).transpose()?),
-            more => Err(super::Error::NotOneRow(more)),
+            count => Err(super::Error::NotOneRow(count)),
         }
     }
 
@@ -251,10 +251,10 @@ impl Row {
             column: column.describe(),
             available: self.columns.iter().map(|c| c.name.as_str()).collect::<Vec<_>>().join(", "),
         };
-        let at = column.find(&self.columns).ok_or_else(missing)?;
-        let value = self.values.get(at).ok_or_else(missing)?;
+        let index = column.find(&self.columns).ok_or_else(missing)?;
+        let value = self.values.get(index).ok_or_else(missing)?;
         T::from_value(value).ok_or_else(|| ColumnError::Type {
-            column: self.columns[at].name.clone(),
+            column: self.columns[index].name.clone(),
             found: match value {
                 Value::Null => "NULL",
                 Value::Integer(_) => "an INTEGER",

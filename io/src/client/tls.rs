@@ -40,17 +40,17 @@ pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, ConnectE
             .map_err(|error| tls_error(format!("cannot use the system trust store: {error}")))?
             .with_no_client_auth(),
         Some(file) => {
-            let shown = file.display();
-            let read_error = |error| tls_error(format!("cannot read {shown} as PEM: {error}"));
+            let path = file.display();
+            let read_error = |error| tls_error(format!("cannot read {path} as PEM: {error}"));
             let mut roots = RootCertStore::empty();
             for certificate in CertificateDer::pem_file_iter(file).map_err(read_error)? {
                 let added = roots.add(certificate.map_err(read_error)?);
                 added.map_err(|error| {
-                    tls_error(format!("invalid certificate in {shown}: {error}"))
+                    tls_error(format!("invalid certificate in {path}: {error}"))
                 })?;
             }
             if roots.is_empty() {
-                return Err(tls_error(format!("{shown} contains no certificates")));
+                return Err(tls_error(format!("{path} contains no certificates")));
             }
             builder.with_root_certificates(roots).with_no_client_auth()
         }

@@ -25,9 +25,9 @@ enum State {
 
 impl Transaction {
     pub(super) async fn begin(client: Client) -> Result<Self, Error> {
-        let done = client.call(Vec::new(), RequestKind::Begin).await?;
-        let unknown = "the server's response contains no transaction id".to_owned();
-        let id = done.transaction.ok_or(Error::OutcomeUnknown { last_error: unknown })?;
+        let response = client.call(Vec::new(), RequestKind::Begin).await?;
+        let reason = "the server's response contains no transaction id".to_owned();
+        let id = response.transaction.ok_or(Error::OutcomeUnknown { last_error: reason })?;
         Ok(Self { client, id, state: State::Open })
     }
 
@@ -47,7 +47,7 @@ impl Transaction {
             Err(Error::Shard(ShardError::TransactionLost { .. })) => State::Closed,
             Err(_) => State::InFlight,
         };
-        answer.map(|done| first_result(done.rows))
+        answer.map(|response| first_result(response.rows))
     }
 
     /// Runs a statement that may write. The result contains the returned rows and the number of

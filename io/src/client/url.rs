@@ -24,8 +24,8 @@ const OPTION_NAMES: &str = "token, strategy, data-center, reading, timeout-ms, t
 
 impl ConnectionUrl {
     pub(super) fn parse(url: &str) -> Result<Self, ConnectError> {
-        let (options, place) = Self::parse_cluster(url)?;
-        let (database, shard) = place.ok_or_else(|| ConnectError::InvalidUrl {
+        let (options, target) = Self::parse_cluster(url)?;
+        let (database, shard) = target.ok_or_else(|| ConnectError::InvalidUrl {
             problem: "missing database name; expected quorate://host/database".to_owned(),
         })?;
         Ok(Self { options, database, shard })
@@ -40,7 +40,7 @@ impl ConnectionUrl {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) =
             rest.split_once('/').map_or((rest, None), |(hosts, path)| (hosts, Some(path)));
-        let place = path.map(place).transpose().map_err(invalid)?;
+        let target = path.map(parse_target).transpose().map_err(invalid)?;
         let seeds =
             hosts.split(',').map(parse_server).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         let mut options = Options::new(seeds);
@@ -49,12 +49,12 @@ impl ConnectionUrl {
             set_option(&mut options, key, percent_decode(value).map_err(invalid)?)
                 .map_err(invalid)?;
         }
-        Ok((options, place))
+        Ok((options, target))
     }
 }
 
 /// Parses `database` or `database/shard`.
-fn place(path: &str) -> Result<Target, String> {
+fn parse_target(path: &str) -> Result<Target, String> {
     let path = percent_decode(path)?;
     let (database, shard) = match path.split_once('/') {
         Some((database, shard)) => (database, Some(shard.to_owned())),
@@ -67,7 +67,7 @@ fn place(path: &str) -> Result<Target, String> {
 }
 
 fn set_option(options: &mut Options, key: &str, value: String) -> Result<(), String> {
-    let unknown = |what: &str| Err(format!("invalid option {key}={value}: {what}"));
+    let invalid = |expected: &str| Err(format!("invalid option {key}={value}: {expected}"));
     match key {
         "token" => options.token = Some(value),
         "data-center" => options.data_center = Some(value),
@@ -75,23 +75,23 @@ fn set_option(options: &mut Options, key: &str, value: String) -> Result<(), Str
         "tls" => match value.as_str() {
             "" | "1" | "true" | "on" => options.tls = true,
             "0" | "false" | "off" => options.tls = false,
-            _ => return unknown("expected on or off"),
+            _ => return invalid("expected on or off"),
         },
         "timeout-ms" => match value.parse() {
             Ok(ms) => options.timeout = Duration::from_millis(ms),
-            Err(_) => return unknown("expected a number of milliseconds"),
+            Err(_) => return invalid("expected a number of milliseconds"),
         },
         "strategy" => match value.as_str() {
             "sticky" => options.strategy = Strategy::Sticky,
             "round-robin-connect" => options.strategy = Strategy::RoundRobinConnect,
             "round-robin-request" => options.strategy = Strategy::RoundRobinRequest,
-            _ => return unknown("expected sticky, round-robin-connect or round-robin-request"),
+            _ => return invalid("expected sticky, round-robin-connect or round-robin-request"),
         },
         "reading" => match value.as_str() {
             "session" => options.read_consistency = ReadConsistency::Session,
             "local" => options.read_consistency = ReadConsistency::Local,
             "linearizable" => options.read_consistency = ReadConsistency::Linearizable,
-            _ => return unknown("expected session, local or linearizable"),
+            _ => return invalid("expected session, local or linearizable"),
         },
         _ => return Err(format!("unknown option '{key}'; valid options are {OPTION_NAMES}")),
     }
@@ -167,10 +167,10 @@ mod tests {
 
     #[test]
     fn cluster_url_may_omit_the_database() {
-        let (options, place) = ConnectionUrl::parse_cluster("quorate://a,b:9?tls=on").unwrap();
-        assert_eq!((options.servers.len(), options.tls, place), (2, true, None));
-        let (_, place) = ConnectionUrl::parse_cluster("quorate://a/demo/usa").unwrap();
-        assert_eq!(place, Some(("demo".to_owned(), Some("usa".to_owned()))));
+        let (options, target) = ConnectionUrl::parse_cluster("quorate://a,b:9?tls=on").unwrap();
+        assert_eq!((options.servers.len(), options.tls, target), (2, true, None));
+        let (_, target) = ConnectionUrl::parse_cluster("quorate://a/demo/usa").unwrap();
+        assert_eq!(target, Some(("demo".to_owned(), Some("usa".to_owned()))));
         assert!(ConnectionUrl::parse_cluster("quorate://a/").is_err());
     }
 

@@ -259,7 +259,7 @@ impl ProviderConfig {
         let port = options.take_parsed("service-port", "a port", |text| text.parse().ok())?;
         let port = port.filter(|port| *port != 0);
         let boolean = |text: &str| text.to_ascii_lowercase().parse().ok();
-        let unready =
+        let include_unready =
             options.take_parsed("resolve-not-ready-addresses", "true or false", boolean)?;
         // Lookups are retried indefinitely, and the system resolver has its own timeout.
         options.values.remove("kubernetes-api-retries");
@@ -270,7 +270,7 @@ impl ProviderConfig {
                 text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-').then(|| text.to_owned())
             })?,
             port,
-            ready_only: unready == Some(false),
+            ready_only: include_unready == Some(false),
             api_server: options.take_url("kubernetes-master")?,
             token: options.take("api-token").map(Secret::new),
             ca_certificate: options.take("ca-certificate"),
@@ -285,7 +285,8 @@ impl FromStr for ProviderConfig {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (scheme, rest) = text.split_once(':').unwrap_or((text, ""));
-        let read = match (scheme, split_port(rest).filter(|(name, _)| is_host_name(name))) {
+        let parse_options = match (scheme, split_port(rest).filter(|(name, _)| is_host_name(name)))
+        {
             ("dns", Some((name, port))) => return Ok(Self::Dns { name: name.to_owned(), port }),
             ("srv", Some((name, None))) => return Ok(Self::Srv(name.to_owned())),
             ("aws", _) => Self::ec2,
@@ -293,7 +294,7 @@ impl FromStr for ProviderConfig {
             _ => return Err(SYNTAX.to_owned()),
         };
         let mut options = ProviderOptions::parse(rest)?;
-        let config = read(&mut options)?;
+        let config = parse_options(&mut options)?;
         match options.values.keys().next() {
             Some(key) => {
                 Err(format!("unknown key {key:?}; {scheme}: accepts {}", options.known.join(", ")))

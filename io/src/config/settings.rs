@@ -99,7 +99,7 @@ impl Settings {
         let database = database.unwrap_or_default();
         let auto_remove = auto_remove(&hazelcast, &database, &mut notes);
         let expect = hazelcast.properties.initial_min_cluster_size.as_ref();
-        let defaults = database.defaults(auto_remove, expect.map_or(0, |at| at.value));
+        let defaults = database.defaults(auto_remove, expect.map_or(0, |setting| setting.value));
         let members = Members::from_hazelcast(&hazelcast);
         let Hazelcast { group: Group { name: group, password }, network, .. } = hazelcast;
         let Network { port, outbound_ports, reuse_address, .. } = network;

@@ -31,8 +31,8 @@ pub(super) fn from_hazelcast(hazelcast: &Hazelcast, notes: &mut Notes) -> Result
     Ok(timings)
 }
 
-fn seconds(at: &Located<u32>) -> Duration {
-    Duration::from_secs(u64::from(at.value))
+fn seconds(property: &Located<u32>) -> Duration {
+    Duration::from_secs(u64::from(property.value))
 }
 
 fn apply_heartbeat_interval(timings: &mut Timings, properties: &Properties, notes: &mut Notes) {
@@ -53,7 +53,7 @@ fn heartbeat_timeout(
     properties: &Properties,
     notes: &mut Notes,
 ) -> Result<()> {
-    let interval = properties.heartbeat_interval.as_ref().map(|at| u64::from(at.value));
+    let interval = properties.heartbeat_interval.as_ref().map(|property| u64::from(property.value));
     let Some(heartbeat_timeout) = &properties.max_no_heartbeat else {
         let derived = Duration::from_secs(interval.unwrap_or(0) * TIMEOUT_INTERVALS_DEFAULT);
         timings.max_no_heartbeat = timings.max_no_heartbeat.max(derived);
@@ -105,11 +105,11 @@ fn apply_bootstrap_waits(timings: &mut Timings, hazelcast: &Hazelcast, notes: &m
         let min_wait = timings.announce_seeking * 2;
         timings.bootstrap_wait = wait.max(min_wait);
         timings.defer_wait = timings.bootstrap_wait + DEFER_MARGIN;
-        if let Some(at) = properties.wait_before_join.as_ref().filter(|_| wait < min_wait) {
+        if let Some(property) = properties.wait_before_join.as_ref().filter(|_| wait < min_wait) {
             let ms = min_wait.as_millis();
             let message =
                 format!("raised to {ms} ms, the minimum time needed to discover other nodes");
-            notes.warn(at.location.clone(), message);
+            notes.warn(property.location.clone(), message);
         }
     }
     let Some(max_wait) = &properties.max_wait_before_join else { return };
@@ -122,12 +122,12 @@ fn apply_bootstrap_waits(timings: &mut Timings, hazelcast: &Hazelcast, notes: &m
 }
 
 fn add_property_notes(properties: &Properties, notes: &mut Notes) {
-    let mut note = |at: &Option<Located<u32>>, message: &str| {
-        if let Some(Located { location, .. }) = at {
+    let mut note = |property: &Option<Located<u32>>, message: &str| {
+        if let Some(Located { location, .. }) = property {
             notes.info(location.clone(), message);
         }
     };
-    if properties.initial_min_cluster_size.as_ref().is_some_and(|at| at.value > 1) {
+    if properties.initial_min_cluster_size.as_ref().is_some_and(|property| property.value > 1) {
         note(
             &properties.initial_min_cluster_size,
             "nodes start normally, but databases can be created only once the cluster has reached \

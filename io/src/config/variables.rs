@@ -59,8 +59,8 @@ impl<'a> Variables<'a> {
             match (self.lookup)(name) {
                 Some(value) => out.push_str(&value),
                 None => {
-                    let shown: String = name.chars().take(60).collect();
-                    let message = format!("undefined variable ${{{shown}}} is left unchanged");
+                    let short_name: String = name.chars().take(60).collect();
+                    let message = format!("undefined variable ${{{short_name}}} is left unchanged");
                     notes.warn(location.clone(), message);
                     out.push_str(&rest[start..=start + length]);
                 }

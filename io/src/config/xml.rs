@@ -46,9 +46,9 @@ pub(crate) fn read(
             Err(error) => {
                 let at = offset(reader.error_position());
                 let message = error.to_string();
-                let kinds = ["ill-formed document: ", "syntax error: "];
+                let prefixes = ["ill-formed document: ", "syntax error: "];
                 let reason =
-                    kinds.iter().find_map(|kind| message.strip_prefix(kind)).unwrap_or(&message);
+                    prefixes.iter().find_map(|kind| message.strip_prefix(kind)).unwrap_or(&message);
                 return Err(builder.syntax(at, reason.to_owned()));
             }
         };
@@ -146,7 +146,7 @@ impl Builder<'_> {
         at: usize,
         start: &BytesStart<'_>,
     ) -> Result<Vec<(String, String)>, ConfigError> {
-        let mut all = Vec::new();
+        let mut parsed = Vec::new();
         for (count, attribute) in start.attributes().enumerate() {
             if count >= ConfigLimits::ATTRIBUTES {
                 return Err(self.exceeded(at, ConfigLimits::ATTRIBUTES, "attributes"));
@@ -164,9 +164,9 @@ impl Builder<'_> {
             let mut location = self.location(self.lines.line_of(at));
             location.path.push_str(&format!("/@{name}"));
             let value = self.variables.replace(value.trim(), &location, self.notes)?;
-            all.push((name, value));
+            parsed.push((name, value));
         }
-        Ok(all)
+        Ok(parsed)
     }
 
     fn text(&mut self, at: usize, piece: &str) -> Result<(), ConfigError> {

@@ -306,9 +306,9 @@ impl Subset {
     fn candidates(self) -> impl Iterator<Item = Candidate> {
         let ports = self.ports.unwrap_or_default();
         let ready = self.addresses.into_iter().flatten().map(|address| (address.ip, true));
-        let rest =
+        let not_ready =
             self.not_ready_addresses.into_iter().flatten().map(|address| (address.ip, false));
-        ready.chain(rest).map(move |(ip, ready)| Candidate { ip, ready, ports: ports.clone() })
+        ready.chain(not_ready).map(move |(ip, ready)| Candidate { ip, ready, ports: ports.clone() })
     }
 }
 
@@ -352,7 +352,8 @@ impl Pod {
         let containers = self.spec.containers.into_iter();
         Some(Candidate {
             ip: self.status.ip?,
-            ready: conditions.any(|it| it.r#type == "Ready" && it.status == "True"),
+            ready: conditions
+                .any(|condition| condition.r#type == "Ready" && condition.status == "True"),
             ports: containers.flat_map(|container| container.ports.unwrap_or_default()).collect(),
         })
     }

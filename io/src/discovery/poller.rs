@@ -63,9 +63,9 @@ pub(crate) async fn poll(
         let all = fixed.iter().chain(known.iter().flatten()).copied();
         let mut addrs: Vec<_> = all.filter(|address| seen.insert(*address)).collect();
         if addrs.len() > ConfigLimits::CANDIDATES {
-            let (found, used) = (addrs.len(), ConfigLimits::CANDIDATES);
-            warn!(found, used, "discovery returned too many addresses; narrow the filters");
-            addrs.truncate(used);
+            let (found, max) = (addrs.len(), ConfigLimits::CANDIDATES);
+            warn!(found, max, "discovery returned too many addresses; narrow the filters");
+            addrs.truncate(max);
         }
         let joins = states.iter().zip(&known).filter(|(s, _)| s.kind == SeedSourceKind::Join);
         let join_targets = joins.flat_map(|(_, addresses)| addresses).copied().collect();

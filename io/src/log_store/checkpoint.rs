@@ -88,8 +88,8 @@ pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<Checkpoin
 fn read_live_entries(shared: &DurableState, segment: u64) -> Result<Vec<Batch>, StoreError> {
     let mut batches = Vec::new();
     let mut batch = Batch::default();
-    for (log, current) in &shared.state.logs {
-        for (meta, location) in current.entries.in_segment(segment) {
+    for (log, stored) in &shared.state.logs {
+        for (meta, location) in stored.entries.in_segment(segment) {
             let unreadable = || shared.unreadable_error(*log, meta.index, location);
             let entry = shared.entry(*log, meta.index, location)?;
             batch.push_carried(*log, &entry).map_err(|_| unreadable())?;
@@ -106,15 +106,15 @@ fn read_live_entries(shared: &DurableState, segment: u64) -> Result<Vec<Batch>, 
 pub(super) fn write(
     shared: &DurableState,
     plan: &CheckpointPlan,
-    mut frame: impl FnMut(&Batch) -> Result<(), StoreError>,
+    mut write_frame: impl FnMut(&Batch) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let state = &shared.state;
     let mut batch = Batch::default();
     // Ignore entries after a gap. Otherwise the retained segments could fill the gap with truncated
     // entries.
-    let logs = state.logs.iter().map(|(log, current)| {
-        let base = current.snapshot.map(|(index, _)| index).unwrap_or_default();
-        (*log, current.entries.last_contiguous(base))
+    let logs = state.logs.iter().map(|(log, stored)| {
+        let base = stored.snapshot.map(|(index, _)| index).unwrap_or_default();
+        (*log, stored.entries.last_contiguous(base))
     });
     let checkpoint = Checkpoint { retained: plan.retained.clone(), logs: logs.collect() };
     // Cannot exceed the batch limit: it takes a few bytes per segment and log.
@@ -123,23 +123,23 @@ pub(super) fn write(
     for snapshot in &plan.snapshots {
         batch.extend(snapshot);
         if batch.bytes.len() >= FRAME_BYTES {
-            frame(&std::mem::take(&mut batch))?;
+            write_frame(&std::mem::take(&mut batch))?;
         }
     }
-    frame(&batch)?;
-    plan.carried.iter().filter(|batch| !batch.changes.is_empty()).try_for_each(frame)
+    write_frame(&batch)?;
+    plan.carried.iter().filter(|batch| !batch.changes.is_empty()).try_for_each(write_frame)
 }
 
 /// Reads back the snapshot of each log that has one.
 fn snapshots(shared: &DurableState) -> Result<Vec<Batch>, StoreError> {
     let mut batches = Vec::new();
-    for (log, current) in &shared.state.logs {
-        let Some((index, location)) = current.snapshot else { continue };
-        let found = decode_snapshot(&shared.item(location)?);
-        let found =
-            found.filter(|(owner_log, snapshot)| owner_log == log && snapshot.index == index);
+    for (log, stored) in &shared.state.logs {
+        let Some((index, location)) = stored.snapshot else { continue };
+        let decoded = decode_snapshot(&shared.item(location)?);
+        let decoded =
+            decoded.filter(|(item_log, snapshot)| item_log == log && snapshot.index == index);
         let (log, snapshot) =
-            found.ok_or_else(|| shared.unreadable_error(*log, index, location))?;
+            decoded.ok_or_else(|| shared.unreadable_error(*log, index, location))?;
         // Clear `reset`: replaying it here would discard the entries in the retained segments.
         let op = StorageOp::Snapshot { log, snapshot, reset: false };
         batches.push(Batch::encode(&[op]).unwrap_or_default());
@@ -154,9 +154,9 @@ fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
     for (&peer, &incarnation) in &state.peer_incarnations {
         ops.push(StorageOp::PeerIncarnation { peer, incarnation });
     }
-    for (&log, current) in &state.logs {
-        ops.push(StorageOp::HardState { log, state: current.hard_state });
-        ops.extend(current.copy.map(|generation| StorageOp::Copy { log, generation }));
+    for (&log, stored) in &state.logs {
+        ops.push(StorageOp::HardState { log, state: stored.hard_state });
+        ops.extend(stored.copy.map(|generation| StorageOp::Copy { log, generation }));
     }
     ops
 }

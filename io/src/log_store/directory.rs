@@ -79,8 +79,8 @@ impl DataDir {
     pub fn lock(path: &Path) -> Result<Self, StoreError> {
         let absent = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let missing = path.ancestors().take_while(absent).count();
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-        made.map_err(StoreError::io("create directory", path))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        created.map_err(StoreError::io("create directory", path))?;
         let path = path.canonicalize().map_err(StoreError::io("find", path))?;
         for parent in path.ancestors().skip(1).take(missing) {
             RealFs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
@@ -196,10 +196,10 @@ pub fn read_only(dir: &Path, window: Window) -> Result<OfflineView, StoreError> 
         return Err(StoreError::NoNode { dir: dir.to_owned() });
     }
     let format = read_format(&RealFs, dir)?;
-    let found = read_log(&RealFs, &dir.join(LOG), window)?;
-    let node = found.as_ref().map(|(recovered, ..)| recovered.identity.node);
+    let contents = read_log(&RealFs, &dir.join(LOG), window)?;
+    let node = contents.as_ref().map(|(recovered, ..)| recovered.identity.node);
     check_format(dir, format, node)?;
-    let Some((recovered, findings, shared)) = found else {
+    let Some((recovered, findings, shared)) = contents else {
         return Err(StoreError::NoNode { dir: dir.to_owned() });
     };
     let log_bytes = shared.segments.values().map(|segment| segment.size).sum();
@@ -237,13 +237,13 @@ fn try_lock(
     lock: &File,
     lock_fn: impl Fn(&File) -> Result<(), TryLockError>,
 ) -> Result<(), StoreError> {
-    let begin = Instant::now();
-    let mut tried = lock_fn(lock);
-    while matches!(tried, Err(TryLockError::WouldBlock)) && begin.elapsed() < LOCK_RETRY_TIMEOUT {
+    let start = Instant::now();
+    let mut result = lock_fn(lock);
+    while matches!(result, Err(TryLockError::WouldBlock)) && start.elapsed() < LOCK_RETRY_TIMEOUT {
         std::thread::sleep(LOCK_RETRY_TIMEOUT / 20);
-        tried = lock_fn(lock);
+        result = lock_fn(lock);
     }
-    match tried {
+    match result {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
             Err(StoreError::Locked { dir: dir.to_owned(), holder: read_holder_pid(&mut { lock }) })
@@ -268,7 +268,7 @@ pub(super) fn open_log(
     }
     let (log, findings) =
         match SegmentedLog::open(Arc::clone(&fs), &log_dir, format, options.clone())? {
-            Some(found) => found,
+            Some(opened) => opened,
             None => {
                 check_format(dir, format, None)?;
                 let node = (u128::from(random_u64()?) << 64) | u128::from(random_u64()?);
@@ -379,14 +379,15 @@ fn remove_predecessor(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError>
 /// # Errors
 /// The archives cannot be listed.
 pub fn find_archive(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError> {
-    let mut found: Vec<(String, PathBuf)> = Vec::new();
+    let mut archives: Vec<(String, PathBuf)> = Vec::new();
     for clusters in [dir.join(CLUSTERS), dir.join(BACKUP).join(CLUSTERS)] {
         let names = if_exists(RealFs.list(&clusters)).map_err(StoreError::io("list", &clusters))?;
-        found.extend(names.into_iter().flatten().map(|name| (name.clone(), clusters.join(name))));
+        archives
+            .extend(names.into_iter().flatten().map(|name| (name.clone(), clusters.join(name))));
     }
-    let of = |path: &PathBuf| matches!(read_format(&RealFs, path), Ok(Some(id)) if id == node);
-    found.sort();
-    Ok(found.into_iter().map(|(_, path)| path).rfind(of))
+    let is_node = |path: &PathBuf| matches!(read_format(&RealFs, path), Ok(Some(id)) if id == node);
+    archives.sort();
+    Ok(archives.into_iter().map(|(_, path)| path).rfind(is_node))
 }
 
 /// Reads up to 4 KiB of a file. Returns `None` if it does not exist.
@@ -439,10 +440,10 @@ pub(super) fn archive_contents(
     let clusters = make_durable_dir(fs, &make_durable_dir(fs, dir, BACKUP)?, CLUSTERS)?;
     let taken = fs.list(&clusters).map_err(StoreError::io("list", &clusters))?;
     let mut name = stem.clone();
-    let mut copy = 1;
+    let mut suffix = 1;
     while taken.contains(&name) {
-        copy += 1;
-        name = format!("{stem}-{copy}");
+        suffix += 1;
+        name = format!("{stem}-{suffix}");
     }
     write_small(fs, dir, MOVING_FILE, &name)?;
     finish_move(fs, dir)
@@ -459,9 +460,9 @@ fn finish_move(fs: &dyn FileSystem, dir: &Path) -> Result<Option<PathBuf>, Store
     let name = if name.is_empty() { "unnamed".to_owned() } else { name };
     let target = match move_contents(fs, dir, &backup, &name) {
         Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::CrossesDevices => {
-            let here = dir.join(CLUSTERS);
-            fs.make_dir(&here).map_err(StoreError::io("create directory", &here))?;
-            move_contents(fs, dir, &here, &name)?
+            let fallback = dir.join(CLUSTERS);
+            fs.make_dir(&fallback).map_err(StoreError::io("create directory", &fallback))?;
+            move_contents(fs, dir, &fallback, &name)?
         }
         moved => moved?,
     };
@@ -478,18 +479,18 @@ fn move_contents(
     name: &str,
 ) -> Result<PathBuf, StoreError> {
     let target = make_durable_dir(fs, clusters, name)?;
-    for moved in fs.list(dir).map_err(StoreError::io("list", dir))? {
-        if is_excluded(&moved) {
+    for entry in fs.list(dir).map_err(StoreError::io("list", dir))? {
+        if is_excluded(&entry) {
             continue;
         }
-        let (from, to) = (dir.join(&moved), target.join(&moved));
+        let (from, to) = (dir.join(&entry), target.join(&entry));
         match fs.rename(&from, &to) {
             // `from` is a mount point. The error is `NotADirectory` if an earlier attempt already
             // created the link.
             Err(e) if matches!(e.kind(), ErrorKind::ResourceBusy | ErrorKind::NotADirectory) => {
                 archive_mount_point(fs, &from, name, &to)?;
             }
-            done => done.map_err(StoreError::io("move", &from))?,
+            result => result.map_err(StoreError::io("move", &from))?,
         }
     }
     fs.sync_dir(&target).map_err(StoreError::io("sync", &target))?;
@@ -506,10 +507,10 @@ fn archive_mount_point(
     link: &Path,
 ) -> Result<(), StoreError> {
     let target = make_durable_dir(fs, &make_durable_dir(fs, mount, CLUSTERS)?, name)?;
-    for moved in fs.list(mount).map_err(StoreError::io("list", mount))? {
-        if !is_excluded(&moved) {
-            let from = mount.join(&moved);
-            fs.rename(&from, &target.join(&moved)).map_err(StoreError::io("move", &from))?;
+    for entry in fs.list(mount).map_err(StoreError::io("list", mount))? {
+        if !is_excluded(&entry) {
+            let from = mount.join(&entry);
+            fs.rename(&from, &target.join(&entry)).map_err(StoreError::io("move", &from))?;
         }
     }
     for changed in [target.as_path(), mount] {

@@ -19,8 +19,8 @@ struct Extent {
 }
 
 impl Extent {
-    fn location(&self, at: usize) -> Option<ItemLocation> {
-        let (offset, len) = *self.slots.get(at)?;
+    fn location(&self, slot: usize) -> Option<ItemLocation> {
+        let (offset, len) = *self.slots.get(slot)?;
         Some(ItemLocation { segment: self.segment, offset: u64::from(offset), len })
     }
 }
@@ -122,7 +122,7 @@ impl EntryIndex {
     pub(super) fn iter_from(&self, from: Index) -> impl Iterator<Item = (Index, ItemLocation)> {
         let first = self.extents.range(..=from.0).next_back().map_or(from.0, |(first, _)| *first);
         let all = self.extents.range(first..).flat_map(|(first, extent)| {
-            let locations = (0..extent.slots.len()).filter_map(|at| extent.location(at));
+            let locations = (0..extent.slots.len()).filter_map(|slot| extent.location(slot));
             (*first..).map(Index).zip(locations)
         });
         all.skip_while(move |(index, _)| *index < from)
@@ -143,7 +143,8 @@ impl EntryIndex {
 
     /// Returns the first index and the term of each run of entries with the same term.
     pub(super) fn runs(&self) -> Vec<(Index, Term)> {
-        let mut runs: Vec<_> = self.extents.iter().map(|(at, e)| (Index(*at), e.term)).collect();
+        let mut runs: Vec<_> =
+            self.extents.iter().map(|(first, e)| (Index(*first), e.term)).collect();
         runs.dedup_by_key(|(_, term)| *term);
         runs
     }
@@ -165,9 +166,9 @@ impl EntryIndex {
         &self,
         segment: u64,
     ) -> impl Iterator<Item = (EntryMeta, ItemLocation)> {
-        let here = self.extents.iter().filter(move |(_, extent)| extent.segment == segment);
-        here.flat_map(|(first, extent)| {
-            let locations = (0..extent.slots.len()).filter_map(|at| extent.location(at));
+        let extents = self.extents.iter().filter(move |(_, extent)| extent.segment == segment);
+        extents.flat_map(|(first, extent)| {
+            let locations = (0..extent.slots.len()).filter_map(|slot| extent.location(slot));
             (*first..).map(Index).zip(locations).map(|(index, location)| {
                 let membership = self.memberships.contains(&index);
                 (EntryMeta { index, term: extent.term, membership }, location)
@@ -187,7 +188,7 @@ mod tests {
         Append(u64, u64, u64),
         Set(u64, u64, u64),
         Truncate(u64),
-        DropTo(u64),
+        CompactTo(u64),
     }
 
     fn step() -> impl Strategy<Value = Op> {
@@ -195,7 +196,7 @@ mod tests {
             6 => (1..30u64, 1..3u64, 0..3u64).prop_map(|(i, s, t)| Op::Append(i, s, t)),
             2 => (1..30u64, 1..3u64, 0..3u64).prop_map(|(i, s, t)| Op::Set(i, s, t)),
             1 => (1..30u64).prop_map(Op::Truncate),
-            1 => (0..30u64).prop_map(Op::DropTo),
+            1 => (0..30u64).prop_map(Op::CompactTo),
         ]
     }
 
@@ -223,10 +224,10 @@ mod tests {
             model.values().filter(|(m, _)| m.membership).map(|(m, _)| m.index).collect();
         assert_eq!(entries.memberships().collect::<Vec<_>>(), memberships);
         for segment in 1..3 {
-            let here: Vec<_> = entries.in_segment(segment).collect();
+            let actual: Vec<_> = entries.in_segment(segment).collect();
             let expected: Vec<_> =
                 model.values().filter(|(_, p)| p.segment == segment).copied().collect();
-            assert_eq!(here, expected);
+            assert_eq!(actual, expected);
             let bytes = entries.bytes_by_segment().filter(|(s, _)| *s == segment);
             let bytes: u64 = bytes.map(|(_, bytes)| bytes).sum();
             assert_eq!(bytes, expected.iter().map(|(_, p)| u64::from(p.len)).sum::<u64>());
@@ -244,22 +245,22 @@ mod tests {
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec(step(), 1..60)) {
             let (mut entries, mut model) = (EntryIndex::default(), Model::new());
-            for (at, step) in steps.into_iter().enumerate() {
-                let of = |i: u64, segment: u64, term: u64| {
+            for (n, step) in steps.into_iter().enumerate() {
+                let entry = |i: u64, segment: u64, term: u64| {
                     let membership = (i + term).is_multiple_of(4);
-                    let len = u32::try_from(at).expect("few") + 1;
+                    let len = u32::try_from(n).expect("few") + 1;
                     let meta = EntryMeta { index: Index(i), term: Term(term), membership };
-                    (meta, ItemLocation { segment, offset: at as u64 * 10, len })
+                    (meta, ItemLocation { segment, offset: n as u64 * 10, len })
                 };
                 match step {
                     Op::Append(i, s, t) => {
-                        let (meta, location) = of(i, s, t);
+                        let (meta, location) = entry(i, s, t);
                         entries.append(meta, location);
                         model.split_off(&meta.index);
                         model.insert(meta.index, (meta, location));
                     }
                     Op::Set(i, s, t) => {
-                        let (meta, location) = of(i, s, t);
+                        let (meta, location) = entry(i, s, t);
                         entries.set(meta, location);
                         model.insert(meta.index, (meta, location));
                     }
@@ -267,7 +268,7 @@ mod tests {
                         entries.truncate(Index(i));
                         model.split_off(&Index(i));
                     }
-                    Op::DropTo(i) => {
+                    Op::CompactTo(i) => {
                         entries.compact_to(Index(i));
                         model = model.split_off(&Index(i + 1));
                     }

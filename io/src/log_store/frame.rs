@@ -37,7 +37,7 @@ const SEGMENT_HEADER_BYTES: usize = 80;
 const FRAME_MAGIC: [u8; 4] = *b"QFR1";
 const FRAME_HEADER_BYTES: usize = 64;
 /// A frame that affects more logs than this is flagged as affecting everything.
-const TOUCHED_MAX: usize = 128;
+const LOG_IDS_MAX: usize = 128;
 
 const FLAG_CHECKPOINT: u32 = 1;
 const FLAG_SEAL: u32 = 1;
@@ -164,16 +164,16 @@ impl FrameHeader {
         }
         let header_bytes = u32_at(fixed, 16);
         let header = frame.get(..usize::try_from(header_bytes).ok()?)?;
-        let listed = header.len().checked_sub(FRAME_HEADER_BYTES)?;
-        if listed > TOUCHED_MAX * 8
-            || listed % 8 != 0
+        let ids_len = header.len().checked_sub(FRAME_HEADER_BYTES)?;
+        if ids_len > LOG_IDS_MAX * 8
+            || ids_len % 8 != 0
             || crc32c::crc32c(&header[8..]) != u32_at(fixed, 4)
         {
             return None;
         }
         let flags = u32_at(fixed, 20);
         let logs = header[FRAME_HEADER_BYTES..].chunks_exact(8).map(|c| LogId(u64_at(c, 0)));
-        let found = Self {
+        let decoded = Self {
             kind: if flags & FLAG_SEAL == 0 {
                 FrameKind::Data
             } else {
@@ -194,8 +194,8 @@ impl FrameHeader {
             payload_bytes: u32_at(fixed, 12),
             header_bytes,
         };
-        let same_segment = found.segment == segment.number && found.salt == segment.salt;
-        (same_segment && found.offset == offset).then_some(found)
+        let same_segment = decoded.segment == segment.number && decoded.salt == segment.salt;
+        (same_segment && decoded.offset == offset).then_some(decoded)
     }
 
     /// Returns the frame's payload if it is complete and its checksum matches.
@@ -219,29 +219,29 @@ pub(super) struct FramePosition {
 
 /// The maximum size in bytes of a frame with a payload of this size.
 pub(super) fn frame_bytes_max(payload: usize) -> u64 {
-    (payload as u64 + (FRAME_HEADER_BYTES + TOUCHED_MAX * 8) as u64).next_multiple_of(BLOCK)
+    (payload as u64 + (FRAME_HEADER_BYTES + LOG_IDS_MAX * 8) as u64).next_multiple_of(BLOCK)
 }
 
 /// Replaces the contents of `out` with a frame, padded to whole blocks. Returns the offset of the
 /// payload within it. The payload must be smaller than 4 GiB.
 pub(super) fn encode_frame(
     out: &mut Vec<u8>,
-    at: FramePosition,
+    pos: FramePosition,
     kind: FrameKind,
     write_set: &WriteSet,
     payload: &[u8],
 ) -> u64 {
-    debug_assert!(at.offset.is_multiple_of(BLOCK) && at.synced <= at.number);
-    let listed = write_set.logs.len() <= TOUCHED_MAX;
+    debug_assert!(pos.offset.is_multiple_of(BLOCK) && pos.synced <= pos.number);
+    let ids_fit = write_set.logs.len() <= LOG_IDS_MAX;
     let mut flags = match kind {
         FrameKind::Data => 0,
         FrameKind::Seal { continues: false } => FLAG_SEAL,
         FrameKind::Seal { continues: true } => FLAG_SEAL | FLAG_CONTINUES,
     };
     flags |= if write_set.identity { FLAG_IDENTITY } else { 0 };
-    flags |= if write_set.everything || !listed { FLAG_EVERYTHING } else { 0 };
+    flags |= if write_set.everything || !ids_fit { FLAG_EVERYTHING } else { 0 };
     flags |= if write_set.peers { FLAG_PEERS } else { 0 };
-    let logs = if listed { write_set.logs.len() } else { 0 };
+    let logs = if ids_fit { write_set.logs.len() } else { 0 };
     let header_bytes = FRAME_HEADER_BYTES + 8 * logs;
     out.clear();
     out.extend_from_slice(&FRAME_MAGIC);
@@ -251,7 +251,7 @@ pub(super) fn encode_frame(
         out.extend_from_slice(&u32::try_from(field).unwrap_or(u32::MAX).to_le_bytes());
     }
     out.extend_from_slice(&flags.to_le_bytes());
-    for field in [at.segment, at.offset, at.number, at.synced, at.salt] {
+    for field in [pos.segment, pos.offset, pos.number, pos.synced, pos.salt] {
         out.extend_from_slice(&field.to_le_bytes());
     }
     for log in write_set.logs.iter().take(logs) {
@@ -266,10 +266,10 @@ pub(super) fn encode_frame(
 }
 
 /// The caller must have checked the length of `bytes`.
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }

@@ -67,24 +67,24 @@ pub(super) fn write_all(file: &dyn StoreFile, mut buf: &[u8], mut offset: u64) -
 
 /// Reads until `buf` is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_full(file: &dyn StoreFile, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-    let mut done = 0;
-    while done < buf.len() {
-        match file.read_at(&mut buf[done..], offset + done as u64) {
+    let mut filled = 0;
+    while filled < buf.len() {
+        match file.read_at(&mut buf[filled..], offset + filled as u64) {
             Ok(0) => break,
-            Ok(n) => done += n,
+            Ok(n) => filled += n,
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) => return Err(e),
         }
     }
-    Ok(done)
+    Ok(filled)
 }
 
 /// Gives a file created by root the owner of its directory, so that a command run with `sudo` does
 /// not lock the node out of its own files.
 fn inherit_owner(path: &Path) -> io::Result<()> {
     let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) else { return Ok(()) };
-    let (own, parent) = (path.metadata()?, dir.metadata()?);
-    if own.uid() == parent.uid() || own.uid() != 0 {
+    let (file, parent) = (path.metadata()?, dir.metadata()?);
+    if file.uid() == parent.uid() || file.uid() != 0 {
         return Ok(());
     }
     chown(path, Some(parent.uid()), Some(parent.gid()))
@@ -146,7 +146,7 @@ impl FileSystem for RealFs {
     fn link(&self, to: &Path, at: &Path) -> io::Result<()> {
         match symlink(to, at) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            made => made,
+            result => result,
         }
     }
 

@@ -59,7 +59,7 @@ pub(super) struct Checkpoint {
 /// includes the header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
-    pub(super) at: u64,
+    pub(super) offset: u64,
     pub(super) len: u32,
 }
 
@@ -237,32 +237,32 @@ impl Batch {
     }
 
     fn push(&mut self, item: &ItemRef<'_>) -> Result<Span, &'static str> {
-        let at = self.bytes.len();
+        let offset = self.bytes.len();
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.extend_from_slice(&[0; ITEM_HEADER_BYTES]);
         bytes = postcard::to_extend(item, bytes).map_err(|_| "an operation cannot be encoded")?;
-        let body = &bytes[at + ITEM_HEADER_BYTES..];
+        let body = &bytes[offset + ITEM_HEADER_BYTES..];
         let crc = crc32c::crc32c(body);
         let length = u32::try_from(body.len()).map_err(|_| "the batch is too large")?;
-        bytes[at..at + 4].copy_from_slice(&length.to_le_bytes());
-        bytes[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
+        bytes[offset..offset + 4].copy_from_slice(&length.to_le_bytes());
+        bytes[offset + 4..offset + 8].copy_from_slice(&crc.to_le_bytes());
         self.bytes = bytes;
         if self.bytes.len() > Self::BYTES_MAX {
             return Err("the batch is too large");
         }
-        let len = u32::try_from(self.bytes.len() - at).map_err(|_| "the batch is too large")?;
-        Ok(Span { at: at as u64, len })
+        let len = u32::try_from(self.bytes.len() - offset).map_err(|_| "the batch is too large")?;
+        Ok(Span { offset: offset as u64, len })
     }
 }
 
 impl Change {
     fn shifted(&self, base: u64) -> Self {
-        let moved = |span: &Span| Span { at: span.at + base, len: span.len };
+        let shift = |span: &Span| Span { offset: span.offset + base, len: span.len };
         match self {
-            Self::Entry(log, meta, span) => Self::Entry(*log, *meta, moved(span)),
-            Self::Carried(log, meta, span) => Self::Carried(*log, *meta, moved(span)),
+            Self::Entry(log, meta, span) => Self::Entry(*log, *meta, shift(span)),
+            Self::Carried(log, meta, span) => Self::Carried(*log, *meta, shift(span)),
             Self::Snapshot { log, index, reset, span } => {
-                Self::Snapshot { log: *log, index: *index, reset: *reset, span: moved(span) }
+                Self::Snapshot { log: *log, index: *index, reset: *reset, span: shift(span) }
             }
             other => other.clone(),
         }
@@ -299,10 +299,10 @@ fn decode_item(bytes: &[u8]) -> Option<(Item, usize)> {
 /// Decodes all items of a frame's payload. Returns `None` if any is corrupt or unknown.
 pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
     let mut changes = Vec::new();
-    let mut at = 0;
-    while at < payload.len() {
-        let (item, len) = decode_item(&payload[at..])?;
-        let span = Span { at: at as u64, len: u32::try_from(len).ok()? };
+    let mut offset = 0;
+    while offset < payload.len() {
+        let (item, len) = decode_item(&payload[offset..])?;
+        let span = Span { offset: offset as u64, len: u32::try_from(len).ok()? };
         changes.push(match item {
             // Invalid: a non-empty append is always written as one item per entry.
             Item::Op(StorageOp::Append { entries, .. }) if !entries.is_empty() => return None,
@@ -312,7 +312,7 @@ pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
             Item::Checkpoint(checkpoint) => Change::Checkpoint(checkpoint),
             Item::Damaged(damage) => Change::Damaged(damage),
         });
-        at += len;
+        offset += len;
     }
     Some(changes)
 }

@@ -96,18 +96,18 @@ impl SegmentedLog {
         expected: Option<NodeId>,
         options: Options,
     ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
-        let Some(found) = scan(&*fs, dir)? else { return Ok(None) };
-        check_format(dir, expected, Some(found.node))?;
-        if let Some((path, offset)) = found.newer_release_at {
+        let Some(scanned) = scan(&*fs, dir)? else { return Ok(None) };
+        check_format(dir, expected, Some(scanned.node))?;
+        if let Some((path, offset)) = scanned.newer_release_at {
             return Err(StoreError::NewerRelease { path, offset });
         }
-        check_identity(dir, &found)?;
+        check_identity(dir, &scanned)?;
         // What was just read may exist only in the page cache. Sync the directory entries here; the
         // last frame is made durable by rewriting it below.
         remove_unfinished(&*fs, dir)?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
-        let ScanResult { node, state, findings, segments, mut leftovers, .. } = found;
-        let ScanResult { next_frame, unproven, tail, unmarked, has_new_damage, .. } = found;
+        let ScanResult { node, state, findings, segments, mut leftovers, .. } = scanned;
+        let ScanResult { next_frame, unproven, tail, unmarked, has_new_damage, .. } = scanned;
         let number = segments.keys().next_back().map_or(1, |last| last + 1);
         let window = options.window;
         let mut shared = DurableState { state, segments, window };
@@ -191,20 +191,20 @@ impl SegmentedLog {
         if self.active.offset + need > self.options.segment_bytes && self.active.offset > BLOCK {
             self.roll()?;
         }
-        let at = self.active.header.position(self.active.offset, self.next_frame);
-        let header =
-            encode_frame(&mut self.buffer, at, FrameKind::Data, &group.write_set, &group.bytes);
-        let end = at.offset + self.buffer.len() as u64;
+        let pos = self.active.header.position(self.active.offset, self.next_frame);
+        let header_len =
+            encode_frame(&mut self.buffer, pos, FrameKind::Data, &group.write_set, &group.bytes);
+        let end = pos.offset + self.buffer.len() as u64;
         if end > self.active.segment.size {
-            let wanted = self.options.allocation(end);
-            self.active.segment.extend(wanted)?;
+            let size = self.options.allocation(end);
+            self.active.segment.extend(size)?;
         }
-        self.active.segment.write(&self.buffer, at.offset)?;
+        self.active.segment.write(&self.buffer, pos.offset)?;
         self.active.segment.sync()?;
         self.active.offset = end;
         self.next_frame += 1;
         self.sealed = false;
-        let base = PayloadLocation { segment: at.segment, offset: at.offset + header };
+        let base = PayloadLocation { segment: pos.segment, offset: pos.offset + header_len };
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         group.changes.iter().for_each(|change| shared.state.apply(change, base));
         drop(shared);
@@ -213,10 +213,10 @@ impl SegmentedLog {
     }
 
     fn try_seal(&mut self, sync: bool) -> Result<(), StoreError> {
-        let at = self.active.header.position(self.active.offset, self.next_frame);
+        let pos = self.active.header.position(self.active.offset, self.next_frame);
         let kind = FrameKind::Seal { continues: false };
-        encode_frame(&mut self.buffer, at, kind, &WriteSet::default(), &[]);
-        self.active.segment.write(&self.buffer, at.offset)?;
+        encode_frame(&mut self.buffer, pos, kind, &WriteSet::default(), &[]);
+        self.active.segment.write(&self.buffer, pos.offset)?;
         if sync {
             self.active.segment.sync()?;
         }
@@ -256,11 +256,11 @@ impl SegmentedLog {
         shared.add_segment(&next.segment, next.header.number, &changes);
         let removed = shared.take_segments(&obsolete);
         drop(shared);
-        let before = std::mem::replace(&mut self.active, next);
+        let previous = std::mem::replace(&mut self.active, next);
         self.sealed = true;
-        if !obsolete.contains(&before.header.number) {
+        if !obsolete.contains(&previous.header.number) {
             let end = self.active.header.first_frame;
-            mark_continued(&*self.fs, &self.dir, &before.header, before.offset, end)?;
+            mark_continued(&*self.fs, &self.dir, &previous.header, previous.offset, end)?;
         }
         remove_segments(&*self.fs, &self.dir, removed);
         Ok(())
@@ -281,11 +281,11 @@ impl NewSegment {
 
     /// Writes one of the segment's initial frames.
     fn write_frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
-        let at = self.header.position(self.offset, self.next_frame);
-        let header =
-            encode_frame(&mut self.buffer, at, FrameKind::Data, &batch.write_set, &batch.bytes);
-        self.segment.write(&self.buffer, at.offset)?;
-        let base = PayloadLocation { segment: at.segment, offset: at.offset + header };
+        let pos = self.header.position(self.offset, self.next_frame);
+        let header_len =
+            encode_frame(&mut self.buffer, pos, FrameKind::Data, &batch.write_set, &batch.bytes);
+        self.segment.write(&self.buffer, pos.offset)?;
+        let base = PayloadLocation { segment: pos.segment, offset: pos.offset + header_len };
         self.changes.push((base, batch.changes.clone()));
         self.offset += self.buffer.len() as u64;
         self.next_frame += 1;
@@ -332,23 +332,25 @@ pub(super) fn read_only(
     dir: &Path,
     window: Window,
 ) -> Result<Option<(Recovered, Vec<CorruptionFinding>, DurableState)>, StoreError> {
-    let Some(mut found) = scan(fs, dir)? else { return Ok(None) };
-    check_identity(dir, &found)?;
-    if let Some(frame) = &found.unproven {
-        frame.changes.iter().for_each(|change| found.state.apply(change, frame.base));
+    let Some(mut scanned) = scan(fs, dir)? else { return Ok(None) };
+    check_identity(dir, &scanned)?;
+    if let Some(frame) = &scanned.unproven {
+        frame.changes.iter().for_each(|change| scanned.state.apply(change, frame.base));
     }
-    let shared = DurableState { state: found.state, segments: found.segments, window };
-    Ok(Some((shared.recovered()?, found.findings, shared)))
+    let shared = DurableState { state: scanned.state, segments: scanned.segments, window };
+    Ok(Some((shared.recovered()?, scanned.findings, shared)))
 }
 
 /// Fails if the latest identity record may have been lost.
-fn check_identity(dir: &Path, found: &ScanResult) -> Result<(), StoreError> {
-    let has_newer_identity = found.unproven.as_ref().is_some_and(|frame| frame.write_set.identity);
-    if has_newer_identity || (found.state.identity.is_some() && !found.state.identity_may_be_stale)
+fn check_identity(dir: &Path, scanned: &ScanResult) -> Result<(), StoreError> {
+    let has_newer_identity =
+        scanned.unproven.as_ref().is_some_and(|frame| frame.write_set.identity);
+    if has_newer_identity
+        || (scanned.state.identity.is_some() && !scanned.state.identity_may_be_stale)
     {
         return Ok(());
     }
-    let reasons: Vec<String> = found.findings.iter().map(ToString::to_string).collect();
+    let reasons: Vec<String> = scanned.findings.iter().map(ToString::to_string).collect();
     Err(StoreError::IdentityUnreadable { dir: dir.to_owned(), reason: reasons.join("; ") })
 }
 
@@ -362,9 +364,9 @@ fn mark_continued(
     end: u64,
 ) -> Result<(), StoreError> {
     let segment = segment::open(fs, dir, header.number, true)?;
-    let at = header.position(offset, end);
+    let pos = header.position(offset, end);
     let mut seal = Vec::new();
-    encode_frame(&mut seal, at, FrameKind::Seal { continues: true }, &WriteSet::default(), &[]);
+    encode_frame(&mut seal, pos, FrameKind::Seal { continues: true }, &WriteSet::default(), &[]);
     segment.write(&seal, offset)?;
     segment.sync()
 }
@@ -376,9 +378,9 @@ fn remove_segments(fs: &dyn FileSystem, dir: &Path, removed: Vec<Segment>) {
     let mut quarantined_any = false;
     for Segment { path, had_read_errors, .. } in removed {
         let quarantine_path = segment::quarantine_path_of(&path);
-        let done =
+        let result =
             if had_read_errors { fs.rename(&path, &quarantine_path) } else { fs.remove(&path) };
-        match done {
+        match result {
             Ok(()) if had_read_errors => {
                 quarantined_any = true;
                 tracing::error!(

@@ -336,8 +336,8 @@ impl Reader {
     ) -> Result<Vec<Entry>, StoreError> {
         let locations = read_shared(&self.shared).locations(log, range, bytes_max);
         let mut entries = Vec::with_capacity(locations.len());
-        let rows = locations.chunk_by(|(_, a, _), (_, b, _)| a.is_followed_by(*b));
-        for adjacent in rows.flat_map(|row| row.chunks(COALESCED_READS_MAX)) {
+        let runs = locations.chunk_by(|(_, a, _), (_, b, _)| a.is_followed_by(*b));
+        for adjacent in runs.flat_map(|run| run.chunks(COALESCED_READS_MAX)) {
             let Some((_, first, segment)) = adjacent.first() else { continue };
             let len = adjacent.iter().map(|(_, location, _)| location.len).sum();
             let bytes = match segment.read_at(first.offset, len) {
@@ -352,7 +352,7 @@ impl Reader {
                 let (item, remaining) = rest.split_at(len);
                 rest = remaining;
                 match item::decode_entry(item) {
-                    Some((owner_log, entry)) if owner_log == log && entry.index == *index => {
+                    Some((item_log, entry)) if item_log == log && entry.index == *index => {
                         entries.push(entry)
                     }
                     // Return the intact entries that precede it.

@@ -130,17 +130,17 @@ fn retained_by(
     retries: &mut RetryBudget<'_>,
 ) -> Result<(Vec<RetainedSegment>, Option<SegmentData>), StoreError> {
     let Some((segment, Some(header))) = checkpoint else { return Ok((Vec::new(), None)) };
-    let read = segment.read(retries)?;
-    let content = LoadedSegment { header: *header, read, end: None, newest: false };
-    let listed = match content.inspect(BLOCK, header.first_frame) {
+    let data = segment.read(retries)?;
+    let content = LoadedSegment { header: *header, data, end: None, newest: false };
+    let retained = match content.inspect(BLOCK, header.first_frame) {
         FrameSlot::Frame(_, changes) => changes.into_iter().find_map(|change| match change {
             Change::Checkpoint(checkpoint) => Some(checkpoint.retained),
             _ => None,
         }),
         _ => None,
     };
-    let had_read_errors = !content.read.bad_blocks.is_empty();
-    Ok((listed.unwrap_or_default(), had_read_errors.then_some(content.read)))
+    let had_read_errors = !content.data.bad_blocks.is_empty();
+    Ok((retained.unwrap_or_default(), had_read_errors.then_some(content.data)))
 }
 
 /// The main pass over the retained segments and all segments from the last checkpoint onwards.
@@ -288,17 +288,17 @@ impl<'a> Scanner<'a> {
         header: Option<SegmentHeader>,
         previous: Option<(u64, Option<SegmentHeader>)>,
     ) {
-        let Some((before, before_header)) = previous else {
+        let Some((prev, prev_header)) = previous else {
             self.next_frame = header.map_or(0, |h| h.first_frame);
             return;
         };
         if number <= self.base {
             // Retained segments were already checked against the checkpoint.
-        } else if before + 1 != number {
-            let path = segment::segment_path(self.dir, before + 1);
+        } else if prev + 1 != number {
+            let path = segment::segment_path(self.dir, prev + 1);
             self.record_loss(&path, 0, "segment is missing", None);
-        } else if let (Some(before), Some(header)) = (before_header, header)
-            && before.salt != header.previous_salt
+        } else if let (Some(prev), Some(header)) = (prev_header, header)
+            && prev.salt != header.previous_salt
         {
             let problem = "segment does not follow the previous segment";
             self.record_loss(&segment.path, 0, problem, None);
@@ -313,17 +313,17 @@ impl<'a> Scanner<'a> {
         segment: &mut Segment,
         header: SegmentHeader,
     ) -> Result<(), StoreError> {
-        let before = if header.number == self.base { self.checkpoint.take() } else { None };
-        let read = match before {
-            Some(read) => read,
+        let cached = if header.number == self.base { self.checkpoint.take() } else { None };
+        let data = match cached {
+            Some(data) => data,
             None => segment.read(&mut self.retries)?,
         };
-        segment.had_read_errors |= !read.bad_blocks.is_empty();
-        let length = read.bytes.len() as u64;
+        segment.had_read_errors |= !data.bad_blocks.is_empty();
+        let length = data.bytes.len() as u64;
         // The next readable segment durably records where this segment's frames end.
         let end = self.end_of(header.number);
         let newest = self.headers.keys().next_back() == Some(&header.number);
-        let content = LoadedSegment { header, read, end, newest };
+        let content = LoadedSegment { header, data, end, newest };
         let mut offset = BLOCK;
         self.next_frame = header.first_frame;
         while end.is_none_or(|end| self.next_frame < end) {
@@ -372,7 +372,7 @@ impl<'a> Scanner<'a> {
                 } else if content.proves_synced(expected, next) {
                     changes.iter().for_each(|change| self.state.apply(change, base));
                 } else {
-                    let payload = frame.payload(&content.read.bytes).unwrap_or_default().to_vec();
+                    let payload = frame.payload(&content.data.bytes).unwrap_or_default().to_vec();
                     let write_set = frame.write_set;
                     self.unproven = Some(UnprovenFrame { payload, changes, write_set, base });
                 }
@@ -485,7 +485,7 @@ impl<'a> Scanner<'a> {
 /// A segment loaded into memory, with what the other segments record about it.
 struct LoadedSegment {
     header: SegmentHeader,
-    read: SegmentData,
+    data: SegmentData,
     /// The first frame number of the next readable segment.
     end: Option<u64>,
     newest: bool,
@@ -495,7 +495,7 @@ impl LoadedSegment {
     /// Whether there was a read error in the `bytes` bytes at `offset`. A torn write does not cause
     /// read errors.
     fn has_read_error(&self, offset: u64, bytes: u64) -> bool {
-        self.read.bad_blocks.range(offset..offset + bytes).next().is_some()
+        self.data.bad_blocks.range(offset..offset + bytes).next().is_some()
     }
 
     /// Whether there is proof that frame `number` was synced: a later segment, this segment's
@@ -511,18 +511,18 @@ impl LoadedSegment {
     fn find_later_frame(&self, from: u64, number: u64) -> Option<FrameHeader> {
         let offsets = (from.div_ceil(BLOCK)..).map(|block| block * BLOCK);
         offsets
-            .take_while(|offset| *offset < self.read.bytes.len() as u64)
-            .filter_map(|offset| FrameHeader::decode(&self.header, &self.read.bytes, offset))
+            .take_while(|offset| *offset < self.data.bytes.len() as u64)
+            .filter_map(|offset| FrameHeader::decode(&self.header, &self.data.bytes, offset))
             .find(|frame| frame.number > number && frame.synced > number)
     }
 
     /// Inspects `offset`, where frame `expected` should be.
     fn inspect(&self, offset: u64, expected: u64) -> FrameSlot {
-        let found = FrameHeader::decode(&self.header, &self.read.bytes, offset);
+        let found = FrameHeader::decode(&self.header, &self.data.bytes, offset);
         let Some(frame) = found.filter(|frame| frame.number == expected) else {
             return FrameSlot::Nothing;
         };
-        match (frame.kind, frame.payload(&self.read.bytes)) {
+        match (frame.kind, frame.payload(&self.data.bytes)) {
             (FrameKind::Seal { continues }, _) => FrameSlot::Seal { continues },
             (FrameKind::Data, None) => FrameSlot::BadPayload(frame),
             (FrameKind::Data, Some(payload)) => match decode_changes(payload) {

@@ -86,8 +86,8 @@ pub(super) fn quarantine_path_of(segment: &Path) -> PathBuf {
 /// Parses a segment's number from its file name. Returns `None` for other files.
 pub(super) fn parse_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
-    let plain = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
-    plain.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
+    let is_valid = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
+    is_valid.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }
 
 /// Opens an existing segment.
@@ -150,12 +150,12 @@ impl Segment {
     fn read_by_block(&self, mut bytes: Vec<u8>) -> Result<SegmentData, StoreError> {
         let mut bad_blocks = BTreeSet::new();
         let blocks = bytes.chunks_mut(usize::try_from(BLOCK).unwrap_or(usize::MAX));
-        for (at, block) in (0..).step_by(usize::try_from(BLOCK).unwrap_or(1)).zip(blocks) {
-            match read_full(&*self.file, block, at) {
+        for (offset, block) in (0..).step_by(usize::try_from(BLOCK).unwrap_or(1)).zip(blocks) {
+            match read_full(&*self.file, block, offset) {
                 Ok(_) => {}
                 Err(error) if is_eio(&error) => {
                     block.fill(0);
-                    bad_blocks.insert(at);
+                    bad_blocks.insert(offset);
                 }
                 Err(error) => return Err(StoreError::io("read", &self.path)(error)),
             }

@@ -90,21 +90,21 @@ impl DurableState {
 
     /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.
     fn on_disk(&self, log: LogId, base: Index, last: Index) -> Result<UnloadedEntries, StoreError> {
-        let mut found = UnloadedEntries::default();
+        let mut unloaded = UnloadedEntries::default();
         let Some(stored) = self.state.logs.get(&log).filter(|_| last > base) else {
-            return Ok(found);
+            return Ok(unloaded);
         };
-        found.runs = stored.entries.runs();
-        found.runs.retain(|(first, _)| *first <= last);
+        unloaded.runs = stored.entries.runs();
+        unloaded.runs.retain(|(first, _)| *first <= last);
         for index in stored.entries.memberships().filter(|index| *index <= last) {
             let Some(location) = stored.entries.get(index) else { continue };
             if let Payload::Membership(membership) = self.entry(log, index, location)?.payload {
-                found.memberships.push((index, membership));
+                unloaded.memberships.push((index, membership));
             }
         }
         let all = stored.entries.iter_from(base.next()).take_while(|(index, _)| *index <= last);
-        found.bytes = all.map(|(_, location)| u64::from(location.len)).sum();
-        Ok(found)
+        unloaded.bytes = all.map(|(_, location)| u64::from(location.len)).sum();
+        Ok(unloaded)
     }
 
     /// Returns the location and segment of each entry in `range`, up to `bytes_max` but at least
@@ -142,18 +142,18 @@ impl DurableState {
         &self,
         log: LogId,
         index: Index,
-        at: ItemLocation,
+        location: ItemLocation,
     ) -> Result<Entry, StoreError> {
-        let found = decode_entry(&self.item(at)?);
-        let found = found.filter(|(owner_log, entry)| *owner_log == log && entry.index == index);
-        found.map(|(_, entry)| entry).ok_or_else(|| self.unreadable_error(log, index, at))
+        let decoded = decode_entry(&self.item(location)?);
+        let decoded = decoded.filter(|(item_log, entry)| *item_log == log && entry.index == index);
+        decoded.map(|(_, entry)| entry).ok_or_else(|| self.unreadable_error(log, index, location))
     }
 
     fn snapshot(&self, log: LogId, location: ItemLocation) -> Result<Snapshot, StoreError> {
-        let found =
-            decode_snapshot(&self.item(location)?).filter(|(owner_log, _)| *owner_log == log);
+        let decoded =
+            decode_snapshot(&self.item(location)?).filter(|(item_log, _)| *item_log == log);
         let index = self.state.logs.get(&log).and_then(|l| l.snapshot).map_or(Index::ZERO, |s| s.0);
-        found
+        decoded
             .map(|(_, snapshot)| snapshot)
             .ok_or_else(|| self.unreadable_error(log, index, location))
     }

@@ -33,7 +33,7 @@ pub(super) struct PayloadLocation {
 
 impl PayloadLocation {
     fn location(self, span: Span) -> ItemLocation {
-        ItemLocation { segment: self.segment, offset: self.offset + span.at, len: span.len }
+        ItemLocation { segment: self.segment, offset: self.offset + span.offset, len: span.len }
     }
 }
 
@@ -116,8 +116,8 @@ impl StoreState {
                 self.identity = Some((**identity).clone());
                 self.identity_may_be_stale = false;
             }
-            Change::PeerIncarnation(peer, start) => {
-                self.peer_incarnations.insert(*peer, *start);
+            Change::PeerIncarnation(peer, incarnation) => {
+                self.peer_incarnations.insert(*peer, *incarnation);
             }
             Change::HardState(log, state) => self.log(*log).hard_state = *state,
             Change::Entry(log, meta, span) => {
@@ -174,10 +174,10 @@ impl StoreState {
     /// removed them may have been reclaimed. The rest of the checkpoint restates everything except
     /// entries.
     fn apply_checkpoint(&mut self, checkpoint: &Checkpoint) {
-        let mut before = std::mem::take(&mut self.logs);
+        let mut old_logs = std::mem::take(&mut self.logs);
         for (log, last) in &checkpoint.logs {
             let mut entries =
-                before.remove(log).map_or_else(EntryIndex::default, |stored| stored.entries);
+                old_logs.remove(log).map_or_else(EntryIndex::default, |stored| stored.entries);
             entries.truncate(last.next());
             self.logs.insert(*log, LogState { entries, ..LogState::default() });
         }
@@ -204,9 +204,9 @@ impl StoreState {
     /// each other record.
     pub(super) fn metadata_bytes(&self) -> u64 {
         const RECORD_BYTES: u64 = 64;
-        let starts =
+        let incarnations =
             self.identity.as_ref().map_or(0, |identity| identity.incarnations.len() as u64);
-        let mut sum = RECORD_BYTES * (1 + self.peer_incarnations.len() as u64) + 24 * starts;
+        let mut sum = RECORD_BYTES * (1 + self.peer_incarnations.len() as u64) + 24 * incarnations;
         for log in self.logs.values() {
             let snapshot = log.snapshot.map_or(0, |(_, location)| u64::from(location.len));
             sum += RECORD_BYTES + snapshot;

@@ -41,7 +41,7 @@ struct Queue {
     /// No further batches are accepted, and the thread exits once the queue is empty.
     closing: bool,
     /// The thread has exited.
-    ended: bool,
+    exited: bool,
 }
 
 /// The handle to the writer thread and its queue.
@@ -76,12 +76,12 @@ impl Writer {
     /// Encodes and queues a batch.
     pub(super) fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
         let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason });
-        let waiting = QueuedBatch { id, batch };
+        let queued = QueuedBatch { id, batch };
         let mut queue = self.shared.lock();
-        if queue.ended || queue.closing {
+        if queue.exited || queue.closing {
             return Err(StoreError::Closed);
         }
-        queue.batches.push_back(waiting);
+        queue.batches.push_back(queued);
         drop(queue);
         self.shared.work_available.notify_one();
         Ok(())
@@ -134,8 +134,8 @@ impl WriterQueue {
     /// Waits for batches. Returns `None` if the log has been idle long enough to be sealed, and an
     /// empty group when closing.
     fn next_group(&self, sealed: bool, spin_wait: &mut SpinWait) -> Option<Vec<QueuedBatch>> {
-        let began = Instant::now();
-        spin_wait.spin(began, || (!self.lock().batches.is_empty()).then_some(()));
+        let start = Instant::now();
+        spin_wait.spin(start, || (!self.lock().batches.is_empty()).then_some(()));
         let mut queue = self.lock();
         while queue.batches.is_empty() && !queue.closing {
             if sealed {
@@ -151,7 +151,7 @@ impl WriterQueue {
         }
         let group = queue.take_group(&self.options);
         drop(queue);
-        spin_wait.finish_wait(began);
+        spin_wait.finish_wait(start);
         Some(group)
     }
 }
@@ -161,7 +161,7 @@ struct ExitGuard<'a>(&'a WriterQueue);
 
 impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().ended = true;
+        self.0.lock().exited = true;
     }
 }
 
@@ -196,15 +196,15 @@ fn write_group(
     complete: &mut impl FnMut(Completion),
 ) {
     merged.clear();
-    let mut good = Vec::with_capacity(group.len());
+    let mut valid_ids = Vec::with_capacity(group.len());
     let mut rest = group.into_iter().peekable();
-    while let Some(Ok(batch)) = rest.peek().map(|waiting| &waiting.batch) {
+    while let Some(Ok(batch)) = rest.peek().map(|queued| &queued.batch) {
         merged.extend(batch);
-        good.extend(rest.next().map(|waiting| waiting.id));
+        valid_ids.extend(rest.next().map(|queued| queued.id));
     }
-    if !good.is_empty() {
+    if !valid_ids.is_empty() {
         let result = log.append(merged);
-        for id in good {
+        for id in valid_ids {
             complete(Completion { id, result: result.clone() });
         }
     }

@@ -47,11 +47,11 @@ impl AdvertisedAddress {
         let (address, auto_select) = match chosen {
             Some(address) => (address, None),
             None => {
-                let all = interfaces::list().map_err(StartError::Interfaces)?;
+                let hosts = interfaces::list().map_err(StartError::Interfaces)?;
                 let filter = config.interfaces.clone();
-                let best = interfaces::best(&all, local.ip(), &filter, |_| Reachability::Unknown);
-                let none = || StartError::NoInterface { filter: filter.to_string() };
-                let address = SocketAddr::new(best.ok_or_else(none)?, local.port());
+                let best = interfaces::best(&hosts, local.ip(), &filter, |_| Reachability::Unknown);
+                let no_interface = || StartError::NoInterface { filter: filter.to_string() };
+                let address = SocketAddr::new(best.ok_or_else(no_interface)?, local.port());
                 (address, Some((local.ip(), filter)))
             }
         };
@@ -94,20 +94,20 @@ impl AdvertisedAddress {
             }
             *known = reachability;
         }
-        interfaces::list().is_ok_and(|all| self.reselect(&all))
+        interfaces::list().is_ok_and(|hosts| self.reselect(&hosts))
     }
 
     /// Chooses again among the host's current addresses and returns whether the choice changed. If
     /// the host has no address, the previous one is kept, because it is the most likely to come
     /// back.
-    fn reselect(&self, all: &[HostAddress]) -> bool {
+    fn reselect(&self, hosts: &[HostAddress]) -> bool {
         let Some((bind, filter)) = &self.auto_select else { return false };
         let mut state = self.state();
-        state.reachability.retain(|ip, _| all.iter().any(|host| host.ip == *ip));
+        state.reachability.retain(|ip, _| hosts.iter().any(|host| host.ip == *ip));
         let reachability =
             |ip: IpAddr| state.reachability.get(&ip).copied().unwrap_or(Reachability::Unknown);
         let best =
-            interfaces::best(all, *bind, filter, reachability).filter(|ip| !ip.is_loopback());
+            interfaces::best(hosts, *bind, filter, reachability).filter(|ip| !ip.is_loopback());
         let Some(best) = best.filter(|ip| *ip != state.address.ip()) else { return false };
         state.address.set_ip(best);
         true
@@ -123,7 +123,7 @@ impl AdvertisedAddress {
                 () = shared.stopped() => return,
             }
             match interfaces::list() {
-                Ok(all) if shared.advertised.reselect(&all) => {
+                Ok(hosts) if shared.advertised.reselect(&hosts) => {
                     let _ = shared.events.send(NetEvent::AddressChanged).await;
                 }
                 Ok(_) => {}
@@ -167,14 +167,14 @@ mod tests {
     #[test]
     fn address_used_by_links_is_preferred_over_the_first_interface() {
         let address = advertised("10.0.2.15:2434");
-        let all = [host(2, "eth0", "10.0.2.15"), host(3, "eth1", "192.168.56.3")];
-        assert!(!address.reselect(&all));
+        let hosts = [host(2, "eth0", "10.0.2.15"), host(3, "eth1", "192.168.56.3")];
+        assert!(!address.reselect(&hosts));
         let used = "192.168.56.3".parse().unwrap();
         address.state().reachability.insert(used, Reachability::Outbound);
-        assert!(address.reselect(&all));
+        assert!(address.reselect(&hosts));
         assert_eq!(address.address().to_string(), "192.168.56.3:2434");
-        assert!(!address.reselect(&all));
+        assert!(!address.reselect(&hosts));
         address.state().reachability.insert("10.0.2.15".parse().unwrap(), Reachability::Inbound);
-        assert!(address.reselect(&all));
+        assert!(address.reselect(&hosts));
     }
 }

@@ -92,7 +92,7 @@ pub(crate) fn listen(config: &NetConfig) -> Result<TcpListener, StartError> {
     let ports = config.ports();
     let ip = match config.bind {
         // Fall back to IPv4 on a host without IPv6 support.
-        IpAddr::V6(all) if all.is_unspecified() && TcpSocket::new_v6().is_err() => {
+        IpAddr::V6(ipv6) if ipv6.is_unspecified() && TcpSocket::new_v6().is_err() => {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         }
         ip => ip,
@@ -160,15 +160,15 @@ impl OutboundConnector {
         if ports.is_empty() {
             return self.connect_from(0, to).await;
         }
-        let mut last = io::Error::from(io::ErrorKind::AddrInUse);
+        let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
         for step in 0..ports.len() {
             let port = ports[start.wrapping_add(step) % ports.len()];
             match self.connect_from(port, to).await {
-                Err(e) if is_port_in_use(&e) => last = e,
+                Err(e) if is_port_in_use(&e) => last_error = e,
                 connected => return connected,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn connect_from(&self, port: u16, to: SocketAddr) -> io::Result<TcpStream> {

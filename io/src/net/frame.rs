@@ -75,17 +75,17 @@ impl FrameWriter {
     fn add(&mut self, mut bytes: &[u8]) -> Result<(), FrameError> {
         while !bytes.is_empty() {
             if self.plain.is_empty()
-                && let Some((record, later)) = bytes.split_at_checked(PLAIN_BYTES_MAX)
+                && let Some((record, rest)) = bytes.split_at_checked(PLAIN_BYTES_MAX)
             {
                 // Encrypt a full record directly from the input, without copying it to the buffer.
                 self.seal(record)?;
-                bytes = later;
+                bytes = rest;
                 continue;
             }
             let space = PLAIN_BYTES_MAX - self.plain.len();
-            let (now, later) = bytes.split_at(bytes.len().min(space));
-            self.plain.extend_from_slice(now);
-            bytes = later;
+            let (part, rest) = bytes.split_at(bytes.len().min(space));
+            self.plain.extend_from_slice(part);
+            bytes = rest;
             if self.plain.len() == PLAIN_BYTES_MAX {
                 self.flush()?;
             }
@@ -110,9 +110,9 @@ impl FrameWriter {
     }
 
     fn seal(&mut self, plain: &[u8]) -> Result<(), FrameError> {
-        let sealed = plain.len() + TAG_BYTES;
-        let Ok(length) = u16::try_from(sealed) else {
-            unreachable!("record of {sealed} bytes exceeds the maximum of {RECORD_BYTES_MAX}")
+        let sealed_len = plain.len() + TAG_BYTES;
+        let Ok(length) = u16::try_from(sealed_len) else {
+            unreachable!("record of {sealed_len} bytes exceeds the maximum of {RECORD_BYTES_MAX}")
         };
         self.out.extend_from_slice(&length.to_be_bytes());
         Ok(self.sealer.seal(plain, &mut self.out)?)
@@ -128,8 +128,8 @@ impl FrameWriter {
     /// reallocation.
     pub fn reserve(&mut self, bytes: usize) {
         let records = bytes / PLAIN_BYTES_MAX + 1;
-        let heads = records * (RECORD_HEADER_BYTES + TAG_BYTES);
-        self.out.reserve(PACKET_HEADER_BYTES + bytes + heads);
+        let overhead = records * (RECORD_HEADER_BYTES + TAG_BYTES);
+        self.out.reserve(PACKET_HEADER_BYTES + bytes + overhead);
     }
 
     /// Clears the output after it has been written, and shrinks its buffer to `keep` bytes.
@@ -176,8 +176,10 @@ impl FrameReader {
     }
 
     fn open_record(&mut self) -> Result<bool, FrameError> {
-        let Some(head) = self.sealed.first_chunk::<RECORD_HEADER_BYTES>() else { return Ok(false) };
-        let length = usize::from(u16::from_be_bytes(*head));
+        let Some(header) = self.sealed.first_chunk::<RECORD_HEADER_BYTES>() else {
+            return Ok(false);
+        };
+        let length = usize::from(u16::from_be_bytes(*header));
         // Reject empty records: a peer could send them endlessly to consume CPU.
         if length <= TAG_BYTES {
             return Err(FrameError::RecordTooShort { bytes: length });
@@ -230,8 +232,8 @@ impl PacketReader {
         if self.plain.capacity() - self.plain.len() >= bytes {
             return;
         }
-        let head = self.plain.first_chunk::<PACKET_HEADER_BYTES>();
-        let claimed = head.map_or(0, |head| u32::from_be_bytes(*head)) as usize;
+        let header = self.plain.first_chunk::<PACKET_HEADER_BYTES>();
+        let claimed = header.map_or(0, |header| u32::from_be_bytes(*header)) as usize;
         let missing = (PACKET_HEADER_BYTES + claimed).saturating_sub(self.plain.len());
         self.plain.reserve(bytes.max(missing.min(RESERVE_BYTES_MAX) + bytes));
     }
@@ -246,8 +248,8 @@ impl PacketReader {
     /// # Errors
     /// [`FrameError::PacketTooLong`], as soon as the length prefix is read.
     pub fn next_packet(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let Some(head) = self.plain.first_chunk::<PACKET_HEADER_BYTES>() else { return Ok(None) };
-        let claimed = u32::from_be_bytes(*head);
+        let Some(header) = self.plain.first_chunk::<PACKET_HEADER_BYTES>() else { return Ok(None) };
+        let claimed = u32::from_be_bytes(*header);
         let length = usize::try_from(claimed).unwrap_or(usize::MAX);
         if length > PACKET_BYTES_MAX {
             return Err(FrameError::PacketTooLong { bytes: length });

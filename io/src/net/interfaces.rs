@@ -45,19 +45,19 @@ pub(crate) struct MulticastInterface {
 
 /// Lists the host's current addresses.
 pub(crate) fn list() -> io::Result<Vec<HostAddress>> {
-    let mut all: Vec<HostAddress> = if_addrs::get_if_addrs()?
+    let mut hosts: Vec<HostAddress> = if_addrs::get_if_addrs()?
         .into_iter()
-        .map(|found| HostAddress {
-            index: found.index.unwrap_or(0),
-            up: found.is_oper_up(),
-            point_to_point: found.is_p2p(),
-            ip: found.ip(),
-            name: found.name,
+        .map(|interface| HostAddress {
+            index: interface.index.unwrap_or(0),
+            up: interface.is_oper_up(),
+            point_to_point: interface.is_p2p(),
+            ip: interface.ip(),
+            name: interface.name,
         })
         .collect();
     // The sort is stable, so an interface's primary address stays ahead of any floating address.
-    all.sort_by_key(|host| host.index);
-    Ok(all)
+    hosts.sort_by_key(|host| host.index);
+    Ok(hosts)
 }
 
 /// Selects the interfaces for multicast, each with its first matching address.
@@ -68,13 +68,13 @@ pub(crate) fn list() -> io::Result<Vec<HostAddress>> {
 ///
 /// A host without any network uses loopback, so that its nodes still find each other.
 pub(crate) fn for_multicast(
-    all: &[HostAddress],
+    hosts: &[HostAddress],
     bind: IpAddr,
     filter: &Patterns,
 ) -> BTreeSet<MulticastInterface> {
     let usable = |loopback: bool| {
         let mut chosen = BTreeSet::new();
-        for host in all.iter().filter(|h| h.up && h.ip.is_loopback() == loopback) {
+        for host in hosts.iter().filter(|h| h.up && h.ip.is_loopback() == loopback) {
             let IpAddr::V4(ip) = host.ip else { continue };
             let seen = chosen.iter().any(|c: &MulticastInterface| c.index == host.index);
             let eligible = match bind {
@@ -91,7 +91,7 @@ pub(crate) fn for_multicast(
     if bind.is_loopback() {
         return usable(true);
     }
-    let has_network = all.iter().any(|h| h.up && h.ip.is_ipv4() && !h.ip.is_loopback());
+    let has_network = hosts.iter().any(|h| h.up && h.ip.is_ipv4() && !h.ip.is_loopback());
     usable(!has_network && bind.is_unspecified())
 }
 
@@ -104,7 +104,7 @@ pub(crate) fn for_multicast(
 ///
 /// If no address qualifies, returns loopback when the filter is empty and `None` otherwise.
 pub(crate) fn best(
-    all: &[HostAddress],
+    hosts: &[HostAddress],
     bind: IpAddr,
     filter: &Patterns,
     reachability: impl Fn(IpAddr) -> Reachability,
@@ -117,11 +117,11 @@ pub(crate) fn best(
     let rank = |host: &HostAddress| {
         let link_local = matches!(host.ip, IpAddr::V4(ip) if ip.is_link_local());
         let bridge = is_container_interface(&host.name);
-        let works = (!host.up, reachability(host.ip));
+        let reachable = (!host.up, reachability(host.ip));
         let kind = (host.point_to_point, host.ip.is_ipv6());
-        (link_local, bridge, works, kind)
+        (link_local, bridge, reachable, kind)
     };
-    let candidates = all.iter().filter(|h| !h.ip.is_loopback() && filter.allows(h.ip));
+    let candidates = hosts.iter().filter(|h| !h.ip.is_loopback() && filter.allows(h.ip));
     let chosen = candidates.filter(usable).min_by_key(|h| rank(h)).map(|host| host.ip);
     chosen.or(filter.0.is_empty().then_some(Ipv4Addr::LOCALHOST.into()))
 }
@@ -163,18 +163,22 @@ mod tests {
         for name in ["br-lan", "br-ex", "br0", "eth0", "br-mgmt", "bond0"] {
             assert!(!is_container_interface(name), "{name}");
         }
-        let all = [host(2, "lxcbr0", "10.0.3.1"), host(3, "br-lan", "192.168.1.5")];
-        let best = best(&all, ANY, &Patterns::default(), |_| Reachability::Unknown);
+        let hosts = [host(2, "lxcbr0", "10.0.3.1"), host(3, "br-lan", "192.168.1.5")];
+        let best = best(&hosts, ANY, &Patterns::default(), |_| Reachability::Unknown);
         assert_eq!(best, "192.168.1.5".parse().ok());
     }
 
     #[test]
     fn floating_address_is_not_preferred_over_the_primary() {
         // A second address, as added by `keepalived`.
-        let all = [host(2, "eth0", "10.0.0.12"), host(2, "eth0", "10.0.0.5")];
-        let none = Patterns::default();
-        assert_eq!(best(&all, ANY, &none, |_| Reachability::Unknown), "10.0.0.12".parse().ok());
-        let chosen: Vec<_> = for_multicast(&all, ANY, &none).into_iter().map(|i| i.ip).collect();
+        let hosts = [host(2, "eth0", "10.0.0.12"), host(2, "eth0", "10.0.0.5")];
+        let no_filter = Patterns::default();
+        assert_eq!(
+            best(&hosts, ANY, &no_filter, |_| Reachability::Unknown),
+            "10.0.0.12".parse().ok()
+        );
+        let chosen: Vec<_> =
+            for_multicast(&hosts, ANY, &no_filter).into_iter().map(|i| i.ip).collect();
         assert_eq!(chosen, [Ipv4Addr::new(10, 0, 0, 12)]);
     }
 
@@ -206,34 +210,35 @@ mod tests {
 
     #[test]
     fn multicast_interfaces_follow_the_bind_address_and_filter() {
-        let none = Patterns::default();
-        assert_eq!(names(&for_multicast(&machine(), ANY, &none)), ["docker0", "eth0", "eth1"]);
+        let no_filter = Patterns::default();
+        assert_eq!(names(&for_multicast(&machine(), ANY, &no_filter)), ["docker0", "eth0", "eth1"]);
         let loopback = "127.0.0.1".parse().unwrap();
-        assert_eq!(names(&for_multicast(&machine(), loopback, &none)), ["lo"]);
+        assert_eq!(names(&for_multicast(&machine(), loopback, &no_filter)), ["lo"]);
         let eth1 = "192.168.1.2".parse().unwrap();
-        assert_eq!(names(&for_multicast(&machine(), eth1, &none)), ["eth1"]);
+        assert_eq!(names(&for_multicast(&machine(), eth1, &no_filter)), ["eth1"]);
         assert_eq!(names(&for_multicast(&machine(), ANY, &filter("10.0.*.*"))), ["eth0"]);
-        assert_eq!(names(&for_multicast(&machine()[..1], ANY, &none)), ["lo"]);
+        assert_eq!(names(&for_multicast(&machine()[..1], ANY, &no_filter)), ["lo"]);
     }
 
     #[test]
     fn interface_that_is_down_is_not_used() {
-        let mut all = machine();
-        all.iter_mut().filter(|h| h.name == "eth0").for_each(|h| h.up = false);
-        let none = Patterns::default();
-        assert_eq!(names(&for_multicast(&all, ANY, &none)), ["docker0", "eth1"]);
+        let mut hosts = machine();
+        hosts.iter_mut().filter(|h| h.name == "eth0").for_each(|h| h.up = false);
+        let no_filter = Patterns::default();
+        assert_eq!(names(&for_multicast(&hosts, ANY, &no_filter)), ["docker0", "eth1"]);
         let eth0 = "10.0.0.7".parse().unwrap();
-        assert!(for_multicast(&all, eth0, &none).is_empty(), "never falls back to loopback");
+        assert!(for_multicast(&hosts, eth0, &no_filter).is_empty(), "never falls back to loopback");
     }
 
     #[test]
     fn best_address_is_on_a_physical_network_allowed_by_the_filter() {
-        let none = Patterns::default();
-        let best = |all: &[HostAddress], filter| best(all, ANY, filter, |_| Reachability::Unknown);
-        assert_eq!(best(&machine(), &none), "10.0.0.7".parse().ok());
+        let no_filter = Patterns::default();
+        let best =
+            |hosts: &[HostAddress], filter| best(hosts, ANY, filter, |_| Reachability::Unknown);
+        assert_eq!(best(&machine(), &no_filter), "10.0.0.7".parse().ok());
         let (eth1, nowhere) = (filter("192.168.1.0-9"), filter("11.*.*.*"));
         assert_eq!(best(&machine(), &eth1), "192.168.1.2".parse().ok());
         assert_eq!(best(&machine(), &nowhere), None);
-        assert_eq!(best(&machine()[..1], &none), "127.0.0.1".parse().ok());
+        assert_eq!(best(&machine()[..1], &no_filter), "127.0.0.1".parse().ok());
     }
 }

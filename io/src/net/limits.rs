@@ -108,8 +108,8 @@ impl HandshakeLimiter {
         let count = known.map_or(0, |f| f.count).saturating_add(1);
         state.failures.insert(source, Failures { count, expiry: now + FAILURE_TTL });
         debug_assert!(state.failures.len() <= FAILURES_MAX);
-        let doubled = 1_u32.checked_shl(count - 1).unwrap_or(u32::MAX);
-        self.limits.penalty_initial.saturating_mul(doubled).min(self.limits.penalty_max)
+        let factor = 1_u32.checked_shl(count - 1).unwrap_or(u32::MAX);
+        self.limits.penalty_initial.saturating_mul(factor).min(self.limits.penalty_max)
     }
 
     /// Returns the number of handshakes in progress.
@@ -184,19 +184,20 @@ mod tests {
     #[tokio::test]
     async fn idle_connections_do_not_lock_out_their_ipv6_network() {
         let limiter = HandshakeLimiter::new(NetLimits::default());
-        let at = |network: u16, host: u16| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
-        let all_of =
+        let address =
+            |network: u16, host: u16| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
+        let acquire_all =
             |ip: IpAddr| std::iter::from_fn(|| limiter.try_acquire(ip)).collect::<Vec<_>>();
-        let mut idle = all_of(at(0, 1));
-        idle.extend(all_of(at(0, 2)));
+        let mut idle = acquire_all(address(0, 1));
+        idle.extend(acquire_all(address(0, 2)));
         assert_eq!(idle.len(), 128);
-        let member = limiter.try_acquire(at(0, 3));
+        let member = limiter.try_acquire(address(0, 3));
         assert!(member.is_some(), "another host in the same network is admitted");
         // An attacker with the whole /64 still leaves slots for other networks.
         let strangers: Vec<_> =
-            (4..1_000).filter_map(|host| limiter.try_acquire(at(0, host))).collect();
+            (4..1_000).filter_map(|host| limiter.try_acquire(address(0, host))).collect();
         assert_eq!(idle.len() + strangers.len() + 1, 192);
-        assert!(limiter.try_acquire(at(1, 1)).is_some());
+        assert!(limiter.try_acquire(address(1, 1)).is_some());
         assert!(limiter.try_acquire(ip(1)).is_some());
     }
 

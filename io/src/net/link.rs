@@ -51,12 +51,12 @@ pub(crate) async fn run(
     shared: Arc<TransportState>,
     stream: TcpStream,
     session: Session,
-    ends: LinkParts,
+    parts: LinkParts,
 ) {
-    let LinkParts { link, peer, queue, traffic, mut abort } = ends;
-    let (mut from, to) = stream.into_split();
+    let LinkParts { link, peer, queue, traffic, mut abort } = parts;
+    let (mut read_half, write_half) = stream.into_split();
     let mut writing =
-        tokio::spawn(write(to, FrameWriter::new(session.sealer), queue, traffic.clone()));
+        tokio::spawn(write(write_half, FrameWriter::new(session.sealer), queue, traffic.clone()));
     let reader = FrameReader::new(session.opener);
     let end = tokio::select! {
         biased;
@@ -70,7 +70,7 @@ pub(crate) async fn run(
             Ok(Err(end)) => end,
             Err(_) => CloseReason::Stopped,
         },
-        end = read(&mut from, reader, (link, &traffic), &shared.events) => end,
+        end = read(&mut read_half, reader, (link, &traffic), &shared.events) => end,
     };
     tracing::debug!(link = link.0, %peer, reason = %end, "peer connection closed");
     match end {
@@ -81,7 +81,7 @@ pub(crate) async fn run(
                 if !writing.is_finished() {
                     let _ = (&mut writing).await;
                 }
-                let _ = tokio::io::copy(&mut from, &mut tokio::io::sink()).await;
+                let _ = tokio::io::copy(&mut read_half, &mut tokio::io::sink()).await;
             };
             let _ = timeout(shared.limits.flush_timeout, flushed).await;
             writing.abort();
@@ -98,14 +98,14 @@ pub(crate) async fn run(
         CloseReason::ClosedByPeer | CloseReason::Io(_) | CloseReason::Stopped => {}
     }
     writing.abort();
-    drop(from);
+    drop(read_half);
     shared.links.report_down(link).await;
 }
 
 /// Reads packets until the link ends. While the event channel is full nothing more is read, which
 /// applies backpressure to the peer.
 async fn read(
-    from: &mut OwnedReadHalf,
+    read_half: &mut OwnedReadHalf,
     mut frames: FrameReader,
     (link, traffic): (LinkId, &PeerTraffic),
     events: &mpsc::Sender<NetEvent>,
@@ -125,7 +125,7 @@ async fn read(
             }
         }
         frames.buffer().reserve(read_size);
-        match from.read_buf(frames.buffer()).await {
+        match read_half.read_buf(frames.buffer()).await {
             Ok(0) => return CloseReason::ClosedByPeer,
             Ok(bytes) if bytes >= read_size => read_size = (read_size * 2).min(READ_BYTES_MAX),
             Ok(bytes) if bytes < read_size / 8 => read_size = (read_size / 2).max(READ_BYTES_MIN),
@@ -137,7 +137,7 @@ async fn read(
 
 /// Writes packets until the queue is closed and empty.
 async fn write(
-    mut to: OwnedWriteHalf,
+    mut write_half: OwnedWriteHalf,
     mut frames: FrameWriter,
     mut queue: WriteQueue,
     traffic: Arc<PeerTraffic>,
@@ -159,7 +159,7 @@ async fn write(
         frames.flush()?;
         let mut rest = frames.sealed();
         while !rest.is_empty() {
-            let written = to.write(rest).await?;
+            let written = write_half.write(rest).await?;
             if written == 0 {
                 return Err(io::Error::from(io::ErrorKind::WriteZero).into());
             }
@@ -174,6 +174,6 @@ async fn write(
             next = queue.next().await;
         }
     }
-    to.shutdown().await?;
+    write_half.shutdown().await?;
     Ok(())
 }

@@ -96,8 +96,8 @@ impl QueueStats {
 
     /// Returns how long the queue has made no progress.
     fn stalled_for(&self) -> Duration {
-        let last_progress_ms = Duration::from_millis(self.last_progress_ms.load(Ordering::Relaxed));
-        self.since.elapsed().saturating_sub(last_progress_ms)
+        let last_progress = Duration::from_millis(self.last_progress_ms.load(Ordering::Relaxed));
+        self.since.elapsed().saturating_sub(last_progress)
     }
 }
 
@@ -270,10 +270,10 @@ impl LinkTable {
     pub(crate) fn send(&self, link: LinkId, bytes: Bytes) {
         let mut state = self.state();
         let Some(entry) = state.open.get_mut(&link) else { return };
-        let Entry { traffic, handle: open } = entry;
+        let Entry { traffic, handle: slot } = entry;
         let packet = single_packet(bytes.len());
         traffic.submitted(bytes.len());
-        let Some(handle) = open else { return traffic.dropped(packet) };
+        let Some(handle) = slot else { return traffic.dropped(packet) };
         let cost = bytes.len() + PACKET_COST_BYTES;
         let abort = if bytes.len() > PACKET_BYTES_MAX {
             Some(AbortReason::TooLong { bytes: bytes.len() })
@@ -295,7 +295,7 @@ impl LinkTable {
             }
             Some(reason) => {
                 traffic.dropped(packet);
-                if let Some(handle) = open.take() {
+                if let Some(handle) = slot.take() {
                     let _ = handle.abort.send(reason);
                 }
             }

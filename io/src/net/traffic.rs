@@ -103,8 +103,8 @@ pub(crate) struct BatchTally([PacketCount; PacketKind::COUNT]);
 
 impl BatchTally {
     pub(crate) fn add(&mut self, packet: &[u8]) {
-        let kind = &mut self.0[PacketKind::of(packet) as usize];
-        *kind = *kind + single_packet(packet.len());
+        let count = &mut self.0[PacketKind::of(packet) as usize];
+        *count = *count + single_packet(packet.len());
     }
 }
 
@@ -137,8 +137,8 @@ mod tests {
 
     #[test]
     fn queued_is_submitted_minus_sent_and_dropped() {
-        let all = TrafficTable::default();
-        let peer = all.link_opened(NodeId(1));
+        let table = TrafficTable::default();
+        let peer = table.link_opened(NodeId(1));
         (0..5).for_each(|_| peer.submitted(10));
         let mut batch = BatchTally::default();
         batch.add(&[5; 10]);
@@ -146,9 +146,9 @@ mod tests {
         peer.sent(&batch);
         peer.dropped(single_packet(10));
         peer.received(&[5; 7]);
-        let snapshot = all.snapshot();
-        let (of, traffic) = &snapshot[0];
-        assert_eq!((*of, snapshot.len(), traffic.links), (NodeId(1), 1, 1));
+        let snapshot = table.snapshot();
+        let (node, traffic) = &snapshot[0];
+        assert_eq!((*node, snapshot.len(), traffic.links), (NodeId(1), 1, 1));
         assert_eq!(traffic.queued, PacketCount { messages: 2, bytes: 20 });
         assert_eq!(traffic.sent[PacketKind::Alive as usize], single_packet(10));
         assert_eq!(traffic.sent[PacketKind::Requests as usize], single_packet(10));
@@ -158,19 +158,19 @@ mod tests {
 
     #[test]
     fn counters_outlive_links_and_only_unlinked_peers_are_evicted() {
-        let all = TrafficTable::default();
-        let kept = all.link_opened(NodeId(0));
+        let table = TrafficTable::default();
+        let kept = table.link_opened(NodeId(0));
         kept.submitted(1);
-        all.link_opened(NodeId(1)).submitted(1);
-        let again = all.link_opened(NodeId(1));
+        table.link_opened(NodeId(1)).submitted(1);
+        let again = table.link_opened(NodeId(1));
         assert_eq!(again.snapshot().links, 2);
         assert_eq!(again.snapshot().queued, single_packet(1));
         drop(again);
-        (2..1_000).for_each(|id| drop(all.link_opened(NodeId(id))));
-        let snapshot = all.snapshot();
+        (2..1_000).for_each(|id| drop(table.link_opened(NodeId(id))));
+        let snapshot = table.snapshot();
         assert_eq!(snapshot.len(), PEERS_MAX);
         assert_eq!(snapshot[0].1.queued, single_packet(1), "a peer with a link is not evicted");
-        let open: Vec<_> = (2_000..2_400).map(|id| all.link_opened(NodeId(id))).collect();
-        assert_eq!((all.snapshot().len(), open.len()), (PEERS_MAX, 400));
+        let open: Vec<_> = (2_000..2_400).map(|id| table.link_opened(NodeId(id))).collect();
+        assert_eq!((table.snapshot().len(), open.len()), (PEERS_MAX, 400));
     }
 }

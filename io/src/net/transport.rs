@@ -249,8 +249,8 @@ async fn refuse(
         // Keep the handshake slot even if the peer disconnects, so that it cannot guess faster.
         sleep(delay).await;
         let refusal = handshake::messages::refusal();
-        let answered = stream.write_all(&refusal);
-        if matches!(timeout(shared.limits.handshake_timeout, answered).await, Ok(Ok(()))) {
+        let write = stream.write_all(&refusal);
+        if matches!(timeout(shared.limits.handshake_timeout, write).await, Ok(Ok(()))) {
             linger(&mut stream).await;
         }
     };
@@ -322,9 +322,9 @@ async fn connect(
     let start = getrandom::u32().unwrap_or(0) as usize;
     let connected = timeout(shared.limits.connect_timeout, shared.outbound.connect(addr, start));
     let mut stream = connected.await.map_err(timed_out)??;
-    let proven = handshake::initiate(&mut stream, &shared.credentials, shared.me);
-    let proven = timeout(shared.limits.handshake_timeout, proven);
-    let established = proven.await.map_err(timed_out)??;
+    let initiating = handshake::initiate(&mut stream, &shared.credentials, shared.me);
+    let initiating = timeout(shared.limits.handshake_timeout, initiating);
+    let established = initiating.await.map_err(timed_out)??;
     Ok((stream, established))
 }
 
@@ -342,14 +342,14 @@ async fn run_link(
     }
     let reachability =
         if dialed.is_some() { Reachability::Outbound } else { Reachability::Inbound };
-    let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
-    if ends.is_some_and(|(local_addr, peer_addr)| {
+    let endpoints = stream.local_addr().ok().zip(stream.peer_addr().ok());
+    if endpoints.is_some_and(|(local_addr, peer_addr)| {
         shared.advertised.record_link(local_addr.ip(), peer_addr.ip(), reachability)
     }) {
         // Send this before `LinkUp`, so that the node announces its new address on the link.
         let _ = shared.events.send(NetEvent::AddressChanged).await;
     }
-    let same_host = ends.is_some_and(|(local_addr, peer_addr)| {
+    let same_host = endpoints.is_some_and(|(local_addr, peer_addr)| {
         peer_addr.ip().to_canonical().is_loopback() || local_addr.ip() == peer_addr.ip()
     });
     match shared.links.register(peer, dialed, same_host).await {

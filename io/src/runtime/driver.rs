@@ -92,7 +92,7 @@ pub struct Runtime {
     engine_responses: mpsc::UnboundedReceiver<TaggedResponse>,
     entry_reader: EntryReader,
     entries: mpsc::UnboundedReceiver<LogReadResponse>,
-    copies: Transfers,
+    transfers: Transfers,
     copy_responses: mpsc::UnboundedReceiver<CopyResponse>,
     replies: BTreeMap<CommandId, oneshot::Sender<Reply>>,
     sql_replies: BTreeMap<CommandId, PendingSql>,
@@ -110,7 +110,7 @@ pub struct Runtime {
 
 /// The caller of an SQL request that is in flight.
 struct PendingSql {
-    answer: oneshot::Sender<SqlResponse>,
+    reply_tx: oneshot::Sender<SqlResponse>,
     /// The database and shard, if the request begins an interactive transaction.
     begins: Option<(String, Option<String>)>,
 }
@@ -168,23 +168,23 @@ impl Runtime {
     /// If called outside a Tokio runtime.
     pub fn open(setup: RuntimeConfig, dir: DataDir) -> Result<Self, RuntimeError> {
         let RuntimeConfig { node: mut config, net, discovery, http, client } = setup;
-        let (completed, completions) = mpsc::unbounded_channel();
+        let (completion_tx, completions) = mpsc::unbounded_channel();
         let complete = move |completion| {
             // The receiver is gone once the node has stopped.
-            let _ = completed.send(completion);
+            let _ = completion_tx.send(completion);
         };
-        let (answers, engine_responses) = mpsc::unbounded_channel();
+        let (engine_tx, engine_responses) = mpsc::unbounded_channel();
         ensure_temp_dir(dir.path());
         prepare_watchdog().map_err(RuntimeError::Thread)?;
-        let engines = Engines::new(dir.path(), answers);
-        let (copied, copy_responses) = mpsc::unbounded_channel();
-        let copies = Transfers::new(dir.path(), copied).map_err(RuntimeError::Thread)?;
+        let engines = Engines::new(dir.path(), engine_tx);
+        let (copy_tx, copy_responses) = mpsc::unbounded_channel();
+        let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
         CopyFiles::new(dir.path()).reserve_log_space();
         let (store, recovered) = dir.open(Options::default(), complete)?;
-        let (read, entries) = mpsc::unbounded_channel();
+        let (entries_tx, entries) = mpsc::unbounded_channel();
         let entry_reader =
-            EntryReader::start(store.reader(), read).map_err(RuntimeError::Thread)?;
+            EntryReader::start(store.reader(), entries_tx).map_err(RuntimeError::Thread)?;
         let id = recovered.identity.node;
         let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
         let transport = Transport::start(net, id, events)?;
@@ -212,7 +212,7 @@ impl Runtime {
             engine_responses,
             entry_reader,
             entries,
-            copies,
+            transfers,
             copy_responses,
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
@@ -279,12 +279,12 @@ impl Runtime {
                     Some(event) => event,
                     None => {
                         consecutive = 0;
-                        let began = Instant::now();
-                        let event = match self.spin_for_event(inbox, &spin_wait, began).await {
+                        let start = Instant::now();
+                        let event = match self.spin_for_event(inbox, &spin_wait, start).await {
                             Some(event) => event,
                             None => self.wait(inbox).await,
                         };
-                        spin_wait.finish_wait(began.into_std());
+                        spin_wait.finish_wait(start.into_std());
                         event
                     }
                 };
@@ -304,11 +304,11 @@ impl Runtime {
         self.resolver.abort();
         let name = self.node.status(self.clock.now()).name;
         self.transport.shutdown().await;
-        let (mut engines, mut copies) = (self.engines, self.copies);
+        let (mut engines, mut transfers) = (self.engines, self.transfers);
         // Join on a blocking thread, because this one still handles signals and HTTP.
         let files = tokio::task::spawn_blocking(move || {
             engines.shutdown();
-            copies.shutdown();
+            transfers.shutdown();
         });
         if let StopReason::Dissolved { .. } = reason {
             // The data directory is about to be archived, so wait until its files are closed.
@@ -327,7 +327,7 @@ impl Runtime {
     fn poll_sources(&mut self, inbox: &mut Inbox) -> Option<RuntimeEvent> {
         for _ in 0..SOURCES {
             self.last_source = (self.last_source + 1) % SOURCES;
-            let found = match self.last_source {
+            let event = match self.last_source {
                 0 => self.network.try_recv().ok().map(RuntimeEvent::Network),
                 1 => self.completions.try_recv().ok().map(RuntimeEvent::Persisted),
                 2 => self.engine_responses.try_recv().ok().map(RuntimeEvent::Engine),
@@ -336,8 +336,8 @@ impl Runtime {
                 5 => inbox.requests.try_recv().ok().map(RuntimeEvent::Request),
                 _ => self.seeds.try_recv().ok().map(RuntimeEvent::Seeds),
             };
-            if found.is_some() {
-                return found;
+            if event.is_some() {
+                return event;
             }
         }
         None
@@ -349,7 +349,7 @@ impl Runtime {
         &mut self,
         inbox: &mut Inbox,
         spin_wait: &SpinWait,
-        began: Instant,
+        start: Instant,
     ) -> Option<RuntimeEvent> {
         let spin_duration = spin_wait.spin_duration()?;
         let due = self.node.next_timeout();
@@ -361,7 +361,7 @@ impl Runtime {
             if due.is_some_and(|due| self.clock.now() >= due) {
                 return Some(RuntimeEvent::Timer);
             }
-            if began.elapsed() >= spin_duration {
+            if start.elapsed() >= spin_duration {
                 return None;
             }
             std::thread::yield_now();
@@ -398,11 +398,11 @@ impl Runtime {
                 Ok(()) => Input::Persisted { id },
                 Err(error) => Input::StorageFailed { reason: error.to_string() },
             }),
-            RuntimeEvent::Engine((log, epoch, answer)) => {
-                Some(Input::Engine { log, epoch, answer })
+            RuntimeEvent::Engine((log, epoch, response)) => {
+                Some(Input::Engine { log, epoch, answer: response })
             }
             RuntimeEvent::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
-            RuntimeEvent::Copy((log, answer)) => Some(Input::Copy { log, answer }),
+            RuntimeEvent::Copy((log, response)) => Some(Input::Copy { log, answer: response }),
             RuntimeEvent::Request(request) => self.handle_request(request),
             RuntimeEvent::Seeds(SeedUpdate { addrs, sources, join_targets }) => {
                 Some(Input::Seeds { addrs, sources, join_targets })
@@ -441,23 +441,24 @@ impl Runtime {
     fn handle_request(&mut self, request: NodeRequest) -> Option<Input> {
         // Sending a response fails only if the caller is gone.
         match request {
-            NodeRequest::Status(answer) => _ = answer.send(self.node.status(self.clock.now())),
-            NodeRequest::Readiness(traffic, database, answer) => {
-                _ = answer.send(self.node.readiness(traffic, database.as_deref()));
+            NodeRequest::Status(reply_tx) => _ = reply_tx.send(self.node.status(self.clock.now())),
+            NodeRequest::Readiness(traffic, database, reply_tx) => {
+                _ = reply_tx.send(self.node.readiness(traffic, database.as_deref()));
             }
-            NodeRequest::Stats(answer) => {
-                _ = answer.send(self.node.stats(self.clock.now(), self.transport.traffic()));
+            NodeRequest::Stats(reply_tx) => {
+                _ = reply_tx.send(self.node.stats(self.clock.now(), self.transport.traffic()));
             }
-            NodeRequest::Snapshot { database, shard, answer } => {
+            NodeRequest::Snapshot { database, shard, reply_tx } => {
                 match self.backup_source(&database, &shard) {
-                    Ok((log, live)) => self.copies.snapshot(log, live, answer),
-                    Err(error) => _ = answer.send(Err(error)),
+                    Ok((log, live)) => self.transfers.snapshot(log, live, reply_tx),
+                    Err(error) => _ = reply_tx.send(Err(error)),
                 }
             }
-            NodeRequest::Upload { database, shard, answer } => {
+            NodeRequest::Upload { database, shard, reply_tx } => {
                 // If the caller is gone, dropping the file removes it.
-                _ = answer
-                    .send(self.log_of(&database, &shard).and_then(|log| self.copies.upload(log)));
+                _ = reply_tx.send(
+                    self.log_of(&database, &shard).and_then(|log| self.transfers.upload(log)),
+                );
             }
             NodeRequest::Advertise(ip, http, client) => {
                 let mut node = self.transport.advertised_addr();
@@ -467,16 +468,16 @@ impl Runtime {
                     addresses: addresses(node, self.listening),
                 });
             }
-            NodeRequest::Command(command, answer) => {
+            NodeRequest::Command(command, reply_tx) => {
                 let id = self.next_command_id();
-                self.replies.insert(id, answer);
+                self.replies.insert(id, reply_tx);
                 return Some(Input::Command { id, command: *command });
             }
-            NodeRequest::Sql(request, answer) => {
+            NodeRequest::Sql(request, reply_tx) => {
                 let id = self.next_command_id();
                 let begins = matches!(request.kind, SqlKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
-                self.sql_replies.insert(id, PendingSql { answer, begins });
+                self.sql_replies.insert(id, PendingSql { reply_tx, begins });
                 return Some(Input::Sql { id, request: *request });
             }
         }
@@ -510,11 +511,11 @@ impl Runtime {
         // Publish owner changes in one batch. A failover can change thousands of owners, and
         // subscribers process the whole layout on every update.
         let mut owners = Vec::new();
-        let ended = self.execute_outputs(inbox, &mut owners);
+        let stop_reason = self.execute_outputs(inbox, &mut owners);
         if !owners.is_empty() {
             inbox.publish(|layout| layout.owners.extend(owners));
         }
-        ended
+        stop_reason
     }
 
     fn execute_outputs(&mut self, inbox: &Inbox, owners: &mut Vec<Owner>) -> Option<StopReason> {
@@ -531,13 +532,13 @@ impl Runtime {
                 Output::Close { link } => self.transport.close(link),
                 Output::Packet { link, bytes } => self.transport.send(link, bytes),
                 Output::Reply { id, reply } => {
-                    if let Some(answer) = self.replies.remove(&id) {
-                        let _ = answer.send(reply);
+                    if let Some(reply_tx) = self.replies.remove(&id) {
+                        let _ = reply_tx.send(reply);
                     }
                 }
                 Output::SqlReply { id, reply, shard } => {
-                    if let Some(PendingSql { answer, begins }) = self.sql_replies.remove(&id)
-                        && let Err(unclaimed) = answer.send(SqlResponse { reply, shard })
+                    if let Some(PendingSql { reply_tx, begins }) = self.sql_replies.remove(&id)
+                        && let Err(unclaimed) = reply_tx.send(SqlResponse { reply, shard })
                         && let shard::Reply::Began { transaction } = unclaimed.reply
                         && let Some((database, shard)) = begins
                     {
@@ -548,10 +549,10 @@ impl Runtime {
                 }
                 Output::Engine { log, call } => self.engines.call(log, call),
                 Output::ReadLog { log, read } => self.entry_reader.request_read(log, read),
-                Output::Copy { log, call } => self.copies.call(log, call),
+                Output::Copy { log, call } => self.transfers.call(log, call),
                 Output::CloseEngine { log } => {
                     if let Some(threads) = self.engines.close(log) {
-                        self.copies.wait_for_threads(log, threads);
+                        self.transfers.wait_for_threads(log, threads);
                     }
                 }
                 Output::CountTraffic => self.traffic_requested = true,
@@ -589,9 +590,9 @@ type Owner = (LogId, (NodeId, Term));
 /// Builds the advertised addresses. `listening` holds the HTTP and native client addresses.
 fn addresses(node: SocketAddr, listening: (Option<SocketAddr>, Option<SocketAddr>)) -> Addresses {
     let (http, client) = listening;
-    let advertised = |at: SocketAddr| match at.ip().is_unspecified() {
-        true => SocketAddr::new(node.ip(), at.port()),
-        false => at,
+    let advertised = |addr: SocketAddr| match addr.ip().is_unspecified() {
+        true => SocketAddr::new(node.ip(), addr.port()),
+        false => addr,
     };
     Addresses { node, client: client.map(advertised), http: http.map(advertised) }
 }

@@ -74,8 +74,8 @@ impl Engines {
     pub(super) fn call(&mut self, log: LogId, call: EngineCall) {
         let started = match self.copies.entry(log) {
             Entry::Occupied(copy) => Ok(copy.into_mut()),
-            Entry::Vacant(place) => {
-                start(&self.files, log, &self.responses).map(|copy| place.insert(copy))
+            Entry::Vacant(slot) => {
+                start(&self.files, log, &self.responses).map(|copy| slot.insert(copy))
             }
         };
         let copy = match started {
@@ -170,9 +170,9 @@ fn start(
         integrity_check: None,
         low_space: None,
     };
-    let to = responses.clone();
+    let tx = responses.clone();
     let name = format!("shard-{}-write", log.0);
-    let thread = Builder::new().name(name).spawn(move || run_writer(state, calls, &to))?;
+    let thread = Builder::new().name(name).spawn(move || run_writer(state, calls, &tx))?;
     Ok(CopyEngine { live: Generation::ZERO, writer, readers, closing, thread })
 }
 
@@ -213,14 +213,14 @@ fn run_writer(
             continue;
         }
         if let EngineCallKind::Hash(mark, scope) = kind {
-            let to = responses.clone();
+            let tx = responses.clone();
             // The receiver is gone if the node has stopped.
             state.hash(scope, move |hash| {
-                _ = to.send((log, epoch, EngineResponse::Hashed(mark, hash)))
+                _ = tx.send((log, epoch, EngineResponse::Hashed(mark, hash)))
             });
             continue;
         }
-        let answer = panic_to_fault(|| state.handle_call(kind)).unwrap_or_else(|fault| {
+        let response = panic_to_fault(|| state.handle_call(kind)).unwrap_or_else(|fault| {
             if !state.closing.load(Ordering::Relaxed) {
                 warn!(log = log.0, %fault, "database engine failed");
             }
@@ -229,7 +229,7 @@ fn run_writer(
             state.engine = None;
             EngineResponse::Failed(fault)
         });
-        if responses.send((log, epoch, answer)).is_err() {
+        if responses.send((log, epoch, response)).is_err() {
             return;
         }
     }
@@ -285,12 +285,12 @@ impl WriterState {
                 };
                 EngineResponse::Executed(self.check_disk_space(executed)?)
             }
-            EngineCallKind::Commit(at, notes) => {
-                engine.commit(at, &notes).map(|()| EngineResponse::Committed)?
+            EngineCallKind::Commit(at, records) => {
+                engine.commit(at, &records).map(|()| EngineResponse::Committed)?
             }
             EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
-            EngineCallKind::Apply(entries, notes) => {
-                engine.apply(&entries, &notes).map(|()| EngineResponse::Applied)?
+            EngineCallKind::Apply(entries, records) => {
+                engine.apply(&entries, &records).map(|()| EngineResponse::Applied)?
             }
             EngineCallKind::Sync => {
                 let synced = engine.sync()?;
@@ -376,8 +376,9 @@ impl WriterState {
         self.files.reserve_log_space();
         let Some(message) = self.files.log_space_shortage() else { return Ok(executed) };
         let now = Instant::now();
-        let known = self.low_space.filter(|(_, last)| now.duration_since(*last) < LOW_SPACE_RESET);
-        let since = known.map_or(now, |(since, _)| since);
+        let ongoing =
+            self.low_space.filter(|(_, last)| now.duration_since(*last) < LOW_SPACE_RESET);
+        let since = ongoing.map_or(now, |(since, _)| since);
         self.low_space = Some((since, now));
         if now.duration_since(since) < HANDOVER_PERIOD {
             return Err(Fault::Full(message));
@@ -427,9 +428,9 @@ impl WriterState {
         };
         self.had_disk_fault = false;
         engine.interrupt_on(Arc::clone(&self.closing))?;
-        let (position, notes) = (engine.position(), engine.metadata()?);
+        let (position, records) = (engine.position(), engine.metadata()?);
         (self.engine, self.generation) = (Some(engine), generation);
-        Ok(EngineResponse::Opened(position, notes))
+        Ok(EngineResponse::Opened(position, records))
     }
 }
 

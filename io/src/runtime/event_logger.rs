@@ -212,9 +212,9 @@ fn log_server_joined(version: u64, id: NodeId, joined: &Server, old: &Configurat
     }
 }
 
-fn log_server_changes(version: u64, before: &Server, now: &Server) {
-    let (server, (role, registration)) = (&now.name, role_and_registration(now));
-    match (before.status, now.status) {
+fn log_server_changes(version: u64, before: &Server, after: &Server) {
+    let (server, (role, registration)) = (&after.name, role_and_registration(after));
+    match (before.status, after.status) {
         (ServerStatus::Online, ServerStatus::Away) => {
             warn!(version, server, "server is AWAY; it remains a member");
         }
@@ -223,17 +223,17 @@ fn log_server_changes(version: u64, before: &Server, now: &Server) {
         }
         _ => {}
     }
-    if before.name != now.name {
+    if before.name != after.name {
         info!(version, server, previous_name = before.name, "server renamed");
     }
-    if before.role != now.role {
+    if before.role != after.role {
         info!(version, server, %role, "server role changed");
     }
-    if before.registration != now.registration {
+    if before.registration != after.registration {
         info!(version, server, %registration, "server registration changed");
     }
-    if before.addresses != now.addresses {
-        info!(version, server, addr = %now.addresses.node, "server addresses changed");
+    if before.addresses != after.addresses {
+        info!(version, server, addr = %after.addresses.node, "server addresses changed");
     }
 }
 

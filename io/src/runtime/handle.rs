@@ -63,8 +63,8 @@ pub(super) enum NodeRequest {
     Stats(oneshot::Sender<NodeStats>),
     Command(Box<Command>, oneshot::Sender<Reply>),
     Sql(Box<SqlRequest>, oneshot::Sender<SqlResponse>),
-    Snapshot { database: String, shard: String, answer: oneshot::Sender<SnapshotResult> },
-    Upload { database: String, shard: String, answer: oneshot::Sender<UploadResult> },
+    Snapshot { database: String, shard: String, reply_tx: oneshot::Sender<SnapshotResult> },
+    Upload { database: String, shard: String, reply_tx: oneshot::Sender<UploadResult> },
 }
 
 /// The response to a snapshot request.
@@ -143,8 +143,8 @@ impl Handle {
         &self,
         node_request: impl FnOnce(oneshot::Sender<T>) -> NodeRequest,
     ) -> Result<T, Stopped> {
-        let (answer, response) = oneshot::channel();
-        self.requests.send(node_request(answer)).await.map_err(|_| Stopped)?;
+        let (reply_tx, response) = oneshot::channel();
+        self.requests.send(node_request(reply_tx)).await.map_err(|_| Stopped)?;
         response.await.map_err(|_| Stopped)
     }
 
@@ -165,7 +165,7 @@ impl Handle {
         traffic: ReadyFor,
         database: Option<String>,
     ) -> Result<Result<(), NotReady>, Stopped> {
-        self.request(|answer| NodeRequest::Readiness(traffic, database, answer)).await
+        self.request(|reply_tx| NodeRequest::Readiness(traffic, database, reply_tx)).await
     }
 
     /// Returns this node's statistics.
@@ -182,7 +182,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
-        self.request(|answer| NodeRequest::Sql(Box::new(request), answer)).await
+        self.request(|reply_tx| NodeRequest::Sql(Box::new(request), reply_tx)).await
     }
 
     /// Takes a snapshot of this node's copy of a shard, without blocking writes.
@@ -195,7 +195,7 @@ impl Handle {
         shard: &str,
     ) -> Result<Result<Snapshot, SnapshotError>, Stopped> {
         let (database, shard) = (database.to_owned(), shard.to_owned());
-        self.request(|answer| NodeRequest::Snapshot { database, shard, answer }).await
+        self.request(|reply_tx| NodeRequest::Snapshot { database, shard, reply_tx }).await
     }
 
     /// Creates a file into which to upload a database for [`SqlKind::Restore`]. The node need not
@@ -211,7 +211,7 @@ impl Handle {
         shard: &str,
     ) -> Result<Result<UploadFile, SnapshotError>, Stopped> {
         let (database, shard) = (database.to_owned(), shard.to_owned());
-        self.request(|answer| NodeRequest::Upload { database, shard, answer }).await
+        self.request(|reply_tx| NodeRequest::Upload { database, shard, reply_tx }).await
     }
 
     /// Runs `command` and waits for its reply. After [`Command::Stop`] the node may exit without
@@ -220,7 +220,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node stopped before it replied.
     pub async fn command(&self, command: Command) -> Result<Reply, Stopped> {
-        self.request(|answer| NodeRequest::Command(Box::new(command), answer)).await
+        self.request(|reply_tx| NodeRequest::Command(Box::new(command), reply_tx)).await
     }
 
     /// Returns the current layout.

@@ -48,23 +48,23 @@ mod tests {
 
     #[test]
     fn repeated_rejections_are_logged_once_a_minute_with_a_count() {
-        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
+        let (mut throttle, start) = (LogThrottle::default(), Instant::now());
         let host = IpAddr::from([10, 0, 0, 7]);
         let logged: Vec<(u64, u32)> = (0..180)
-            .filter_map(|s| Some((s, throttle.should_log(host, begin + Duration::from_secs(s))?)))
+            .filter_map(|s| Some((s, throttle.should_log(host, start + Duration::from_secs(s))?)))
             .collect();
         assert_eq!(logged, [(0, 0), (60, 59), (120, 59)]);
         let other = IpAddr::from([10, 0, 0, 8]);
-        assert_eq!(throttle.should_log(other, begin), Some(0), "other hosts are still logged");
+        assert_eq!(throttle.should_log(other, start), Some(0), "other hosts are still logged");
     }
 
     #[test]
     fn tracked_hosts_are_bounded_and_expire() {
-        let (mut throttle, begin) = (LogThrottle::default(), Instant::now());
+        let (mut throttle, start) = (LogThrottle::default(), Instant::now());
         let host = |n: u32| IpAddr::from(n.to_be_bytes());
-        let logged = (0..10_000).filter(|n| throttle.should_log(host(*n), begin).is_some()).count();
+        let logged = (0..10_000).filter(|n| throttle.should_log(host(*n), start).is_some()).count();
         assert_eq!((logged, throttle.hosts.len()), (HOSTS_MAX, HOSTS_MAX));
-        assert_eq!(throttle.should_log(host(20_000), begin + LOG_INTERVAL), Some(0));
+        assert_eq!(throttle.should_log(host(20_000), start + LOG_INTERVAL), Some(0));
         assert_eq!(throttle.hosts.len(), 1);
     }
 }

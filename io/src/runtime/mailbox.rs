@@ -96,14 +96,14 @@ impl<T> Receiver<T> {
         idle_timeout: Duration,
         on_idle: impl FnOnce(),
     ) -> Option<T> {
-        let began = Instant::now();
-        let spun = self.spin_wait.spin(began, || {
+        let start = Instant::now();
+        let spun = self.spin_wait.spin(start, || {
             let mut queue = self.shared.lock();
             let next = queue.items.pop_front();
             (next.is_some() || queue.closed).then_some(next)
         });
         let next = spun.unwrap_or_else(|| self.park(idle_timeout, on_idle));
-        self.spin_wait.finish_wait(began);
+        self.spin_wait.finish_wait(start);
         next
     }
 
@@ -159,11 +159,11 @@ mod tests {
 
     #[test]
     fn no_item_is_lost_whether_the_receiver_spins_or_parks() {
-        let (there, mut calls) = mailbox();
-        let (back, mut answers) = mailbox();
+        let (call_tx, mut calls) = mailbox();
+        let (reply_tx, mut replies) = mailbox();
         let thread = thread::spawn(move || {
             while let Some(n) = next(&mut calls) {
-                back.send(n);
+                reply_tx.send(n);
             }
         });
         for n in 0..2000 {
@@ -171,11 +171,11 @@ mod tests {
             if n % 100 == 0 {
                 thread::sleep(Duration::from_millis(2));
             }
-            there.send(n);
-            assert_eq!(next(&mut answers), Some(n));
+            call_tx.send(n);
+            assert_eq!(next(&mut replies), Some(n));
         }
-        drop(there);
-        assert_eq!(next(&mut answers), None);
+        drop(call_tx);
+        assert_eq!(next(&mut replies), None);
         thread.join().unwrap();
     }
 

@@ -134,10 +134,10 @@ impl ReaderPool {
     }
 
     pub(super) fn submit(&mut self, query: Query) {
-        let open = self.state.pending.fetch_add(1, Ordering::Relaxed) + 1;
+        let pending = self.state.pending.fetch_add(1, Ordering::Relaxed) + 1;
         self.queue.send(ReaderJob::Query(query, Instant::now()));
         let active_threads = 1 + self.state.helpers.load(Ordering::Relaxed);
-        if open > active_threads && active_threads < CONCURRENT_QUERIES_MAX {
+        if pending > active_threads && active_threads < CONCURRENT_QUERIES_MAX {
             self.threads.retain(|thread| !thread.is_finished());
             let (state, queue) = (self.state.clone(), self.queue.helper());
             let name = format!("shard-{}-helper", state.log.0);
@@ -175,12 +175,12 @@ impl ReaderPool {
 
 impl ReaderPoolState {
     fn run_main(&self, mut queries: Receiver<ReaderJob>) {
-        let mut open: Option<OpenReader> = None;
-        while let Some(job) = queries.recv_or_idle(IDLE_TIMEOUT, || open = None) {
+        let mut conn: Option<OpenReader> = None;
+        while let Some(job) = queries.recv_or_idle(IDLE_TIMEOUT, || conn = None) {
             match job {
-                ReaderJob::Close => open = None,
+                ReaderJob::Close => conn = None,
                 ReaderJob::Release(slot) => drop(slot),
-                ReaderJob::Query(query, _) => open = self.run_query(query, open.take()),
+                ReaderJob::Query(query, _) => conn = self.run_query(query, conn.take()),
             }
         }
     }
@@ -197,10 +197,10 @@ impl ReaderPoolState {
         while idle_polls < HELPER_IDLE_POLLS && !self.closing.load(Ordering::Relaxed) {
             std::thread::sleep(HELPER_DELAY);
             idle_polls += 1;
-            let mut open = None;
+            let mut conn = None;
             while let Some(next) = queue.take_if(has_waited) {
                 let ReaderJob::Query(query, _) = next else { continue };
-                open = self.run_query(query, open.take());
+                conn = self.run_query(query, conn.take());
                 idle_polls = 0;
             }
         }
@@ -214,10 +214,10 @@ impl ReaderPoolState {
         if !self.wal_too_large.load(Ordering::SeqCst) {
             return;
         }
-        let began = Instant::now();
+        let start = Instant::now();
         // Back off after a failure, because a hash or a backup may hold a long read transaction.
-        if last_failure.is_none_or(|last| began.duration_since(last) >= TRUNCATE_BACKOFF) {
-            while self.running.load(Ordering::SeqCst) > 0 && began.elapsed() < DRAIN_TIMEOUT {
+        if last_failure.is_none_or(|last| start.duration_since(last) >= TRUNCATE_BACKOFF) {
+            while self.running.load(Ordering::SeqCst) > 0 && start.elapsed() < DRAIN_TIMEOUT {
                 std::thread::sleep(HELPER_DELAY);
             }
             // Overlapping snapshots would otherwise let the WAL grow without bound.
@@ -225,19 +225,19 @@ impl ReaderPoolState {
             for slot in slots {
                 *lock(&slot.0) = None;
             }
-            let emptied = truncate_wal(path).unwrap_or_else(|fault| {
+            let truncated = truncate_wal(path).unwrap_or_else(|fault| {
                 warn!(log = self.log.0, %fault, "cannot truncate the WAL");
                 false
             });
-            *last_failure = (!emptied).then(Instant::now);
+            *last_failure = (!truncated).then(Instant::now);
         }
         // If the WAL is still too large, the next sync sets the flag again.
         self.wal_too_large.store(false, Ordering::SeqCst);
     }
 
-    /// Runs a query and sends its response. Reuses the connection `open` if it is current, and
+    /// Runs a query and sends its response. Reuses the connection `cached` if it is current, and
     /// returns the connection for reuse unless it failed.
-    fn run_query(&self, query: Query, mut open: Option<OpenReader>) -> Option<OpenReader> {
+    fn run_query(&self, query: Query, mut cached: Option<OpenReader>) -> Option<OpenReader> {
         let Query { epoch, path, id, transaction, snapshot } = query;
         self.running.fetch_add(1, Ordering::SeqCst);
         while self.wal_too_large.load(Ordering::SeqCst) {
@@ -246,9 +246,9 @@ impl ReaderPoolState {
             self.running.fetch_add(1, Ordering::SeqCst);
         }
         let mut pinned = snapshot.as_ref().map(|slot| lock(&slot.0));
-        let connection = pinned.as_deref_mut().unwrap_or(&mut open);
-        let reader = match connection.take().filter(|open| open.epoch == epoch) {
-            Some(open) => Ok(open.reader),
+        let connection = pinned.as_deref_mut().unwrap_or(&mut cached);
+        let reader = match connection.take().filter(|cached| cached.epoch == epoch) {
+            Some(cached) => Ok(cached.reader),
             None => SqliteReader::open(&path)
                 .inspect(|reader| reader.interrupt_on(Arc::clone(&self.closing))),
         };
@@ -270,7 +270,7 @@ impl ReaderPoolState {
         self.pending.fetch_sub(1, Ordering::Relaxed);
         // The receiver is gone if the node has stopped.
         let _ = self.responses.send((self.log, epoch, EngineResponse::Queried(id, result)));
-        open
+        cached
     }
 }
 

@@ -67,27 +67,27 @@ fn try_stream_chunks(
     source: &mut SnapshotSource,
     chunks: &Sender<Result<Bytes, Fault>>,
 ) -> Result<(), Fault> {
-    let mut at = 0;
-    while at < source.bytes() {
-        let has_more_to_do = source.limit_wal_growth()?;
+    let mut offset = 0;
+    while offset < source.bytes() {
+        let spilling = source.limit_wal_growth()?;
         let permit = match chunks.try_reserve() {
             Ok(permit) => permit,
             Err(TrySendError::Closed(())) => return Ok(()),
             Err(TrySendError::Full(())) => {
-                if !has_more_to_do {
+                if !spilling {
                     std::thread::sleep(POLL_INTERVAL);
                 }
                 continue;
             }
         };
-        let left = u32::try_from(source.bytes() - at).unwrap_or(u32::MAX);
-        let len = left.min(CHUNK_BYTES);
-        let (_, ChunkData::Plain(chunk)) = source.read(at, len, None, false)? else {
+        let remaining = u32::try_from(source.bytes() - offset).unwrap_or(u32::MAX);
+        let len = remaining.min(CHUNK_BYTES);
+        let (_, ChunkData::Plain(chunk)) = source.read(offset, len, None, false)? else {
             let message = "internal error: snapshot chunk has an unexpected encoding";
             return Err(Fault::Io(message.into()));
         };
         permit.send(Ok(chunk));
-        at += u64::from(len);
+        offset += u64::from(len);
     }
     Ok(())
 }

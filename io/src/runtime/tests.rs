@@ -44,9 +44,9 @@ fn start(setup: RuntimeConfig, dir: &TempDir) -> Running {
     let address = runtime.address();
     let (handle, mut inbox) = channel();
     let task = tokio::spawn(async move {
-        let ended = runtime.run(&mut inbox).await;
-        inbox.close(ended.reason.clone());
-        ended
+        let outcome = runtime.run(&mut inbox).await;
+        inbox.close(outcome.reason.clone());
+        outcome
     });
     Running { handle, address, task }
 }
@@ -82,12 +82,12 @@ async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
 
     // The reply may be lost during shutdown, but the node still stops.
     let _ = node.handle.command(Command::Stop).await;
-    let ended = timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
-    assert_eq!(node.handle.stopped().await, Some(ended.reason));
+    let outcome = timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
+    assert_eq!(node.handle.stopped().await, Some(outcome.reason));
     assert!(node.handle.status().await.is_err(), "the node has stopped");
     let other = DataDir::lock(scratch.path());
     assert!(matches!(other, Err(StoreError::Locked { .. })), "{other:?}");
-    drop(ended.dir);
+    drop(outcome.dir);
     DataDir::lock(scratch.path()).expect("the lock is released on drop");
 }
 
@@ -112,8 +112,8 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     notified.await.expect("subscribers are notified");
 
     let _ = second.handle.command(Command::Stop).await;
-    let ended = timeout(TEST_TIMEOUT, second.task).await.unwrap().unwrap();
-    assert_eq!(ended.reason, StopReason::Left);
+    let outcome = timeout(TEST_TIMEOUT, second.task).await.unwrap().unwrap();
+    assert_eq!(outcome.reason, StopReason::Left);
     wait_for(&first.handle, "the first node marks the second as away", |s| {
         use quorate_core::configuration::ServerStatus::Away;
         let server = s.configuration.as_ref().and_then(|c| c.servers.get(&joined.node));
@@ -156,12 +156,12 @@ async fn unclaimed_transaction_is_rolled_back_immediately() {
         // These wait behind the first transaction until their callers time out.
         assert!(timeout(Duration::from_millis(20), node.handle.sql(begin())).await.is_err());
     }
-    let began = Instant::now();
+    let start_time = Instant::now();
     node.handle.sql(sql(SqlKind::Rollback(transaction), "")).await.unwrap();
     let insert = sql(SqlKind::Write, "INSERT INTO t VALUES (1)");
-    let done = node.handle.sql(insert).await.unwrap().reply;
-    assert!(matches!(done, quorate_core::shard::Reply::Done { .. }), "{done:?}");
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    let reply = node.handle.sql(insert).await.unwrap().reply;
+    assert!(matches!(reply, quorate_core::shard::Reply::Done { .. }), "{reply:?}");
+    assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
     let _ = node.handle.command(Command::Stop).await;
     timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
 }
@@ -177,12 +177,12 @@ async fn dropping_a_database_interrupts_long_statements() {
     }
     sleep(Duration::from_millis(300)).await;
 
-    let began = Instant::now();
+    let start_time = Instant::now();
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     let reply = node.handle.command(Command::Change(drop)).await.unwrap();
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     node.handle.status().await.unwrap();
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
     // The files are archived once the engine threads have exited.
     let (shards, backups) = (scratch.path().join("shards"), "backup/databases/demo");
     let archived = async {

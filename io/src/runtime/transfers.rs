@@ -113,12 +113,12 @@ impl Transfers {
         &mut self,
         log: LogId,
         live: Generation,
-        answer: oneshot::Sender<SnapshotResult>,
+        reply_tx: oneshot::Sender<SnapshotResult>,
     ) {
         let (files, number) = (self.files.clone(), self.next_local_id);
         self.next_local_id -= 1;
         let run = move || {
-            let is_wanted = || !answer.is_closed();
+            let is_wanted = || !reply_tx.is_closed();
             let source = match SnapshotSource::pin(
                 &files,
                 log,
@@ -128,10 +128,10 @@ impl Transfers {
                 is_wanted,
             ) {
                 Ok(source) => source,
-                Err(fault) => return drop(answer.send(Err(SnapshotError::Failed(fault)))),
+                Err(fault) => return drop(reply_tx.send(Err(SnapshotError::Failed(fault)))),
             };
             let (snapshot, chunks) = Snapshot::from_source(&source);
-            if answer.send(Ok(snapshot)).is_ok() {
+            if reply_tx.send(Ok(snapshot)).is_ok() {
                 stream_chunks(source, &chunks);
             }
         };
@@ -143,8 +143,9 @@ impl Transfers {
 
     /// Creates an empty file into which a local caller uploads a database for a shard.
     pub(super) fn upload(&self, log: LogId) -> UploadResult {
-        let failed = |error| format!("cannot read random bytes from the operating system: {error}");
-        let number = getrandom::u64().map_err(failed).map_err(Fault::Io);
+        let describe =
+            |error| format!("cannot read random bytes from the operating system: {error}");
+        let number = getrandom::u64().map_err(describe).map_err(Fault::Io);
         let file = number.and_then(|number| UploadFile::begin(&self.files, log, number));
         file.map_err(SnapshotError::Failed)
     }
@@ -225,7 +226,7 @@ fn run_export(
     let (at, bytes) = (source.position(), source.bytes());
     let _ = responses.send((log, CopyResult::Exported { export, at, bytes }));
     loop {
-        let answer = match next_call(&mut source, queue) {
+        let response = match next_call(&mut source, queue) {
             Ok(Some((_, CopyCall::Read { at, len, known, compress, .. }))) => {
                 match source.read(at, len, known, compress) {
                     Ok((hash, data)) => CopyResult::Read { export, hash, data },
@@ -236,8 +237,8 @@ fn run_export(
             Ok(None) => return,
             Err(fault) => CopyResult::ExportFailed { export, fault },
         };
-        let is_final = matches!(answer, CopyResult::ExportFailed { .. });
-        if responses.send((log, answer)).is_err() || is_final {
+        let is_final = matches!(response, CopyResult::ExportFailed { .. });
+        if responses.send((log, response)).is_err() || is_final {
             return;
         }
     }

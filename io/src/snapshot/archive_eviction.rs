@@ -154,17 +154,17 @@ impl CopyFiles {
     }
 }
 
-/// Like [`CopyFiles::ensure_space`], for the shard with a live copy whose backup name is `own`.
+/// Like [`CopyFiles::ensure_space`], for the shard with a live copy whose backup name is `shard_name`.
 pub(super) fn ensure_space(
     data: &Path,
-    own: Option<&str>,
+    shard_name: Option<&str>,
     dir: &Path,
     bytes: u64,
 ) -> Result<(), Fault> {
     if disk_space::missing(dir, bytes)? == 0 {
         return Ok(());
     }
-    ensure_space_locked(&mut lock_eviction(), (data, own), dir, bytes)
+    ensure_space_locked(&mut lock_eviction(), (data, shard_name), dir, bytes)
 }
 
 fn lock_eviction() -> MutexGuard<'static, Option<Instant>> {
@@ -173,7 +173,7 @@ fn lock_eviction() -> MutexGuard<'static, Option<Instant>> {
 
 fn ensure_space_locked(
     last_futile: &mut Option<Instant>,
-    (data, own): (&Path, Option<&str>),
+    (data, shard_name): (&Path, Option<&str>),
     dir: &Path,
     bytes: u64,
 ) -> Result<(), Fault> {
@@ -181,7 +181,7 @@ fn ensure_space_locked(
     if missing == 0 {
         return Ok(());
     }
-    let archives = evictable_archives(data, own, dir)?;
+    let archives = evictable_archives(data, shard_name, dir)?;
     if total(&archives) >= missing {
         evict(last_futile, archives, (dir, bytes), "not enough disk space for a new copy")?;
     }
@@ -194,7 +194,12 @@ fn ensure_space_locked(
 ///
 /// # Errors
 /// As for [`ensure_space`]; or a read or write failed, or `to` exists.
-pub(super) fn copy(data: &Path, own: Option<&str>, from: &Path, to: &Path) -> Result<(), Fault> {
+pub(super) fn copy(
+    data: &Path,
+    shard_name: Option<&str>,
+    from: &Path,
+    to: &Path,
+) -> Result<(), Fault> {
     let read_fault = |error| io_fault(from, &error);
     let write_fault = |error| io_fault(to, &error);
     let dir = to.parent().unwrap_or(to);
@@ -203,7 +208,7 @@ pub(super) fn copy(data: &Path, own: Option<&str>, from: &Path, to: &Path) -> Re
     let mut target = File::create_new(to).map_err(write_fault)?;
     let preallocated = {
         let mut guard = lock_eviction();
-        ensure_space_locked(&mut guard, (data, own), dir, bytes)?;
+        ensure_space_locked(&mut guard, (data, shard_name), dir, bytes)?;
         disk_space::preallocate(&target, bytes).map_err(write_fault)?
     };
     let mut copied = 0;
@@ -259,17 +264,17 @@ fn evict(
 }
 
 fn total(archives: &[EvictableArchive]) -> u64 {
-    archives.iter().map(|one| one.bytes).sum()
+    archives.iter().map(|archive| archive.bytes).sum()
 }
 
-/// The archives that may be evicted for a copy of shard `own` in `dir`, in eviction order.
+/// The archives that may be evicted for a copy of shard `shard_name` in `dir`, in eviction order.
 pub(super) fn evictable_archives(
     data: &Path,
-    own: Option<&str>,
+    shard_name: Option<&str>,
     dir: &Path,
 ) -> Result<Vec<EvictableArchive>, Fault> {
     let disk = device(dir)?;
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     for database in list(&data.join("backup").join("databases"))? {
         if !database.is_dir() {
             continue;
@@ -277,19 +282,19 @@ pub(super) fn evictable_archives(
         let mut complete = list(&database)?;
         complete.retain(|path| is_dated(name_of(path)) && !is_unfinished(path) && path.is_dir());
         complete.retain(|path| !is_permanent(path));
-        for (at, path) in complete.iter().enumerate() {
+        for (i, path) in complete.iter().enumerate() {
             let Some(shard) = shard_of(name_of(path)) else { continue };
-            let is_own = own == Some(&*format!("{}/{shard}", name_of(&database)));
+            let same_shard = shard_name == Some(&*format!("{}/{shard}", name_of(&database)));
             // Names sort by time.
-            let is_last = !complete[at + 1..].iter().any(|p| shard_of(name_of(p)) == Some(shard));
-            let evictable = !is_last || is_own || exists(&path.join(REMOVED_MARKER))?;
+            let is_newest = !complete[i + 1..].iter().any(|p| shard_of(name_of(p)) == Some(shard));
+            let evictable = !is_newest || same_shard || exists(&path.join(REMOVED_MARKER))?;
             if !evictable {
                 continue;
             }
             match device(path) {
-                Ok(on) if on == disk => {
-                    let one = EvictableArchive { path: path.clone(), bytes: bytes_in(path)? };
-                    found.push((!is_own, name_of(path).to_owned(), one));
+                Ok(dev) if dev == disk => {
+                    let entry = EvictableArchive { path: path.clone(), bytes: bytes_in(path)? };
+                    candidates.push((!same_shard, name_of(path).to_owned(), entry));
                 }
                 // An archive on another disk would not free useful space.
                 Ok(_) => {}
@@ -299,15 +304,15 @@ pub(super) fn evictable_archives(
             }
         }
     }
-    found.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
-    Ok(found.into_iter().map(|(.., archive)| archive).collect())
+    candidates.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
+    Ok(candidates.into_iter().map(|(.., archive)| archive).collect())
 }
 
 /// Whether a name starts with a timestamp in the format of `utc`. Other entries belong to the
 /// operator.
 fn is_dated(name: &str) -> bool {
     let time = name.split_once('-').map_or("", |(time, _)| time).as_bytes();
-    let fits = |(at, byte): (usize, &u8)| match at {
+    let fits = |(i, byte): (usize, &u8)| match i {
         8 => *byte == b'T',
         15 => *byte == b'Z',
         _ => byte.is_ascii_digit(),

@@ -70,8 +70,8 @@ pub fn archive_copy(
     let archive_dir = databases.join(sanitize(database));
     let _lock = ArchiveLock::acquire(archive_dir.join(sanitize(shard)))?;
     make_dir(&archive_dir)?;
-    for above in [&databases, &backup, &data.to_owned()] {
-        sync(above)?;
+    for ancestor in [&databases, &backup, &data.to_owned()] {
+        sync(ancestor)?;
     }
     let suffix = format!("-{}-{generation}", sanitize(shard));
     let to = unused_name(&archive_dir, &utc_timestamp(SystemTime::now()), &suffix);
@@ -81,9 +81,11 @@ pub fn archive_copy(
             remove_unfinished(&archive_dir, &sanitize(shard))?;
             // Free space in the backup directory; until the move succeeds, the copy occupies the
             // data disk.
-            let own_name = archive_eviction::backup_name(name);
-            archive_eviction::ensure_space(data, Some(&own_name), &archive_dir, dir_size(dir)?)?;
-            copy_dir(dir, &to, |from, to| archive_eviction::copy(data, Some(&own_name), from, to))?;
+            let shard_name = archive_eviction::backup_name(name);
+            archive_eviction::ensure_space(data, Some(&shard_name), &archive_dir, dir_size(dir)?)?;
+            copy_dir(dir, &to, |from, to| {
+                archive_eviction::copy(data, Some(&shard_name), from, to)
+            })?;
             sync(&archive_dir)?;
             remove_dir(dir)?;
         }
@@ -97,8 +99,8 @@ pub fn archive_copy(
 fn unused_name(archive_dir: &Path, time: &str, suffix: &str) -> PathBuf {
     let first = archive_dir.join(format!("{time}{suffix}"));
     // Shard names contain no dots, so the suffix keeps the name unambiguous.
-    let more = (2..).map(|n| archive_dir.join(format!("{time}{suffix}.{n}")));
-    let mut names = std::iter::once(first).chain(more);
+    let numbered = (2..).map(|n| archive_dir.join(format!("{time}{suffix}.{n}")));
+    let mut names = std::iter::once(first).chain(numbered);
     names.find(|path| !path.exists()).unwrap_or_else(|| archive_dir.join(suffix))
 }
 
@@ -154,8 +156,10 @@ pub(super) fn is_unfinished(path: &Path) -> bool {
 /// Removes the shard's unfinished archives, left by a killed process. The caller holds its lock.
 fn remove_unfinished(archive_dir: &Path, shard: &str) -> Result<(), Fault> {
     let all = list(archive_dir)?;
-    let left = all.iter().filter(|path| is_unfinished(path));
-    left.filter(|path| shard_of(name_of(path)) == Some(shard)).try_for_each(|path| remove_dir(path))
+    let leftovers = all.iter().filter(|path| is_unfinished(path));
+    leftovers
+        .filter(|path| shard_of(name_of(path)) == Some(shard))
+        .try_for_each(|path| remove_dir(path))
 }
 
 fn hash(path: &Path) -> Result<blake3::Hash, Fault> {
@@ -178,14 +182,14 @@ fn prune_archives(archive_dir: &Path, shard: &str, newest: &Path) -> Result<(), 
     let complete =
         all.iter().filter(|path| !is_unfinished(path) && !is_permanent(path) && *path != newest);
     let of_shard = complete.filter(|path| shard_of(name_of(path)) == Some(shard));
-    let mut kept: Vec<&PathBuf> = of_shard.collect();
+    let mut prunable: Vec<&PathBuf> = of_shard.collect();
     // Keep the last dropped copy: the drop may have been a mistake, and a new database of the same
     // name must not displace it.
     let is_dropped = |path: &&PathBuf| exists(&path.join(archive_eviction::REMOVED_MARKER));
-    if let Some(dropped) = kept.iter().rposition(|path| is_dropped(path).unwrap_or(true)) {
-        kept.remove(dropped);
+    if let Some(dropped) = prunable.iter().rposition(|path| is_dropped(path).unwrap_or(true)) {
+        prunable.remove(dropped);
     }
-    for oldest in kept.iter().take((kept.len() + 1).saturating_sub(BACKUPS_MAX)) {
+    for oldest in prunable.iter().take((prunable.len() + 1).saturating_sub(BACKUPS_MAX)) {
         remove_dir(oldest)?;
     }
     Ok(())

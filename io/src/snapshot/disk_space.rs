@@ -96,11 +96,11 @@ pub(super) fn preallocate(file: &File, bytes: u64) -> std::io::Result<bool> {
 /// Waits until the shortfall for `bytes` is at most `missing`, because some file systems free
 /// deleted files in the background. Returns false on timeout.
 pub(super) fn wait_for_free_space(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault> {
-    let until = Instant::now() + FREE_SPACE_TIMEOUT;
+    let deadline = Instant::now() + FREE_SPACE_TIMEOUT;
     loop {
         match self::missing(dir, bytes)? <= missing {
             true => return Ok(true),
-            false if Instant::now() >= until => return Ok(false),
+            false if Instant::now() >= deadline => return Ok(false),
             false => thread::sleep(Duration::from_millis(10)),
         }
     }

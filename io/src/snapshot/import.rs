@@ -47,27 +47,27 @@ impl PreviousNodeCache {
         let mut cached = lock(&self.0);
         let previous = match cached.take() {
             Some(known) if known.0 == origin.node => known,
-            _ => read(data, origin.node)?,
+            _ => read_previous_node(data, origin.node)?,
         };
         let (_, path, live) = cached.insert(previous);
         Ok((path.clone(), live.get(&origin.log).copied()))
     }
 }
 
-fn read(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> {
-    let failed = |error: StoreError| Fault::Io(error.to_string());
-    let path = log_store::find_archive(data, node).map_err(failed)?.ok_or_else(|| {
+fn read_previous_node(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> {
+    let to_fault = |error: StoreError| Fault::Io(error.to_string());
+    let path = log_store::find_archive(data, node).map_err(to_fault)?.ok_or_else(|| {
         let clusters = data.join("backup/clusters");
         Fault::Missing(format!("the files of previous node {node} under {}", clusters.display()))
     })?;
     // Only one index per log is needed, and it is usually the last entry.
     let window = Window { entries_max: 1, bytes_max: 0 };
     let OfflineView { recovered, reader, .. } =
-        log_store::read_only(&path, window).map_err(failed)?;
+        log_store::read_only(&path, window).map_err(to_fault)?;
     let mut live = BTreeMap::new();
     for (log, recovered_log) in &recovered.logs {
         if let Some(generation) = recovered_log.copy {
-            let last = last_content(&reader, *log, recovered_log).map_err(failed)?;
+            let last = last_content(&reader, *log, recovered_log).map_err(to_fault)?;
             live.insert(*log, LiveCopy { generation, last });
         }
     }
@@ -79,8 +79,8 @@ fn last_content(reader: &Reader, log: LogId, stored: &RecoveredLog) -> Result<In
     let mut index = stored.entries.last().map_or(Index::ZERO, |entry| entry.index);
     while index > stored.snapshot.index {
         let entries = reader.read(log, index..index.next(), usize::MAX)?;
-        let content = |entry: &Entry| matches!(&entry.payload, Payload::Data(d) if !is_mark(d));
-        if entries.iter().any(content) {
+        let has_content = |entry: &Entry| matches!(&entry.payload, Payload::Data(d) if !is_mark(d));
+        if entries.iter().any(has_content) {
             return Ok(index);
         }
         index = index.previous();
@@ -113,7 +113,7 @@ impl CopyFiles {
         previous_node: &PreviousNodeCache,
         (log, to): (LogId, Generation),
         origin: ImportOrigin,
-        (at, notes): (Position, &[MetadataRecord]),
+        (at, records): (Position, &[MetadataRecord]),
     ) -> Result<(), Fault> {
         let (path, live) = previous_node.lookup(&self.data, origin)?;
         let old_files = CopyFiles::new(&path);
@@ -143,7 +143,7 @@ impl CopyFiles {
                 position.index
             )));
         }
-        write_position(&temp_dir.join(FILE), at, notes)?;
+        write_position(&temp_dir.join(FILE), at, records)?;
         sync(&temp_dir)?;
         // A directory left by an interrupted attempt was never opened, so it can be replaced.
         remove_dir(&target)?;

@@ -40,7 +40,7 @@ pub struct IncomingFile {
 /// A background thread that syncs a file while it is being written.
 #[derive(Debug)]
 struct Flusher {
-    due: Option<mpsc::SyncSender<()>>,
+    wake: Option<mpsc::SyncSender<()>>,
     thread: Option<JoinHandle<Result<(), Fault>>>,
 }
 
@@ -48,7 +48,7 @@ impl Flusher {
     /// Starts a flusher for `file` in directory `dir`.
     fn start(file: &File, dir: &Path) -> std::io::Result<Self> {
         let (file, dir) = (file.try_clone()?, dir.to_owned());
-        let (due, requests) = mpsc::sync_channel(1);
+        let (wake, requests) = mpsc::sync_channel(1);
         let work = move || {
             while requests.recv().is_ok() {
                 discard_on_error(&dir, file.sync_data().map_err(|error| io_fault(&dir, &error)))?;
@@ -56,20 +56,20 @@ impl Flusher {
             Ok(())
         };
         let thread = Builder::new().name("snapshot-flush".to_owned()).spawn(work)?;
-        Ok(Self { due: Some(due), thread: Some(thread) })
+        Ok(Self { wake: Some(wake), thread: Some(thread) })
     }
 
     fn flush(&self) {
-        if let Some(due) = &self.due {
+        if let Some(wake) = &self.wake {
             // If a request is already queued, that sync covers this data too.
-            let _ = due.try_send(());
+            let _ = wake.try_send(());
         }
     }
 
     /// Waits for pending syncs. The caller must propagate an error, because the kernel reports it
     /// only once and the final sync may succeed.
-    fn end(&mut self) -> Result<(), Fault> {
-        self.due = None;
+    fn join(&mut self) -> Result<(), Fault> {
+        self.wake = None;
         let panicked = |_| Err(Fault::Io("the snapshot flush thread panicked".to_owned()));
         self.thread.take().map_or(Ok(()), |thread| thread.join().unwrap_or_else(panicked))
     }
@@ -80,7 +80,7 @@ impl Drop for Flusher {
     /// to fail.
     fn drop(&mut self) {
         // On failure the file has already been deleted.
-        let _ = self.end();
+        let _ = self.join();
     }
 }
 
@@ -98,8 +98,8 @@ impl IncomingFile {
     ///
     /// # Errors
     /// The file cannot be read or written.
-    pub fn begin(files: &CopyFiles, log: LogId, shape: ChunkLayout) -> Result<Resumed, Fault> {
-        Self::begin_in(files, log, files.shard(log).join(INCOMING), shape)
+    pub fn begin(files: &CopyFiles, log: LogId, layout: ChunkLayout) -> Result<Resumed, Fault> {
+        Self::begin_in(files, log, files.shard(log).join(INCOMING), layout)
     }
 
     /// Like [`IncomingFile::begin`], for a restore file that is to be staged.
@@ -110,48 +110,48 @@ impl IncomingFile {
         files: &CopyFiles,
         log: LogId,
         stage: StageId,
-        shape: ChunkLayout,
+        layout: ChunkLayout,
     ) -> Result<Resumed, Fault> {
-        Self::begin_in(files, log, files.staging(log, stage), shape)
+        Self::begin_in(files, log, files.staging(log, stage), layout)
     }
 
     fn begin_in(
         files: &CopyFiles,
         log: LogId,
         dir: PathBuf,
-        shape: ChunkLayout,
+        layout: ChunkLayout,
     ) -> Result<Resumed, Fault> {
         make_dir(&dir)?;
         let path = dir.join(FILE);
-        let mut open = OpenOptions::new();
-        open.read(true).write(true).create(true).truncate(false);
-        let file = open.open(&path).map_err(|error| io_fault(&path, &error))?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
+        let file = options.open(&path).map_err(|error| io_fault(&path, &error))?;
         let file_len = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
-        files.ensure_space(log, &dir, shape.bytes.saturating_sub(file_len))?;
+        files.ensure_space(log, &dir, layout.bytes.saturating_sub(file_len))?;
         let flusher = Flusher::start(&file, &dir).map_err(|error| io_fault(&path, &error))?;
-        let begun = Self { files: files.clone(), log, dir, path, file, unflushed: 0, flusher };
-        let known = begun.hash_existing_chunks(shape)?;
-        Ok((begun, known))
+        let incoming = Self { files: files.clone(), log, dir, path, file, unflushed: 0, flusher };
+        let hashes = incoming.hash_existing_chunks(layout)?;
+        Ok((incoming, hashes))
     }
 
-    fn hash_existing_chunks(&self, shape: ChunkLayout) -> Result<Vec<ChunkHash>, Fault> {
+    fn hash_existing_chunks(&self, layout: ChunkLayout) -> Result<Vec<ChunkHash>, Fault> {
         let fault = |error: std::io::Error| io_fault(&self.path, &error);
         let file_len = self.file.metadata().map_err(fault)?.len();
-        if file_len > shape.bytes {
-            self.file.set_len(shape.bytes).map_err(fault)?;
+        if file_len > layout.bytes {
+            self.file.set_len(layout.bytes).map_err(fault)?;
         }
-        let mut buffer = vec![0; shape.chunk as usize];
-        let mut known = Vec::new();
-        for chunk in 0..shape.chunks() {
-            let (at, len) = shape.chunk_range(chunk);
-            if at + u64::from(len) > file_len {
+        let mut buffer = vec![0; layout.chunk as usize];
+        let mut hashes = Vec::new();
+        for chunk in 0..layout.chunks() {
+            let (offset, len) = layout.chunk_range(chunk);
+            if offset + u64::from(len) > file_len {
                 break;
             }
             let part = &mut buffer[..len as usize];
-            self.file.read_exact_at(part, at).map_err(fault)?;
-            known.push(*blake3::hash(part).as_bytes());
+            self.file.read_exact_at(part, offset).map_err(fault)?;
+            hashes.push(*blake3::hash(part).as_bytes());
         }
-        Ok(known)
+        Ok(hashes)
     }
 
     /// Verifies a chunk against its hash and writes it.
@@ -160,7 +160,7 @@ impl IncomingFile {
     /// [`Fault::Corrupt`] if the chunk is invalid, or another fault if it cannot be written.
     pub fn write(
         &mut self,
-        at: u64,
+        offset: u64,
         len: u32,
         hash: ChunkHash,
         data: &ChunkData,
@@ -181,7 +181,7 @@ impl IncomingFile {
         // Other writers may have used up the space since the transfer began. Archives are evicted
         // only when the transfer is restarted.
         disk_space::check(&self.dir, u64::from(len))?;
-        self.file.write_all_at(bytes, at).map_err(|error| io_fault(&self.path, &error))?;
+        self.file.write_all_at(bytes, offset).map_err(|error| io_fault(&self.path, &error))?;
         self.unflushed += u64::from(len);
         if self.unflushed >= FLUSH_BYTES {
             self.unflushed = 0;
@@ -198,10 +198,10 @@ impl IncomingFile {
     /// durable part is kept for resuming.
     pub fn finish(self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
-        flusher.end()?;
+        flusher.join()?;
         discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
         drop(file);
-        let checked = check(&path, bytes, at);
+        let checked = check_copy(&path, bytes, at);
         if let Err(fault @ Fault::Corrupt(_)) = checked {
             remove_dir(&dir)?;
             return Err(fault);
@@ -222,7 +222,7 @@ impl IncomingFile {
     /// The file is invalid, or it cannot be read or written.
     pub fn finish_stage(self, bytes: u64, stage: StageId) -> Result<(), Fault> {
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
-        flusher.end()?;
+        flusher.join()?;
         discard_on_error(&dir, file.sync_all().map_err(|error| io_fault(&path, &error)))?;
         drop(file);
         check_length(&path, bytes)?;
@@ -231,7 +231,7 @@ impl IncomingFile {
 }
 
 /// Checks the file's length, and that it opens as a copy at position `at`.
-fn check(path: &Path, bytes: u64, at: Position) -> Result<(), Fault> {
+fn check_copy(path: &Path, bytes: u64, at: Position) -> Result<(), Fault> {
     check_length(path, bytes)?;
     let mut engine = SqliteEngine::open(path)?;
     // The shard reads the metadata first. If it is corrupt, fail now so that another donor is used.
@@ -247,11 +247,11 @@ fn check(path: &Path, bytes: u64, at: Position) -> Result<(), Fault> {
 }
 
 fn check_length(path: &Path, bytes: u64) -> Result<(), Fault> {
-    let found = path.metadata().map_err(|error| io_fault(path, &error))?.len();
-    if found == bytes {
+    let actual = path.metadata().map_err(|error| io_fault(path, &error))?.len();
+    if actual == bytes {
         return Ok(());
     }
-    Err(Fault::Corrupt(format!("the received file has {found} bytes, expected {bytes}")))
+    Err(Fault::Corrupt(format!("the received file has {actual} bytes, expected {bytes}")))
 }
 
 fn invalid_chunk(reason: &str) -> Fault {

@@ -76,7 +76,7 @@ impl CopyFiles {
 
     /// Whether `dir` is on the same file system as the node's logs.
     pub(crate) fn shares_disk_with_logs(&self, dir: &Path) -> bool {
-        let disk = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
         disk(dir) == disk(&self.data.join(crate::log_store::LOG))
     }
 

@@ -44,10 +44,10 @@ impl OutgoingFile {
         let fits = disk_space::check_for_file(&dir, &from);
         // Keep checking, since other writers share the disk.
         let has_space = || disk_space::missing(&dir, 0).is_ok_and(|missing| missing == 0);
-        let taken = fits
+        let snapshot = fits
             .and_then(|()| snapshot_unsynced(&from, &path, |_| has_space() && should_continue()))
             .map_err(|fault| disk_space::check(&dir, 0).err().unwrap_or(fault));
-        let mut file = remove_on_error(&dir, taken.and_then(|at| Self::open(path, at)))?;
+        let mut file = remove_on_error(&dir, snapshot.and_then(|at| Self::open(path, at)))?;
         file.dir = Some(dir);
         Ok(file)
     }
@@ -84,13 +84,15 @@ impl OutgoingFile {
     /// The read failed.
     pub fn read(
         &self,
-        at: u64,
+        offset: u64,
         len: u32,
         known: Option<ChunkHash>,
         compress: bool,
     ) -> Result<(ChunkHash, ChunkData), Fault> {
         let mut bytes = vec![0; len as usize];
-        self.file.read_exact_at(&mut bytes, at).map_err(|error| io_fault(&self.path, &error))?;
+        self.file
+            .read_exact_at(&mut bytes, offset)
+            .map_err(|error| io_fault(&self.path, &error))?;
         Ok(encode_chunk(bytes, known, compress))
     }
 
@@ -124,10 +126,10 @@ pub(super) fn encode_chunk(
     if known == Some(hash) {
         return (hash, ChunkData::Unchanged);
     }
-    let packed =
+    let compressed =
         compress.then(|| zstd::bulk::compress(&bytes, COMPRESSION_LEVEL)).and_then(Result::ok);
-    match packed.filter(|packed| packed.len() < bytes.len()) {
-        Some(packed) => (hash, ChunkData::Compressed(Bytes::from(packed))),
+    match compressed.filter(|compressed| compressed.len() < bytes.len()) {
+        Some(compressed) => (hash, ChunkData::Compressed(Bytes::from(compressed))),
         None => (hash, ChunkData::Plain(Bytes::from(bytes))),
     }
 }

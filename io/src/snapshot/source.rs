@@ -115,17 +115,17 @@ impl SnapshotSource {
     /// The read failed.
     pub fn read(
         &self,
-        at: u64,
+        offset: u64,
         len: u32,
         known: Option<ChunkHash>,
-        pack: bool,
+        compress: bool,
     ) -> Result<(ChunkHash, ChunkData), Fault> {
         match &self.kind {
-            SourceKind::File(file) => file.read(at, len, known, pack),
+            SourceKind::File(file) => file.read(offset, len, known, compress),
             SourceKind::Live(live_copy) => {
                 let mut bytes = vec![0; len as usize];
-                live_copy.pinned.read(at, &mut bytes)?;
-                Ok(encode_chunk(bytes, known, pack))
+                live_copy.pinned.read(offset, &mut bytes)?;
+                Ok(encode_chunk(bytes, known, compress))
             }
         }
     }
@@ -138,7 +138,7 @@ impl SnapshotSource {
     pub fn limit_wal_growth(&mut self) -> Result<bool, Fault> {
         let SourceKind::Live(live_copy) = &mut self.kind else { return Ok(false) };
         let PinnedCopy { pinned, eviction, files, log, dir, spill } = live_copy.as_mut();
-        let to = dir.parent().unwrap_or(dir);
+        let shard_dir = dir.parent().unwrap_or(dir);
         let file = match spill {
             Some(file) => file,
             None => {
@@ -150,16 +150,16 @@ impl SnapshotSource {
                     return Ok(false);
                 }
                 match eviction {
-                    EvictionPolicy::Evict => files.ensure_space(*log, to, pinned.bytes())?,
-                    EvictionPolicy::Keep => disk_space::check(to, pinned.bytes())?,
+                    EvictionPolicy::Evict => files.ensure_space(*log, shard_dir, pinned.bytes())?,
+                    EvictionPolicy::Keep => disk_space::check(shard_dir, pinned.bytes())?,
                 }
                 spill.insert(OutgoingFile::begin(dir.clone(), pinned.position())?)
             }
         };
-        let left = usize::try_from(pinned.bytes() - file.bytes()).unwrap_or(usize::MAX);
-        let mut part = vec![0; left.min(SPILL_BYTES)];
+        let remaining = usize::try_from(pinned.bytes() - file.bytes()).unwrap_or(usize::MAX);
+        let mut part = vec![0; remaining.min(SPILL_BYTES)];
         // Other writers may have used up the space since the first check.
-        disk_space::check(to, part.len() as u64)?;
+        disk_space::check(shard_dir, part.len() as u64)?;
         pinned.read(file.bytes(), &mut part)?;
         file.append(&part)?;
         if file.bytes() < pinned.bytes() {

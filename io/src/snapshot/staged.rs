@@ -179,14 +179,14 @@ impl CopyFiles {
         &self,
         log: LogId,
         stage: StageId,
-        (at, notes): (Position, &[MetadataRecord]),
+        (at, records): (Position, &[MetadataRecord]),
         to: Generation,
     ) -> Result<(), Fault> {
         let path = self.staged(log, stage).join(FILE);
         if !exists(&path)? {
             return Err(Fault::Missing(format!("{} was never staged", path.display())));
         }
-        write_position(&path, at, notes)?;
+        write_position(&path, at, records)?;
         let shard = self.shard(log);
         let (temp_dir, target) = (shard.join(format!("{PLACING}{to}")), shard.join(to.to_string()));
         fresh_dir(&temp_dir)?;
@@ -200,15 +200,15 @@ impl CopyFiles {
         sync(&shard)
     }
 
-    /// Removes the staged files that `which` selects.
+    /// Removes the staged files that `selector` selects.
     ///
     /// # Errors
     /// A directory cannot be removed.
-    pub fn unstage(&self, log: LogId, which: StageSelector) -> Result<(), Fault> {
+    pub fn unstage(&self, log: LogId, selector: StageSelector) -> Result<(), Fault> {
         for path in list(&self.shard(log))? {
             let name = name_of(&path);
-            let named = name.strip_prefix(STAGED).or_else(|| name.strip_prefix(STAGING));
-            if named.and_then(parse).is_some_and(|stage| which.covers(stage)) {
+            let stage_id = name.strip_prefix(STAGED).or_else(|| name.strip_prefix(STAGING));
+            if stage_id.and_then(parse).is_some_and(|stage| selector.covers(stage)) {
                 remove_dir(&path)?;
             }
         }

@@ -38,8 +38,8 @@ impl Server {
     }
 
     fn run(&mut self, index: u64, sql: &str) {
-        let done = self.engine.execute(&[transaction(&[sql])], &SqlLimits::default()).unwrap();
-        assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
+        let result = self.engine.execute(&[transaction(&[sql])], &SqlLimits::default()).unwrap();
+        assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
         self.engine.commit(at(index), &[]).unwrap();
     }
 
@@ -55,8 +55,8 @@ impl Server {
         let source =
             SnapshotSource::pin(&self.files, LOG, LIVE, 1, EvictionPolicy::Evict, || true).unwrap();
         assert!(source.is_pinned(), "the copy is pinned, since it has no other readers");
-        let shape = ChunkLayout { bytes: source.bytes(), chunk: CHUNK };
-        (source, shape)
+        let layout = ChunkLayout { bytes: source.bytes(), chunk: CHUNK };
+        (source, layout)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -66,38 +66,38 @@ impl Server {
 
 /// Transfers `chunks`, and returns how many of them the receiver already had.
 fn fetch(
-    (source, shape): (&SnapshotSource, ChunkLayout),
+    (source, layout): (&SnapshotSource, ChunkLayout),
     (incoming, known): (&mut IncomingFile, &[ChunkHash]),
     chunks: std::ops::Range<u32>,
-    pack: bool,
+    compress: bool,
 ) -> usize {
-    let mut same = 0;
+    let mut reused = 0;
     for chunk in chunks {
-        let (at, len) = shape.chunk_range(chunk);
+        let (offset, len) = layout.chunk_range(chunk);
         let known = known.get(chunk as usize).copied();
-        let (hash, data) = source.read(at, len, known, pack).unwrap();
+        let (hash, data) = source.read(offset, len, known, compress).unwrap();
         match data {
-            ChunkData::Unchanged => same += 1,
-            data => incoming.write(at, len, hash, &data).unwrap(),
+            ChunkData::Unchanged => reused += 1,
+            data => incoming.write(offset, len, hash, &data).unwrap(),
         }
     }
-    same
+    reused
 }
 
 #[test]
 fn transfer_reproduces_the_copy_and_the_old_one_is_archived() {
-    for pack in [false, true] {
+    for compress in [false, true] {
         let (mut donor, mut receiver) = (Server::new(), Server::new());
         donor.fill(2, 300);
         receiver.fill(2, 10);
-        let (source, shape) = donor.serve();
-        assert!(shape.chunks() > 70);
+        let (source, layout) = donor.serve();
+        assert!(layout.chunks() > 70);
         // The donor keeps writing, which does not affect the transferred content.
         donor.fill(3, 10);
-        let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
+        let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
         assert!(known.is_empty());
-        fetch((&source, shape), (&mut incoming, &known), 0..shape.chunks(), pack);
-        incoming.finish(shape.bytes, at(2), Generation(2)).unwrap();
+        fetch((&source, layout), (&mut incoming, &known), 0..layout.chunks(), compress);
+        incoming.finish(layout.bytes, at(2), Generation(2)).unwrap();
         // Both generations exist until the caller declares one live.
         assert!(receiver.path("1").exists() && receiver.path("2").exists());
         assert!(!receiver.path("incoming").exists());
@@ -109,11 +109,11 @@ fn transfer_reproduces_the_copy_and_the_old_one_is_archived() {
         receiver.files.archive_old_generations(LOG, Some(Generation(2)), false, &name()).unwrap();
         assert!(!receiver.path("1").exists());
         let backups = receiver.dir.path().join("backup/databases/demo");
-        let kept: Vec<_> = std::fs::read_dir(&backups).unwrap().collect();
-        assert_eq!(kept.len(), 1);
-        let kept = kept[0].as_ref().unwrap().path();
-        assert!(kept.display().to_string().ends_with("-main-1"), "{kept:?}");
-        let mut old = SqliteEngine::open(&kept.join("copy.sqlite")).unwrap();
+        let archives: Vec<_> = std::fs::read_dir(&backups).unwrap().collect();
+        assert_eq!(archives.len(), 1);
+        let archives = archives[0].as_ref().unwrap().path();
+        assert!(archives.display().to_string().ends_with("-main-1"), "{archives:?}");
+        let mut old = SqliteEngine::open(&archives.join("copy.sqlite")).unwrap();
         assert_eq!(old.content_hash().unwrap(), receiver.engine.content_hash().unwrap());
         // The received copy is writable.
         copy.execute(&[transaction(&["DELETE FROM t"])], &SqlLimits::default()).unwrap();
@@ -125,18 +125,18 @@ fn transfer_reproduces_the_copy_and_the_old_one_is_archived() {
 fn partial_transfer_resumes_from_a_newer_snapshot() {
     let (mut donor, receiver) = (Server::new(), Server::new());
     donor.fill(2, 300);
-    let (source, shape) = donor.serve();
-    let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
-    fetch((&source, shape), (&mut incoming, &known), 0..50, false);
+    let (source, layout) = donor.serve();
+    let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
+    fetch((&source, layout), (&mut incoming, &known), 0..50, false);
     drop((incoming, source));
     // Appending rows leaves the earlier pages unchanged, except for the first and a few others.
     donor.fill(3, 20);
-    let (source, shape) = donor.serve();
-    let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
+    let (source, layout) = donor.serve();
+    let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
     assert_eq!(known.len(), 50);
-    let same = fetch((&source, shape), (&mut incoming, &known), 0..shape.chunks(), false);
-    assert!(same >= 45, "{same} of 50 were kept");
-    incoming.finish(shape.bytes, at(3), Generation(2)).unwrap();
+    let reused = fetch((&source, layout), (&mut incoming, &known), 0..layout.chunks(), false);
+    assert!(reused >= 45, "{reused} of 50 were kept");
+    incoming.finish(layout.bytes, at(3), Generation(2)).unwrap();
     let mut copy = receiver.files.open(LOG, Generation(2)).unwrap();
     assert_eq!(copy.content_hash().unwrap(), donor.engine.content_hash().unwrap());
 }
@@ -147,11 +147,11 @@ fn pinned_copy_is_spilled_when_its_wal_grows() {
     for index in 2..6 {
         donor.fill(index, 3000);
     }
-    let (mut source, shape) = donor.serve();
+    let (mut source, layout) = donor.serve();
     source.set_wal_growth_max(1 << 20);
     assert!(!source.limit_wal_growth().unwrap() && source.is_pinned(), "nothing was written yet");
-    let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
-    fetch((&source, shape), (&mut incoming, &known), 0..10, false);
+    let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
+    fetch((&source, layout), (&mut incoming, &known), 0..10, false);
     assert!(!donor.path("outgoing-1").exists(), "nothing is spilled yet");
     for index in 6..11 {
         donor.fill(index, 300);
@@ -159,12 +159,12 @@ fn pinned_copy_is_spilled_when_its_wal_grows() {
     }
     // The spill proceeds in steps, and chunks can be read in between.
     assert!(source.limit_wal_growth().unwrap() && source.is_pinned());
-    fetch((&source, shape), (&mut incoming, &known), 10..20, false);
+    fetch((&source, layout), (&mut incoming, &known), 10..20, false);
     while source.limit_wal_growth().unwrap() {}
     assert!(!source.is_pinned() && donor.path("outgoing-1/copy.sqlite").exists());
-    assert_eq!((source.bytes(), source.position()), (shape.bytes, at(5)));
-    fetch((&source, shape), (&mut incoming, &known), 20..shape.chunks(), false);
-    incoming.finish(shape.bytes, at(5), Generation(2)).unwrap();
+    assert_eq!((source.bytes(), source.position()), (layout.bytes, at(5)));
+    fetch((&source, layout), (&mut incoming, &known), 20..layout.chunks(), false);
+    incoming.finish(layout.bytes, at(5), Generation(2)).unwrap();
     drop(source);
     assert!(!donor.path("outgoing-1").exists());
 }
@@ -173,8 +173,8 @@ fn pinned_copy_is_spilled_when_its_wal_grows() {
 fn corrupt_chunk_is_rejected() {
     let (mut donor, receiver) = (Server::new(), Server::new());
     donor.fill(2, 20);
-    let (source, shape) = donor.serve();
-    let (mut incoming, _) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
+    let (source, layout) = donor.serve();
+    let (mut incoming, _) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
     let (hash, data) = source.read(0, CHUNK, None, false).unwrap();
     let ChunkData::Plain(bytes) = data else { panic!("expected an uncompressed chunk") };
     let mut wrong = bytes.to_vec();
@@ -187,8 +187,8 @@ fn corrupt_chunk_is_rejected() {
         ChunkData::Unchanged,
     ];
     for data in bad {
-        let refused = incoming.write(0, CHUNK, hash, &data);
-        assert!(matches!(refused, Err(Fault::Corrupt(_))), "{refused:?}");
+        let result = incoming.write(0, CHUNK, hash, &data);
+        assert!(matches!(result, Err(Fault::Corrupt(_))), "{result:?}");
     }
     incoming.write(0, CHUNK, hash, &ChunkData::Plain(bytes)).unwrap();
 }
@@ -197,16 +197,16 @@ fn corrupt_chunk_is_rejected() {
 fn file_with_the_wrong_length_or_position_is_not_installed() {
     let (mut donor, receiver) = (Server::new(), Server::new());
     donor.fill(2, 20);
-    let (source, shape) = donor.serve();
-    let whole = shape.chunks();
+    let (source, layout) = donor.serve();
+    let chunks = layout.chunks();
     for (last, bytes, position) in
-        [(whole - 1, shape.bytes, at(2)), (whole, shape.bytes, at(3)), (whole, 1, at(2))]
+        [(chunks - 1, layout.bytes, at(2)), (chunks, layout.bytes, at(3)), (chunks, 1, at(2))]
     {
-        let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
+        let (mut incoming, known) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
         assert!(known.is_empty(), "a rejected file is not resumed");
-        fetch((&source, shape), (&mut incoming, &known), 0..last, false);
-        let refused = incoming.finish(bytes, position, Generation(2));
-        assert!(matches!(refused, Err(Fault::Corrupt(_))), "{refused:?}");
+        fetch((&source, layout), (&mut incoming, &known), 0..last, false);
+        let result = incoming.finish(bytes, position, Generation(2));
+        assert!(matches!(result, Err(Fault::Corrupt(_))), "{result:?}");
         assert!(receiver.path("1").exists() && !receiver.path("2").exists());
     }
 }
@@ -216,10 +216,10 @@ fn startup_removes_outgoing_snapshots_and_keeps_incoming_files() {
     let (mut donor, receiver) = (Server::new(), Server::new());
     donor.fill(2, 20);
     let source = OutgoingFile::take(&donor.files, LOG, LIVE, 1, || true).unwrap();
-    let shape = ChunkLayout { bytes: source.bytes(), chunk: CHUNK };
+    let layout = ChunkLayout { bytes: source.bytes(), chunk: CHUNK };
     std::mem::forget(source);
     assert!(donor.path("outgoing-1").exists());
-    let (incoming, _) = IncomingFile::begin(&receiver.files, LOG, shape).unwrap();
+    let (incoming, _) = IncomingFile::begin(&receiver.files, LOG, layout).unwrap();
     drop(incoming);
     donor.files.remove_temporary_files().unwrap();
     receiver.files.remove_temporary_files().unwrap();
@@ -247,10 +247,10 @@ fn archives_are_limited_and_the_oldest_are_removed() {
     files.archive_old_generations(LOG, None, false, &other).unwrap();
     assert!(!files.shard(LOG).exists());
     let backups = server.dir.path().join("backup/databases/demo");
-    let kept = super::list(&backups).unwrap();
+    let archives = super::list(&backups).unwrap();
     let tails: Vec<&str> =
-        kept.iter().map(|path| super::name_of(path).split_once('-').unwrap().1).collect();
-    assert_eq!(kept.len(), BACKUPS_MAX + 2, "{kept:?}");
+        archives.iter().map(|path| super::name_of(path).split_once('-').unwrap().1).collect();
+    assert_eq!(archives.len(), BACKUPS_MAX + 2, "{archives:?}");
     for generation in [5, 6, 7] {
         let tail = format!("main-{generation}");
         assert!(tails.contains(&tail.as_str()), "{tails:?}");
@@ -262,7 +262,7 @@ fn archives_are_limited_and_the_oldest_are_removed() {
 #[test]
 fn opening_a_missing_copy_does_not_create_it() {
     let server = Server::new();
-    let refused = server.files.open(LOG, Generation(2)).err();
-    assert!(matches!(refused, Some(Fault::Missing(_))), "{refused:?}");
+    let result = server.files.open(LOG, Generation(2)).err();
+    assert!(matches!(result, Some(Fault::Missing(_))), "{result:?}");
     assert!(!server.path("2").exists());
 }

@@ -93,7 +93,7 @@ pub(super) fn exec_error(error: &Error) -> ExecError {
         // A virtual table's integrity check reports a corrupt index with this code.
         ffi::SQLITE_CORRUPT if code == ffi::SQLITE_CORRUPT_VTAB => K::Engine,
         ffi::SQLITE_IOERR | ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB | ffi::SQLITE_CANTOPEN => {
-            return ExecError::Fault(fault_of(code, message));
+            return ExecError::Fault(fault_from_code(code, message));
         }
         _ => K::Statement,
     };
@@ -108,7 +108,7 @@ pub(super) fn exec_error(error: &Error) -> ExecError {
 /// Converts an error into an engine fault.
 pub(super) fn fault(error: Error) -> Fault {
     let (code, message) = code_and_message(&error);
-    fault_of(code, message)
+    fault_from_code(code, message)
 }
 
 /// Whether the text of a [`Fault::Corrupt`] reports only that a row has no index entry.
@@ -116,7 +116,7 @@ pub(super) fn is_missing_index_entry(text: &str) -> bool {
     text.contains(&format!("(SQLite's code {})", ffi::SQLITE_CORRUPT_INDEX))
 }
 
-fn fault_of(code: i32, message: String) -> Fault {
+fn fault_from_code(code: i32, message: String) -> Fault {
     let text = format!("{message} (SQLite's code {code})");
     match code & 0xff {
         ffi::SQLITE_FULL => Fault::Full(text),
@@ -137,6 +137,6 @@ pub(super) fn apply_fault(error: &Error, at: Position) -> Fault {
         | ffi::SQLITE_MISMATCH
         | ffi::SQLITE_SCHEMA
         | ffi::SQLITE_RANGE => Fault::Conflict { at, reason: message },
-        _ => fault_of(code, message),
+        _ => fault_from_code(code, message),
     }
 }

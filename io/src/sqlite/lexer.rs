@@ -18,27 +18,27 @@ pub enum Token<'s> {
 /// Splits off the first token of `sql`.
 fn token(sql: &str) -> Option<(Token<'_>, &str)> {
     let first = sql.chars().next()?;
-    let upto = |found: Option<usize>, length: usize| found.map_or(sql.len(), |at| at + length);
+    let end_at = |found: Option<usize>, length: usize| found.map_or(sql.len(), |at| at + length);
     let (token, end): (fn(&str) -> Token<'_>, usize) = match first {
         ' ' | '\t' | '\n' | '\r' | '\u{c}' => {
             let end = sql.find(|c: char| !matches!(c, ' ' | '\t' | '\n' | '\r' | '\u{c}'));
-            (|_| Token::Space, upto(end, 0))
+            (|_| Token::Space, end_at(end, 0))
         }
         '\u{feff}' => (|_| Token::Space, first.len_utf8()),
-        '-' if sql.starts_with("--") => (|_| Token::Space, upto(sql.find('\n'), 1)),
+        '-' if sql.starts_with("--") => (|_| Token::Space, end_at(sql.find('\n'), 1)),
         '/' if sql.starts_with("/*") => {
             let end = sql[2..].find("*/").map(|at| at + 2);
-            (|_| Token::Space, upto(end, 2))
+            (|_| Token::Space, end_at(end, 2))
         }
         ';' => (|_| Token::Semicolon, 1),
         '\'' | '"' | '`' => {
             let end = sql[1..].find(first).map(|at| at + 1);
-            (|text| Token::Quoted(text), upto(end, 1))
+            (|text| Token::Quoted(text), end_at(end, 1))
         }
-        '[' => (|text| Token::Quoted(text), upto(sql.find(']'), 1)),
+        '[' => (|text| Token::Quoted(text), end_at(sql.find(']'), 1)),
         _ if is_word_char(first) => {
             let end = sql.find(|c: char| !is_word_char(c));
-            (|text| Token::Word(text), upto(end, 0))
+            (|text| Token::Word(text), end_at(end, 0))
         }
         _ => (|text| Token::Other(text.chars().next().unwrap_or(' ')), first.len_utf8()),
     };
@@ -87,13 +87,13 @@ impl State {
 /// and comments are dropped. Runs in linear time.
 #[must_use]
 pub fn statements(script: &str) -> Vec<&str> {
-    let mut found = Vec::new();
+    let mut parts = Vec::new();
     let (mut state, mut begin, mut rest, mut empty) = (State::Start, script, script, true);
     while let Some((token, tail)) = token(rest) {
         state = state.after(token);
         if token == Token::Semicolon && state == State::Start {
             if !empty {
-                found.push(&begin[..begin.len() - rest.len()]);
+                parts.push(&begin[..begin.len() - rest.len()]);
             }
             (begin, empty) = (tail, true);
         } else {
@@ -102,9 +102,9 @@ pub fn statements(script: &str) -> Vec<&str> {
         rest = tail;
     }
     if !empty {
-        found.push(begin);
+        parts.push(begin);
     }
-    found
+    parts
 }
 
 /// An incremental scanner that tracks whether the input so far ends between statements.
@@ -133,7 +133,7 @@ impl Scanner {
     }
 
     /// Whether every statement is terminated and no comment is open.
-    pub fn is_between(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.state == State::Start && self.open.is_none()
     }
 }

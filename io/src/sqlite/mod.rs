@@ -81,7 +81,9 @@ use rusqlite::Connection;
 use errors::fault;
 use execute::executor::Executor;
 use execute::interactive::InteractiveState;
-use files::open::{COMMIT, CacheShare, ConnectionRole, Meta, read_notes, write_meta, write_notes};
+use files::open::{
+    COMMIT, CacheShare, ConnectionRole, Meta, read_records, write_meta, write_records,
+};
 use replicate::apply::{Applier, ApplySummary};
 use replicate::normalize::Normalized;
 
@@ -166,7 +168,7 @@ impl SqliteEngine {
         let first = files::open::connect_unconfigured(path, ConnectionRole::Applier)?;
         files::wal::rewrite(&first, path)?;
         let conn = files::open::connect(path, ConnectionRole::Applier)?;
-        let meta = files::open::check(&conn)?;
+        let meta = files::open::check_format(&conn)?;
         Ok(Self {
             path: path.to_owned(),
             executor: Executor::open(path, meta.foreign_keys)?,
@@ -280,15 +282,15 @@ impl SqliteEngine {
         result
     }
 
-    fn commit_at(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
+    fn commit_at(&mut self, at: Position, records: &[MetadataRecord]) -> Result<(), Fault> {
         if let Some(Normalized { meta, applied }) = self.normalized.take() {
             let meta = Meta { at, ..meta };
-            self.applier.commit(&meta, notes)?;
+            self.applier.commit(&meta, records)?;
             return self.after_apply(meta, &applied);
         }
         let meta = Meta { at, foreign_keys: self.executor.foreign_keys };
         write_meta(&self.executor.conn, &meta)
-            .and_then(|()| write_notes(&self.executor.conn, notes))
+            .and_then(|()| write_records(&self.executor.conn, records))
             .and_then(|()| self.executor.run_internal(COMMIT))
             .map_err(|error| self.commit_fault(error))?;
         self.meta = meta;
@@ -308,7 +310,7 @@ impl SqliteEngine {
     fn apply_new_entries(
         &mut self,
         entries: &[Effect],
-        notes: &[MetadataRecord],
+        records: &[MetadataRecord],
     ) -> Result<(), Fault> {
         let mut last = self.meta.at;
         let mut new_entries = Vec::with_capacity(entries.len());
@@ -322,7 +324,7 @@ impl SqliteEngine {
             return Ok(());
         }
         let mut meta = self.meta;
-        let applied = self.applier.apply(&new_entries, notes, &mut meta)?;
+        let applied = self.applier.apply(&new_entries, records, &mut meta)?;
         self.after_apply(meta, &applied)
     }
 
@@ -357,7 +359,7 @@ impl Engine for SqliteEngine {
         if self.state == EngineState::Failed {
             self.require_state("metadata", EngineState::Idle)?;
         }
-        read_notes(&self.viewer).map_err(fault)
+        read_records(&self.viewer).map_err(fault)
     }
 
     fn execute(
@@ -366,8 +368,10 @@ impl Engine for SqliteEngine {
         limits: &SqlLimits,
     ) -> Result<ExecuteResult, Fault> {
         self.require_state("execute", EngineState::Idle)?;
-        let result =
-            self.executor.execute_batch(batch, limits).and_then(|done| self.normalize(done, batch));
+        let result = self
+            .executor
+            .execute_batch(batch, limits)
+            .and_then(|output| self.normalize(output, batch));
         let batch = self.fail_on_fault(result)?;
         if !batch.effects.is_empty() {
             self.state = EngineState::Open;
@@ -391,8 +395,8 @@ impl Engine for SqliteEngine {
         let result = self.executor.step(&mut interactive, statements);
         let stepped = self.fail_on_fault(result)?;
         if stepped.lost {
-            let forgotten = self.executor.forget_batch(self.meta.foreign_keys);
-            self.fail_on_fault(forgotten)?;
+            let reset = self.executor.reset_after_rollback(self.meta.foreign_keys);
+            self.fail_on_fault(reset)?;
             self.state = EngineState::Idle;
         } else {
             self.interactive = Some(interactive);
@@ -406,19 +410,19 @@ impl Engine for SqliteEngine {
             unreachable!("the interactive state is set while a transaction is open");
         };
         let result = self.executor.finish(interactive, self.meta.foreign_keys);
-        let result = result.and_then(|done| self.normalize(done, &[]));
+        let result = result.and_then(|output| self.normalize(output, &[]));
         let batch = self.fail_on_fault(result)?;
         self.state = if batch.effects.is_empty() { EngineState::Idle } else { EngineState::Open };
         Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
     }
 
-    fn commit(&mut self, at: Position, notes: &[MetadataRecord]) -> Result<(), Fault> {
+    fn commit(&mut self, at: Position, records: &[MetadataRecord]) -> Result<(), Fault> {
         self.require_state("commit", EngineState::Open)?;
         if at.index <= self.meta.at.index {
             let state = "the copy is already at or past that position";
             return Err(Fault::Misuse { call: "commit", state });
         }
-        let result = self.commit_at(at, notes);
+        let result = self.commit_at(at, records);
         self.fail_on_fault(result)?;
         self.state = EngineState::Idle;
         Ok(())
@@ -432,18 +436,19 @@ impl Engine for SqliteEngine {
         let foreign_keys = self.meta.foreign_keys;
         let result = match self.normalized.take() {
             Some(_) => self.applier.rollback(),
-            None => {
-                self.executor.rollback().and_then(|()| self.executor.forget_batch(foreign_keys))
-            }
+            None => self
+                .executor
+                .rollback()
+                .and_then(|()| self.executor.reset_after_rollback(foreign_keys)),
         };
         self.fail_on_fault(result)?;
         self.state = EngineState::Idle;
         Ok(())
     }
 
-    fn apply(&mut self, entries: &[Effect], notes: &[MetadataRecord]) -> Result<(), Fault> {
+    fn apply(&mut self, entries: &[Effect], records: &[MetadataRecord]) -> Result<(), Fault> {
         self.require_state("apply", EngineState::Idle)?;
-        let result = self.refresh_applier().and_then(|()| self.apply_new_entries(entries, notes));
+        let result = self.refresh_applier().and_then(|()| self.apply_new_entries(entries, records));
         self.fail_on_fault(result)
     }
 
@@ -464,7 +469,7 @@ impl Engine for SqliteEngine {
         if self.state == EngineState::Failed {
             self.require_state("content_hash", EngineState::Idle)?;
         }
-        replicate::hash::content(&self.viewer)
+        replicate::hash::content_hash(&self.viewer)
     }
 }
 

@@ -176,11 +176,11 @@ pub(crate) struct MessageCounts {
 }
 
 impl MessageCounts {
-    pub(crate) fn of(counted: &[PacketCount; PacketKind::COUNT]) -> Self {
-        let kinds = PacketKind::ALL.into_iter().zip(counted);
+    pub(crate) fn of(counts: &[PacketCount; PacketKind::COUNT]) -> Self {
+        let kinds = PacketKind::ALL.into_iter().zip(counts);
         let kinds = kinds.filter(|(_, count)| count.messages > 0);
         Self {
-            total: counted.iter().copied().sum(),
+            total: counts.iter().copied().sum(),
             kinds: kinds.map(|(kind, count)| (kind.name().to_owned(), *count)).collect(),
         }
     }
@@ -240,7 +240,7 @@ impl<'a> ClusterStatsBuilder<'a> {
     /// Builds the requested sections.
     pub(crate) fn build(&self, sections: &StatsSections) -> ClusterStats {
         ClusterStats {
-            shards: sections.shards.as_ref().map(|of| self.shards(of.as_deref())),
+            shards: sections.shards.as_ref().map(|database| self.shards(database.as_deref())),
             latency: sections.latency.then(|| self.latency()),
             messages: sections.messages.then(|| self.messages()),
             unanswered: self.unanswered(),
@@ -275,14 +275,15 @@ impl<'a> ClusterStatsBuilder<'a> {
         self.nodes().into_iter().filter_map(unresponsive).collect()
     }
 
-    fn shards(&self, of: Option<&str>) -> Vec<ShardRow> {
+    fn shards(&self, database: Option<&str>) -> Vec<ShardRow> {
         let copies = copy_views(self.configuration, &self.status.copies, &self.status.unreachable);
         let mut by_shard: BTreeMap<(&str, &str), Vec<&CopyStatusView>> = BTreeMap::new();
         for copy in &copies {
             by_shard.entry((&copy.database, &copy.shard)).or_default().push(copy);
         }
         let all = self.configuration.shards();
-        let selected = all.filter(|shard| of.is_none_or(|of| of == shard.database_name));
+        let selected =
+            all.filter(|shard| database.is_none_or(|database| database == shard.database_name));
         selected
             .map(|shard| {
                 let views = by_shard.get(&(shard.database_name, shard.name));
@@ -388,9 +389,9 @@ impl<'a> ClusterStatsBuilder<'a> {
             return (WriteAvailability::Unknown, Some(why));
         }
         if missing.len() * 2 >= masters.len() && !missing.is_empty() {
-            let (count, all) = (missing.len(), masters.len());
+            let (count, total) = (missing.len(), masters.len());
             let why =
-                format!("no owner, because {count} of its {all} masters are missing: {names}");
+                format!("no owner, because {count} of its {total} masters are missing: {names}");
             return (WriteAvailability::No, Some(why));
         }
         if shard.holders().next().is_none() {
@@ -402,16 +403,17 @@ impl<'a> ClusterStatsBuilder<'a> {
 
     fn latency(&self) -> Vec<PairLatency> {
         let nodes = self.nodes();
-        let mut all = Vec::new();
+        let mut rows = Vec::new();
         for from in &nodes {
             let stats = self.stats_of(*from);
             for to in nodes.iter().filter(|to| *to != from) {
-                let of = |(node, latency): &(NodeId, Latency)| (node == to).then_some(*latency);
-                let measured = stats.map(|all| all.followers.iter().find_map(of));
+                let to_follower =
+                    |(node, latency): &(NodeId, Latency)| (node == to).then_some(*latency);
+                let measured = stats.map(|rows| rows.followers.iter().find_map(to_follower));
                 let (from, to) = (self.name(*from), self.name(*to));
                 // A server that responded without measurements for `to` does not replicate to it.
                 if !matches!(measured, Some(None)) {
-                    all.push(PairLatency {
+                    rows.push(PairLatency {
                         from,
                         to,
                         measured: measured.flatten().map(Into::into),
@@ -419,13 +421,13 @@ impl<'a> ClusterStatsBuilder<'a> {
                 }
             }
         }
-        all
+        rows
     }
 
     fn messages(&self) -> Vec<PairMessages> {
         let nodes = self.nodes();
-        let counted = |of: NodeId, other: NodeId| {
-            let traffic = &self.stats_of(of)?.traffic;
+        let traffic_of = |local: NodeId, other: NodeId| {
+            let traffic = &self.stats_of(local)?.traffic;
             let found = traffic.iter().find(|(node, _)| *node == other);
             // No counters means that there has never been a link to that server.
             Some(found.map_or_else(Traffic::default, |(_, traffic)| traffic.clone()))
@@ -436,13 +438,13 @@ impl<'a> ClusterStatsBuilder<'a> {
             .map(|(from, to)| PairMessages {
                 from: self.name(from),
                 to: self.name(to),
-                sent: counted(from, to).map(|traffic| SentTraffic {
+                sent: traffic_of(from, to).map(|traffic| SentTraffic {
                     written: MessageCounts::of(&traffic.sent),
                     queued: traffic.queued,
                     dropped: traffic.dropped,
                     links: traffic.links,
                 }),
-                received: counted(to, from).map(|traffic| MessageCounts::of(&traffic.received)),
+                received: traffic_of(to, from).map(|traffic| MessageCounts::of(&traffic.received)),
             })
             .collect()
     }

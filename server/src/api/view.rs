@@ -170,7 +170,9 @@ impl StatusView {
     pub(crate) fn new(status: &Status, warnings: Vec<String>) -> Self {
         let configuration = status.configuration.as_deref();
         let mut unserved = configuration.map(unserved).unwrap_or_default();
-        unserved.retain(|of| StuckShard::find(&status.stuck, &of.database, &of.shard).is_none());
+        unserved.retain(|shard| {
+            StuckShard::find(&status.stuck, &shard.database, &shard.shard).is_none()
+        });
         Self {
             node: status.node.to_string(),
             name: status.name.clone(),
@@ -237,19 +239,19 @@ fn unserved(configuration: &Configuration) -> Vec<UnservedShard> {
         let server = configuration.servers.get(node);
         server.is_some_and(|server| server.status == ServerStatus::Online)
     };
-    let why = |shard: ShardRef<'_>| {
+    let reason = |shard: ShardRef<'_>| {
         let holders: Vec<NodeId> = shard.holders().collect();
         if holders.is_empty() {
             return Some(NO_USABLE_COPY.to_owned());
         }
         let names: Vec<String> = holders.iter().map(|node| configuration.name_of(*node)).collect();
         let names = names.join(", ");
-        let none = !holders.iter().any(is_online);
-        none.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
+        let all_down = !holders.iter().any(is_online);
+        all_down.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
     };
     let unserved = |shard: ShardRef<'_>| {
-        let (why, database) = (why(shard)?, shard.database_name.to_owned());
-        Some(UnservedShard { database, shard: shard.name.to_owned(), why })
+        let (reason, database) = (reason(shard)?, shard.database_name.to_owned());
+        Some(UnservedShard { database, shard: shard.name.to_owned(), why: reason })
     };
     configuration.shards().filter_map(unserved).collect()
 }

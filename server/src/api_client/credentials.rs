@@ -84,10 +84,10 @@ pub(crate) fn resolve_token(target: &Target, local: bool) -> Result<Option<Strin
 }
 
 /// Builds a bearer header, rejecting tokens that are not valid in a header value.
-fn bearer(from: &str, token: &str) -> Result<Authorization, Failure> {
+fn bearer(source: &str, token: &str) -> Result<Authorization, Failure> {
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(Failure::Usage(format!(
-            "{from}: invalid token: expected a single line of printable ASCII without spaces"
+            "{source}: invalid token: expected a single line of printable ASCII without spaces"
         )));
     }
     Ok(Authorization::Header(format!("Bearer {token}")))
@@ -96,8 +96,8 @@ fn bearer(from: &str, token: &str) -> Result<Authorization, Failure> {
 /// Returns the user's password. It is cached so that a command that polls prompts only once.
 fn password_of(user: &str) -> Result<&'static str, Failure> {
     static CACHED: OnceLock<String> = OnceLock::new();
-    if let Some(known) = CACHED.get() {
-        return Ok(known);
+    if let Some(cached) = CACHED.get() {
+        return Ok(cached);
     }
     if user.contains(':') {
         return Err(Failure::Usage(format!("--user {user}: a user name cannot contain a colon")));
@@ -138,9 +138,9 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         fs::write(admin_token::path(data.path()), "own-token\n").unwrap();
         let target = Target::for_data_dir(data.path());
-        let sent = |local| authorization(&target, local).unwrap();
-        assert_eq!(sent(true).header(), Some("Bearer own-token"));
-        assert_eq!(sent(false), Authorization::Missing);
+        let auth = |local| authorization(&target, local).unwrap();
+        assert_eq!(auth(true).header(), Some("Bearer own-token"));
+        assert_eq!(auth(false), Authorization::Missing);
     }
 
     #[test]
@@ -170,12 +170,12 @@ mod tests {
         fs::write(&file, " from-a-file \n").unwrap();
         let mut target = Target::for_data_dir(data.path());
         target.token_file = Some(file.clone());
-        let sent = |target: &Target| {
+        let auth = |target: &Target| {
             authorization(target, true).unwrap().header().unwrap_or_default().to_owned()
         };
-        assert_eq!(sent(&target), "Bearer from-a-file");
+        assert_eq!(auth(&target), "Bearer from-a-file");
         target.token = Some("given".to_owned());
-        assert_eq!(sent(&target), "Bearer given");
+        assert_eq!(auth(&target), "Bearer given");
         target.token = Some("two\nlines".to_owned());
         assert!(matches!(authorization(&target, true), Err(Failure::Usage(_))));
         target.token = None;

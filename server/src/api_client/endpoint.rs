@@ -101,8 +101,8 @@ impl Endpoint {
         // An address read from the data directory is trusted and belongs to this host, so the
         // traffic cannot be intercepted. Skip verification, because the certificate need not cover
         // that address.
-        let own = self.from_data_dir && self.local;
-        Ok(config.root_certs(RootCerts::PlatformVerifier).disable_verification(own).build())
+        let skip_verify = self.from_data_dir && self.local;
+        Ok(config.root_certs(RootCerts::PlatformVerifier).disable_verification(skip_verify).build())
     }
 }
 
@@ -138,12 +138,12 @@ pub(crate) fn running_node(data: &Path) -> Result<NodeInfo, Failure> {
 
 /// Returns the address to connect to for a listen address: a wildcard maps to loopback.
 pub(crate) fn connect_address(listening: SocketAddr) -> SocketAddr {
-    let loopback: IpAddr = match listening.ip() {
+    let host: IpAddr = match listening.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
     };
-    SocketAddr::new(loopback, listening.port())
+    SocketAddr::new(host, listening.port())
 }
 
 fn is_loopback_host(host: &str) -> bool {
@@ -152,12 +152,12 @@ fn is_loopback_host(host: &str) -> bool {
 }
 
 /// Explains `error` if it is a TLS error; returns `None` otherwise.
-pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Failure> {
+pub(super) fn tls_failure(label: &str, url: &str, error: &ureq::Error) -> Option<Failure> {
     let problem = match error {
         ureq::Error::Io(error) => error.get_ref()?.downcast_ref::<rustls::Error>()?,
         ureq::Error::Rustls(error) => error,
         ureq::Error::Tls(problem) => {
-            return Some(Failure::Usage(format!("TLS error connecting to {at}: {problem}")));
+            return Some(Failure::Usage(format!("TLS error connecting to {label}: {problem}")));
         }
         _ => return None,
     };
@@ -165,7 +165,7 @@ pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Fa
     let reason = match problem {
         rustls::Error::InvalidMessage(_) => {
             return Some(Failure::Usage(format!(
-                "the node at {at} does not use TLS: use http:// without --tls and --tls-ca, or \
+                "the node at {label} does not use TLS: use http:// without --tls and --tls-ca, or \
                  start the node with --tls-cert and --tls-key"
             )));
         }
@@ -195,12 +195,12 @@ pub(super) fn tls_failure(at: &str, url: &str, error: &ureq::Error) -> Option<Fa
         },
         _ => {
             return Some(Failure::Refused(format!(
-                "TLS connection to the node at {at} failed: {problem}"
+                "TLS connection to the node at {label} failed: {problem}"
             )));
         }
     };
     Some(Failure::PermissionDenied(format!(
-        "nothing was sent to {at}: the node's certificate {reason}"
+        "nothing was sent to {label}: the node's certificate {reason}"
     )))
 }
 
@@ -218,10 +218,10 @@ mod tests {
             .map(|endpoint| (endpoint.url, endpoint.local))
         };
         // No node runs on the data directory, so none of these endpoints is local.
-        let is = |url: &str| Some((url.to_owned(), false));
-        assert_eq!(endpoint("127.0.0.1:1", false).ok(), is("http://127.0.0.1:1"));
-        assert_eq!(endpoint("db1:1", true).ok(), is("https://db1:1"));
-        assert_eq!(endpoint("https://localhost:1/", false).ok(), is("https://localhost:1"));
+        let remote = |url: &str| Some((url.to_owned(), false));
+        assert_eq!(endpoint("127.0.0.1:1", false).ok(), remote("http://127.0.0.1:1"));
+        assert_eq!(endpoint("db1:1", true).ok(), remote("https://db1:1"));
+        assert_eq!(endpoint("https://localhost:1/", false).ok(), remote("https://localhost:1"));
         assert!(matches!(endpoint("http://db1:1", true), Err(Failure::Usage(_))));
         assert!(["127.0.0.1", "localhost", "[::1]"].into_iter().all(is_loopback_host));
         assert!(!is_loopback_host("127.0.0.1.example.com") && !is_loopback_host("db1"));

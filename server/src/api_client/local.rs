@@ -23,9 +23,9 @@ pub(crate) fn local_node_options(data: &Path) -> Result<Options, Failure> {
             info.pid
         )));
     };
-    let at = connect_address(listening);
-    let mut options = Options::new(vec![(at.ip().to_string(), at.port())]);
-    (options.tls, options.trusted_local_server) = (info.tls, Some(at));
+    let address = connect_address(listening);
+    let mut options = Options::new(vec![(address.ip().to_string(), address.port())]);
+    (options.tls, options.trusted_local_server) = (info.tls, Some(address));
     options.token_is_local = true;
     Ok(options)
 }

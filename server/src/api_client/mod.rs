@@ -97,8 +97,8 @@ impl Client {
             return Ok(());
         }
         let reason = response.body_mut().read_to_string().unwrap_or_default();
-        let (at, reason) = (&self.label, reason.trim());
-        Err(Failure::NoQuorum(format!("the node at {at} is not ready: {reason}")))
+        let (label, reason) = (&self.label, reason.trim());
+        Err(Failure::NoQuorum(format!("the node at {label} is not ready: {reason}")))
     }
 
     /// Like [`Client::get`], with a custom timeout.
@@ -190,8 +190,8 @@ impl Client {
         self.parse_outcome(self.send("this operation", path, body, timeout)?)
     }
 
-    fn parse_outcome<T: DeserializeOwned>(&self, sent: HttpResult) -> Result<T, Failure> {
-        let (code, text) = self.read_body(sent)?;
+    fn parse_outcome<T: DeserializeOwned>(&self, result: HttpResult) -> Result<T, Failure> {
+        let (code, text) = self.read_body(result)?;
         if code.is_success() {
             return self.parse_json(&text);
         }
@@ -215,17 +215,17 @@ impl Client {
     }
 
     fn require_auth_header(&self, operation: &str) -> Result<&str, Failure> {
-        let at = &self.label;
+        let label = &self.label;
         let hint =
             "pass a token with QUORATE_TOKEN, --token or --token-file, or a user name with --user";
         match &self.authorization {
             Authorization::Header(header) => Ok(header),
             Authorization::Missing => Err(Failure::PermissionDenied(format!(
-                "{operation} at {at} requires authentication: {hint}. On the node's host, --data \
+                "{operation} at {label} requires authentication: {hint}. On the node's host, --data \
                  is sufficient"
             ))),
             Authorization::Unreadable(reason) => Err(Failure::PermissionDenied(format!(
-                "{operation} at {at} requires the node's admin token, which cannot be read: \
+                "{operation} at {label} requires the node's admin token, which cannot be read: \
                  {reason}. Run the command as the node's OS user, or {hint}"
             ))),
         }
@@ -247,8 +247,8 @@ impl Client {
         Ok(request.send_json(body))
     }
 
-    fn read_body(&self, answer: HttpResult) -> Result<(StatusCode, String), Failure> {
-        let mut response = answer.map_err(|error| self.transport_failure(&error))?;
+    fn read_body(&self, result: HttpResult) -> Result<(StatusCode, String), Failure> {
+        let mut response = result.map_err(|error| self.transport_failure(&error))?;
         let body =
             response.body_mut().read_to_string().map_err(|error| self.transport_failure(&error))?;
         Ok((response.status(), body))
@@ -256,15 +256,15 @@ impl Client {
 
     fn parse_json<T: DeserializeOwned>(&self, body: &str) -> Result<T, Failure> {
         serde_json::from_str(body).map_err(|error| {
-            let at = &self.label;
+            let label = &self.label;
             Failure::Refused(format!(
-                "invalid response from {at}, which may not be a Quorate node: {error}"
+                "invalid response from {label}, which may not be a Quorate node: {error}"
             ))
         })
     }
 
-    fn parse_response<T: DeserializeOwned>(&self, answer: HttpResult) -> Result<T, Failure> {
-        let (code, body) = self.read_body(answer)?;
+    fn parse_response<T: DeserializeOwned>(&self, result: HttpResult) -> Result<T, Failure> {
+        let (code, body) = self.read_body(result)?;
         if code.is_success() {
             return self.parse_json(&body);
         }
@@ -289,24 +289,24 @@ impl Client {
     }
 
     fn transport_failure(&self, error: &ureq::Error) -> Failure {
-        let at = &self.label;
-        if let Some(failure) = endpoint::tls_failure(at, &self.url, error) {
+        let label = &self.label;
+        if let Some(failure) = endpoint::tls_failure(label, &self.url, error) {
             return failure;
         }
         match error {
             ureq::Error::Io(e) if e.kind() == ErrorKind::ConnectionRefused => Failure::NoNode(
-                format!("cannot connect to a node at {at}: connection refused by {}", self.url),
+                format!("cannot connect to a node at {label}: connection refused by {}", self.url),
             ),
             ureq::Error::BadUri(_) | ureq::Error::Http(_) => Failure::Usage(format!(
-                "invalid --http address {at}: expected http://HOST:PORT or https://HOST:PORT"
+                "invalid --http address {label}: expected http://HOST:PORT or https://HOST:PORT"
             )),
             // Nothing was sent. The error kind cannot show this, because the same kinds also occur
             // on established connections.
             _ if matches!(error, ureq::Error::HostNotFound) || !self.connected.is_set() => {
-                Failure::NoNode(format!("cannot connect to a node at {at}: {error}"))
+                Failure::NoNode(format!("cannot connect to a node at {label}: {error}"))
             }
             _ => Failure::OutcomeUnknown(format!(
-                "incomplete response from the node at {at}: {error}; it may be shutting down or \
+                "incomplete response from the node at {label}: {error}; it may be shutting down or \
                  overloaded"
             )),
         }

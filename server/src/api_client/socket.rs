@@ -50,9 +50,9 @@ pub(super) fn agent(config: Config) -> (Agent, ConnectedFlag) {
 impl<In: Transport> Connector<In> for ConnectedFlag {
     type Out = In;
 
-    fn connect(&self, _: &ConnectionDetails, made: Option<In>) -> Result<Option<In>, Error> {
-        self.0.store(made.is_some(), Ordering::Relaxed);
-        Ok(made)
+    fn connect(&self, _: &ConnectionDetails, transport: Option<In>) -> Result<Option<In>, Error> {
+        self.0.store(transport.is_some(), Ordering::Relaxed);
+        Ok(transport)
     }
 }
 
@@ -84,22 +84,23 @@ impl Connector for Dialer {
 
 /// Tries each address of the host in turn, splitting the connect timeout evenly between them.
 fn dial(to: &ConnectionDetails) -> Result<TcpStream, Error> {
-    let mut failed = Error::HostNotFound;
-    let each = to.timeout.not_zero().map(|all| *all / u32::try_from(to.addrs.len()).unwrap_or(1));
+    let mut last_error = Error::HostNotFound;
+    let per_address =
+        to.timeout.not_zero().map(|total| *total / u32::try_from(to.addrs.len()).unwrap_or(1));
     for address in to.addrs.iter() {
-        let dialled = match each {
+        let dialled = match per_address {
             Some(limit) => TcpStream::connect_timeout(address, limit),
             None => TcpStream::connect(address),
         };
         match dialled {
             Ok(stream) => return Ok(stream),
             Err(error) if error.kind() == ErrorKind::TimedOut => {
-                failed = Error::Timeout(Timeout::Connect);
+                last_error = Error::Timeout(Timeout::Connect);
             }
-            Err(error) => failed = Error::Io(error),
+            Err(error) => last_error = Error::Io(error),
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
 #[derive(Debug)]
@@ -123,8 +124,8 @@ impl Transport for Socket {
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        let silent = self.response_started.then_some(READ_STALL_TIMEOUT);
-        let limit = remaining(timeout)?.into_iter().chain(silent).min();
+        let stall_limit = self.response_started.then_some(READ_STALL_TIMEOUT);
+        let limit = remaining(timeout)?.into_iter().chain(stall_limit).min();
         self.stream.set_read_timeout(limit)?;
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
@@ -139,13 +140,13 @@ impl Transport for Socket {
 
     fn is_open(&mut self) -> bool {
         // No request is outstanding, so a readable socket means that the peer closed it.
-        let silent = |stream: &TcpStream| {
+        let is_idle = |stream: &TcpStream| {
             stream.set_nonblocking(true)?;
             let peeked = stream.peek(&mut [0]);
             stream.set_nonblocking(false)?;
             Ok::<_, io::Error>(peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
         };
-        silent(&self.stream).unwrap_or(false)
+        is_idle(&self.stream).unwrap_or(false)
     }
 }
 

@@ -96,9 +96,9 @@ mod tests {
         assert!(first.matches(written.trim()) && !first.matches(""));
         let mode = fs::metadata(path(data.path())).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        let again = AdminToken::load_or_generate(data.path()).unwrap();
-        assert!(again.matches(&first.0));
-        again.write(data.path()).unwrap();
+        let reloaded = AdminToken::load_or_generate(data.path()).unwrap();
+        assert!(reloaded.matches(&first.0));
+        reloaded.write(data.path()).unwrap();
         assert!(AdminToken::load_or_generate(data.path()).unwrap().matches(&first.0));
     }
 

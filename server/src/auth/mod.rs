@@ -76,13 +76,13 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// `own` is the local address of the connection. A peer with the same IP address counts as
+    /// `local_addr` is the local address of the connection. A peer with the same IP address counts as
     /// local: that traffic never leaves the host, and the kernel drops outside packets with a local
     /// source address. This lets operators reach a node that listens only on an external address.
-    pub(crate) fn new(peer: SocketAddr, own: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(peer: SocketAddr, local_addr: Option<SocketAddr>) -> Self {
         let ip = peer.ip().to_canonical();
-        let own = own.map(|own| own.ip().to_canonical());
-        Self { ip, local: ip.is_loopback() || own == Some(ip) }
+        let local_addr = local_addr.map(|local_addr| local_addr.ip().to_canonical());
+        Self { ip, local: ip.is_loopback() || local_addr == Some(ip) }
     }
 }
 
@@ -246,8 +246,8 @@ impl Authenticator {
         credentials: Credentials<'_>,
         config: Option<&Arc<Configuration>>,
     ) -> AuthResult {
-        let users = has_users(config.map(Arc::as_ref));
-        if !users && !peer.local {
+        let any_users = has_users(config.map(Arc::as_ref));
+        if !any_users && !peer.local {
             return AuthResult::Rejected(match config {
                 Some(_) => AuthError::NotLocal,
                 None => AuthError::NotInCluster,
@@ -258,7 +258,7 @@ impl Authenticator {
         {
             return AuthResult::Authenticated(Principal(AuthMethod::AdminToken));
         }
-        let Some(config) = config.filter(|_| users) else {
+        let Some(config) = config.filter(|_| any_users) else {
             return AuthResult::Authenticated(Principal(AuthMethod::Local));
         };
         match credentials {
@@ -339,7 +339,7 @@ pub(crate) fn is_authorized_now(
     need: RequiredRole,
 ) -> bool {
     let config = app.handle.configuration();
-    match app.access.authenticate_request(peer, headers, config.as_ref()) {
+    match app.auth.authenticate_request(peer, headers, config.as_ref()) {
         AuthResult::Authenticated(principal) => principal.is_allowed(need, config.as_deref()),
         AuthResult::Rejected(_) | AuthResult::VerifyPassword { .. } => false,
     }
@@ -357,7 +357,7 @@ pub(crate) fn authenticate_client(
 ) -> Result<Principal, (String, bool)> {
     let config = app.handle.configuration();
     let foreign = token.filter(|token| {
-        admin_token::has_admin_format(token) && !app.access.admin_token.matches(token)
+        admin_token::has_admin_format(token) && !app.auth.admin_token.matches(token)
     });
     if let Some(hash) = foreign.map(admin_token::hash)
         && peer.local
@@ -366,7 +366,7 @@ pub(crate) fn authenticate_client(
         return Ok(Principal(AuthMethod::PeerAdminToken(hash)));
     }
     let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
-    let error = match app.access.authenticate(peer, credentials, config.as_ref()) {
+    let error = match app.auth.authenticate(peer, credentials, config.as_ref()) {
         // Refusing makes the client try another node, instead of staying here without rights.
         AuthResult::Authenticated(Principal(AuthMethod::Local)) if foreign.is_some() => {
             let reason = "the admin token does not belong to a cluster member on this host";
@@ -378,7 +378,7 @@ pub(crate) fn authenticate_client(
                 `quorate user token add NAME`";
             return Err((message.to_owned(), true));
         }
-        AuthResult::Rejected(error) => app.access.throttle(peer, error),
+        AuthResult::Rejected(error) => app.auth.throttle(peer, error),
         // Unreachable in practice: only passwords need verification.
         AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
@@ -399,13 +399,13 @@ pub(crate) fn client_rights(app: &App, principal: &Principal) -> Option<AccessLe
         return app.handle.is_local_admin_token(hash).then_some(AccessLevel::Write);
     }
     let config = app.handle.configuration();
-    let may = |need| principal.is_allowed(need, config.as_deref());
-    let all = [
+    let allows = |need| principal.is_allowed(need, config.as_deref());
+    let levels = [
         (RequiredRole::Write, AccessLevel::Write),
         (RequiredRole::Query, AccessLevel::Read),
         (RequiredRole::View, AccessLevel::Observe),
     ];
-    all.into_iter().find(|(need, _)| may(*need)).map(|(_, level)| level)
+    levels.into_iter().find(|(need, _)| allows(*need)).map(|(_, level)| level)
 }
 
 /// Middleware that rejects requests without the access `need`.
@@ -437,11 +437,11 @@ pub(crate) async fn authorize(
     need: RequiredRole,
 ) -> Result<Principal, AuthRejection> {
     let config = app.handle.configuration();
-    let principal = match app.access.authenticate_request(peer, headers, config.as_ref()) {
+    let principal = match app.auth.authenticate_request(peer, headers, config.as_ref()) {
         AuthResult::Authenticated(principal) => Ok(principal),
-        AuthResult::Rejected(error) => Err(app.access.throttle(peer, error)),
+        AuthResult::Rejected(error) => Err(app.auth.throttle(peer, error)),
         AuthResult::VerifyPassword { user, password } => match config.as_deref() {
-            Some(config) => app.access.verify(peer, user, password, config).await,
+            Some(config) => app.auth.verify(peer, user, password, config).await,
             None => Err(AuthError::NotInCluster),
         },
     };

@@ -33,20 +33,20 @@ mod tests {
 
     #[test]
     fn only_ip_addresses_and_localhost_are_safe_hosts() {
-        let is = |hosts: &[&str]| {
+        let is_safe = |hosts: &[&str]| {
             let host = |host: &&str| (header::HOST, host.parse().unwrap());
             host_is_ip_or_localhost(&hosts.iter().map(host).collect())
         };
-        let here =
+        let safe_hosts =
             ["127.0.0.1", "10.0.0.1:2480", "[::1]", "[::1]:2480", "localhost:1", "LOCALHOST"];
-        for host in here {
-            assert!(is(&[host]), "{host}");
+        for host in safe_hosts {
+            assert!(is_safe(&[host]), "{host}");
         }
-        assert!(is(&[]), "HTTP/1.0 has no Host header");
+        assert!(is_safe(&[]), "HTTP/1.0 has no Host header");
         for host in
             ["evil.example", "evil.example:2480", "127.0.0.1.evil.example", "localhost.x", "", ":1"]
         {
-            assert!(!is(&[host]) && !is(&["localhost", host]), "{host}");
+            assert!(!is_safe(&[host]) && !is_safe(&["localhost", host]), "{host}");
         }
     }
 }

@@ -91,14 +91,14 @@ impl PasswordService {
     ) -> Arc<VerificationLock> {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         hasher.update(&(user.len() as u64).to_le_bytes());
-        let same = hasher.update(user.as_bytes()).update(password.expose().as_bytes()).finalize();
+        let digest = hasher.update(user.as_bytes()).update(password.expose().as_bytes()).finalize();
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| lock.strong_count() > 0);
-        if let Some(lock) = locks.get(same.as_bytes()).and_then(Weak::upgrade) {
+        if let Some(lock) = locks.get(digest.as_bytes()).and_then(Weak::upgrade) {
             return lock;
         }
         let lock = Arc::default();
-        locks.insert(*same.as_bytes(), Arc::downgrade(&lock));
+        locks.insert(*digest.as_bytes(), Arc::downgrade(&lock));
         lock
     }
 
@@ -233,8 +233,8 @@ mod tests {
     #[tokio::test]
     async fn missing_password_never_matches_and_length_is_checked() {
         let passwords = PasswordService::new().unwrap();
-        let nothing = passwords.verify("ada", password(""), None, &bootstrapped()).await;
-        assert_eq!(nothing, Ok(None));
+        let result = passwords.verify("ada", password(""), None, &bootstrapped()).await;
+        assert_eq!(result, Ok(None));
         for text in ["short", &"x".repeat(1025)] {
             assert!(matches!(passwords.hash(password(text)).await, Err(PasswordError::Invalid(_))));
         }
@@ -255,10 +255,10 @@ mod tests {
     async fn queue_is_bounded_and_password_is_redacted() {
         let passwords = Arc::new(PasswordService::new().unwrap());
         assert_eq!(format!("{:?}", password("secret")), "***");
-        let all = passwords.queued.clone().acquire_many_owned(32).await.unwrap();
+        let permits = passwords.queued.clone().acquire_many_owned(32).await.unwrap();
         let verified = passwords.verify("ada", password("x"), None, &bootstrapped()).await;
         assert_eq!(verified, Err(PasswordError::Busy));
-        drop(all);
+        drop(permits);
         let verified = passwords.verify("ada", password("x"), None, &bootstrapped()).await;
         assert_eq!(verified, Ok(None));
     }

@@ -39,8 +39,8 @@ impl PasswordLimiter {
     pub(super) fn attempt(&self, ip: IpAddr, user: &str, now: Instant) -> Result<(), u64> {
         let key = (Source::from(ip), self.name_hasher.hash_one(user));
         self.per_user.count(key, REFILL, now)?;
-        let all = self.per_address.count(Source::from(ip), REFILL / PER_ADDRESS_FACTOR, now);
-        all.inspect_err(|_| self.per_user.refund(key, REFILL))
+        let result = self.per_address.count(Source::from(ip), REFILL / PER_ADDRESS_FACTOR, now);
+        result.inspect_err(|_| self.per_user.refund(key, REFILL))
     }
 
     /// Refunds an attempt that succeeded or was never checked.
@@ -79,9 +79,9 @@ impl<K: Copy + Eq + Hash> FailureLimiter<K> {
         let mut empty_at = self.empty_at.lock().unwrap_or_else(PoisonError::into_inner);
         let ahead =
             empty_at.get(&key).map_or(Duration::ZERO, |at| at.duration_since(now)) + interval;
-        let over = ahead.saturating_sub(REFILL * ATTEMPTS_MAX);
-        if over > Duration::ZERO {
-            return Err(over.as_secs() + 1);
+        let excess = ahead.saturating_sub(REFILL * ATTEMPTS_MAX);
+        if excess > Duration::ZERO {
+            return Err(excess.as_secs() + 1);
         }
         if !empty_at.contains_key(&key) {
             evict(&mut empty_at, KEYS_MAX, now, |at| *at);

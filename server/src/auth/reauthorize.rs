@@ -55,15 +55,15 @@ mod tests {
 
     #[tokio::test]
     async fn body_fails_if_access_is_revoked_during_upload() {
-        for stays in [true, false] {
+        for keeps_access in [true, false] {
             let is_authorized = Arc::new(AtomicBool::new(true));
             let flag = Arc::clone(&is_authorized);
             let mut body =
                 ReauthorizingBody::wrap(Body::from("all"), move || flag.load(Ordering::Relaxed));
             let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
             assert_eq!(first, "all");
-            is_authorized.store(stays, Ordering::Relaxed);
-            assert_eq!(body.collect().await.is_ok(), stays);
+            is_authorized.store(keeps_access, Ordering::Relaxed);
+            assert_eq!(body.collect().await.is_ok(), keeps_access);
         }
     }
 }

@@ -8,7 +8,7 @@ use quorate_core::configuration::{AccessToken, ConfigCommand, UserChange, apply}
 use super::*;
 use crate::test_support::bootstrapped;
 
-fn with(config: &Configuration, user: &str, change: UserChange) -> Configuration {
+fn apply_user(config: &Configuration, user: &str, change: UserChange) -> Configuration {
     let mut config = Some(config.clone());
     apply(&mut config, &ConfigCommand::User { name: user.to_owned(), change }).unwrap();
     config.unwrap()
@@ -30,7 +30,7 @@ fn three_users() -> (Configuration, [String; 3]) {
     let tokens = roles.map(|role| {
         let (token, hash) = generate().unwrap();
         let name = role.to_string();
-        config = with(&with(&config, &name, add(role)), &name, token_of(hash, None));
+        config = apply_user(&apply_user(&config, &name, add(role)), &name, token_of(hash, None));
         token.to_string()
     });
     (config, tokens)
@@ -76,8 +76,12 @@ impl Fixture {
             AuthResult::Rejected(error) => format!("{:?}", self.access.throttle(peer(from), error)),
             AuthResult::VerifyPassword { user, .. } => format!("verify {user}"),
             AuthResult::Authenticated(principal) => {
-                let may = |need: &RequiredRole| principal.is_allowed(*need, self.config.as_deref());
-                needs.into_iter().find(may).map_or("nothing".to_owned(), |need| format!("{need:?}"))
+                let allows =
+                    |need: &RequiredRole| principal.is_allowed(*need, self.config.as_deref());
+                needs
+                    .into_iter()
+                    .find(allows)
+                    .map_or("nothing".to_owned(), |need| format!("{need:?}"))
             }
         }
     }
@@ -175,19 +179,19 @@ fn token_rights_follow_current_configuration() {
         panic!()
     };
     assert!(may_view(&principal, &config));
-    let demoted = with(&config, "writer", UserChange::Role(UserRole::Reader));
+    let demoted = apply_user(&config, "writer", UserChange::Role(UserRole::Reader));
     node.config = Some(Arc::new(demoted.clone()));
     assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "Query");
     assert!(may_view(&principal, &demoted));
     assert!(!principal.is_allowed(RequiredRole::Write, Some(&demoted)));
-    let gone = with(&config, "writer", UserChange::DropToken { name: "t".to_owned() });
-    node.config = Some(Arc::new(gone.clone()));
+    let revoked = apply_user(&config, "writer", UserChange::DropToken { name: "t".to_owned() });
+    node.config = Some(Arc::new(revoked.clone()));
     assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "InvalidCredentials");
-    assert!(!may_view(&principal, &gone), "an existing subscriber loses access");
+    assert!(!may_view(&principal, &revoked), "an existing subscriber loses access");
     let (_, other) = generate().unwrap();
-    let again = with(&gone, "writer", token_of(other, None));
+    let reissued = apply_user(&revoked, "writer", token_of(other, None));
     assert!(
-        !may_view(&principal, &again),
+        !may_view(&principal, &reissued),
         "a new token with the same name does not restore access"
     );
 }
@@ -199,7 +203,7 @@ fn first_user_revokes_anonymous_access() {
         panic!()
     };
     assert!(may_view(&principal, &bootstrapped()));
-    assert!(!may_view(&principal, &with(&bootstrapped(), "ada", add(UserRole::Admin))));
+    assert!(!may_view(&principal, &apply_user(&bootstrapped(), "ada", add(UserRole::Admin))));
 }
 
 #[test]
@@ -207,11 +211,11 @@ fn expired_token_is_distinguished_from_invalid_one() {
     let (config, _) = three_users();
     let (token, hash) = generate().unwrap();
     let now = unix_time();
-    let config = with(&config, "bob", add(UserRole::Reader));
-    let mut node = Fixture::new(Some(with(&config, "bob", token_of(hash, Some(now - 1)))));
+    let config = apply_user(&config, "bob", add(UserRole::Reader));
+    let mut node = Fixture::new(Some(apply_user(&config, "bob", token_of(hash, Some(now - 1)))));
     let outcome = node.level("10.0.0.2", &bearer(&token));
     assert_eq!(outcome, "Expired { user: \"bob\", token: \"t\" }");
-    node.config = Some(Arc::new(with(&config, "bob", token_of(hash, Some(now + 600)))));
+    node.config = Some(Arc::new(apply_user(&config, "bob", token_of(hash, Some(now + 600)))));
     assert_eq!(node.level("10.0.0.2", &bearer(&token)), "Query");
 }
 
@@ -236,7 +240,7 @@ async fn passwords_are_verified_counted_and_remembered() {
     let node = Fixture::new(None);
     let Ok(stored) = node.access.hash("correct horse".to_owned().into()).await else { panic!() };
     let change = UserChange::Add { role: UserRole::Admin, password: Some(stored) };
-    let config = with(&with(&bootstrapped(), "ada", change.clone()), "bob", change);
+    let config = apply_user(&apply_user(&bootstrapped(), "ada", change.clone()), "bob", change);
     let node = Fixture { config: Some(Arc::new(config.clone())), ..node };
     let verify = |from: &str, user: &str, password: &str| {
         let (user, password) = (user.to_owned(), password.to_owned().into());

@@ -60,8 +60,8 @@ impl Index {
     fn of(config: &Arc<Configuration>) -> Self {
         let mut by_hash = BTreeMap::new();
         for (user, entry) in &config.users {
-            let own = entry.tokens.iter();
-            by_hash.extend(own.map(|(name, token)| (token.hash, (user.clone(), name.clone()))));
+            let tokens = entry.tokens.iter();
+            by_hash.extend(tokens.map(|(name, token)| (token.hash, (user.clone(), name.clone()))));
         }
         Self { config: Arc::clone(config), by_hash }
     }

@@ -95,8 +95,8 @@ pub(crate) fn stuck_shard(client: &Client, database: &str, shard: &str) -> Optio
 /// Inserts the shard name: `demo.sqlite` and shard `usa` give `demo-usa.sqlite`.
 fn shard_file_name(file: &Path, shard: &str) -> PathBuf {
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
-    let end = file.extension().map(|end| format!(".{}", end.to_string_lossy()));
-    file.with_file_name(format!("{stem}-{shard}{}", end.unwrap_or_default()))
+    let ext = file.extension().map(|ext| format!(".{}", ext.to_string_lossy()));
+    file.with_file_name(format!("{stem}-{shard}{}", ext.unwrap_or_default()))
 }
 
 /// Downloads one shard to a temporary file, which is renamed to `file` once it is complete and
@@ -117,12 +117,12 @@ fn fetch(
         ProgressBar::hidden()
     };
     let mut partial = create_partial_file(file).map_err(write_error)?;
-    let (mut body, mut part, mut bytes) = (bar.wrap_read(body), vec![0; BUFFER_BYTES], 0);
+    let (mut body, mut buffer, mut bytes) = (bar.wrap_read(body), vec![0; BUFFER_BYTES], 0);
     let read_error = loop {
-        match body.read(&mut part) {
+        match body.read(&mut buffer) {
             Ok(0) => break None,
             Ok(read) => {
-                partial.write_all(&part[..read]).map_err(write_error)?;
+                partial.write_all(&buffer[..read]).map_err(write_error)?;
                 bytes += read as u64;
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -204,20 +204,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("demo.sqlite");
         let in_progress = create_partial_file(&file).unwrap();
-        let left = dir.path().join("demo.sqlite.AbCdEf.unfinished");
-        let others = dir.path().join("demo.sqlite.notes.unfinished.txt");
+        let abandoned = dir.path().join("demo.sqlite.AbCdEf.unfinished");
+        let unrelated = dir.path().join("demo.sqlite.notes.unfinished.txt");
         let young = dir.path().join("demo.sqlite.123456.unfinished");
-        for path in [&left, &others, &young] {
+        for path in [&abandoned, &unrelated, &young] {
             fs::write(path, "half").unwrap();
         }
         let old = std::time::SystemTime::now() - 2 * ABANDONED_AFTER;
-        for path in [&left, &others, in_progress.path()] {
+        for path in [&abandoned, &unrelated, in_progress.path()] {
             fs::File::options().write(true).open(path).unwrap().set_modified(old).unwrap();
         }
         let next = create_partial_file(&file).unwrap();
-        assert!(!left.exists());
+        assert!(!abandoned.exists());
         assert!(
-            [&others, &young, in_progress.path(), next.path()].iter().all(|path| path.exists())
+            [&unrelated, &young, in_progress.path(), next.path()].iter().all(|path| path.exists())
         );
     }
 }

@@ -108,11 +108,13 @@ fn full_id(prefix: &str, view: &StatusView) -> Result<String, Failure> {
 }
 
 /// Describes the step that the merge is waiting for, or returns `None` if it is complete.
-fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<String> {
-    let has_joined = |name: &str| now.servers.iter().any(|server| server.name == name);
-    if now.cluster.as_deref() != Some(into) || now.state != State::Member || !has_joined(&now.name)
+fn pending_step(before: &StatusView, current: &StatusView, into: &str) -> Option<String> {
+    let has_joined = |name: &str| current.servers.iter().any(|server| server.name == name);
+    if current.cluster.as_deref() != Some(into)
+        || current.state != State::Member
+        || !has_joined(&current.name)
     {
-        return Some(format!("{} has not joined the other cluster", now.name));
+        return Some(format!("{} has not joined the other cluster", current.name));
     }
     // Without a quorum, only the node that received the request moves.
     let peers = before.servers.iter().filter(|_| before.no_quorum.is_none());
@@ -120,6 +122,6 @@ fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<Str
     if let Some(peer) = peers.find(|peer| !has_joined(&peer.name)) {
         return Some(format!("{} has not joined the other cluster", peer.name));
     }
-    let unserved = now.unserved.iter().find(|shard| before.databases.contains(&shard.database));
+    let unserved = current.unserved.iter().find(|shard| before.databases.contains(&shard.database));
     unserved.map(|shard| format!("{}/{} is not available yet", shard.database, shard.shard))
 }

@@ -40,8 +40,8 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The [`Failure`] that corresponds to an unsuccessful response.
-fn committed_version(answer: ChangeResponse) -> Result<u64, Failure> {
-    match answer {
+fn committed_version(response: ChangeResponse) -> Result<u64, Failure> {
+    match response {
         ChangeResponse::Done { version, pending } => {
             warn_if_pending(&pending);
             Ok(version)

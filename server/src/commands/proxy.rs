@@ -103,23 +103,23 @@ async fn serve(
     database: Option<String>,
 ) -> Result<(), Failure> {
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
-    let listening = bind_exact(args.listen).await.map_err(|error| {
+    let listener = bind_exact(args.listen).await.map_err(|error| {
         Failure::Usage(format!(
             "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
              picks a free port and prints it",
             args.listen
         ))
     })?;
-    let (end, ended) = watch::channel(false);
+    let (stop_tx, stop_rx) = watch::channel(false);
     let drain = move || {
         info!("shutting down after in-flight requests finish; a second signal stops immediately");
-        let _ = end.send(true);
+        let _ = stop_tx.send(true);
     };
     signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends_token = options.token.is_some();
-    let proxy = ProxyState::new(options, database, ended).map_err(Failure::refused)?;
+    let proxy = ProxyState::new(options, database, stop_rx).map_err(Failure::refused)?;
     match proxy.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),
@@ -130,7 +130,7 @@ async fn serve(
     }
     let acceptor = tls.as_ref().map(Tls::acceptor).transpose()?;
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let at = listening.address;
+    let at = listener.address;
     if tls.is_none() && !at.ip().is_loopback() {
         warn!(%at, "listening without TLS on a non-loopback address; tokens and data are unencrypted \
              unless --tls-cert and --tls-key are set");
@@ -144,7 +144,7 @@ async fn serve(
             warn!(%reason, "cluster is unavailable");
         }
     });
-    proxy::serve(listening, proxy, acceptor).await;
+    proxy::serve(listener, proxy, acceptor).await;
     info!("proxy stopped");
     Ok(())
 }
@@ -231,8 +231,8 @@ mod tests {
         let (options, _) =
             client_options(&args(&[&with_token[..], &["--lend-token"]].concat())).unwrap();
         assert_eq!(options.token.as_deref(), Some("secret"));
-        let here = ["--to", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
-        assert_eq!(client_options(&args(&here)).unwrap().0.token.as_deref(), Some("secret"));
+        let on_loopback = ["--to", "quorate://a", "--token", "secret", "--listen", "[::1]:1"];
+        assert_eq!(client_options(&args(&on_loopback)).unwrap().0.token.as_deref(), Some("secret"));
     }
 
     #[test]

@@ -149,32 +149,38 @@ fn read_past_gaps(
 fn format_plan(recovery: &Recovery, data: &Path) -> String {
     let mut text = String::new();
     let Recovery { from, last, commit, before, configuration, survivor, .. } = recovery;
-    let kept = configuration.name_of(*survivor);
+    let survivor_name = configuration.name_of(*survivor);
     // Writing to a String does not fail.
     let _ = writeln!(text, "data directory  {}", data.display());
     let _ = writeln!(text, "cluster         {} (group {})", from.short(), before.group);
-    let _ = writeln!(text, "survivor        {kept}, under a new cluster id");
+    let _ = writeln!(text, "survivor        {survivor_name}, under a new cluster id");
     for (id, server) in before.servers.iter().filter(|(id, _)| *id != survivor) {
         let status = match server.status {
             ServerStatus::Online => "ONLINE",
             ServerStatus::Away => "AWAY",
         };
-        let (name, at) = (&server.name, server.addresses.node);
-        let _ =
-            writeln!(text, "abandoned       {name} ({}), at {at}, last known {status}", id.short());
+        let (name, address) = (&server.name, server.addresses.node);
+        let _ = writeln!(
+            text,
+            "abandoned       {name} ({}), at {address}, last known {status}",
+            id.short()
+        );
     }
     let databases: Vec<&str> = configuration.databases.keys().map(String::as_str).collect();
     let databases = if databases.is_empty() { "none".to_owned() } else { databases.join(", ") };
     let _ = writeln!(text, "databases kept  {databases}");
     for (log, index, term) in last {
-        let (name, known) = if *log == LogId::CONFIGURATION {
+        let (name, commit_note) = if *log == LogId::CONFIGURATION {
             ("configuration".to_owned(), format!(", known to be committed up to {commit}"))
         } else {
-            let named = before.shard_of(*log);
-            let name = named.map(|shard| format!("{}/{}", shard.database_name, shard.name));
+            let log_shard = before.shard_of(*log);
+            let name = log_shard.map(|shard| format!("{}/{}", shard.database_name, shard.name));
             (name.unwrap_or_else(|| format!("shard log {}", log.0)), String::new())
         };
-        let _ = writeln!(text, "log kept        {name}: last index {index} in term {term}{known}");
+        let _ = writeln!(
+            text,
+            "log kept        {name}: last index {index} in term {term}{commit_note}"
+        );
     }
     let _ = writeln!(
         text,

@@ -132,7 +132,7 @@ fn open(path: &Path) -> Result<(File, u64), Failure> {
     for suffix in ["-wal", "-journal"] {
         let mut sidecar = path.clone();
         sidecar.as_mut_os_string().push(suffix);
-        if sidecar.metadata().is_ok_and(|found| found.len() > 0) {
+        if sidecar.metadata().is_ok_and(|meta| meta.len() > 0) {
             return Err(Failure::Usage(format!(
                 "{} holds uncheckpointed changes to {name}: close the program that uses the \
                  database, or copy it with sqlite3's `.backup`. Nothing was changed",
@@ -176,15 +176,15 @@ mod tests {
         assert_eq!(open(&path).unwrap().1, 516);
         let link = dir.path().join("link.sqlite");
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        let odd = dir.path().join(OsStr::from_bytes(b"w\xf6rter.sqlite"));
-        std::fs::copy(&path, &odd).unwrap();
-        assert!(open(&link).is_ok() && open(&odd).is_ok());
+        let non_utf8 = dir.path().join(OsStr::from_bytes(b"w\xf6rter.sqlite"));
+        std::fs::copy(&path, &non_utf8).unwrap();
+        assert!(open(&link).is_ok() && open(&non_utf8).is_ok());
         std::fs::write(dir.path().join("x.sqlite-wal"), "rest").unwrap();
         std::fs::write(dir.path().join(OsStr::from_bytes(b"w\xf6rter.sqlite-wal")), "rest")
             .unwrap();
         for path in [&path, &link] {
             assert!(rejects(path, "x.sqlite-wal"));
         }
-        assert!(rejects(&odd, "uncheckpointed changes"));
+        assert!(rejects(&non_utf8, "uncheckpointed changes"));
     }
 }

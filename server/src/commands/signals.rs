@@ -5,23 +5,23 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::Failure;
 
-/// Installs the handlers. The first signal calls `first`. The second calls `last` and exits with
+/// Installs the handlers. The first signal calls `on_first`. The second calls `on_second` and exits with
 /// the message `killed`.
 ///
 /// # Errors
 /// [`Failure::Refused`] if a handler cannot be installed.
 pub(crate) fn listen(
-    first: impl FnOnce() + Send + 'static,
-    last: impl FnOnce() + Send + 'static,
+    on_first: impl FnOnce() + Send + 'static,
+    on_second: impl FnOnce() + Send + 'static,
     killed: &'static str,
 ) -> Result<(), Failure> {
     let mut terminate = catch(SignalKind::terminate())?;
     let mut interrupt = catch(SignalKind::interrupt())?;
     tokio::spawn(async move {
         next(&mut terminate, &mut interrupt).await;
-        first();
+        on_first();
         next(&mut terminate, &mut interrupt).await;
-        last();
+        on_second();
         let killed = Failure::Killed(killed.to_owned());
         killed.print();
         std::process::exit(killed.code().into());

@@ -78,8 +78,8 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     let endpoint = if args.query { "query" } else { "execute" };
     let query = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
     let path = format!("/db/{database}/{endpoint}{query}");
-    let answer: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
-    if args.json { print_json(&answer) } else { print(&format_results(&answer)) }
+    let response: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
+    if args.json { print_json(&response) } else { print(&format_results(&response)) }
 }
 
 /// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
@@ -95,9 +95,9 @@ fn parse_parameter(text: &str) -> Value {
     integer.map(Value::from).or(real.map(Value::from)).unwrap_or_else(|| Value::from(text))
 }
 
-fn format_results(answer: &SqlResponse) -> String {
+fn format_results(response: &SqlResponse) -> String {
     let mut text = String::new();
-    for result in &answer.results {
+    for result in &response.results {
         if result.columns.is_empty() {
             let rows = if result.affected == 1 { "row" } else { "rows" };
             text += &format!("{} {rows} affected\n", result.affected);

@@ -76,8 +76,8 @@ pub(crate) fn run(args: &SyncArgs) -> Result<(), Failure> {
         return if args.json { print_json(&started) } else { Ok(()) };
     }
     let awaited: Vec<&SyncStarted> = started.iter().filter(|sync| is_awaited(sync.start)).collect();
-    let done = wait_for_sync(&client, database, &awaited, args)?;
-    if args.json { print_json(&done) } else { Ok(()) }
+    let copies_after = wait_for_sync(&client, database, &awaited, args)?;
+    if args.json { print_json(&copies_after) } else { Ok(()) }
 }
 
 fn is_awaited(start: SyncMethod) -> bool {
@@ -157,7 +157,7 @@ fn wait_for_sync(
         bar
     };
     let bars: Vec<ProgressBar> = awaited.iter().map(|sync| bar(&sync.shard)).collect();
-    let end = Instant::now() + Duration::from_secs(args.timeout);
+    let deadline = Instant::now() + Duration::from_secs(args.timeout);
     loop {
         let copies: Vec<CopyStatusView> = client.get(&format!("/db/{database}/copies"))?;
         let (mut pending, mut failed) = (0, Vec::new());
@@ -183,10 +183,10 @@ fn wait_for_sync(
             return Err(Failure::Refused(failed.join("; ")));
         }
         if pending == 0 {
-            let mine = |copy: &CopyStatusView| copy.server == me;
-            return Ok(copies.into_iter().filter(mine).collect());
+            let is_local = |copy: &CopyStatusView| copy.server == me;
+            return Ok(copies.into_iter().filter(is_local).collect());
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             bars.iter().for_each(ProgressBar::abandon);
             return Err(Failure::OutcomeUnknown(format!(
                 "timed out after {} seconds with {pending} of {} copies incomplete; the sync \
@@ -204,8 +204,8 @@ fn update_bar(bar: &ProgressBar, copy: &CopyStatusView) {
         (Some(progress), _) if progress.total > 0 => {
             bar.set_length(progress.total);
             bar.set_position(progress.done);
-            let left = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
-            bar.set_message(format!("from {}{left}", progress.donor));
+            let eta = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
+            bar.set_message(format!("from {}{eta}", progress.donor));
         }
         (Some(progress), _) => {
             bar.set_message(format!("{} is preparing a snapshot", progress.donor));

@@ -223,9 +223,9 @@ fn token_command(args: &UserToken) -> Result<(), Failure> {
             let expires_seconds = expires.map(|lifetime| lifetime.0);
             let request =
                 UserRequest::AddToken { user: user.clone(), name: name.clone(), expires_seconds };
-            let answer: UserResponse = Client::find(target)?.post("/users", &request)?;
-            committed_version(answer.change)?;
-            let (Some(token), Some(name)) = (answer.token, answer.name) else {
+            let response: UserResponse = Client::find(target)?.post("/users", &request)?;
+            committed_version(response.change)?;
+            let (Some(token), Some(name)) = (response.token, response.name) else {
                 return Err(Failure::refused("the node did not return a token"));
             };
             eprintln!(
@@ -298,12 +298,12 @@ fn list(users: &[UserView], now: u64) -> String {
 /// Formats a token's name, age and expiry.
 fn format_token(token: &TokenView, now: u64) -> String {
     let age = format_duration(now.saturating_sub(token.made));
-    let ends = match token.expires {
+    let expiry = match token.expires {
         None => String::new(),
         Some(_) if token.expired => ", expired".to_owned(),
         Some(at) => format!(", expires in {}", format_duration(at.saturating_sub(now))),
     };
-    format!("{} (created {age} ago{ends})", token.name)
+    format!("{} (created {age} ago{expiry})", token.name)
 }
 
 /// Formats a duration, rounded to the largest unit that fits.

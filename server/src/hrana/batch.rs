@@ -42,13 +42,13 @@ struct PreparedStep {
 /// The batch is malformed and was not run, or it failed in a way that cannot be attributed to one
 /// step.
 pub(super) async fn run(
-    run: &mut StreamExecutor<'_>,
+    executor: &mut StreamExecutor<'_>,
     batch: Batch,
 ) -> Result<Vec<StepOutcome>, Error> {
-    let steps = prepare_steps(run, batch)?;
-    match AtomicBatch::detect(&steps).filter(|_| run.stream.is_autocommit()) {
-        Some(shape) => run_atomic_batch(run, steps, &shape).await,
-        None => Ok(run_sequentially(run, steps).await),
+    let steps = prepare_steps(executor, batch)?;
+    match AtomicBatch::detect(&steps).filter(|_| executor.stream.is_autocommit()) {
+        Some(shape) => run_atomic_batch(executor, steps, &shape).await,
+        None => Ok(run_sequentially(executor, steps).await),
     }
 }
 
@@ -67,7 +67,10 @@ pub(super) fn result(steps: Vec<StepOutcome>) -> BatchResult {
     result
 }
 
-fn prepare_steps(run: &mut StreamExecutor<'_>, batch: Batch) -> Result<Vec<PreparedStep>, Error> {
+fn prepare_steps(
+    executor: &mut StreamExecutor<'_>,
+    batch: Batch,
+) -> Result<Vec<PreparedStep>, Error> {
     let malformed = |message: String| Err(Error::malformed(message));
     if batch.steps.len() > STEPS_MAX {
         return malformed(format!(
@@ -77,16 +80,16 @@ fn prepare_steps(run: &mut StreamExecutor<'_>, batch: Batch) -> Result<Vec<Prepa
     }
     let mut steps = Vec::with_capacity(batch.steps.len());
     for (number, step) in batch.steps.into_iter().enumerate() {
-        if let Some(wrong) =
+        if let Some(target) =
             step.condition.as_ref().and_then(|cond| cond.find_forward_reference(number))
         {
             return malformed(format!(
-                "the condition of step {number} refers to step {wrong}, which does not precede \
+                "the condition of step {number} refers to step {target}, which does not precede \
                  it; no steps were executed"
             ));
         }
         let without_rows = step.stmt.want_rows == Some(false);
-        let statement = run.prepare(step.stmt)?;
+        let statement = executor.prepare(step.stmt)?;
         let kind = classify::kind(&statement.sql);
         steps.push(PreparedStep { condition: step.condition, statement, kind, without_rows });
     }
@@ -94,22 +97,22 @@ fn prepare_steps(run: &mut StreamExecutor<'_>, batch: Batch) -> Result<Vec<Prepa
 }
 
 async fn run_sequentially(
-    run: &mut StreamExecutor<'_>,
+    executor: &mut StreamExecutor<'_>,
     steps: Vec<PreparedStep>,
 ) -> Vec<StepOutcome> {
-    let mut done: Vec<StepOutcome> = Vec::with_capacity(steps.len());
+    let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(steps.len());
     for step in steps {
-        let autocommit = run.stream.is_autocommit();
-        let holds = step.condition.as_ref().is_none_or(|cond| cond.evaluate(&done, autocommit));
-        done.push(match holds {
+        let autocommit = executor.stream.is_autocommit();
+        let holds = step.condition.as_ref().is_none_or(|cond| cond.evaluate(&outcomes, autocommit));
+        outcomes.push(match holds {
             false => StepOutcome::Skipped,
-            true => match run.statement(step.statement).await {
+            true => match executor.statement(step.statement).await {
                 Ok(rows) => StepOutcome::Done(StmtResult { rows, without_rows: step.without_rows }),
                 Err(error) => StepOutcome::Failed(error),
             },
         });
     }
-    done
+    outcomes
 }
 
 impl Condition {
@@ -125,13 +128,13 @@ impl Condition {
         }
     }
 
-    fn evaluate(&self, done: &[StepOutcome], autocommit: bool) -> bool {
+    fn evaluate(&self, outcomes: &[StepOutcome], autocommit: bool) -> bool {
         match self {
-            Self::Ok { step } => matches!(done.get(*step), Some(StepOutcome::Done(_))),
-            Self::Error { step } => matches!(done.get(*step), Some(StepOutcome::Failed(_))),
-            Self::Not { cond } => !cond.evaluate(done, autocommit),
-            Self::And { conds } => conds.iter().all(|cond| cond.evaluate(done, autocommit)),
-            Self::Or { conds } => conds.iter().any(|cond| cond.evaluate(done, autocommit)),
+            Self::Ok { step } => matches!(outcomes.get(*step), Some(StepOutcome::Done(_))),
+            Self::Error { step } => matches!(outcomes.get(*step), Some(StepOutcome::Failed(_))),
+            Self::Not { cond } => !cond.evaluate(outcomes, autocommit),
+            Self::And { conds } => conds.iter().all(|cond| cond.evaluate(outcomes, autocommit)),
+            Self::Or { conds } => conds.iter().any(|cond| cond.evaluate(outcomes, autocommit)),
             Self::IsAutocommit => autocommit,
         }
     }
@@ -142,12 +145,12 @@ impl Condition {
         match self {
             Self::Ok { step: named } => *named == step,
             Self::And { conds } => {
-                let mut one = false;
+                let mut has_success = false;
                 conds.iter().all(|cond| {
                     let follows = cond.requires_success_of(step);
-                    one |= follows;
+                    has_success |= follows;
                     follows || cond.requires_open_transaction()
-                }) && one
+                }) && has_success
             }
             _ => false,
         }
@@ -177,74 +180,74 @@ struct AtomicBatch {
 
 impl AtomicBatch {
     fn detect(steps: &[PreparedStep]) -> Option<Self> {
-        let always = |at: usize| steps.get(at).filter(|step| step.condition.is_none());
-        let sets = |at: usize| {
-            matches!(always(at)?.kind, StatementKind::ForeignKeys(Some(_))).then_some(())
+        let unconditional = |i: usize| steps.get(i).filter(|step| step.condition.is_none());
+        let fk_pragma = |i: usize| {
+            matches!(unconditional(i)?.kind, StatementKind::ForeignKeys(Some(_))).then_some(())
         };
-        let follows = |at: usize| {
-            let condition = steps.get(at)?.condition.as_ref()?;
-            condition.requires_success_of(at.wrapping_sub(1)).then(|| &steps[at])
+        let chained = |i: usize| {
+            let condition = steps.get(i)?.condition.as_ref()?;
+            condition.requires_success_of(i.wrapping_sub(1)).then(|| &steps[i])
         };
-        let begin = usize::from(sets(0).is_some());
-        let StatementKind::Begin(mode) = always(begin)?.kind else { return None };
+        let begin = usize::from(fk_pragma(0).is_some());
+        let StatementKind::Begin(mode) = unconditional(begin)?.kind else { return None };
         let first = begin + 1;
         let plain =
             |kind: StatementKind| matches!(kind, StatementKind::Read { .. } | StatementKind::Write);
         let count = steps[first..].iter().take_while(|step| plain(step.kind)).count();
         let body = first..first + count;
-        let nests = |at: usize| classify::is_savepoint_statement(&steps[at].statement.sql);
-        if !body.clone().all(|at| follows(at).is_some() && !nests(at)) {
+        let is_savepoint = |i: usize| classify::is_savepoint_statement(&steps[i].statement.sql);
+        if !body.clone().all(|i| chained(i).is_some() && !is_savepoint(i)) {
             return None;
         }
         let commit = body.end;
-        let commits = follows(commit)?.kind == StatementKind::Commit;
+        let commits = chained(commit)?.kind == StatementKind::Commit;
         let rollback = steps.get(commit + 1)?;
         let rolls_back = rollback.kind == StatementKind::Rollback
             && rollback.condition.as_ref().is_some_and(|cond| cond.requires_failure_of(commit));
-        let ends = match steps.len() - (commit + 2) {
+        let valid_tail = match steps.len() - (commit + 2) {
             0 => true,
-            1 => sets(commit + 2).is_some(),
+            1 => fk_pragma(commit + 2).is_some(),
             _ => false,
         };
-        (commits && rolls_back && ends).then_some(Self { begin, mode, body, commit })
+        (commits && rolls_back && valid_tail).then_some(Self { begin, mode, body, commit })
     }
 }
 
 async fn run_atomic_batch(
-    run: &mut StreamExecutor<'_>,
+    executor: &mut StreamExecutor<'_>,
     steps: Vec<PreparedStep>,
     shape: &AtomicBatch,
 ) -> Result<Vec<StepOutcome>, Error> {
     let count = steps.len();
     if let StatementKind::ForeignKeys(Some(on)) = steps[0].kind {
-        run.stream.foreign_keys = Some(on);
+        executor.stream.foreign_keys = Some(on);
     }
-    let after = match steps.last().map(|step| step.kind) {
+    let final_fk = match steps.last().map(|step| step.kind) {
         Some(StatementKind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
         _ => None,
     };
     let body: Vec<PreparedStep> =
         steps.into_iter().skip(shape.body.start).take(shape.body.len()).collect();
     let without_rows: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
-    let done = transaction(run, body, shape.mode).await;
-    if let Some(on) = after {
-        run.stream.foreign_keys = Some(on);
+    let outcome = transaction(executor, body, shape.mode).await;
+    if let Some(on) = final_fk {
+        executor.stream.foreign_keys = Some(on);
     }
     let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(count);
     outcomes.extend((0..=shape.begin).map(|_| empty_result()));
-    match done? {
+    match outcome? {
         TransactionOutcome::Done(rows) => {
-            rows.iter().for_each(|rows| run.count_response_bytes(rows));
+            rows.iter().for_each(|rows| executor.count_response_bytes(rows));
             let result =
                 |(rows, without_rows)| StepOutcome::Done(StmtResult { rows, without_rows });
             outcomes.extend(rows.into_iter().zip(without_rows).map(result));
             outcomes.extend([empty_result(), StepOutcome::Skipped]);
         }
-        TransactionOutcome::Failed(at, error) => {
+        TransactionOutcome::Failed(index, error) => {
             // Steps before the failure were rolled back, so they report no changes.
-            outcomes.extend((0..at).map(|_| empty_result()));
+            outcomes.extend((0..index).map(|_| empty_result()));
             outcomes.push(StepOutcome::Failed(error));
-            outcomes.extend((at..shape.body.len()).map(|_| StepOutcome::Skipped));
+            outcomes.extend((index..shape.body.len()).map(|_| StepOutcome::Skipped));
             outcomes.push(empty_result());
         }
     }
@@ -265,15 +268,15 @@ fn empty_result() -> StepOutcome {
 }
 
 async fn transaction(
-    run: &mut StreamExecutor<'_>,
+    executor: &mut StreamExecutor<'_>,
     body: Vec<PreparedStep>,
     mode: BeginMode,
 ) -> Result<TransactionOutcome, Error> {
-    run.check_response_size()?;
-    let reads = mode == BeginMode::ReadOnly || !run.may_write();
+    executor.check_response_size()?;
+    let read_only = mode == BeginMode::ReadOnly || !executor.may_write();
     let write = body.iter().position(|step| step.kind == StatementKind::Write);
-    if let Some(at) = write.filter(|_| reads) {
-        return Ok(TransactionOutcome::Failed(at, write_denied(run, mode)));
+    if let Some(index) = write.filter(|_| read_only) {
+        return Ok(TransactionOutcome::Failed(index, write_denied(executor, mode)));
     }
     let may_write =
         body.iter().any(|step| !matches!(step.kind, StatementKind::Read { may_write: false }));
@@ -285,48 +288,51 @@ async fn transaction(
     if bytes > SQL_BYTES_MAX {
         return Err(too_big(bytes));
     }
-    if let Some(at) = write {
-        let done = run.run_atomically(statements, true).await;
-        return classify_result(run, done, at);
+    if let Some(index) = write {
+        let result = executor.run_atomically(statements, true).await;
+        return classify_result(executor, result, index);
     }
     let retry = may_write.then(|| statements.clone());
-    match (run.run_atomically(statements, false).await, retry) {
+    match (executor.run_atomically(statements, false).await, retry) {
         (Err(BackendError::Shard(ShardError::Sql(error))), Some(retry))
             if is_read_only(&ShardError::Sql(error.clone()).into()) =>
         {
-            if reads {
-                return Ok(TransactionOutcome::Failed(error.statement, write_denied(run, mode)));
+            if read_only {
+                return Ok(TransactionOutcome::Failed(
+                    error.statement,
+                    write_denied(executor, mode),
+                ));
             }
-            let done = run.run_atomically(retry, true).await;
-            classify_result(run, done, error.statement)
+            let result = executor.run_atomically(retry, true).await;
+            classify_result(executor, result, error.statement)
         }
-        (done, _) => classify_result(run, done, 0),
+        (result, _) => classify_result(executor, result, 0),
     }
 }
 
-fn write_denied(run: &StreamExecutor<'_>, mode: BeginMode) -> Error {
+fn write_denied(executor: &StreamExecutor<'_>, mode: BeginMode) -> Error {
     match mode {
         BeginMode::ReadOnly => read_only_error(),
-        _ => Error::writer_role_required(run.holder.name()),
+        _ => Error::writer_role_required(executor.holder.name()),
     }
 }
 
 /// Attributes an SQL error to its step, and a permission error to the first writing step, `write`.
 /// Other errors, such as an unknown outcome or no quorum, fail the whole batch.
 fn classify_result(
-    run: &StreamExecutor<'_>,
-    done: Result<Vec<Rows>, BackendError>,
+    executor: &StreamExecutor<'_>,
+    result: Result<Vec<Rows>, BackendError>,
     write: usize,
 ) -> Result<TransactionOutcome, Error> {
-    match done {
+    match result {
         Ok(rows) => Ok(TransactionOutcome::Done(rows)),
         Err(BackendError::Shard(ShardError::Sql(error))) => {
             Ok(TransactionOutcome::Failed(error.statement, Error::from_sql(&error)))
         }
         Err(error @ BackendError::PermissionDenied(_)) => {
-            Ok(TransactionOutcome::Failed(write, run.to_hrana_error(&error)))
+            Ok(TransactionOutcome::Failed(write, executor.to_hrana_error(&error)))
         }
-        Err(error) => Err(run.to_hrana_error(&error)),
+        Err(error) => Err(executor.to_hrana_error(&error)),
     }
 }
 
@@ -354,7 +360,7 @@ mod tests {
         json!({ "type": "not", "cond": cond })
     }
 
-    fn inside(step: usize) -> Value {
+    fn ok_in_txn(step: usize) -> Value {
         json!({ "type": "and", "conds": [ok(step), not(json!({ "type": "is_autocommit" }))] })
     }
 
@@ -372,8 +378,8 @@ mod tests {
         let migrate = steps(&[
             (Value::Null, "PRAGMA foreign_keys=off"),
             (Value::Null, "BEGIN IMMEDIATE"),
-            (inside(1), "DROP TABLE t"),
-            (inside(2), "COMMIT"),
+            (ok_in_txn(1), "DROP TABLE t"),
+            (ok_in_txn(2), "COMMIT"),
             (not(ok(3)), "ROLLBACK"),
             (Value::Null, "PRAGMA foreign_keys=on"),
         ]);
@@ -444,17 +450,19 @@ mod tests {
 
     #[test]
     fn skipped_steps_match_neither_ok_nor_error() {
-        let done =
+        let outcomes =
             [empty_result(), StepOutcome::Failed(Error::new("X", "x")), StepOutcome::Skipped];
         let holds = |condition: Value, autocommit: bool| {
             let condition: Condition = serde_json::from_value(condition).unwrap();
-            condition.evaluate(&done, autocommit)
+            condition.evaluate(&outcomes, autocommit)
         };
         let error = |step: usize| json!({ "type": "error", "step": step });
         assert!(holds(ok(0), true) && !holds(ok(1), true) && !holds(ok(2), true));
         assert!(!holds(error(0), true) && holds(error(1), true) && !holds(error(2), true));
         assert!(holds(not(ok(2)), true));
-        assert!(holds(inside(0), false) && !holds(inside(0), true) && !holds(inside(1), false));
+        assert!(
+            holds(ok_in_txn(0), false) && !holds(ok_in_txn(0), true) && !holds(ok_in_txn(1), false)
+        );
         let or = json!({ "type": "or", "conds": [ok(1), error(1)] });
         assert!(holds(or, true));
         assert!(holds(json!({ "type": "and", "conds": [] }), true));
@@ -463,14 +471,14 @@ mod tests {
 
     #[test]
     fn condition_may_refer_only_to_earlier_steps() {
-        let beyond = |condition: Value, limit: usize| {
+        let forward_ref = |condition: Value, limit: usize| {
             serde_json::from_value::<Condition>(condition).unwrap().find_forward_reference(limit)
         };
-        assert_eq!(beyond(ok(2), 3), None);
-        assert_eq!(beyond(ok(3), 3), Some(3));
-        assert_eq!(beyond(not(inside(7)), 3), Some(7));
+        assert_eq!(forward_ref(ok(2), 3), None);
+        assert_eq!(forward_ref(ok(3), 3), Some(3));
+        assert_eq!(forward_ref(not(ok_in_txn(7)), 3), Some(7));
         let or = json!({ "type": "or", "conds": [ok(1), { "type": "error", "step": 9 }] });
-        assert_eq!(beyond(or, 3), Some(9));
-        assert_eq!(beyond(json!({ "type": "is_autocommit" }), 0), None);
+        assert_eq!(forward_ref(or, 3), Some(9));
+        assert_eq!(forward_ref(json!({ "type": "is_autocommit" }), 0), None);
     }
 }

@@ -187,19 +187,19 @@ mod tests {
                 while rows.next().unwrap().is_some() {}
             }
             let conn = Connection::open_in_memory().unwrap();
-            let mut found = Vec::new();
+            let mut actual = Vec::new();
             for part in statements(script) {
                 let mut statement = conn.prepare(part).unwrap();
-                found.push(statement.expanded_sql().unwrap());
+                actual.push(statement.expanded_sql().unwrap());
                 let mut rows = statement.raw_query();
                 while rows.next().unwrap().is_some() {}
             }
-            assert_eq!(found.len(), expected.len(), "{script}");
-            for (found, expected) in found.iter().zip(&expected) {
+            assert_eq!(actual.len(), expected.len(), "{script}");
+            for (actual, expected) in actual.iter().zip(&expected) {
                 // SQLite includes the semicolon in the statement.
-                let same = |expected: &str| expected.trim() == found.trim();
-                let without = expected.trim_end().strip_suffix(';');
-                assert!(same(expected) || without.is_some_and(same), "{found:?}: {expected:?}");
+                let same = |expected: &str| expected.trim() == actual.trim();
+                let stripped = expected.trim_end().strip_suffix(';');
+                assert!(same(expected) || stripped.is_some_and(same), "{actual:?}: {expected:?}");
             }
         }
     }
@@ -208,10 +208,10 @@ mod tests {
     fn unterminated_input_is_split_in_linear_time() {
         for open in ["'", "\"", "[", "/* ", "-- ", "CREATE TRIGGER t BEGIN "] {
             let script = format!("SELECT 1; SELECT 2 {open}{}", ";x".repeat(500_000));
-            let found = statements(&script);
+            let parts = statements(&script);
             // A trigger body counts only if its statement starts with CREATE.
             let split = open.starts_with("CREATE");
-            assert_eq!(found.len(), if split { 500_002 } else { 2 }, "{open}");
+            assert_eq!(parts.len(), if split { 500_002 } else { 2 }, "{open}");
         }
         let trigger = format!("CREATE TRIGGER t BEGIN {}", ";x".repeat(500_000));
         assert_eq!(statements(&trigger).len(), 1);

@@ -82,7 +82,7 @@ mod tests {
             let optional = |source: Option<&str>| source.map_or(Value::Null, text);
             vec![text(kind), optional(name), optional(decltype)]
         };
-        let read = |kind: &str| {
+        let parse = |kind: &str| {
             let rows = vec![
                 row("statement", Some(kind), None),
                 row("column", Some("id"), Some("INTEGER")),
@@ -92,10 +92,10 @@ mod tests {
             ];
             parse_description(Rows { rows, ..Rows::default() })
         };
-        let described = read("write");
+        let described = parse("write");
         assert!(!described.is_explain && !described.is_readonly);
-        assert!(read("explain").is_explain && read("explain").is_readonly);
-        assert!(!read("read").is_explain && read("read").is_readonly);
+        assert!(parse("explain").is_explain && parse("explain").is_readonly);
+        assert!(!parse("read").is_explain && parse("read").is_readonly);
         let column = |name: &str, decltype: Option<&str>| DescribedColumn {
             name: name.to_owned(),
             decltype: decltype.map(str::to_owned),

@@ -79,7 +79,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The Hrana state of a node or proxy.
 pub(crate) struct HranaState {
     /// The database for requests that name none.
-    default: Option<String>,
+    default_db: Option<String>,
     streams: StreamRegistry,
     /// Whether the sweeper task is running.
     sweeping: AtomicBool,
@@ -88,11 +88,11 @@ pub(crate) struct HranaState {
 }
 
 impl HranaState {
-    /// `default` is the database for requests that name none. If it is `None`, the only database is
+    /// `default_db` is the database for requests that name none. If it is `None`, the only database is
     /// used.
-    pub(crate) fn new(default: Option<String>) -> std::io::Result<Self> {
+    pub(crate) fn new(default_db: Option<String>) -> std::io::Result<Self> {
         let (streams, sweeping) = (StreamRegistry::new()?, AtomicBool::new(false));
-        Ok(Self { default, streams, sweeping, node: OnceCell::new() })
+        Ok(Self { default_db, streams, sweeping, node: OnceCell::new() })
     }
 }
 
@@ -175,7 +175,7 @@ impl<'a> RequestContext<'a> {
             return Err(HranaRejection::unavailable(message));
         };
         let known = config.databases.keys().map(String::as_str).collect();
-        let database = database(selector, app.hrana.default.as_deref(), &known)?;
+        let database = database(selector, app.hrana.default_db.as_deref(), &known)?;
         let (backend, holder) = (Backend::Node(app.clone()), principal.into());
         Ok(Self { hrana: &app.hrana, backend, holder, database })
     }
@@ -197,7 +197,7 @@ impl<'a> RequestContext<'a> {
         {
             known.insert(name);
         }
-        let database = database(selector.clone(), proxy.hrana.default.as_deref(), &known)?;
+        let database = database(selector.clone(), proxy.hrana.default_db.as_deref(), &known)?;
         let holder = StreamHolder::Proxied(caller.token_key());
         let backend = Backend::Cluster(caller);
         Ok(Self { hrana: &proxy.hrana, backend, holder, database })
@@ -257,9 +257,9 @@ impl<'a> RequestContext<'a> {
         }
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
         let mut results = Vec::with_capacity(requests.len());
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         for request in requests {
-            results.push(match run.request(request).await {
+            results.push(match executor.request(request).await {
                 Ok(response) => StreamResult::Ok { response },
                 Err(error) => StreamResult::Error { error },
             });
@@ -271,8 +271,8 @@ impl<'a> RequestContext<'a> {
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
         let proto::CursorRequest { baton, batch } = json(&body)?;
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
-        let steps = batch::run(&mut run, batch).await;
+        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let steps = batch::run(&mut executor, batch).await;
         let baton = self.release_stream(lease).await;
         Ok(cursor::response(baton, steps))
     }
@@ -280,18 +280,18 @@ impl<'a> RequestContext<'a> {
     async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
         let ExecuteRequest { stmt } = json(&body)?;
         let mut lease = self.lease_stream(None, &body)?;
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
-        let result = run.execute(stmt).await;
-        run.abort_transaction().await;
+        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let result = executor.execute(stmt).await;
+        executor.abort_transaction().await;
         Ok(Json(V1Response { result: result.map_err(HranaRejection::from_error)? }).into_response())
     }
 
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
         let BatchRequest { batch } = json(&body)?;
         let mut lease = self.lease_stream(None, &body)?;
-        let mut run = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
-        let steps = batch::run(&mut run, batch).await;
-        run.abort_transaction().await;
+        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let steps = batch::run(&mut executor, batch).await;
+        executor.abort_transaction().await;
         let result = batch::result(steps.map_err(HranaRejection::from_error)?);
         Ok(Json(V1Response { result }).into_response())
     }
@@ -392,14 +392,17 @@ mod tests {
     #[test]
     fn database_resolves_to_named_then_default_then_only() {
         let named = |name: &str| DatabaseSelector::Named(name.to_owned());
-        let of = |selector, default, names: &[&str]| {
+        let resolve = |selector, default, names: &[&str]| {
             let known = names.iter().copied().collect();
             database(selector, default, &known).map_err(|rejection| rejection.error.message)
         };
         let both = ["demo", "other"];
-        assert_eq!(of(named("demo"), Some("other"), &both), Ok("demo".to_owned()));
-        assert_eq!(of(DatabaseSelector::Default, Some("other"), &both), Ok("other".to_owned()));
-        assert_eq!(of(DatabaseSelector::NameDropped, None, &["demo"]), Ok("demo".to_owned()));
+        assert_eq!(resolve(named("demo"), Some("other"), &both), Ok("demo".to_owned()));
+        assert_eq!(
+            resolve(DatabaseSelector::Default, Some("other"), &both),
+            Ok("other".to_owned())
+        );
+        assert_eq!(resolve(DatabaseSelector::NameDropped, None, &["demo"]), Ok("demo".to_owned()));
         for (selector, default, names, part) in [
             (named("x"), None, both.as_slice(), "database 'x' does not exist"),
             (DatabaseSelector::Default, None, &both, "2 databases"),
@@ -407,7 +410,7 @@ mod tests {
             (DatabaseSelector::Default, None, &[], "no database exists"),
             (DatabaseSelector::Default, Some("x"), &both, "database 'x' does not exist"),
         ] {
-            let problem = of(selector, default, names).unwrap_err();
+            let problem = resolve(selector, default, names).unwrap_err();
             assert!(problem.contains(part), "{problem}");
         }
     }

@@ -356,8 +356,8 @@ mod tests {
     fn floats_are_parsed_exactly() {
         for text in ["216.67000000000002", "0.9452706955539223"] {
             let sent = format!(r#"{{"type": "float", "value": {text}}}"#);
-            let read = serde_json::from_str::<RequestValue>(&sent).unwrap().0;
-            assert_eq!(read, Value::Real(text.parse().unwrap()));
+            let parsed = serde_json::from_str::<RequestValue>(&sent).unwrap().0;
+            assert_eq!(parsed, Value::Real(text.parse().unwrap()));
         }
     }
 
@@ -390,11 +390,11 @@ mod tests {
         assert_eq!(parse(padded), Ok(Value::Blob(vec![0, 255])));
         // Strings with escapes must be accepted.
         let escaped = r#"{"type":"blob","base64":"\u002f\/8="}"#;
-        let read = serde_json::from_str::<RequestValue>(escaped).unwrap();
-        assert_eq!(read, RequestValue(Value::Blob(vec![0xff, 0xff])));
+        let parsed = serde_json::from_str::<RequestValue>(escaped).unwrap();
+        assert_eq!(parsed, RequestValue(Value::Blob(vec![0xff, 0xff])));
         let escaped = r#"{"type":"integer","value":"\u0034"}"#;
-        let read = serde_json::from_str::<RequestValue>(escaped).unwrap();
-        assert_eq!(read, RequestValue(Value::Integer(4)));
+        let parsed = serde_json::from_str::<RequestValue>(escaped).unwrap();
+        assert_eq!(parsed, RequestValue(Value::Integer(4)));
     }
 
     #[test]
@@ -430,9 +430,11 @@ mod tests {
             {"type": "batch", "batch": {"steps": [{"condition": null, "stmt": {"sql_id": 3}}]}},
             {"type": "get_autocommit"}
         ]}"#;
-        let read: PipelineRequest = serde_json::from_str(text).unwrap();
-        assert_eq!(read.requests.len(), 4);
-        let StreamRequest::Batch { batch } = &read.requests[2] else { panic!("expected a batch") };
+        let parsed: PipelineRequest = serde_json::from_str(text).unwrap();
+        assert_eq!(parsed.requests.len(), 4);
+        let StreamRequest::Batch { batch } = &parsed.requests[2] else {
+            panic!("expected a batch")
+        };
         assert_eq!(batch.steps[0].stmt.text.sql_id, Some(3));
     }
 

@@ -42,8 +42,8 @@ pub(super) async fn read(
         None => SnapshotRequest::Open,
     };
     request.transaction.statements.push(operation.marker());
-    let mut answer = backend.sql(request).await;
-    match &mut answer.result {
+    let mut response = backend.sql(request).await;
+    match &mut response.result {
         Ok(Reply::Done { rows, .. }) if snapshot.is_none() => match SnapshotId::take_from(rows) {
             Some(id) => {
                 let statements = vec![SnapshotRequest::Close(id).marker()];
@@ -51,14 +51,14 @@ pub(super) async fn read(
                 let close = SqlRequest { database, shard: None, transaction, kind, timeout };
                 *snapshot = Some(Snapshot { backend: backend.clone(), id, close: close.into() });
             }
-            None => answer.result = Err(unsupported()),
+            None => response.result = Err(unsupported()),
         },
         Err(BackendError::Shard(ShardError::Sql(error))) if error.statement == marker_index => {
-            answer.result = Err(unsupported());
+            response.result = Err(unsupported());
         }
         Ok(_) | Err(_) => {}
     }
-    answer
+    response
 }
 
 fn unsupported() -> BackendError {

@@ -440,7 +440,7 @@ impl Stream {
         self.stored.insert(1, "SELECT 1".to_owned());
     }
 
-    pub(super) fn lose(&mut self) {
+    pub(super) fn lose_transaction(&mut self) {
         self.transaction = TransactionState::Lost(String::new());
     }
 }
@@ -500,29 +500,33 @@ mod tests {
         // The whole text must be scanned to find that it has no statement.
         stream.store(1, format!("-- {long}")).unwrap();
         stream.store(2, format!("SELECT 1 -- {long}")).unwrap();
-        for (kind, first) in
+        for (kind, first_code) in
             [("execute", "SQL_NO_STATEMENT"), ("sequence", ""), ("describe", "SQL_NO_STATEMENT")]
         {
             let request = match kind {
                 "execute" => json!({ "type": kind, "stmt": { "sql_id": 1 } }),
                 _ => json!({ "type": kind, "sql_id": 1 }),
             };
-            let mut run = StreamExecutor::new(&backend, &mut stream, &holder);
+            let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
             let mut codes = Vec::new();
             for _ in 0..40 {
                 let request = serde_json::from_value(request.clone()).unwrap();
-                let answer = run.request(request).await;
-                codes.push(answer.err().map_or(String::new(), |error| error.code));
+                let result = executor.request(request).await;
+                codes.push(result.err().map_or(String::new(), |error| error.code));
             }
-            assert_eq!((codes[0].as_str(), codes[39].as_str()), (first, "SQLITE_TOOBIG"), "{kind}");
+            assert_eq!(
+                (codes[0].as_str(), codes[39].as_str()),
+                (first_code, "SQLITE_TOOBIG"),
+                "{kind}"
+            );
         }
         // The condition is false, so none of these steps runs.
         let never = json!({ "type": "not", "cond": { "type": "is_autocommit" } });
         let step = json!({ "condition": never, "stmt": { "sql_id": 2 } });
         let batch = |count: usize| serde_json::from_value(json!({ "steps": vec![&step; count] }));
-        let mut run = StreamExecutor::new(&backend, &mut stream, &holder);
-        assert_eq!(batch::run(&mut run, batch(20).unwrap()).await.unwrap().len(), 20);
-        let error = batch::run(&mut run, batch(20).unwrap()).await.unwrap_err();
+        let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+        assert_eq!(batch::run(&mut executor, batch(20).unwrap()).await.unwrap().len(), 20);
+        let error = batch::run(&mut executor, batch(20).unwrap()).await.unwrap_err();
         assert_eq!(error.code, "SQLITE_TOOBIG", "earlier references in the request also count");
     }
 
@@ -532,11 +536,11 @@ mod tests {
         for end in ["COMMIT", "ROLLBACK"] {
             let mut stream = stream();
             stream.begin_read_only();
-            let mut run = StreamExecutor::new(&backend, &mut stream, &holder);
-            run.response_bytes = RESPONSE_BYTES_MAX + 1;
-            let read = run.statement(Statement::new("SELECT 1")).await.unwrap_err();
+            let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+            executor.response_bytes = RESPONSE_BYTES_MAX + 1;
+            let read = executor.statement(Statement::new("SELECT 1")).await.unwrap_err();
             assert_eq!(read.code, "RESPONSE_TOO_LARGE");
-            run.statement(Statement::new(end)).await.unwrap();
+            executor.statement(Statement::new(end)).await.unwrap();
             assert!(stream.is_autocommit(), "{end}");
         }
     }
@@ -548,8 +552,9 @@ mod tests {
             let args = serde_json::json!([{ "type": "blob", "base64": base64 }]);
             serde_json::from_value(serde_json::json!({ "sql": sql, "args": args })).unwrap()
         };
-        let ten = "-".repeat(10_000_000);
-        let error = stream.statement(stmt(format!("SELECT 1 {ten}"), String::new())).unwrap_err();
+        let padding = "-".repeat(10_000_000);
+        let error =
+            stream.statement(stmt(format!("SELECT 1 {padding}"), String::new())).unwrap_err();
         assert!(error.code == "SQLITE_TOOBIG" && error.message.contains("10000017"), "{error:?}");
         let error = stream.statement(stmt("SELECT ?".to_owned(), "AAAA".repeat(3_000_000)));
         assert_eq!(error.unwrap_err().code, "SQLITE_TOOBIG");

@@ -372,8 +372,8 @@ fn is_expired(stream: &Stream, since: Instant, now: Instant) -> bool {
 /// At the limit, evicts the longest-idle stream, preferring streams outside a transaction and never
 /// one in a write transaction. The caller must drop the result after releasing the lock.
 fn evict_if_full(slots: &mut BTreeMap<u128, Slot>) -> Result<Option<Slot>, HranaRejection> {
-    let kept = slots.values().filter(|slot| matches!(slot, Slot::Idle { .. })).count();
-    if kept < STREAMS_MAX {
+    let idle_count = slots.values().filter(|slot| matches!(slot, Slot::Idle { .. })).count();
+    if idle_count < STREAMS_MAX {
         return Ok(None);
     }
     let idle = slots.iter().filter_map(|(id, slot)| match slot {
@@ -520,14 +520,16 @@ mod tests {
         let ids: Vec<u128> = streams.slots().keys().copied().collect();
         for baton in [&stored, &bare] {
             let bytes = BASE64.decode(baton).unwrap();
-            for at in 0..bytes.len() * 8 {
+            for bit in 0..bytes.len() * 8 {
                 let mut forged = bytes.clone();
-                forged[at / 8] ^= 1 << (at % 8);
+                forged[bit / 8] ^= 1 << (bit % 8);
                 match take(&streams, &BASE64.encode(forged)) {
-                    Err(rejection) => assert_eq!(rejection.error.code, "BATON_INVALID", "bit {at}"),
+                    Err(rejection) => {
+                        assert_eq!(rejection.error.code, "BATON_INVALID", "bit {bit}")
+                    }
                     // A forged baton that claims no stored SQL only yields a new stream.
                     Ok(mut lease) => {
-                        assert!(baton == &bare || at / 8 == 40, "bit {at}");
+                        assert!(baton == &bare || bit / 8 == 40, "bit {bit}");
                         assert!(!ids.contains(&lease.id) && !lease.stream().stores_sql());
                     }
                 }
@@ -552,10 +554,10 @@ mod tests {
         assert!(streams.sweep(Instant::now() + IDLE_TIMEOUT / 2));
         assert!(!streams.sweep(Instant::now() + IDLE_TIMEOUT));
         assert_eq!(code(take(&streams, &baton)), "STREAM_EXPIRED");
-        let mut inside = streams.open(stream()).unwrap();
-        inside.stream().begin_read_only();
-        inside.stream().foreign_keys = Some(false);
-        let baton = inside.keep(ME);
+        let mut in_txn = streams.open(stream()).unwrap();
+        in_txn.stream().begin_read_only();
+        in_txn.stream().foreign_keys = Some(false);
+        let baton = in_txn.keep(ME);
         assert!(!streams.sweep(Instant::now() + TRANSACTION_IDLE_TIMEOUT));
         let mut lease = take(&streams, &baton).unwrap();
         assert_eq!(orphaned_code(&mut lease), "STREAM_EXPIRED");
@@ -638,7 +640,7 @@ mod tests {
         let reads = reads.keep(ME);
         for baton in others {
             let mut lease = take(&streams, &baton).unwrap();
-            lease.stream().lose();
+            lease.stream().lose_transaction();
             lease.keep(ME);
         }
         assert_eq!(streams.slots().len(), STREAMS_MAX);
@@ -648,7 +650,7 @@ mod tests {
             "STREAM_EXPIRED",
             "a read-only transaction can be evicted"
         );
-        last.stream().lose();
+        last.stream().lose_transaction();
         last.keep(ME);
         assert_eq!(code(streams.open(stream())), "BUSY");
     }

@@ -75,18 +75,18 @@ mod tests {
     async fn slow_body_succeeds_and_stalled_body_times_out() {
         let max_wait = Duration::from_secs(1);
         let parts = |last: Duration| {
-            let part = move |at: u32| async move {
-                let pause = if at == 7 { last } else { max_wait / 4 };
+            let part = move |index: u32| async move {
+                let pause = if index == 7 { last } else { max_wait / 4 };
                 tokio::time::sleep(pause).await;
-                (at < 8).then(|| {
+                (index < 8).then(|| {
                     let part = Frame::data(Bytes::from_static(b"part"));
-                    (Ok::<_, Infallible>(part), at + 1)
+                    (Ok::<_, Infallible>(part), index + 1)
                 })
             };
             BodyReadTimeout::new(StreamBody::new(Box::pin(stream::unfold(0, part))), max_wait)
         };
-        let whole = parts(max_wait / 4).collect().await.unwrap();
-        assert_eq!(whole.to_bytes().len(), 32);
+        let collected = parts(max_wait / 4).collect().await.unwrap();
+        assert_eq!(collected.to_bytes().len(), 32);
         let error = parts(max_wait * 60).collect().await.unwrap_err();
         assert!(error.to_string().contains("timed out reading"), "{error}");
     }

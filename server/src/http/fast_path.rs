@@ -54,8 +54,8 @@ impl FastPath {
         let body: Bytes = body.to_bytes();
         // Authorize again if the configuration changed while the body was being read.
         let is_authorized = || {
-            let now = self.app.handle.configuration();
-            let same = now.as_ref().map(Arc::as_ptr) == config_before.as_ref().map(Arc::as_ptr);
+            let config = self.app.handle.configuration();
+            let same = config.as_ref().map(Arc::as_ptr) == config_before.as_ref().map(Arc::as_ptr);
             let need = access.required_role();
             same || auth::is_authorized_now(&self.app, self.peer, &parts.headers, need)
         };

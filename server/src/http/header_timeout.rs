@@ -97,34 +97,34 @@ mod tests {
 
     #[tokio::test]
     async fn header_timeout_does_not_apply_between_requests() {
-        let (near, mut far) = tokio::io::duplex(100);
+        let (server, mut client) = tokio::io::duplex(100);
         let (in_progress, max_wait) = (RequestInProgress::default(), Duration::from_millis(50));
-        let mut near = HeaderReadTimeout::new(near, in_progress.clone(), max_wait);
+        let mut server = HeaderReadTimeout::new(server, in_progress.clone(), max_wait);
         for _ in 0..3 {
-            far.write_all(b"head").await.unwrap();
-            near.read_exact(&mut [0; 4]).await.unwrap();
+            client.write_all(b"head").await.unwrap();
+            server.read_exact(&mut [0; 4]).await.unwrap();
             in_progress.store(true, Ordering::Relaxed);
             // A slow body.
             let body = async {
                 tokio::time::sleep(max_wait * 3).await;
-                far.write_all(b"body").await.unwrap();
+                client.write_all(b"body").await.unwrap();
             };
-            let (read, ()) = tokio::join!(near.read_u32(), body);
+            let (read, ()) = tokio::join!(server.read_u32(), body);
             read.unwrap();
             in_progress.store(false, Ordering::Relaxed);
-            let silent = tokio::time::timeout(max_wait * 4, near.read_u8()).await;
-            assert!(silent.is_err(), "an idle connection stays open");
+            let idle_read = tokio::time::timeout(max_wait * 4, server.read_u8()).await;
+            assert!(idle_read.is_err(), "an idle connection stays open");
         }
-        far.write_all(b"GE").await.unwrap();
-        near.read_exact(&mut [0; 2]).await.unwrap();
-        assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        client.write_all(b"GE").await.unwrap();
+        server.read_exact(&mut [0; 2]).await.unwrap();
+        assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
     async fn silent_new_connection_times_out() {
-        let (near, _far) = tokio::io::duplex(100);
-        let mut near =
-            HeaderReadTimeout::new(near, RequestInProgress::default(), Duration::from_millis(50));
-        assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let (server, _client) = tokio::io::duplex(100);
+        let mut server =
+            HeaderReadTimeout::new(server, RequestInProgress::default(), Duration::from_millis(50));
+        assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -29,14 +29,14 @@ pub(crate) struct LayoutFeed {
 impl LayoutFeed {
     /// Spawns a task that publishes layout changes until the node stops.
     pub(crate) fn spawn(handle: Handle) -> Self {
-        let (latest, newest) = watch::channel(None);
+        let (newest_tx, newest) = watch::channel(None);
         let (changes, _) = broadcast::channel(CHANGES_MAX);
-        let all = changes.clone();
+        let changes_tx = changes.clone();
         tokio::spawn(handle.follow_layout(move |layout| {
             let Some(update) = update(layout) else { return };
-            latest.send_replace(Some(Arc::clone(&update)));
+            newest_tx.send_replace(Some(Arc::clone(&update)));
             // It is fine if there are no subscribers.
-            let _ = all.send(update);
+            let _ = changes_tx.send(update);
         }));
         Self { newest, changes }
     }

@@ -96,7 +96,7 @@ pub(crate) type App = Arc<AppState>;
 /// The contents of an [`App`].
 pub(crate) struct AppState {
     pub(crate) handle: Handle,
-    pub(crate) access: Authenticator,
+    pub(crate) auth: Authenticator,
     pub(crate) hrana: Arc<HranaState>,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
@@ -142,7 +142,7 @@ impl AppState {
         database: Option<String>,
     ) -> io::Result<App> {
         Ok(Arc::new(Self {
-            access: Authenticator::new(admin)?,
+            auth: Authenticator::new(admin)?,
             hrana: Arc::new(HranaState::new(database)?),
             warnings,
             rules,

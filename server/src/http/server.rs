@@ -46,34 +46,34 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Time allowed for in-flight requests after the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves a node's HTTP API until `ended` is set, then drains in-flight requests for up to two
+/// Serves a node's HTTP API until `stop_rx` is set, then drains in-flight requests for up to two
 /// seconds.
 pub(crate) async fn serve(
-    listening: BoundListener,
+    listener: BoundListener,
     app: App,
     tls: Option<TlsAcceptor>,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
 ) {
     let router = TowerToHyperService::new(router(app.clone()));
     let service = move |peer| FastPath { app: app.clone(), router: router.clone(), peer };
-    serve_with(listening, service, tls, ended, SHUTDOWN_TIMEOUT).await;
+    serve_with(listener, service, tls, stop_rx, SHUTDOWN_TIMEOUT).await;
 }
 
-/// Serves until `ended` is set, then drains in-flight requests for up to `grace`. `service` creates
+/// Serves until `stop_rx` is set, then drains in-flight requests for up to `grace`. `service` creates
 /// the service for each connection.
 pub(crate) async fn serve_with<S>(
-    listening: BoundListener,
+    listener: BoundListener,
     service: impl Fn(Peer) -> S + Clone + Send + Sync + 'static,
     tls: Option<TlsAcceptor>,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
     grace: Duration,
 ) where
     S: HttpService + Send + 'static,
     S::Future: Send,
 {
     let handler = ConnectionHandler { service, tls, grace, last_warning: Arc::default() };
-    let connection = |stream, from| handler.clone().connection(stream, from, ended.clone());
-    listening.serve_each(CONNECTIONS_MAX, grace, ended.clone(), connection).await;
+    let connection = |stream, from| handler.clone().connection(stream, from, stop_rx.clone());
+    listener.serve_each(CONNECTIONS_MAX, grace, stop_rx.clone(), connection).await;
 }
 
 /// Alias for the service type of one connection.
@@ -103,16 +103,16 @@ impl<F> ConnectionHandler<F> {
         self,
         stream: TcpStream,
         from: SocketAddr,
-        mut ended: watch::Receiver<bool>,
+        mut stop_rx: watch::Receiver<bool>,
     ) where
         F: Fn(Peer) -> S,
     {
         let peer = Peer::new(from, stream.local_addr().ok());
         let (service, grace) = ((self.service)(peer), self.grace);
         let Some(tls) = &self.tls else {
-            let served =
-                http(with_write_timeout(stream, WRITE_TIMEOUT), service, ended, grace).await;
-            if served.is_err_and(|error| error.is_parse()) {
+            let result =
+                http(with_write_timeout(stream, WRITE_TIMEOUT), service, stop_rx, grace).await;
+            if result.is_err_and(|error| error.is_parse()) {
                 self.warn_throttled(
                     from,
                     "received non-HTTP data on the HTTP port; to enable TLS, pass --tls-cert and \
@@ -121,14 +121,14 @@ impl<F> ConnectionHandler<F> {
             }
             return;
         };
-        let secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(tls, stream, from));
-        let secured = tokio::select! {
-            secured = secured => secured,
-            _ = ended.wait_for(|e| *e) => return,
+        let tls_stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(tls, stream, from));
+        let tls_stream = tokio::select! {
+            tls_stream = tls_stream => tls_stream,
+            _ = stop_rx.wait_for(|e| *e) => return,
         };
         // A client that stalls during the handshake is disconnected.
-        if let Ok(Some(stream)) = secured {
-            let _ = http(stream, service, ended, grace).await;
+        if let Ok(Some(stream)) = tls_stream {
+            let _ = http(stream, service, stop_rx, grace).await;
         }
     }
 
@@ -185,7 +185,7 @@ async fn reject_plain_http(mut stream: TcpStream) {
 async fn http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     service: impl HttpService,
-    mut ended: watch::Receiver<bool>,
+    mut stop_rx: watch::Receiver<bool>,
     grace: Duration,
 ) -> hyper::Result<()> {
     let mut builder = http1::Builder::new();
@@ -207,8 +207,8 @@ async fn http(
     let mut connection = std::pin::pin!(connection);
     // An error, such as a disconnect or oversized headers, affects only this connection.
     tokio::select! {
-        served = connection.as_mut() => return served,
-        _ = ended.wait_for(|e| *e) => connection.as_mut().graceful_shutdown(),
+        result = connection.as_mut() => return result,
+        _ = stop_rx.wait_for(|e| *e) => connection.as_mut().graceful_shutdown(),
     }
     let _ = tokio::time::timeout(grace, connection).await;
     Ok(())

@@ -124,11 +124,11 @@ impl Tls {
     /// A renewal writes the two files in turn. A reload in between fails, and the second write
     /// triggers another.
     fn reload_if_changed(&self, seen: [FileStamp; 2], forced: bool) -> [FileStamp; 2] {
-        let now = self.stamps();
-        if forced || now != seen {
+        let latest = self.stamps();
+        if forced || latest != seen {
             self.reload();
         }
-        now
+        latest
     }
 
     fn stamps(&self) -> [FileStamp; 2] {
@@ -141,12 +141,12 @@ impl Tls {
     fn reload(&self) {
         let certificate = self.files.certificate.display();
         match self.files.read(&self.provider) {
-            Ok(read) => {
+            Ok(loaded) => {
                 let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
-                if current.cert != read.cert {
+                if current.cert != loaded.cert {
                     info!(%certificate, "TLS certificate reloaded");
                 }
-                *current = Arc::new(read);
+                *current = Arc::new(loaded);
             }
             Err(problem) => {
                 warn!(error = %problem, "TLS reload failed; keeping the previous certificate");

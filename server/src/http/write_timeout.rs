@@ -35,18 +35,18 @@ mod tests {
     #[tokio::test]
     async fn slow_reader_succeeds_and_stalled_reader_times_out() {
         let max_wait = Duration::from_secs(1);
-        let (near, mut far) = tokio::io::duplex(10);
-        let mut near = with_write_timeout(near, max_wait);
+        let (server, mut client) = tokio::io::duplex(10);
+        let mut server = with_write_timeout(server, max_wait);
         let reading = tokio::spawn(async move {
             for _ in 0..8 {
                 tokio::time::sleep(max_wait / 4).await;
-                far.read_exact(&mut [0; 10]).await.unwrap();
+                client.read_exact(&mut [0; 10]).await.unwrap();
             }
-            far
+            client
         });
-        near.write_all(&[7; 80]).await.unwrap();
-        let _far = reading.await.unwrap();
-        let error = near.write_all(&[7; 80]).await.unwrap_err();
+        server.write_all(&[7; 80]).await.unwrap();
+        let _client = reading.await.unwrap();
+        let error = server.write_all(&[7; 80]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }

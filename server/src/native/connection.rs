@@ -75,7 +75,7 @@ pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite,
     peer: Peer,
     layouts: LayoutReceiver,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
 ) -> Result<(), ConnectionError> {
     let (reader, writer) = tokio::io::split(stream);
     let (reader, mut writer) = (std::pin::pin!(reader), std::pin::pin!(writer));
@@ -104,7 +104,7 @@ pub(super) async fn serve(
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
     wire::frame(&client::greeting(status.node), &mut connection.out);
     let _client_guard = app.client_metrics.track_connection();
-    connection.run(incoming, writer, ended).await
+    connection.run(incoming, writer, stop_rx).await
 }
 
 async fn refuse(
@@ -165,7 +165,7 @@ impl ClientConnection {
         mut self,
         mut incoming: MessageReader<R, ToServer>,
         mut writer: impl AsyncWrite + Unpin,
-        mut ended: watch::Receiver<bool>,
+        mut stop_rx: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
         let mut in_flight = FuturesUnordered::new();
         let mut check = tokio::time::interval(CHECK_INTERVAL);
@@ -201,8 +201,8 @@ impl ClientConnection {
                         self.last_write = Instant::now();
                     }
                 }
-                Some((id, answer)) = in_flight.next(), if !in_flight.is_empty() => {
-                    let Ok(SqlResponse { reply, shard }) = answer else { return Ok(()) };
+                Some((id, result)) = in_flight.next(), if !in_flight.is_empty() => {
+                    let Ok(SqlResponse { reply, shard }) = result else { return Ok(()) };
                     if let Some(message) = self.service.on_reply(id, reply, shard) {
                         if self.out.is_empty() && !self.needs_flush {
                             self.last_write = Instant::now();
@@ -235,7 +235,7 @@ impl ClientConnection {
                         return Ok(());
                     }
                 }
-                () = wait_for_shutdown(&mut ended), if close_deadline.is_none() => {
+                () = wait_for_shutdown(&mut stop_rx), if close_deadline.is_none() => {
                     close_deadline = Some(Instant::now() + DRAIN_TIMEOUT);
                 }
                 () = tokio::time::sleep_until(close_deadline.unwrap_or(self.last_read)), if close_deadline.is_some() => {
@@ -282,9 +282,9 @@ impl ClientConnection {
         if has_unsent && self.last_write.elapsed() >= WRITE_TIMEOUT {
             return Err(ConnectionError::SlowClient);
         }
-        let more = std::mem::replace(&mut self.partial_bytes, partial_bytes) != partial_bytes
+        let progressed = std::mem::replace(&mut self.partial_bytes, partial_bytes) != partial_bytes
             && partial_bytes > 0;
-        if more || !self.accepts_requests() {
+        if progressed || !self.accepts_requests() {
             self.last_read = Instant::now();
         }
         if self.last_read.elapsed() >= IDLE_TIMEOUT {
@@ -307,6 +307,6 @@ impl ClientConnection {
     }
 }
 
-async fn wait_for_shutdown(ended: &mut watch::Receiver<bool>) {
-    let _ = ended.wait_for(|ended| *ended).await;
+async fn wait_for_shutdown(stop_rx: &mut watch::Receiver<bool>) {
+    let _ = stop_rx.wait_for(|stop_rx| *stop_rx).await;
 }

@@ -25,19 +25,18 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for in-flight responses after the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves clients until `ended` is set, then drains in-flight requests for up to one second.
+/// Serves clients until `stop_rx` is set, then drains in-flight requests for up to one second.
 pub(crate) async fn serve(
-    listening: BoundListener,
+    listener: BoundListener,
     app: App,
     tls: Option<TlsAcceptor>,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
 ) {
-    let layouts =
-        layouts::spawn_publisher(app.handle.clone(), listening.address.ip().is_loopback());
+    let layouts = layouts::spawn_publisher(app.handle.clone(), listener.address.ip().is_loopback());
     let connection = |stream, from| {
-        client(app.clone(), stream, from, tls.clone(), layouts.clone(), ended.clone())
+        client(app.clone(), stream, from, tls.clone(), layouts.clone(), stop_rx.clone())
     };
-    listening.serve_each(CLIENTS_MAX, DRAIN_TIMEOUT, ended.clone(), connection).await;
+    listener.serve_each(CLIENTS_MAX, DRAIN_TIMEOUT, stop_rx.clone(), connection).await;
 }
 
 async fn client(
@@ -46,18 +45,18 @@ async fn client(
     from: SocketAddr,
     tls: Option<TlsAcceptor>,
     layouts: layouts::LayoutReceiver,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
 ) {
     let peer = Peer::new(from, stream.local_addr().ok());
-    let served = match tls {
-        None => connection::serve(app, stream, peer, layouts, ended).await,
+    let result = match tls {
+        None => connection::serve(app, stream, peer, layouts, stop_rx).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&tls, stream)).await {
-            Ok(Ok(stream)) => connection::serve(app, stream, peer, layouts, ended).await,
+            Ok(Ok(stream)) => connection::serve(app, stream, peer, layouts, stop_rx).await,
             Ok(Err(error)) => Err(ConnectionError::Tls(error.to_string())),
             Err(_) => Err(ConnectionError::HandshakeTimeout),
         },
     };
-    if let Err(reason) = served {
+    if let Err(reason) = result {
         tracing::debug!(client = %from, %reason, "client connection closed");
     }
 }

@@ -60,20 +60,20 @@ impl ProxyCaller {
     /// Runs a request within its timeout. A write is applied exactly once, even if it has to be
     /// resent.
     pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
-        let writes = !matches!(request.kind, SqlKind::Read(_));
-        let steps = matches!(request.kind, SqlKind::Step(_));
+        let is_write = !matches!(request.kind, SqlKind::Read(_));
+        let is_step = matches!(request.kind, SqlKind::Step(_));
         let (result, shard) = match self.run(request).await {
             Ok(ClientResponse { transaction: Some(transaction), shard, .. }) => {
                 (Ok(Reply::Began { transaction }), shard)
             }
-            Ok(ClientResponse { rows, shard, .. }) if steps => {
+            Ok(ClientResponse { rows, shard, .. }) if is_step => {
                 (Ok(Reply::Stepped { rows, error: None }), shard)
             }
             Ok(ClientResponse { position, shard, rows, .. }) => {
                 (Ok(Reply::Done { at: position, rows }), shard)
             }
-            Err(error) => match self.to_backend_error(error, writes) {
-                BackendError::Shard(ShardError::Sql(error)) if steps => {
+            Err(error) => match self.to_backend_error(error, is_write) {
+                BackendError::Shard(ShardError::Sql(error)) if is_step => {
                     (Ok(Reply::Stepped { rows: Vec::new(), error: Some(error) }), None)
                 }
                 backend_error => (Err(backend_error), None),
@@ -89,8 +89,8 @@ impl ProxyCaller {
             client_kind(kind, self.proxy.pool.default_consistency()).map_err(Error::Shard)?;
         let client = self.client(deadline).await?.database(&database);
         let client = shard.map_or(client.clone(), |shard| client.shard(&shard));
-        let left = deadline.saturating_duration_since(Instant::now());
-        client.timeout(left).run(transaction.statements, kind).await
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        client.timeout(remaining).run(transaction.statements, kind).await
     }
 
     /// Returns the cluster client for this token. It may not be connected yet.
@@ -103,16 +103,16 @@ impl ProxyCaller {
                 Ok(Err(error)) => last_error = error.to_string(),
                 Err(_) => return Err(Error::TimedOut { last_error }),
             }
-            let again = Instant::now() + RESOLVE_RETRY_DELAY;
-            if again >= deadline {
+            let retry_at = Instant::now() + RESOLVE_RETRY_DELAY;
+            if retry_at >= deadline {
                 tokio::time::sleep_until(deadline).await;
                 return Err(Error::TimedOut { last_error });
             }
-            tokio::time::sleep_until(again).await;
+            tokio::time::sleep_until(retry_at).await;
         }
     }
 
-    fn to_backend_error(&self, error: Error, writes: bool) -> BackendError {
+    fn to_backend_error(&self, error: Error, is_write: bool) -> BackendError {
         match error {
             Error::Sql(error) => ShardError::Sql(error).into(),
             Error::Shard(error) => error.into(),
@@ -134,7 +134,7 @@ impl ProxyCaller {
                 ))
             }
             Error::PermissionDenied(reason) => BackendError::PermissionDenied(reason),
-            Error::Closed | Error::Column(_) | Error::NotOneRow(_) if writes => {
+            Error::Closed | Error::Column(_) | Error::NotOneRow(_) if is_write => {
                 BackendError::OutcomeUnknown(error.to_string())
             }
             Error::Closed | Error::Column(_) | Error::NotOneRow(_) => {
@@ -171,9 +171,9 @@ impl ProxyCaller {
             Err(error) => return Err(to_rejection(&self.to_backend_error(error, false))),
         };
         let mut view = client.watch();
-        let known =
+        let decided =
             |view: &ClusterView| view.rejection_reason.is_some() || view.layout.cluster.is_some();
-        if let Ok(Ok(view)) = timeout_at(deadline, view.wait_for(known)).await {
+        if let Ok(Ok(view)) = timeout_at(deadline, view.wait_for(decided)).await {
             return match &view.rejection_reason {
                 Some(reason) => Err(to_rejection(&BackendError::Unauthenticated(reason.clone()))),
                 None => Ok(Arc::clone(&view.layout)),
@@ -303,8 +303,8 @@ mod tests {
         assert!(matches!(error, BackendError::PermissionDenied(_)));
         let error = anonymous.to_backend_error(denied(), true);
         assert!(matches!(error, BackendError::Unauthenticated(_)));
-        let late = || Error::TimedOut { last_error: "no server is reachable".to_owned() };
-        let message = named.to_backend_error(late(), true).to_string();
+        let timed_out = || Error::TimedOut { last_error: "no server is reachable".to_owned() };
+        let message = named.to_backend_error(timed_out(), true).to_string();
         assert!(message.contains("a.invalid:7, 127.0.0.1:1"), "{message}");
         let unknown = Error::OutcomeUnknown { last_error: "no server has answered".to_owned() };
         assert!(matches!(named.to_backend_error(unknown, true), BackendError::OutcomeUnknown(_)));
@@ -326,9 +326,12 @@ mod tests {
             timeout: Duration::from_millis(300),
         };
         let began = Instant::now();
-        let answer = caller(Some("token")).sql(request).await;
-        let took = began.elapsed();
-        assert!(matches!(answer.result, Err(BackendError::TimedOut(_))), "{:?}", answer.result);
-        assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(3), "{took:?}");
+        let response = caller(Some("token")).sql(request).await;
+        let elapsed = began.elapsed();
+        assert!(matches!(response.result, Err(BackendError::TimedOut(_))), "{:?}", response.result);
+        assert!(
+            elapsed >= Duration::from_millis(300) && elapsed < Duration::from_secs(3),
+            "{elapsed:?}"
+        );
     }
 }

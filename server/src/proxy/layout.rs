@@ -84,7 +84,7 @@ struct EventSubscriber {
     /// Keeps the cluster client alive.
     _client: Client,
     view: watch::Receiver<ClusterView>,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
     /// The layout last sent.
     last_sent: Option<Arc<Layout>>,
     /// Releases the subscriber slot on drop.
@@ -105,9 +105,9 @@ pub(super) async fn events(
         Ok(client) => client,
         Err(rejection) => return rejection.into_response(),
     };
-    let (view, ended) = (client.watch(), proxy.ended.clone());
+    let (view, stop_rx) = (client.watch(), proxy.stop_rx.clone());
     let subscriber =
-        EventSubscriber { _client: client, view, ended, last_sent: None, _permit: permit };
+        EventSubscriber { _client: client, view, stop_rx, last_sent: None, _permit: permit };
     let events = stream::unfold(subscriber, |mut subscriber| async move {
         let layout = subscriber.next().await?;
         // Serializing a view cannot fail.
@@ -129,7 +129,7 @@ impl EventSubscriber {
                 let view = view.ok()?;
                 view.rejection_reason.is_none().then(|| Arc::clone(&view.layout))?
             }
-            _ = self.ended.wait_for(|ended| *ended) => return None,
+            _ = self.stop_rx.wait_for(|stop_rx| *stop_rx) => return None,
         };
         self.last_sent = Some(Arc::clone(&layout));
         Some(layout)

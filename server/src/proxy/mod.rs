@@ -55,16 +55,16 @@ pub(crate) struct ProxyState {
     /// Random ID that identifies this process in batons.
     id: NodeId,
     subscriber_slots: Arc<Semaphore>,
-    ended: watch::Receiver<bool>,
+    stop_rx: watch::Receiver<bool>,
 }
 
 impl ProxyState {
     /// Creates a proxy for the cluster in `options`, whose token is used for requests without one.
-    /// `database` is the default for libSQL drivers. Event streams close once `ended` is set.
+    /// `database` is the default for libSQL drivers. Event streams close once `stop_rx` is set.
     pub(crate) fn new(
         mut options: Options,
         database: Option<String>,
-        ended: watch::Receiver<bool>,
+        stop_rx: watch::Receiver<bool>,
     ) -> io::Result<Proxy> {
         let default_token = options.token.take().map(Into::into);
 
@@ -74,7 +74,7 @@ impl ProxyState {
             hrana: Arc::new(HranaState::new(database)?),
             id: NodeId(u128::from_le_bytes(random_bytes()?)),
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
-            ended,
+            stop_rx,
         }))
     }
 
@@ -145,11 +145,11 @@ impl ProxyState {
 }
 
 /// Serves until shutdown, then drains in-flight requests for up to [`DRAIN_TIMEOUT`].
-pub(crate) async fn serve(listening: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
-    let (routes, ended) = (routes(proxy.clone()), proxy.ended.clone());
+pub(crate) async fn serve(listener: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
+    let (routes, stop_rx) = (routes(proxy.clone()), proxy.stop_rx.clone());
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
     let service = service_fn(move |request| dispatch(proxy.clone(), routes.clone(), request));
-    serve_with(listening, move |_| service.clone(), tls, ended, DRAIN_TIMEOUT).await;
+    serve_with(listener, move |_| service.clone(), tls, stop_rx, DRAIN_TIMEOUT).await;
     sweeping.abort();
 }
 
@@ -169,26 +169,26 @@ mod tests {
     #[test]
     fn proxy_token_is_used_only_for_requests_without_one() {
         let (without_default, with_default) = (proxy(None), proxy(Some("default")));
-        let of = |token| Ok(TokenKey::of(token));
+        let key_for = |token| Ok(TokenKey::of(token));
         for proxy in [&without_default, &with_default] {
-            let mine = [("authorization", "Bearer mine")];
-            assert_eq!(token_key(proxy, &mine), of(Some("mine")));
-            let page = [mine[0], ("origin", "http://localhost")];
-            assert_eq!(token_key(proxy, &page), of(Some("mine")));
+            let with_token = [("authorization", "Bearer mine")];
+            assert_eq!(token_key(proxy, &with_token), key_for(Some("mine")));
+            let page = [with_token[0], ("origin", "http://localhost")];
+            assert_eq!(token_key(proxy, &page), key_for(Some("mine")));
             for wrong in ["Basic YTpi", "Bearer a b c", "Digest x"] {
-                let is = token_key(proxy, &[("authorization", wrong)]);
+                let actual = token_key(proxy, &[("authorization", wrong)]);
                 // The token's format is left for the cluster to validate.
                 let expected = match wrong {
-                    "Bearer a b c" => of(Some("a b c")),
+                    "Bearer a b c" => key_for(Some("a b c")),
                     _ => Err(StatusCode::UNAUTHORIZED),
                 };
-                assert_eq!(is, expected, "{wrong}");
+                assert_eq!(actual, expected, "{wrong}");
             }
         }
         // Drivers without a token send a bare `Bearer`.
         for nothing in [&[][..], &[("authorization", "Bearer")]] {
-            assert_eq!(token_key(&without_default, nothing), of(None));
-            assert_eq!(token_key(&with_default, nothing), of(Some("default")));
+            assert_eq!(token_key(&without_default, nothing), key_for(None));
+            assert_eq!(token_key(&with_default, nothing), key_for(Some("default")));
         }
     }
 
@@ -205,8 +205,8 @@ mod tests {
         for proxy in [proxy(Some("default")), proxy(None)] {
             let name = ("host", "evil.example:8081");
             assert_eq!(token_key(&proxy, &[name]), Err(StatusCode::UNAUTHORIZED));
-            let mine = [name, ("authorization", "Bearer mine")];
-            assert_eq!(token_key(&proxy, &mine), Ok(TokenKey::of(Some("mine"))));
+            let with_token = [name, ("authorization", "Bearer mine")];
+            assert_eq!(token_key(&proxy, &with_token), Ok(TokenKey::of(Some("mine"))));
             assert!(token_key(&proxy, &[("host", "localhost:8081")]).is_ok());
         }
     }

@@ -51,9 +51,9 @@ pub(super) struct ClientPool {
 struct Slot {
     /// Initialized on first use, which resolves the host names.
     client: Arc<OnceCell<Client>>,
-    used: Instant,
+    last_used: Instant,
     /// When the cluster's rejection was first observed.
-    refused: Option<Instant>,
+    rejected_at: Option<Instant>,
 }
 
 impl ClientPool {
@@ -91,11 +91,11 @@ impl ClientPool {
             known_layout: self.remember_layout(),
             ..self.options.clone()
         };
-        let begin = || Client::connect_lazy(options, "", None);
+        let connect = || Client::connect_lazy(options, "", None);
         // Spawn, so that a slow DNS lookup survives a cancelled request and the next one can use
         // its result.
-        let begun = tokio::spawn(async move { cell.get_or_try_init(begin).await.cloned() });
-        begun.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        let task = tokio::spawn(async move { cell.get_or_try_init(connect).await.cloned() });
+        task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
     /// Returns the client for a token if it already exists.
@@ -108,16 +108,17 @@ impl ClientPool {
         if let Some(slot) = slots.get_mut(&key)
             && !slot.rejection_expired(now)
         {
-            slot.used = now;
+            slot.last_used = now;
             return Arc::clone(&slot.client);
         }
         let mut evicted = slots.remove(&key);
         if slots.len() >= CLIENTS_MAX {
-            let first = slots.iter().min_by_key(|(_, slot)| (slot.is_authenticated(), slot.used));
-            let first = first.map(|(key, _)| *key);
-            evicted = first.and_then(|first| slots.remove(&first));
+            let victim =
+                slots.iter().min_by_key(|(_, slot)| (slot.is_authenticated(), slot.last_used));
+            let victim = victim.map(|(key, _)| *key);
+            evicted = victim.and_then(|victim| slots.remove(&victim));
         }
-        let slot = Slot { client: Arc::default(), used: now, refused: None };
+        let slot = Slot { client: Arc::default(), last_used: now, rejected_at: None };
         let cell = Arc::clone(&slot.client);
         slots.insert(key, slot);
         drop(slots);
@@ -141,7 +142,7 @@ impl ClientPool {
     /// Drops idle clients.
     fn sweep(&self, now: Instant) {
         self.remember_layout();
-        let idle = |slot: &Slot| now.saturating_duration_since(slot.used) >= IDLE_TIMEOUT;
+        let idle = |slot: &Slot| now.saturating_duration_since(slot.last_used) >= IDLE_TIMEOUT;
         let evicted: Vec<(TokenKey, Slot)> =
             self.slots().extract_if(.., |_, slot| idle(slot)).collect();
         drop(evicted);
@@ -158,7 +159,7 @@ impl Slot {
         if !self.client.get().is_some_and(refused) {
             return false;
         }
-        let since = *self.refused.get_or_insert(now);
+        let since = *self.rejected_at.get_or_insert(now);
         now.saturating_duration_since(since) >= REJECTION_TTL
     }
 

@@ -134,10 +134,10 @@ impl Cluster {
         let memberships = [membership.clone(), membership.clone()];
         history.committed.insert(Index(1), Committed { entry, leader_term: Term(1), memberships });
         let host = |node: NodeId| {
-            let place = self.world.voters.iter().position(|voter| NodeId(*voter) == node);
-            let disk = place.map_or_else(
+            let position = self.world.voters.iter().position(|voter| NodeId(*voter) == node);
+            let disk = position.map_or_else(
                 || Recovered::fresh(node),
-                |place| initial_disk(node, membership.clone(), self.world.disks.get(place)),
+                |position| initial_disk(node, membership.clone(), self.world.disks.get(position)),
             );
             (node, Arc::new(self.start(node, disk)))
         };
@@ -181,28 +181,28 @@ impl Cluster {
     }
 
     fn node_steps(&self, state: &State, node: NodeId, host: &Host, steps: &mut Vec<Transition>) {
-        let (raft, left) = (&host.raft, state.budget);
+        let (raft, budget) = (&host.raft, state.budget);
         if !host.writes.is_empty() {
             steps.push(Transition::Sync(node));
         }
-        if left.crashes > 0 {
+        if budget.crashes > 0 {
             steps.extend((0..=host.unsynced()).map(|survive| Transition::Crash(node, survive)));
         }
         if !raft.is_leader() {
-            if left.timeouts > 0 && raft.term().0 < self.world.terms_max {
+            if budget.timeouts > 0 && raft.term().0 < self.world.terms_max {
                 steps.push(Transition::Timeout(node));
             }
             return;
         }
         let enabled = [
-            (left.heartbeats > 0, Transition::Heartbeat(node)),
-            (left.quorum_timeouts > 0, Transition::QuorumTimeout(node)),
+            (budget.heartbeats > 0, Transition::Heartbeat(node)),
+            (budget.quorum_timeouts > 0, Transition::QuorumTimeout(node)),
             (raft.is_transferring(), Transition::TransferTimeout(node)),
-            (left.proposals > 0, Transition::Propose(node)),
-            (left.changes > 0, Transition::Change(node)),
+            (budget.proposals > 0, Transition::Propose(node)),
+            (budget.changes > 0, Transition::Change(node)),
         ];
         steps.extend(enabled.into_iter().filter_map(|(enabled, step)| enabled.then_some(step)));
-        if left.transfers > 0 {
+        if budget.transfers > 0 {
             let others = state.hosts.iter().filter(|(other, _)| *other != node);
             steps.extend(others.map(|(other, _)| Transition::Transfer(node, *other)));
         }
@@ -210,20 +210,20 @@ impl Cluster {
 
     /// Deducts a transition from the budget.
     fn charge_budget(state: &mut State, step: &Transition) {
-        let left = &mut state.budget;
-        let used = match step {
-            Transition::Timeout(_) => &mut left.timeouts,
-            Transition::Heartbeat(_) => &mut left.heartbeats,
-            Transition::QuorumTimeout(_) => &mut left.quorum_timeouts,
-            Transition::Propose(_) => &mut left.proposals,
-            Transition::Change(_) => &mut left.changes,
-            Transition::Transfer(..) => &mut left.transfers,
-            Transition::Crash(..) => &mut left.crashes,
+        let budget = &mut state.budget;
+        let remaining = match step {
+            Transition::Timeout(_) => &mut budget.timeouts,
+            Transition::Heartbeat(_) => &mut budget.heartbeats,
+            Transition::QuorumTimeout(_) => &mut budget.quorum_timeouts,
+            Transition::Propose(_) => &mut budget.proposals,
+            Transition::Change(_) => &mut budget.changes,
+            Transition::Transfer(..) => &mut budget.transfers,
+            Transition::Crash(..) => &mut budget.crashes,
             Transition::Deliver { .. } | Transition::Sync(_) | Transition::TransferTimeout(_) => {
                 return;
             }
         };
-        *used = used.saturating_sub(1);
+        *remaining = remaining.saturating_sub(1);
     }
 
     /// Applies a transition. Returns whether the state changed.
@@ -370,8 +370,8 @@ impl Model for Cluster {
         }
         let mut next = state.clone();
         Self::charge_budget(&mut next, &step);
-        let taken = catch_unwind(AssertUnwindSafe(|| self.apply_transition(&mut next, &step)));
-        let violation = match taken {
+        let result = catch_unwind(AssertUnwindSafe(|| self.apply_transition(&mut next, &step)));
+        let violation = match result {
             Ok(Ok(false)) => return None,
             Ok(Ok(true)) => check_state(&next, step.node()),
             Ok(Err(violation)) => Some(violation),

@@ -155,14 +155,14 @@ fn entries(host: &Host) -> impl Iterator<Item = &Entry> {
 }
 
 /// Checks log matching between the changed node and every other node. No other pair has changed.
-fn log_matching(state: &State, one: NodeId) -> Option<Violation> {
-    let host = state.host(one);
-    let mut others = state.hosts.iter().filter(|(other, _)| *other != one);
+fn log_matching(state: &State, node: NodeId) -> Option<Violation> {
+    let host = state.host(node);
+    let mut others = state.hosts.iter().filter(|(other, _)| *other != node);
     others.find_map(|(other, peer)| {
         let in_memory = find_mismatch(entries(host), entries(peer));
         let on_disk = find_mismatch(host.durable().entries.iter(), peer.durable().entries.iter());
         let index = in_memory.or(on_disk)?;
-        let detail = format!("{one:?} and {other:?} differ at or before {index}");
+        let detail = format!("{node:?} and {other:?} differ at or before {index}");
         Some(Invariant::LogMatching.violated(detail))
     })
 }
@@ -183,9 +183,9 @@ fn leader_completeness(state: &State) -> Option<Violation> {
     let leaders = state.hosts.iter().filter(|(_, host)| host.raft.is_leader());
     for (leader, host) in leaders {
         let term = host.raft.term();
-        let due =
+        let required =
             state.history.committed.values().filter(|committed| committed.leader_term <= term);
-        for committed in due {
+        for committed in required {
             let index = committed.entry.index;
             if host.raft.entry(index) != Some(&committed.entry) {
                 let detail = format!("{leader:?} leads term {term} without {:?}", committed.entry);

@@ -74,7 +74,7 @@ impl Mutants {
     fn print_result(&self, name: &str, world: &World, outcome: &SearchReport) {
         let seconds = outcome.elapsed.as_secs_f64();
         let (invariant, steps) = match &outcome.violation {
-            Some((broken, steps)) => (broken.invariant.name(), steps.len()),
+            Some((violation, steps)) => (violation.invariant.name(), steps.len()),
             None => ("NOT FOUND", 0),
         };
         let unique = outcome.unique;

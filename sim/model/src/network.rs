@@ -42,9 +42,9 @@ impl Network {
     /// Adds a message. Returns `false` if it was already present.
     pub fn send(&mut self, envelope: &Envelope) -> bool {
         let key = digest(envelope);
-        let place = self.envelopes.binary_search_by_key(&key, |(digest, _)| *digest);
-        let Err(place) = place else { return false };
-        Arc::make_mut(&mut self.envelopes).insert(place, (key, Arc::new(envelope.clone())));
+        let position = self.envelopes.binary_search_by_key(&key, |(digest, _)| *digest);
+        let Err(position) = position else { return false };
+        Arc::make_mut(&mut self.envelopes).insert(position, (key, Arc::new(envelope.clone())));
         true
     }
 
@@ -90,16 +90,16 @@ impl Network {
 ///   role. It never campaigns in a persisted term again.
 pub fn is_obsolete(message: &Message, host: &Host) -> bool {
     let term = host.durable().hard_state.term;
-    let open = |roles: &[Role]| {
+    let may_count = |roles: &[Role]| {
         message.term > term
             || (message.term == term
                 && (host.raft.term() < term || roles.contains(&host.raft.role())))
     };
     match &message.body {
         Body::PreVoteReply { next, .. } => message.term <= term && *next <= term,
-        Body::VoteReply { .. } => !open(&[Role::Candidate]),
+        Body::VoteReply { .. } => !may_count(&[Role::Candidate]),
         Body::Appended { .. } | Body::AppendRefused { .. } | Body::HeartbeatReply { .. } => {
-            !open(&[Role::Candidate, Role::Leader])
+            !may_count(&[Role::Candidate, Role::Leader])
         }
         Body::TimeoutNow => message.term < term,
         _ => false,

@@ -22,7 +22,7 @@ pub(crate) fn intersect(one: &Membership, other: &Membership) -> bool {
     voters.extend(other.voters());
     let voters: Vec<NodeId> = voters.into_iter().collect();
     (0_u32..1 << voters.len()).all(|subset| {
-        let chosen = voters.iter().enumerate().filter(|(place, _)| subset >> place & 1 == 1);
+        let chosen = voters.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1);
         let chosen: BTreeSet<NodeId> = chosen.map(|(_, voter)| *voter).collect();
         !is_quorum(one, |node| chosen.contains(&node))
             || !is_quorum(other, |node| !chosen.contains(&node))
@@ -35,7 +35,7 @@ mod tests {
 
     use super::*;
 
-    fn of(voters: &[u128]) -> Membership {
+    fn membership_of(voters: &[u128]) -> Membership {
         let voters: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
         let tie_breaker = voters.first().copied();
         let incoming = VoterSet { voters, tie_breaker };
@@ -45,16 +45,16 @@ mod tests {
 
     #[test]
     fn half_is_a_quorum_only_with_the_tie_breaker() {
-        let two = of(&[1, 2]);
+        let two = membership_of(&[1, 2]);
         assert!(is_quorum(&two, |node| node == NodeId(1)));
         assert!(!is_quorum(&two, |node| node == NodeId(2)));
-        assert!(!is_quorum(&of(&[1, 2, 3]), |node| node == NodeId(1)));
-        assert!(!is_quorum(&of(&[]), |_| true));
+        assert!(!is_quorum(&membership_of(&[1, 2, 3]), |node| node == NodeId(1)));
+        assert!(!is_quorum(&membership_of(&[]), |_| true));
     }
 
     #[test]
     fn adding_a_voter_is_safe_only_with_joint_consensus() {
-        let (two, three) = (of(&[1, 2]), of(&[1, 2, 3]));
+        let (two, three) = (membership_of(&[1, 2]), membership_of(&[1, 2, 3]));
         assert!(!intersect(&two, &three), "node 1 alone and nodes 2 and 3 are disjoint quorums");
         let joint = Membership { outgoing: Some(two.incoming.clone()), ..three.clone() };
         assert!(intersect(&two, &joint) && intersect(&joint, &three));

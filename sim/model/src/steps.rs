@@ -21,7 +21,7 @@ pub(crate) const NOW: Time = Time::from_millis(3_600_000);
 
 /// A node's state before a transition.
 struct Before {
-    leads: Option<Term>,
+    leader_term: Option<Term>,
     commit: Index,
     last: Index,
     membership: Membership,
@@ -30,7 +30,7 @@ struct Before {
 impl Before {
     fn of(raft: &Raft) -> Self {
         Self {
-            leads: raft.is_leader().then(|| raft.term()),
+            leader_term: raft.is_leader().then(|| raft.term()),
             commit: raft.commit(),
             last: raft.last_index(),
             membership: raft.membership().clone(),
@@ -114,14 +114,14 @@ impl<'a> NodeStep<'a> {
         self.forget_votes();
     }
 
-    /// Crashes the node. The first `survive` of its pending operations reach the disk.
-    pub(crate) fn crash(&mut self, survive: usize) -> Result<Host, Violation> {
+    /// Crashes the node. The first `kept` of its pending operations reach the disk.
+    pub(crate) fn crash(&mut self, kept: usize) -> Result<Host, Violation> {
         let mut host = Host::clone(self.state.host(self.node));
-        if survive < host.unsynced() {
+        if kept < host.unsynced() {
             self.marks.set(Mark::CrashBeforeSync);
         }
         let writes = std::mem::take(&mut host.writes);
-        for op in writes.iter().flat_map(|(_, ops)| ops).take(survive) {
+        for op in writes.iter().flat_map(|(_, ops)| ops).take(kept) {
             self.write(&mut host, op)?;
         }
         Ok(host)
@@ -189,8 +189,8 @@ impl<'a> NodeStep<'a> {
     /// Checks and records a new leadership or an advanced commit index.
     fn check_progress(&mut self, host: &Host, before: &Before) -> Result<(), Violation> {
         let raft = &host.raft;
-        let leads = raft.is_leader().then(|| raft.term());
-        if let Some(term) = leads.filter(|_| before.leads != leads) {
+        let leader_term = raft.is_leader().then(|| raft.term());
+        if let Some(term) = leader_term.filter(|_| before.leader_term != leader_term) {
             fail_on(check_election(self.state, host, self.node))?;
             self.marks.set(Mark::Elected);
             if raft.membership().is_joint() {
@@ -202,10 +202,10 @@ impl<'a> NodeStep<'a> {
             Arc::make_mut(&mut self.state.history).leaders.insert(term, self.node);
         }
         for index in before.commit.0 + 1..=raft.commit().0 {
-            self.committed(host, before, Index(index))?;
+            self.check_commit(host, before, Index(index))?;
         }
         let commit = raft.commit();
-        if leads.is_some() && commit > before.commit && raft.term_at(commit) != leads {
+        if leader_term.is_some() && commit > before.commit && raft.term_at(commit) != leader_term {
             let detail = format!(
                 "{:?} commits entry {commit} from an earlier term by counting acknowledgements",
                 self.node
@@ -218,12 +218,18 @@ impl<'a> NodeStep<'a> {
     /// Whether this node campaigned for `term` because of a leadership transfer.
     fn was_transfer_target(&self, term: Term) -> bool {
         self.state.network.envelopes().any(|envelope| {
-            let asks = matches!(envelope.message.body, Body::Vote { transfer: true, .. });
-            asks && envelope.from == self.node && envelope.message.term == term
+            let is_transfer_vote =
+                matches!(envelope.message.body, Body::Vote { transfer: true, .. });
+            is_transfer_vote && envelope.from == self.node && envelope.message.term == term
         })
     }
 
-    fn committed(&mut self, host: &Host, before: &Before, index: Index) -> Result<(), Violation> {
+    fn check_commit(
+        &mut self,
+        host: &Host,
+        before: &Before,
+        index: Index,
+    ) -> Result<(), Violation> {
         let raft = &host.raft;
         let Some(entry) = raft.entry(index).cloned() else {
             let detail = format!("{:?} commits entry {index}, which is not in its log", self.node);
@@ -260,11 +266,11 @@ impl<'a> NodeStep<'a> {
         Ok(())
     }
 
-    fn mark_committed(&self, payload: &Payload, by: Term) {
+    fn mark_committed(&self, payload: &Payload, leader_term: Term) {
         match payload {
             Payload::Data(_) => {
                 self.marks.set(Mark::Committed);
-                if self.state.history.leaders.keys().any(|term| *term < by) {
+                if self.state.history.leaders.keys().any(|term| *term < leader_term) {
                     self.marks.set(Mark::CommittedAfterChange);
                 }
             }
@@ -279,9 +285,9 @@ impl<'a> NodeStep<'a> {
     /// candidate.
     fn forget_votes(&mut self) {
         let terms = self.state.hosts.iter().map(|(_, host)| host.durable().hard_state.term);
-        let open = terms.min().unwrap_or_default();
-        if self.state.history.votes.keys().any(|(term, _)| *term < open) {
-            Arc::make_mut(&mut self.state.history).votes.retain(|(term, _), _| *term >= open);
+        let min_term = terms.min().unwrap_or_default();
+        if self.state.history.votes.keys().any(|(term, _)| *term < min_term) {
+            Arc::make_mut(&mut self.state.history).votes.retain(|(term, _), _| *term >= min_term);
         }
     }
 }
@@ -290,12 +296,16 @@ fn fail_on(violation: Option<Violation>) -> Result<(), Violation> {
     violation.map_or(Ok(()), Err)
 }
 
-/// An initial disk with the first entry, plus the state that `more` specifies.
-pub(crate) fn initial_disk(node: NodeId, membership: Membership, more: Option<&Disk>) -> Recovered {
+/// An initial disk with the first entry, plus the state that `preset` specifies.
+pub(crate) fn initial_disk(
+    node: NodeId,
+    membership: Membership,
+    preset: Option<&Disk>,
+) -> Recovered {
     let first = Entry { index: Index(1), term: Term(1), payload: Payload::Membership(membership) };
-    let (term, vote) = more.map_or((1, None), |more| (more.term, Some(NodeId(more.vote))));
+    let (term, vote) = preset.map_or((1, None), |preset| (preset.term, Some(NodeId(preset.vote))));
     let state = HardState { term: Term(term), vote, commit: Index(1) };
-    let later = more.map_or(&[][..], |more| more.entries).iter().zip(2..);
+    let later = preset.map_or(&[][..], |preset| preset.entries).iter().zip(2..);
     let later = later.map(|(term, index)| Entry {
         index: Index(index),
         term: Term(*term),

@@ -27,20 +27,20 @@ impl Checks {
     pub(crate) fn check_configuration(
         &mut self,
         node: NodeId,
-        run: &mut ReportedConfig,
+        reported: &mut ReportedConfig,
         config: &Arc<Configuration>,
     ) -> CheckResult {
         let (cluster, version) = (config.cluster, config.version);
-        if let Some((before, last_version)) = run.last
-            && (before != cluster || version < last_version)
+        if let Some((last_cluster, last_version)) = reported.last
+            && (last_cluster != cluster || version < last_version)
         {
             let detail = format!(
                 "{node:?} reports version {version} of {cluster:?} after version {last_version} of \
-                 {before:?}"
+                 {last_cluster:?}"
             );
             return Err(Violation::new("configuration-regressed", detail));
         }
-        run.last = Some((cluster, version));
+        reported.last = Some((cluster, version));
         let Some(committed) = self.config_ledger_mut(cluster).version(version) else {
             let detail = format!(
                 "{node:?} reports uncommitted version {version} of {cluster:?}: {config:?}"
@@ -77,8 +77,8 @@ impl Checks {
         let config = self.config(from);
         // After an unsafe recovery, members of the abandoned cluster that hold no data follow the
         // survivor.
-        let ended = config.is_some_and(|current| current.dissolved_into.is_some());
-        ensure(ended || self.is_abandoned(from), "dissolved-uncommitted", || {
+        let dissolved = config.is_some_and(|current| current.dissolved_into.is_some());
+        ensure(dissolved || self.is_abandoned(from), "dissolved-uncommitted", || {
             format!(
                 "{:?} reports that {from:?} has dissolved, but that is not committed",
                 directory.node

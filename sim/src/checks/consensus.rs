@@ -31,7 +31,7 @@ impl<'a> RaftView<'a> {
 
     fn covers(&self, index: Index, term: Term) -> bool {
         match (self.term_at)(index) {
-            Some(at) => at == term,
+            Some(actual) => actual == term,
             None => self.log.covers(index, term),
         }
     }
@@ -72,8 +72,8 @@ impl Checks {
         })?;
         check_leader_completeness(ledger, node, view, term)?;
         let voted = |id: NodeId| disks.voted(id, log, term, node);
-        let governed = deciding_membership(view, &voted);
-        let Some((_, quorum)) = governed else {
+        let deciding = deciding_membership(view, &voted);
+        let Some((_, quorum)) = deciding else {
             let detail = format!(
                 "{node:?} is leader of {log:?} in term {term}, but its durable votes {:?} are not \
                  a quorum of {:?}",
@@ -105,10 +105,10 @@ impl Checks {
             return Err(Violation::new("commit-without-cluster", detail));
         };
         let now = self.now;
-        let of = (cluster, view.log.log);
-        let ledger = self.ledger_mut(of.0, of.1);
-        let began = ledger.content.last_restore_at(Index(u64::MAX));
-        let mut decided = None;
+        let shard = (cluster, view.log.log);
+        let ledger = self.ledger_mut(shard.0, shard.1);
+        let last_restore = ledger.content.last_restore_at(Index(u64::MAX));
+        let mut quorum = None;
         if to > ledger.commit() {
             let Some(term) = leader_term.or_else(|| bootstrap_term(ledger, node, view, to)) else {
                 let detail = format!(
@@ -118,13 +118,13 @@ impl Checks {
                 );
                 return Err(Violation::new("commit-ahead-of-leader", detail));
             };
-            decided = Some(check_leader_commit(ledger, disks, node, view, (to, term), now)?);
+            quorum = Some(check_leader_commit(ledger, disks, node, view, (to, term), now)?);
         }
         check_not_diverged(ledger, node, view, to)?;
-        if ledger.content.last_restore_at(Index(u64::MAX)) > began {
-            self.check_restore_not_rejected(of)?;
+        if ledger.content.last_restore_at(Index(u64::MAX)) > last_restore {
+            self.check_restore_not_rejected(shard)?;
         }
-        Ok(decided)
+        Ok(quorum)
     }
 }
 
@@ -145,9 +145,9 @@ fn check_leader_commit(
     (to, term): (Index, Term),
     now: u64,
 ) -> Result<QuorumResult, Violation> {
-    let at = view.term(to);
-    ensure(at == Some(term), "commit-by-old-term", || {
-        format!("{node:?}, leader in term {term}, commits index {to}, whose term is {at:?}")
+    let entry_term = view.term(to);
+    ensure(entry_term == Some(term), "commit-by-old-term", || {
+        format!("{node:?}, leader in term {term}, commits index {to}, whose term is {entry_term:?}")
     })?;
     let holds = |id: NodeId| disks.holds(id, view.log.log, to, term);
     let Some((membership, quorum)) = deciding_membership(view, &holds) else {
@@ -163,11 +163,11 @@ fn check_leader_commit(
     ledger.commit_membership = Some(membership);
     while ledger.commit() < to {
         let next = ledger.commit().next();
-        let Some(at) = view.term(next) else {
+        let Some(entry_term) = view.term(next) else {
             let detail = format!("{node:?} commits index {to} but does not have entry {next}");
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
-        ledger.commit_next(at, term, now)?;
+        ledger.commit_next(entry_term, term, now)?;
     }
     Ok(quorum)
 }

@@ -62,12 +62,13 @@ impl Checks {
         directory: &Directory,
         log: &ShadowLog,
     ) -> CheckResult {
-        let (node, which) = (directory.node, log.log);
-        if log.last_index() > Index::ZERO || !self.copies.ever_durable.contains(&(node, which)) {
+        let (node, log_id) = (directory.node, log.log);
+        if log.last_index() > Index::ZERO || !self.copies.ever_durable.contains(&(node, log_id)) {
             return Ok(());
         }
-        let detail =
-            format!("{node:?} initializes {which:?} again, although it has stored that log before");
+        let detail = format!(
+            "{node:?} initializes {log_id:?} again, although it has stored that log before"
+        );
         Err(Violation::new("log-reinitialized", detail))
     }
 
@@ -80,8 +81,8 @@ impl Checks {
         log: LogId,
     ) -> CheckResult {
         let config = self.config(cluster);
-        let gone = |d: &Configuration| log <= d.last_log && d.shard_of(log).is_none();
-        ensure(config.is_some_and(gone), "shard-log-dropped", || {
+        let was_dropped = |d: &Configuration| log <= d.last_log && d.shard_of(log).is_none();
+        ensure(config.is_some_and(was_dropped), "shard-log-dropped", || {
             format!("{node:?} deletes {log:?} of {cluster:?}, but that shard was not dropped")
         })
     }
@@ -186,25 +187,25 @@ impl Checks {
         if base.index > Index(1) || !is_initial_voter {
             return Ok(());
         }
-        let wrong = |invariant| {
+        let violation = |invariant| {
             let detail = format!("{node:?} imports {origin:?} as {log:?} of {cluster:?}");
             Err(Violation::new(invariant, detail))
         };
         if bootstrap.first != base.membership {
-            return wrong("initial-membership-mismatch");
+            return violation("initial-membership-mismatch");
         }
         let former = self.config(origin.cluster);
         if former.is_none_or(|known| known.dissolved_into.is_none()) {
-            return wrong("import-from-live-cluster");
+            return violation("import-from-live-cluster");
         }
         if !self.copies.imported.insert((cluster, origin.cluster, origin.log)) {
             return match self.shards.get(&(cluster, log)).is_some_and(|l| l.commit() > base.index) {
-                true => wrong("imported-twice"),
+                true => violation("imported-twice"),
                 false => Ok(()), // A crash interrupted the first attempt.
             };
         }
         let Some(old) = self.shards.get(&(origin.cluster, origin.log)) else {
-            return wrong("import-from-live-cluster");
+            return violation("import-from-live-cluster");
         };
         let ledger = old.imported(cluster, log, base);
         self.shards.insert((cluster, log), ledger);
@@ -278,9 +279,9 @@ impl Checks {
         let applied = leader == node && written;
         // The request may have been waiting for a coordinator. It is enough that the copy was
         // caught up at some time after the request's configuration version was committed.
-        let known = self.config_ledger(cluster).and_then(|l| l.version_committed_at(judged_at));
+        let since = self.config_ledger(cluster).and_then(|l| l.version_committed_at(judged_at));
         let last_caught_up = self.copies.caught_up_at.get(&(cluster, log, node));
-        let was_caught_up = last_caught_up.zip(known).is_some_and(|(at, known)| *at >= known);
+        let was_caught_up = last_caught_up.zip(since).is_some_and(|(at, since)| *at >= since);
         // The database was dropped and the leader does not know yet. The request will be rejected.
         let dropped =
             self.config_ledger(cluster).and_then(|l| l.latest()).map(|d| d.shard_of(log).is_none());
@@ -291,10 +292,10 @@ impl Checks {
             self.copies.grants.insert((cluster, log, node, judged_at));
             return Ok(());
         }
-        let ends = directory.durable_log_of(log).map(ShadowLog::last_index);
+        let last_index = directory.durable_log_of(log).map(ShadowLog::last_index);
         let detail = format!(
             "{leader:?} requests ONLINE for the copy of {log:?} on {node:?}, whose log ends at \
-             {ends:?}, but the commit index is {commit}"
+             {last_index:?}, but the commit index is {commit}"
         );
         Err(Violation::new("online-while-lagging", detail))
     }
@@ -323,9 +324,9 @@ impl Checks {
         }
         let cluster = directory.written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.shard(cluster, log));
-        let base = ledger.is_some_and(|ledger| ledger.base() >= at.index);
+        let in_base = ledger.is_some_and(|ledger| ledger.base() >= at.index);
         let term = ledger.and_then(|ledger| ledger.committed_term(at.index));
-        if !base && term != Some(at.term) {
+        if !in_base && term != Some(at.term) {
             let detail = format!(
                 "{node:?} acknowledges entry {} of term {} of {log:?}, but the committed term at \
                  that index is {term:?}",
@@ -333,16 +334,15 @@ impl Checks {
             );
             return Err(Violation::new("replied-before-commit", detail));
         }
-        if asynchronous || base {
+        if asynchronous || in_base {
             return Ok(());
         }
-        let governed = at.index.max(known_from);
-        let Some(membership) = directory.written(log).and_then(|l| l.membership_at(governed))
-        else {
+        let index = at.index.max(known_from);
+        let Some(membership) = directory.written(log).and_then(|l| l.membership_at(index)) else {
             return Ok(());
         };
-        let held = |id| ledger.is_some_and(|ledger| ledger.was_held_by(at.index, id));
-        let holds = |id: &&NodeId| disks.holds(**id, log, at.index, at.term) || held(**id);
+        let was_held = |id| ledger.is_some_and(|ledger| ledger.was_held_by(at.index, id));
+        let holds = |id: &&NodeId| disks.holds(**id, log, at.index, at.term) || was_held(**id);
         let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
         for voter_set in voter_sets {
             let needed = copies_needed(rule, voter_set.voters.len());
@@ -364,8 +364,8 @@ fn masters(config: &Configuration, log: LogId) -> Option<BTreeSet<NodeId>> {
     let shard = config.shard_of(log)?;
     let settings = &shard.database.settings;
     let placed = shard.servers().filter(|(_, server)| {
-        let here = settings.roles.get(&server.name).or_else(|| settings.roles.get("*"));
-        server.role == Role::Master && here.is_none_or(|role| *role == Role::Master)
+        let db_role = settings.roles.get(&server.name).or_else(|| settings.roles.get("*"));
+        server.role == Role::Master && db_role.is_none_or(|role| *role == Role::Master)
     });
     Some(placed.map(|(id, _)| id).collect())
 }

@@ -38,9 +38,9 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
     let mut entries = Vec::new();
     for (index, statement) in (2..).zip(statements) {
         let batch = [Transaction { statements: vec![statement] }];
-        let done = copy.execute(&batch, &SqlLimits::default()).expect("it runs");
+        let executed = copy.execute(&batch, &SqlLimits::default()).expect("it runs");
         copy.commit(at(index), &[]).expect("it commits");
-        let data = [&[1], done.effects.as_ref()].concat().into();
+        let data = [&[1], executed.effects.as_ref()].concat().into();
         let payload = Payload::Data(data);
         entries.push(Entry { index: Index(index), term: Term(2), payload });
     }
@@ -81,7 +81,7 @@ fn fixture(keys: &[i64], holding: usize) -> (Checks, Disks) {
 }
 
 fn request_record(operation: Operation, floor: u64) -> RequestRecord {
-    let before = ShardProgress { answered: Index(floor), committed: Index(floor) };
+    let before = ShardProgress { acknowledged: Index(floor), committed: Index(floor) };
     RequestRecord { cluster: CLUSTER, log: LOG, operation, before }
 }
 
@@ -236,9 +236,9 @@ fn token_may_be_rejected_if_its_entry_was_committed_after_the_request() {
 fn checks_session_replies_against_committed_entries() {
     let (mut checks, _) = fixture(&[5], 2);
     let append = |key| request_record(Operation::Append(key), 0);
-    let before = |index| Reply::Failed(ShardError::AlreadyDone { at: at(index) });
-    checks.check_reply(&append(5), &before(3)).expect("the entry is committed");
-    assert_violates(checks.check_reply(&append(5), &before(4)), "replied-before-commit");
+    let already_done = |index| Reply::Failed(ShardError::AlreadyDone { at: at(index) });
+    checks.check_reply(&append(5), &already_done(3)).expect("the entry is committed");
+    assert_violates(checks.check_reply(&append(5), &already_done(4)), "replied-before-commit");
     let id = SessionId { at: at(3), number: 0 };
     let open = request_record(Operation::OpenSession, 0);
     let session = |id| Reply::Session { session: id };
@@ -295,8 +295,8 @@ fn acknowledged_keys_must_survive_only_until_the_next_restore() {
     let append = |key| request_record(Operation::Append(key), 0);
     checks.check_reply(&append(5), &done(3)).expect("the key existed until the restore");
     assert_violates(checks.check_reply(&append(6), &done(3)), "acknowledged-lost");
-    let gone = checks.check_reply(&append(5), &done(4));
-    assert_violates(gone, "acknowledged-lost");
+    let lost = checks.check_reply(&append(5), &done(4));
+    assert_violates(lost, "acknowledged-lost");
     checks.check_reply(&append(9), &done(4)).expect("the restored file contains the key");
     let refused = Reply::Failed(ShardError::Busy);
     assert_violates(checks.check_reply(&append(5), &refused), "rejected-but-applied");

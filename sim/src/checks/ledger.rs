@@ -92,9 +92,11 @@ fn check_static_owners_kept(
 ) -> CheckResult {
     let Some(after) = after else { return Ok(()) };
     for (log, owner) in owners {
-        let now = after.shard_of(*log).and_then(|shard| shard.shard.owner.as_ref());
-        ensure(now == Some(owner), "static-owner-replaced", || {
-            format!("the static owner of {log:?} changed from {owner} to {now:?} after {command:?}")
+        let current = after.shard_of(*log).and_then(|shard| shard.shard.owner.as_ref());
+        ensure(current == Some(owner), "static-owner-replaced", || {
+            format!(
+                "the static owner of {log:?} changed from {owner} to {current:?} after {command:?}"
+            )
         })?;
     }
     Ok(())
@@ -206,11 +208,11 @@ impl Ledger {
 
     /// Whether a committed entry restored a file whose hash satisfies the predicate.
     pub(crate) fn has_restored(&self, matches_hash: impl Fn([u8; 32]) -> bool) -> bool {
-        let done = self.content.restore_indexes().filter_map(|index| {
+        let files = self.content.restore_indexes().filter_map(|index| {
             let term = self.committed_term(index)?;
             self.stages.get(&self.restored_at(Position { index, term })?)
         });
-        done.into_iter().any(|file| matches_hash(file.hash().hash))
+        files.into_iter().any(|file| matches_hash(file.hash().hash))
     }
 
     /// The index after which the history starts. Earlier entries are not checked.
@@ -245,7 +247,7 @@ impl Ledger {
     /// The index and term of the last entry committed by a leader of a term before `term`. The
     /// leader of `term` must have this entry.
     pub(crate) fn committed_before(&self, term: Term) -> Option<(Index, Term)> {
-        let count = self.committed.partition_point(|(_, by)| *by < term);
+        let count = self.committed.partition_point(|(_, leader_term)| *leader_term < term);
         let last = self.committed[..count].last().map(|(last, _)| *last);
         let last = last.or_else(|| (self.base > Index::ZERO).then_some(self.base_term))?;
         Some((Index(self.base.0 + count as u64), last))
@@ -319,17 +321,17 @@ impl Ledger {
         self.history.iter().map(AsRef::as_ref)
     }
 
-    /// Commits and applies the next entry. `term` is the entry's term and `by` the term of the
+    /// Commits and applies the next entry. `term` is the entry's term and `leader_term` the term of the
     /// committing leader.
     /// Reports `commit-of-unknown-entry` if no node ever wrote the entry, or any violation found
     /// while applying it.
-    pub(crate) fn commit_next(&mut self, term: Term, by: Term, now: u64) -> CheckResult {
+    pub(crate) fn commit_next(&mut self, term: Term, leader_term: Term, now: u64) -> CheckResult {
         let index = self.commit().next();
         let Some(written) = self.entries.get(&(index, term)) else {
             let detail = format!("entry {index} of term {term} is committed but was never written");
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
-        self.committed.push((term, by));
+        self.committed.push((term, leader_term));
         if self.log != LogId::CONFIGURATION {
             return self.content.apply_entry(&written.entry, &self.stages);
         }
@@ -357,7 +359,7 @@ impl Ledger {
 
     fn new_version(&mut self, config: Configuration, archives: bool, now: u64) -> CheckResult {
         let imports_databases =
-            config.dissolved_into.as_ref().is_some_and(|ended| ended.imports_databases);
+            config.dissolved_into.as_ref().is_some_and(|dissolution| dissolution.imports_databases);
         // `World::check_archives` verifies the archived shards.
         let archived = if archives { config.archived_shards().count() } else { 0 };
         if (imports_databases || archives) && config.servers.len() != 1 {
@@ -379,8 +381,8 @@ impl Ledger {
             return Err(Violation::new("dissolved-with-databases", detail));
         }
         if let Some(before) = self.history.last() {
-            let gone = before.servers.keys().filter(|id| !config.servers.contains_key(id));
-            self.removals += gone.count() as u64;
+            let removed = before.servers.keys().filter(|id| !config.servers.contains_key(id));
+            self.removals += removed.count() as u64;
         }
         self.history.push(Arc::new(config));
         self.times.push(now);

@@ -64,7 +64,7 @@ struct Register {
 pub(crate) struct RegisterHistories {
     registers: BTreeMap<i64, Register>,
     /// A logical clock that orders calls and responses.
-    last: u64,
+    clock: u64,
 }
 
 /// An operation with its result, in the form that the checker takes.
@@ -115,8 +115,8 @@ impl Register {
                 (RegisterOp::Read, RegisterOutcome::Value(value)) => CompletedOp::Read(value),
                 (RegisterOp::Read, _) => continue,
                 (RegisterOp::Set(value), _) => CompletedOp::Set(value),
-                (RegisterOp::Swap(old, new), RegisterOutcome::Swapped(done)) => {
-                    CompletedOp::Swap(old, new, Some(done))
+                (RegisterOp::Swap(old, new), RegisterOutcome::Swapped(swapped)) => {
+                    CompletedOp::Swap(old, new, Some(swapped))
                 }
                 (RegisterOp::Swap(old, new), _) => CompletedOp::Swap(old, new, None),
             };
@@ -147,9 +147,9 @@ impl RegisterHistories {
 
     /// Records the start of an operation and returns its number.
     pub(crate) fn record_call(&mut self, key: i64, client: usize, op: RegisterOp) -> u64 {
-        self.last += 1;
+        self.clock += 1;
         let register = self.registers.entry(key).or_default();
-        register.calls.push(Call { client, op, began: self.last, ended: None });
+        register.calls.push(Call { client, op, began: self.clock, ended: None });
         register.calls.len() as u64 - 1
     }
 
@@ -159,17 +159,17 @@ impl RegisterHistories {
         key: i64,
         number: u64,
         outcome: RegisterOutcome,
-        of: Option<ShardKey>,
+        shard: Option<ShardKey>,
     ) {
-        self.last += 1;
+        self.clock += 1;
         let Some(register) = self.registers.get_mut(&key) else { return };
         let index = usize::try_from(number).unwrap_or(usize::MAX);
         if let Some(call) = register.calls.get_mut(index) {
-            call.ended = Some((self.last, outcome));
+            call.ended = Some((self.clock, outcome));
         }
         let has_result = !matches!(outcome, RegisterOutcome::NotApplied | RegisterOutcome::Unknown);
-        if let Some(of) = of.filter(|of| has_result && !register.shards.contains(of)) {
-            register.shards.push(of);
+        if let Some(shard) = shard.filter(|shard| has_result && !register.shards.contains(shard)) {
+            register.shards.push(shard);
         }
     }
 
@@ -182,7 +182,7 @@ impl RegisterHistories {
     ) -> Result<(u64, u64), Violation> {
         let (mut checked, mut skipped) = (0, 0);
         for (key, register) in &self.registers {
-            if register.shards.len() > 1 || register.shards.iter().any(|of| replaced(*of)) {
+            if register.shards.len() > 1 || register.shards.iter().any(|shard| replaced(*shard)) {
                 skipped += 1;
                 continue;
             }
@@ -242,17 +242,18 @@ mod tests {
 
     #[test]
     fn detects_read_of_rejected_write() {
-        let not = (RegisterOp::Set(2), Some(RegisterOutcome::NotApplied));
+        let rejected = (RegisterOp::Set(2), Some(RegisterOutcome::NotApplied));
         let read = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(value)));
-        assert!(accepts(&[not, read(None)]));
-        assert!(!accepts(&[not, read(Some(2))]));
+        assert!(accepts(&[rejected, read(None)]));
+        assert!(!accepts(&[rejected, read(Some(2))]));
     }
 
     #[test]
     fn swap_succeeds_exactly_when_the_value_matches() {
         let set = |value| (RegisterOp::Set(value), Some(RegisterOutcome::Done));
-        let swap =
-            |old, new, done| (RegisterOp::Swap(old, new), Some(RegisterOutcome::Swapped(done)));
+        let swap = |old, new, swapped| {
+            (RegisterOp::Swap(old, new), Some(RegisterOutcome::Swapped(swapped)))
+        };
         let read = |value| (RegisterOp::Read, Some(RegisterOutcome::Value(Some(value))));
         assert!(accepts(&[set(1), swap(1, 2, true), swap(1, 3, false), read(2)]));
         assert!(!accepts(&[set(1), swap(1, 2, true), swap(1, 3, true)]));

@@ -84,13 +84,13 @@ impl SessionBound {
         } else {
             [("monotonic-writes", seen.wrote), ("writes-follow-reads", seen.read)]
         };
-        for (name, least) in names {
+        for (name, min_index) in names {
             // A copy's position is its last entry with content, so ignore trailing entries without
             // any.
-            if at < least && content.position_at(least) > at {
+            if at < min_index && content.position_at(min_index) > at {
                 let detail = format!(
                     "{}: reply is from index {at} of {shard_key:?}, but the client had already \
-                     observed {least}",
+                     observed {min_index}",
                     describe()
                 );
                 return Err(Violation::new(name, detail));
@@ -126,17 +126,19 @@ impl LayoutHistory {
         }
         self.version = layout.version;
         for shard in &layout.shards {
-            let now = (shard.term, shard.owner);
-            let before = self.owners.insert(shard.log, now).unwrap_or_default();
-            if now.0 < before.0 {
+            let current = (shard.term, shard.owner);
+            let before = self.owners.insert(shard.log, current).unwrap_or_default();
+            if current.0 < before.0 {
                 return regressed(format!(
-                    "(term, owner) of {:?} regressed to {now:?} from {before:?}",
+                    "(term, owner) of {:?} regressed to {current:?} from {before:?}",
                     shard.log
                 ));
             }
-            if now.0 == before.0 && now.1 != before.1 && before.1.is_some() {
-                let detail =
-                    format!("(term, owner) of {:?} changed to {now:?} from {before:?}", shard.log);
+            if current.0 == before.0 && current.1 != before.1 && before.1.is_some() {
+                let detail = format!(
+                    "(term, owner) of {:?} changed to {current:?} from {before:?}",
+                    shard.log
+                );
                 return Err(Violation::new("two-owners-in-a-term", detail));
             }
         }
@@ -167,8 +169,8 @@ impl Checks {
         }
         let ledger = self.config_ledger(cluster);
         let Some(config) = ledger.and_then(|ledger| ledger.version(layout.version)) else {
-            let before = ledger.is_some_and(|ledger| ledger.predates_history(layout.version));
-            if before {
+            let predates = ledger.is_some_and(|ledger| ledger.predates_history(layout.version));
+            if predates {
                 return Ok(());
             }
             return mismatch(format!(

@@ -24,7 +24,7 @@ fn rows() -> Vec<Rows> {
     vec![Rows { affected: 1, ..Rows::default() }]
 }
 
-fn ran(sequence: u64, acknowledged: u64, outcome: &Outcome) -> SessionRecords {
+fn execution(sequence: u64, acknowledged: u64, outcome: &Outcome) -> SessionRecords {
     let response = postcard::to_allocvec(outcome).expect("encodes").into();
     let executed = vec![ExecutedRequest { key: ID.key(), sequence, acknowledged, response }];
     SessionRecords { time: 10 * sequence, opened: Vec::new(), executed }
@@ -47,10 +47,10 @@ fn opened() -> SessionModel {
 #[test]
 fn detects_request_executed_twice() {
     let mut sessions = opened();
-    sessions.apply_records(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
-    sessions.apply_records(at(6), &ran(2, 1, &Ok(rows()))).expect("another");
+    sessions.apply_records(at(5), &execution(1, 0, &Ok(rows()))).expect("once");
+    sessions.apply_records(at(6), &execution(2, 1, &Ok(rows()))).expect("another");
     assert_eq!([1, 3].map(|n| sessions.executed_at((ID.key(), n))), [Some(at(5)), None]);
-    let twice = sessions.apply_records(at(7), &ran(1, 0, &Ok(rows())));
+    let twice = sessions.apply_records(at(7), &execution(1, 0, &Ok(rows())));
     assert_violates(twice, "request-executed-twice");
 }
 
@@ -58,13 +58,13 @@ fn detects_request_executed_twice() {
 fn detects_operation_applied_twice_and_unsent_request() {
     let mut sessions = opened();
     sessions.record_send((ID.key(), 9), intent(101), 0);
-    sessions.apply_records(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
+    sessions.apply_records(at(5), &execution(1, 0, &Ok(rows()))).expect("once");
     assert_violates(
-        sessions.apply_records(at(6), &ran(9, 0, &Ok(rows()))),
+        sessions.apply_records(at(6), &execution(9, 0, &Ok(rows()))),
         "operation-applied-twice",
     );
     assert_violates(
-        sessions.apply_records(at(7), &ran(8, 0, &Ok(rows()))),
+        sessions.apply_records(at(7), &execution(8, 0, &Ok(rows()))),
         "unsent-request-executed",
     );
 }
@@ -73,7 +73,7 @@ fn detects_operation_applied_twice_and_unsent_request() {
 fn detects_execution_in_an_expired_session() {
     let mut sessions = opened();
     assert!(sessions.is_live(ID));
-    let late = SessionRecords { time: 1_000, ..ran(1, 0, &Ok(rows())) };
+    let late = SessionRecords { time: 1_000, ..execution(1, 0, &Ok(rows())) };
     assert_violates(sessions.clone().apply_records(at(5), &late), "executed-without-session");
     sessions
         .apply_records(at(5), &SessionRecords { time: 999, ..late })
@@ -81,7 +81,7 @@ fn detects_execution_in_an_expired_session() {
     sessions.reset(at(6), None);
     assert!(!sessions.is_live(ID));
     assert_violates(
-        sessions.apply_records(at(7), &ran(2, 0, &Ok(rows()))),
+        sessions.apply_records(at(7), &execution(2, 0, &Ok(rows()))),
         "executed-without-session",
     );
 }
@@ -89,26 +89,26 @@ fn detects_execution_in_an_expired_session() {
 #[test]
 fn detects_counter_mismatch() {
     let mut sessions = opened();
-    let holds = |value| BTreeMap::from([(7, Value::Integer(value)), (8, Value::Integer(0))]);
-    sessions.apply_records(at(5), &ran(1, 0, &Ok(rows()))).expect("one increment");
-    sessions.check_counters(at(5), Some(&holds(1))).expect("the counter matches");
+    let counters = |value| BTreeMap::from([(7, Value::Integer(value)), (8, Value::Integer(0))]);
+    sessions.apply_records(at(5), &execution(1, 0, &Ok(rows()))).expect("one increment");
+    sessions.check_counters(at(5), Some(&counters(1))).expect("the counter matches");
     for wrong in [0, 2] {
-        assert_violates(sessions.check_counters(at(5), Some(&holds(wrong))), "counter-mismatch");
+        assert_violates(sessions.check_counters(at(5), Some(&counters(wrong))), "counter-mismatch");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
     let failed = Err(SqlError { kind, code: 1, message, statement: 0 });
-    sessions.apply_records(at(6), &ran(2, 0, &failed)).expect("it failed");
-    sessions.check_counters(at(6), Some(&holds(1))).expect("nothing was added");
-    sessions.reset(at(7), Some(&holds(5)));
-    sessions.check_counters(at(7), Some(&holds(5))).expect("a restore sets the counters");
+    sessions.apply_records(at(6), &execution(2, 0, &failed)).expect("it failed");
+    sessions.check_counters(at(6), Some(&counters(1))).expect("nothing was added");
+    sessions.reset(at(7), Some(&counters(5)));
+    sessions.check_counters(at(7), Some(&counters(5))).expect("a restore sets the counters");
 }
 
 #[test]
 fn detects_copy_with_wrong_session_records() {
     let mut sessions = opened();
     let outcome = Ok(rows());
-    sessions.apply_records(at(5), &ran(1, 0, &outcome)).expect("once");
-    sessions.apply_records(at(6), &ran(2, 1, &outcome)).expect("once");
+    sessions.apply_records(at(5), &execution(1, 0, &outcome)).expect("once");
+    sessions.apply_records(at(6), &execution(2, 1, &outcome)).expect("once");
     let answer: Bytes = postcard::to_allocvec(&outcome).expect("encodes").into();
     let session = |sequences: &[u64], last_used, acknowledged| Session {
         term: Term(2),
@@ -122,14 +122,14 @@ fn detects_copy_with_wrong_session_records() {
             })
             .collect(),
     };
-    let notes = |session: Session| BTreeMap::from([(ID.key(), session.encode())]);
-    sessions.check_copy("it", at(4), &notes(session(&[], 0, 0))).expect("newly opened");
-    sessions.check_copy("it", at(5), &notes(session(&[1], 10, 0))).expect("one stored reply");
+    let stored = |session: Session| BTreeMap::from([(ID.key(), session.encode())]);
+    sessions.check_copy("it", at(4), &stored(session(&[], 0, 0))).expect("newly opened");
+    sessions.check_copy("it", at(5), &stored(session(&[1], 10, 0))).expect("one stored reply");
     sessions
-        .check_copy("it", at(6), &notes(session(&[2], 20, 1)))
+        .check_copy("it", at(6), &stored(session(&[2], 20, 1)))
         .expect("the first reply is discarded");
     for wrong in [session(&[1, 2], 20, 1), session(&[], 20, 1), session(&[2], 10, 1)] {
-        assert_violates(sessions.check_copy("it", at(6), &notes(wrong)), "sessions-differ");
+        assert_violates(sessions.check_copy("it", at(6), &stored(wrong)), "sessions-differ");
     }
     assert_violates(sessions.check_copy("it", at(6), &BTreeMap::new()), "sessions-differ");
 }
@@ -137,17 +137,17 @@ fn detects_copy_with_wrong_session_records() {
 #[test]
 fn detects_reply_that_differs_from_the_committed_result() {
     let mut sessions = opened();
-    sessions.apply_records(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
-    let sent = (ID.key(), 1);
+    sessions.apply_records(at(5), &execution(1, 0, &Ok(rows()))).expect("once");
+    let request = (ID.key(), 1);
     let done = |index, rows| Reply::Done { at: at(index), rows };
-    sessions.check_final_reply(sent, &done(5, rows())).expect("the committed result");
-    for right in [
+    sessions.check_final_reply(request, &done(5, rows())).expect("the committed result");
+    for consistent in [
         ShardError::AlreadyDone { at: at(5) },
         ShardError::CommittedBelowQuorum { at: at(5) },
         ShardError::NotOwner { owner: None },
     ] {
         sessions
-            .check_final_reply(sent, &Reply::Failed(right))
+            .check_final_reply(request, &Reply::Failed(consistent))
             .expect("consistent with the committed result");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
@@ -158,17 +158,19 @@ fn detects_reply_that_differs_from_the_committed_result() {
         Reply::Failed(ShardError::AlreadyDone { at: at(4) }),
         Reply::Failed(failed),
     ] {
-        assert_violates(sessions.check_final_reply(sent, &wrong), "retry-reply-mismatch");
+        assert_violates(sessions.check_final_reply(request, &wrong), "retry-reply-mismatch");
     }
-    let never = sessions.check_final_reply((ID.key(), 2), &done(5, rows()));
-    assert_violates(never, "retry-reply-mismatch");
+    let unexecuted = sessions.check_final_reply((ID.key(), 2), &done(5, rows()));
+    assert_violates(unexecuted, "retry-reply-mismatch");
     let superseded = Reply::Failed(ShardError::Superseded);
     assert_violates(
-        sessions.check_final_reply(sent, &superseded),
+        sessions.check_final_reply(request, &superseded),
         "superseded-before-acknowledged",
     );
     sessions.record_send((ID.key(), 3), intent(103), 1);
-    sessions.check_final_reply(sent, &superseded).expect("the client has acknowledged the reply");
+    sessions
+        .check_final_reply(request, &superseded)
+        .expect("the client has acknowledged the reply");
 }
 
 #[test]

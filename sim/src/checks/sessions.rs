@@ -33,7 +33,7 @@ pub(crate) struct SessionModel {
     /// The sessions that every copy must store at the last position.
     live: BTreeMap<u64, Session>,
     /// A checksum of all session records, from each index on.
-    sums: Vec<(Index, u64)>,
+    checksums: Vec<(Index, u64)>,
     /// The operation behind each request that was sent.
     intents: BTreeMap<RequestKey, OperationIntent>,
     /// Per session, the highest sequence number whose reply the client has acknowledged.
@@ -88,7 +88,7 @@ impl SessionModel {
     /// - `unsent-request-executed`: no client sent the request.
     /// - `operation-applied-twice`: the operation was already applied by a different request.
     pub(super) fn apply_records(&mut self, at: Position, records: &SessionRecords) -> CheckResult {
-        let mut sum = self.sum_at(at.index);
+        let mut sum = self.checksum_at(at.index);
         let expired = self.live.iter().filter(|(_, session)| session.expires_at() <= records.time);
         for key in expired.map(|(key, _)| *key).collect::<Vec<_>>() {
             sum = sum.wrapping_sub(self.session_checksum(key));
@@ -111,7 +111,7 @@ impl SessionModel {
             self.apply_request(at, records.time, executed)?;
             sum = sum.wrapping_sub(before).wrapping_add(self.session_checksum(executed.key));
         }
-        self.sums.push((at.index, sum));
+        self.checksums.push((at.index, sum));
         Ok(())
     }
 
@@ -170,7 +170,7 @@ impl SessionModel {
     /// Resets the model after a restore or import, which drops all sessions and sets the counters.
     pub(super) fn reset(&mut self, at: Position, counters: Option<&BTreeMap<i64, Value>>) {
         self.live.clear();
-        self.sums.push((at.index, 0));
+        self.checksums.push((at.index, 0));
         let rows = counters.into_iter().flatten();
         self.counted = rows.map(|(row, value)| (*row, sum_integers([value].into_iter()))).collect();
         self.uncertain.clear();
@@ -185,8 +185,8 @@ impl SessionModel {
     ) -> CheckResult {
         for (row, value) in rows.into_iter().flatten() {
             let counted = self.counted.get(row).copied().unwrap_or(0);
-            let most = counted + self.uncertain.get(row).copied().unwrap_or(0);
-            if !matches!(value, Value::Integer(actual) if (counted..=most).contains(actual)) {
+            let max = counted + self.uncertain.get(row).copied().unwrap_or(0);
+            if !matches!(value, Value::Integer(actual) if (counted..=max).contains(actual)) {
                 let index = at.index;
                 let detail = format!(
                     "counter {row} is {value:?} at index {index}, but {counted} increments were \
@@ -198,9 +198,9 @@ impl SessionModel {
         Ok(())
     }
 
-    fn sum_at(&self, index: Index) -> u64 {
-        let count = self.sums.partition_point(|(from, _)| *from <= index);
-        self.sums[..count].last().map_or(0, |(_, sum)| *sum)
+    fn checksum_at(&self, index: Index) -> u64 {
+        let count = self.checksums.partition_point(|(from, _)| *from <= index);
+        self.checksums[..count].last().map_or(0, |(_, sum)| *sum)
     }
 
     /// Checks the session records of a copy at position `at`.
@@ -214,7 +214,7 @@ impl SessionModel {
         let sessions = records.iter().filter(|(key, _)| **key != CopyIdentity::KEY);
         let sum =
             sessions.fold(0, |sum: u64, (key, record)| sum.wrapping_add(mix_bytes(*key, record)));
-        if sum == self.sum_at(at.index) {
+        if sum == self.checksum_at(at.index) {
             return Ok(());
         }
         let (index, records) = (at.index, records.len());

@@ -49,9 +49,11 @@ impl Checks {
                     return Err(Violation::new("leftover-log-adopted", detail));
                 }
                 let stored = &directory.durable.identity.incarnations;
-                let forgotten = stored.iter().find(|start| !identity.knows_incarnation(**start));
-                if let Some(start) = forgotten {
-                    let detail = format!("{:?} forgets its incarnation {start:?}", directory.node);
+                let forgotten =
+                    stored.iter().find(|incarnation| !identity.knows_incarnation(**incarnation));
+                if let Some(incarnation) = forgotten {
+                    let detail =
+                        format!("{:?} forgets its incarnation {incarnation:?}", directory.node);
                     return Err(Violation::new("incarnation-forgotten", detail));
                 }
                 Ok(())
@@ -145,9 +147,9 @@ impl Checks {
         let Some(cluster) = directory.written_log.cluster else { return Ok(()) };
         let ledger = self.ledger_mut(cluster, log);
         // Entries before the base of a recovered log are unknown.
-        let before = log != LogId::CONFIGURATION && index < ledger.base();
+        let before_base = log != LogId::CONFIGURATION && index < ledger.base();
         let committed = ledger.committed_term(index);
-        ensure(before || committed == Some(term), "snapshot-of-uncommitted", || {
+        ensure(before_base || committed == Some(term), "snapshot-of-uncommitted", || {
             format!(
                 "{:?} writes a snapshot of {log:?} at index {index} of term {term}, but the \
                  committed term at that index is {committed:?}",

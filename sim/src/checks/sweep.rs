@@ -37,17 +37,17 @@ impl Checks {
         let Some(cluster) = directory.durable_log.cluster else { return Ok(()) };
         let shards = directory.durable_shards.values();
         let shards = shards.filter_map(|log| self.shard(cluster, log.log).map(|l| (log, l)));
-        let own = self.config_ledger(cluster).map(|ledger| (&directory.durable_log, ledger));
-        let mut all = own.into_iter().chain(shards);
+        let config_log = self.config_ledger(cluster).map(|ledger| (&directory.durable_log, ledger));
+        let mut all = config_log.into_iter().chain(shards);
         all.try_for_each(|(log, ledger)| check_committed_prefix(directory.node, log, ledger))
     }
 
     fn check_no_dissolve_cycle(&self, ledger: &Ledger) -> CheckResult {
-        let mut at = ledger;
+        let mut cursor = ledger;
         for _ in 0..=self.ledgers().len() {
-            let next = at.config().and_then(|current| current.dissolved_into.as_ref());
+            let next = cursor.config().and_then(|current| current.dissolved_into.as_ref());
             let Some(next) = next.and_then(|to| self.config_ledger(to.into)) else { return Ok(()) };
-            at = next;
+            cursor = next;
         }
         let detail =
             format!("the chain of dissolutions starting at {:?} contains a cycle", ledger.cluster);

@@ -123,11 +123,11 @@ impl Fixture {
         self.checks.check_election(&self.disks, directory, view, Term(term)).map(drop)
     }
 
-    fn commits(&mut self, node: u128, to: u64, led: Option<u64>) -> Result<(), Violation> {
+    fn commits(&mut self, node: u128, to: u64, leader_term: Option<u64>) -> Result<(), Violation> {
         let directory = self.disks.get(Self::dir(node));
         let view = RaftView { log: &directory.written_log, term_at: &|_| None, membership: None };
-        let led = led.map(Term);
-        self.checks.check_commit(&self.disks, directory, view, Index(to), led).map(drop)
+        let leader_term = leader_term.map(Term);
+        self.checks.check_commit(&self.disks, directory, view, Index(to), leader_term).map(drop)
     }
 
     fn sends(&mut self, node: u128, to: u128, packet: &Packet) -> CheckResult {
@@ -267,8 +267,8 @@ fn detects_regressions_of_durable_state() {
     assert_violates(fixture.write(1, vec![hard(5, Some(3), 2)]), "vote-changed");
     assert_violates(fixture.write(1, vec![hard(5, None, 2)]), "vote-changed");
     assert_violates(fixture.write(1, vec![hard(5, Some(2), 1)]), "commit-regressed");
-    let cut = StorageOp::Truncate { log: LOG, from: Index(2) };
-    assert_violates(fixture.write(1, vec![cut]), "committed-entry-truncated");
+    let truncate = StorageOp::Truncate { log: LOG, from: Index(2) };
+    assert_violates(fixture.write(1, vec![truncate]), "committed-entry-truncated");
     assert_violates(fixture.write(1, vec![append(vec![empty(2, 5)])]), "committed-entry-truncated");
     assert_violates(fixture.write(1, vec![append(vec![empty(9, 5)])]), "log-gap");
     assert_violates(fixture.write(1, vec![StorageOp::DropLog { log: LOG }]), "log-dropped");
@@ -331,8 +331,8 @@ fn detects_uncommitted_and_regressing_snapshots() {
         data: Default::default(),
     };
     fixture.store(1, vec![StorageOp::Snapshot { log: LOG, snapshot: snapshot(2), reset: false }]);
-    let back = StorageOp::Snapshot { log: LOG, snapshot: snapshot(1), reset: false };
-    assert_violates(fixture.write(1, vec![back]), "snapshot-regressed");
+    let older = StorageOp::Snapshot { log: LOG, snapshot: snapshot(1), reset: false };
+    assert_violates(fixture.write(1, vec![older]), "snapshot-regressed");
 }
 
 #[test]
@@ -441,21 +441,21 @@ fn detects_changed_cluster_and_forgotten_incarnations() {
     let result = fixture.write(1, vec![StorageOp::Identity(identity.clone())]);
     assert_violates(result, "cluster-changed");
     identity.cluster = Some(CLUSTER);
-    let with = |numbers: &[u64]| {
+    let identity_op = |numbers: &[u64]| {
         let incarnation = |number: &u64| Incarnation::new(*number, 3);
         let incarnations = numbers.iter().map(incarnation).collect();
         StorageOp::Identity(Identity { incarnations, ..identity.clone() })
     };
-    fixture.store(1, vec![with(&[1, 2])]);
-    assert_violates(fixture.write(1, vec![with(&[1])]), "incarnation-forgotten");
+    fixture.store(1, vec![identity_op(&[1, 2])]);
+    assert_violates(fixture.write(1, vec![identity_op(&[1])]), "incarnation-forgotten");
 }
 
-/// Commits the bootstrap command and `more`, and returns the resulting configuration.
-fn committed(more: &[ConfigCommand]) -> (Fixture, Arc<Configuration>) {
+/// Commits the bootstrap command and `commands`, and returns the resulting configuration.
+fn committed(commands: &[ConfigCommand]) -> (Fixture, Arc<Configuration>) {
     let mut fixture = three_voters();
     fixture.leads(1, 1).expect("elected");
     let mut index = 2;
-    for command in more {
+    for command in commands {
         index += 1;
         for node in 1..=3 {
             fixture.store(node, vec![append(vec![data(index, 1, command)])]);
@@ -469,12 +469,12 @@ fn committed(more: &[ConfigCommand]) -> (Fixture, Arc<Configuration>) {
 #[test]
 fn detects_uncommitted_configuration() {
     let (mut fixture, config) = committed(&[]);
-    let mut run = ReportedConfig::default();
-    fixture.checks.check_configuration(NodeId(1), &mut run, &config).expect("committed");
+    let mut reported = ReportedConfig::default();
+    fixture.checks.check_configuration(NodeId(1), &mut reported, &config).expect("committed");
     let mut ahead = (*config).clone();
     ahead.version = ConfigVersion(2);
     ahead.servers.clear();
-    let result = fixture.checks.check_configuration(NodeId(1), &mut run, &Arc::new(ahead));
+    let result = fixture.checks.check_configuration(NodeId(1), &mut reported, &Arc::new(ahead));
     assert_violates(result, "configuration-not-committed");
 }
 
@@ -483,8 +483,8 @@ fn detects_two_configurations_with_the_same_version() {
     let (mut fixture, config) = committed(&[]);
     let mut other = (*config).clone();
     other.servers.clear();
-    let mut run = ReportedConfig::default();
-    let result = fixture.checks.check_configuration(NodeId(2), &mut run, &Arc::new(other));
+    let mut reported = ReportedConfig::default();
+    let result = fixture.checks.check_configuration(NodeId(2), &mut reported, &Arc::new(other));
     assert_violates(result, "configuration-diverged");
 }
 
@@ -494,10 +494,10 @@ fn detects_configuration_version_regression() {
     let (mut fixture, newer) = committed(&[create]);
     let older =
         fixture.checks.config_ledger(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
-    let mut run = ReportedConfig::default();
-    fixture.checks.check_configuration(NodeId(1), &mut run, &newer).expect("committed");
+    let mut reported = ReportedConfig::default();
+    fixture.checks.check_configuration(NodeId(1), &mut reported, &newer).expect("committed");
     let older = older.expect("version 1 is committed");
-    let result = fixture.checks.check_configuration(NodeId(1), &mut run, &older);
+    let result = fixture.checks.check_configuration(NodeId(1), &mut reported, &older);
     assert_violates(result, "configuration-regressed");
 }
 

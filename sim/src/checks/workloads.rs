@@ -94,7 +94,7 @@ pub(crate) struct RequestRecord {
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct ShardProgress {
     /// The highest index of any acknowledged write.
-    pub answered: Index,
+    pub acknowledged: Index,
     /// The commit index.
     pub committed: Index,
 }
@@ -125,7 +125,10 @@ impl Checks {
     pub(crate) fn shard_progress(&self, cluster: ClusterId, log: LogId) -> ShardProgress {
         let committed = self.shard(cluster, log).map_or(Index::ZERO, Ledger::commit);
         let clients = self.clients.get(&(cluster, log));
-        ShardProgress { answered: clients.map_or(Index::ZERO, |c| c.acknowledged_index), committed }
+        ShardProgress {
+            acknowledged: clients.map_or(Index::ZERO, |c| c.acknowledged_index),
+            committed,
+        }
     }
 
     /// The current progress of every shard.
@@ -267,27 +270,31 @@ impl Checks {
     pub(crate) fn check_session_reply(
         &self,
         shard_key: ShardKey,
-        sent: RequestKey,
+        request: RequestKey,
         reply: &Reply,
     ) -> CheckResult {
         match self.shards.get(&shard_key) {
-            Some(ledger) => ledger.content.sessions.check_final_reply(sent, reply),
+            Some(ledger) => ledger.content.sessions.check_final_reply(request, reply),
             None => Err(Violation::new(
                 "replied-before-commit",
-                format!("request {sent:?} received {reply:?} from a shard with no history"),
+                format!("request {request:?} received {reply:?} from a shard with no history"),
             )),
         }
     }
 
     /// Checks a request that was sent only once and was reported as not executed.
     /// Reports `rejected-but-applied` if it was executed.
-    pub(crate) fn check_not_executed(&self, shard_key: ShardKey, sent: RequestKey) -> CheckResult {
+    pub(crate) fn check_not_executed(
+        &self,
+        shard_key: ShardKey,
+        request: RequestKey,
+    ) -> CheckResult {
         let ledger = self.shards.get(&shard_key);
-        match ledger.and_then(|ledger| ledger.content.sessions.executed_at(sent)) {
+        match ledger.and_then(|ledger| ledger.content.sessions.executed_at(request)) {
             None => Ok(()),
             Some(at) => {
                 let detail = format!(
-                    "request {sent:?} to {shard_key:?} was reported as not executed, but was \
+                    "request {request:?} to {shard_key:?} was reported as not executed, but was \
                      executed at index {}",
                     at.index
                 );
@@ -351,13 +358,13 @@ impl Checks {
         staged: &MemoryEngine,
     ) -> CheckResult {
         let hash = staged.hash().hash;
-        let given = self.clients.get(&shard_key).is_some_and(|c| c.files.contains_key(&hash));
+        let uploaded = self.clients.get(&shard_key).is_some_and(|c| c.files.contains_key(&hash));
         let ledger = self.ledger_mut(shard_key.0, shard_key.1);
         let known = ledger.stages.entry(stage).or_insert_with(|| staged.clone());
-        ensure(given && known.hash().hash == hash, "staged-file-mismatch", || {
+        ensure(uploaded && known.hash().hash == hash, "staged-file-mismatch", || {
             format!(
                 "staged file {stage} of {shard_key:?} has unexpected content (matches an upload: \
-                 {given})"
+                 {uploaded})"
             )
         })
     }
@@ -418,7 +425,7 @@ fn check_successful_write(
     reply: &Reply,
 ) -> CheckResult {
     check_committed(ledger, request, at, reply)?;
-    if at.index < request.before.answered {
+    if at.index < request.before.acknowledged {
         return Err(bad_reply("stale-reply", request, reply));
     }
     clients.acknowledged_index = clients.acknowledged_index.max(at.index);
@@ -431,8 +438,8 @@ fn check_successful_write(
         }
         Operation::Restore(file) => {
             let stage = ledger.restored_at(at).and_then(|stage| ledger.stages.get(&stage));
-            let holds = stage.and_then(|staged| clients.files.get(&staged.hash().hash));
-            if holds != Some(&file) {
+            let restored = stage.and_then(|staged| clients.files.get(&staged.hash().hash));
+            if restored != Some(&file) {
                 return Err(bad_reply("restored-wrong-file", request, reply));
             }
         }
@@ -462,8 +469,8 @@ fn check_committed(
     at: Position,
     reply: &Reply,
 ) -> CheckResult {
-    let nothing = at == Position::default();
-    if nothing || ledger.base() >= at.index || ledger.committed_term(at.index) == Some(at.term) {
+    let is_initial = at == Position::default();
+    if is_initial || ledger.base() >= at.index || ledger.committed_term(at.index) == Some(at.term) {
         return Ok(());
     }
     Err(bad_reply("replied-before-commit", request, reply))
@@ -502,16 +509,16 @@ fn check_read(
         Operation::Read(_, consistency) | Operation::ReadBank(consistency) => *consistency,
         _ => return Ok(()),
     };
-    let least = match consistency {
+    let min_index = match consistency {
         Consistency::Local | Consistency::AsConfigured => Index::ZERO,
         Consistency::Since(token) => token.at.index.min(ledger.content.position().index),
         Consistency::AtLeast(position) | Consistency::LinearizableAtLeast(position) => {
             position.index.min(ledger.content.position().index)
         }
-        Consistency::Linearizable => request.before.answered,
+        Consistency::Linearizable => request.before.acknowledged,
     };
     // A copy's position is its last entry with content, so ignore trailing entries without any.
-    if at.index < least && ledger.content.position_at(least) > at.index {
+    if at.index < min_index && ledger.content.position_at(min_index) > at.index {
         return Err(bad_reply("stale-reply", request, reply));
     }
     let first = rows.first().map(|rows| rows.rows.as_slice()).unwrap_or_default();

@@ -62,7 +62,7 @@ pub(super) fn seeds(text: &str) -> Result<Range<u64>, String> {
 fn shard(text: &str) -> Result<(u64, u64), String> {
     let parts = text.split_once('/').and_then(|(i, n)| Some((i.parse().ok()?, n.parse().ok()?)));
     match parts {
-        Some((part, of)) if (1..=of).contains(&part) => Ok((part, of)),
+        Some((part, total)) if (1..=total).contains(&part) => Ok((part, total)),
         _ => Err(format!("invalid shard '{text}': expected i/n with i from 1 to n")),
     }
 }
@@ -136,22 +136,22 @@ impl Campaign {
     /// The chunk numbers of this part of the campaign, counted from 0.
     fn chunks(&self) -> Range<u64> {
         let all = (self.seeds.end - self.seeds.start).div_ceil(CHUNK);
-        let (part, of) = self.shard;
-        0..(all + of - part) / of
+        let (part, total) = self.shard;
+        0..(all + total - part) / total
     }
 
     /// The seeds of a chunk. Chunks are assigned to the parts round-robin.
     fn chunk(&self, number: u64) -> Range<u64> {
-        let (part, of) = self.shard;
-        let from = self.seeds.start + (number * of + part - 1) * CHUNK;
+        let (part, total) = self.shard;
+        let from = self.seeds.start + (number * total + part - 1) * CHUNK;
         from..(from + CHUNK).min(self.seeds.end)
     }
 
-    fn finish(&self, summary: &Summary, took: Duration) -> Result<ExitCode, String> {
+    fn finish(&self, summary: &Summary, elapsed: Duration) -> Result<ExitCode, String> {
         if let Some(path) = &self.summary {
             summary.save(path)?;
         }
-        print!("{}", summary.to_text(took));
+        print!("{}", summary.to_text(elapsed));
         let uncovered = summary.uncovered(RUNS_TO_COVER_COUNTS, RUNS_TO_COVER_MARKS);
         if !uncovered.is_empty() {
             println!("FAILED: coverage gap, these events never occurred: {}", uncovered.join(", "));
@@ -181,11 +181,11 @@ impl SharedState<'_> {
                 continue;
             }
             let began = processor_time();
-            let mut part = Vec::new();
+            let mut reports = Vec::new();
             for seed in seeds.clone() {
                 let report = self.run_seed(seed);
                 let clean = report.is_clean();
-                part.push(report);
+                reports.push(report);
                 self.bar.inc(1);
                 if !clean && !self.campaign.keep_going {
                     self.stop.store(true, Ordering::Relaxed);
@@ -194,9 +194,9 @@ impl SharedState<'_> {
                     break;
                 }
             }
-            let took = processor_time().saturating_sub(began);
-            self.with_summary(|summary| summary.add_cpu_time(took));
-            self.record_chunk(&seeds, &part);
+            let elapsed = processor_time().saturating_sub(began);
+            self.with_summary(|summary| summary.add_cpu_time(elapsed));
+            self.record_chunk(&seeds, &reports);
         }
     }
 
@@ -248,10 +248,10 @@ mod tests {
 
     #[test]
     fn shards_cover_all_seeds_without_overlap() {
-        for (seeds, of) in [(0..1_000, 3), (7..8, 2), (5..5 + 32 * 7 + 1, 4), (0..32, 1)] {
+        for (seeds, total) in [(0..1_000, 3), (7..8, 2), (5..5 + 32 * 7 + 1, 4), (0..32, 1)] {
             let mut seen: Vec<u64> = Vec::new();
-            for part in 1..=of {
-                let campaign = campaign(seeds.clone(), (part, of));
+            for part in 1..=total {
+                let campaign = campaign(seeds.clone(), (part, total));
                 seen.extend(campaign.chunks().flat_map(|number| campaign.chunk(number)));
             }
             seen.sort_unstable();

@@ -14,7 +14,7 @@ const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/beside-madsim/Cargo
 const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/beside-madsim");
 
 /// Five hosts, each sending 64 bytes to its four peers every 100 ms for 600 seconds.
-const JOB: Job = Job { hosts: 5, bytes: 64, every_ms: 100, for_ms: 600_000 };
+const JOB: Job = Job { hosts: 5, bytes: 64, every_ms: 100, duration_ms: 600_000 };
 
 /// The result of one run. Both benchmarks print these numbers in this order.
 #[derive(Clone, Copy, Debug)]
@@ -24,30 +24,30 @@ struct Run {
     /// Simulated time in nanoseconds.
     simulated_ns: u64,
     /// Wall-clock time in nanoseconds.
-    took_ns: u64,
+    elapsed_ns: u64,
 }
 
 impl Run {
     fn parse(line: &str) -> Option<Self> {
         let mut numbers = line.split_whitespace().map(|number| number.parse().ok());
         let mut next = || numbers.next().flatten();
-        Some(Self { arrived: next()?, simulated_ns: next()?, took_ns: next()? })
+        Some(Self { arrived: next()?, simulated_ns: next()?, elapsed_ns: next()? })
     }
 
     fn simulated_seconds_per_second(self) -> u64 {
-        self.simulated_ns / self.took_ns.max(1)
+        self.simulated_ns / self.elapsed_ns.max(1)
     }
 
     fn messages_per_second(self) -> u64 {
-        self.arrived.saturating_mul(1_000_000_000) / self.took_ns.max(1)
+        self.arrived.saturating_mul(1_000_000_000) / self.elapsed_ns.max(1)
     }
 }
 
 /// Runs the workload once on this simulator and prints the result. Invoked in a child process.
 pub(super) fn run_once() -> ExitCode {
     let started = Instant::now();
-    let done = MessageBench::new(1, JOB).run();
-    println!("{} {} {}", done.arrived, done.simulated_ns, started.elapsed().as_nanos());
+    let result = MessageBench::new(1, JOB).run();
+    println!("{} {} {}", result.arrived, result.simulated_ns, started.elapsed().as_nanos());
     ExitCode::SUCCESS
 }
 
@@ -70,7 +70,7 @@ fn measure(rounds: u32) -> Result<()> {
         JOB.bytes,
         JOB.hosts - 1,
         JOB.every_ms,
-        JOB.for_ms / 1_000,
+        JOB.duration_ms / 1_000,
         JOB.messages()
     );
     let madsim = build()?;

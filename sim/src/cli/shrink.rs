@@ -94,7 +94,7 @@ impl Schedule {
 #[derive(Clone, Debug, Args)]
 pub(super) struct Shrink {
     #[command(flatten)]
-    which: RunSelector,
+    selector: RunSelector,
     /// Write the smallest failing case to this JSON file.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -114,22 +114,22 @@ impl Shrink {
     pub(super) fn run(&self) -> Result<(), String> {
         #[cfg(quorate_faults)]
         quorate_core::set_fault(self.fault);
-        let case = self.which.case()?;
+        let case = self.selector.case()?;
         let jobs = self.jobs.or(std::thread::available_parallelism().ok());
         let jobs = jobs.unwrap_or(NonZeroUsize::MIN);
-        let effort = ShrinkBudget { jobs, time: Duration::from_secs(self.seconds) };
+        let budget = ShrinkBudget { jobs, time: Duration::from_secs(self.seconds) };
         let describe = |case: &Case| {
             let hosts = case.plan().starting().count();
             format!("{} scheduled actions, {hosts} hosts", case.schedule.len())
         };
         eprintln!("seed {}: {}", case.seed, describe(&case));
-        let found = shrink(case, effort, &mut |case, runs| {
+        let shrunk = shrink(case, budget, &mut |case, runs| {
             eprintln!("after {runs} runs: {}", describe(case));
         })?;
-        let (case, violation) = (&found.case, &found.violation);
+        let (case, violation) = (&shrunk.case, &shrunk.violation);
         println!("{violation}");
-        println!("{} are left after {} runs", describe(case), found.runs);
-        if found.stopped {
+        println!("{} are left after {} runs", describe(case), shrunk.runs);
+        if shrunk.stopped {
             println!(
                 "time limit of {} s reached; a smaller case may exist (raise --seconds)",
                 self.seconds

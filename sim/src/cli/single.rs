@@ -20,7 +20,7 @@ const LINES_SHOWN: usize = 60;
 #[derive(Debug, Args)]
 pub(super) struct Run {
     #[command(flatten)]
-    which: RunSelector,
+    selector: RunSelector,
     /// Print the plan and every event. Repeat to include heartbeats.
     #[arg(long, short, action = clap::ArgAction::Count)]
     verbose: u8,
@@ -41,7 +41,7 @@ impl Run {
     pub(super) fn run(&self) -> Result<ExitCode, String> {
         #[cfg(quorate_faults)]
         quorate_core::set_fault(self.fault);
-        let plan = self.which.case()?.plan();
+        let plan = self.selector.case()?.plan();
         if self.verbose > 0 {
             print!("{plan}");
         }
@@ -59,16 +59,16 @@ impl Run {
     fn run_once(&self, plan: Plan) -> Result<Report, String> {
         let trace = match self.verbose {
             0 => Trace::keep(LINES_SHOWN),
-            more => Trace::print(more > 1),
+            level => Trace::print(level > 1),
         };
         let trace = if self.html.is_some() { trace.recording() } else { trace };
-        let shown = self.html.as_ref().map(|file| (file, plan.clone()));
+        let html = self.html.as_ref().map(|file| (file, plan.clone()));
         let (report, trace) = run_plan(plan, Options { trace });
         let (lines, recording) = trace.into_parts();
         if !report.is_clean() {
             lines.iter().for_each(|line| println!("{line}"));
         }
-        if let (Some((file, plan)), Some(recording)) = (shown, recording) {
+        if let (Some((file, plan)), Some(recording)) = (html, recording) {
             let page = page(&plan, &report, &recording, &self.replay_command());
             std::fs::write(file, page)
                 .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
@@ -83,8 +83,8 @@ impl Run {
         let fault = self.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
         #[cfg(not(quorate_faults))]
         let fault = "";
-        let which = &self.which;
-        format!("quorate-sim run {which}{fault} --verbose")
+        let selector = &self.selector;
+        format!("quorate-sim run {selector}{fault} --verbose")
     }
 }
 

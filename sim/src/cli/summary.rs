@@ -57,24 +57,27 @@ impl Summary {
     }
 
     pub(super) fn is_same_campaign(&self, other: &Self) -> bool {
-        let of = |it: &Self| (it.seeds.clone(), it.shard, it.twice, it.profile);
-        of(self) == of(other)
+        let key =
+            |summary: &Self| (summary.seeds.clone(), summary.shard, summary.twice, summary.profile);
+        key(self) == key(other)
     }
 
     pub(super) fn add(&mut self, report: &Report) {
         self.runs += 1;
         self.events += report.events;
         self.simulated_ms += report.simulated_ms;
-        let settled = report.converged_ms.unwrap_or(0);
-        if settled > self.converged_ms_max {
-            (self.converged_ms_max, self.slowest) = (settled, report.seed);
+        let converged_ms = report.converged_ms.unwrap_or(0);
+        if converged_ms > self.converged_ms_max {
+            (self.converged_ms_max, self.slowest) = (converged_ms, report.seed);
         }
         for reason in report.reasons.keys() {
             *self.reasons.entry(reason.clone()).or_insert(0) += 1;
         }
-        for (all, some) in [(&mut self.counts, &report.counts), (&mut self.marks, &report.marks)] {
-            for (name, count) in some {
-                *all.entry(name.clone()).or_insert(0) += count;
+        for (totals, added) in
+            [(&mut self.counts, &report.counts), (&mut self.marks, &report.marks)]
+        {
+            for (name, count) in added {
+                *totals.entry(name.clone()).or_insert(0) += count;
             }
         }
         if let Some(Violation { invariant, detail }) = report.violation.clone() {
@@ -138,7 +141,7 @@ impl Summary {
     }
 
     /// Formats the summary for the terminal.
-    pub(super) fn to_text(&self, took: Duration) -> String {
+    pub(super) fn to_text(&self, elapsed: Duration) -> String {
         let mut text = String::new();
         let seconds = self.simulated_ms / 1_000;
         let _infallible = writeln!(
@@ -148,7 +151,7 @@ impl Summary {
             self.runs,
             self.seeds,
             self.events,
-            took.as_secs(),
+            elapsed.as_secs(),
             Duration::from_millis(self.processor_ms).as_secs_f64() / 3_600.0,
             self.slowest,
             self.converged_ms_max
@@ -198,8 +201,10 @@ mod tests {
         }
         assert_eq!(summary.done, [0..64, 96..100]);
         let text = serde_json::to_string(&summary).expect("serializes");
-        let back: Summary = serde_json::from_str(&text).expect("deserializes");
-        assert!(back.is_same_campaign(&summary));
-        assert!(back.has_done(&(0..64)) && back.has_done(&(97..98)) && !back.has_done(&(60..70)));
+        let loaded: Summary = serde_json::from_str(&text).expect("deserializes");
+        assert!(loaded.is_same_campaign(&summary));
+        assert!(
+            loaded.has_done(&(0..64)) && loaded.has_done(&(97..98)) && !loaded.has_done(&(60..70))
+        );
     }
 }

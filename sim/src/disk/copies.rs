@@ -35,8 +35,8 @@ impl ShardFiles {
             self.unsynced.clear();
         }
         if archives {
-            let gone = before.into_iter().filter(|g| !self.store.generations.contains_key(g));
-            self.unsynced.extend(gone);
+            let archived = before.into_iter().filter(|g| !self.store.generations.contains_key(g));
+            self.unsynced.extend(archived);
         }
         answer
     }

@@ -390,8 +390,8 @@ fn apply_in_place(durable: &mut Recovered, op: &StorageOp) {
         }
         StorageOp::Snapshot { log, snapshot, reset: false } => {
             let stored = durable.logs.entry(*log).or_default();
-            let gone = stored.entries.partition_point(|entry| entry.index <= snapshot.index);
-            stored.entries.drain(..gone);
+            let compacted = stored.entries.partition_point(|entry| entry.index <= snapshot.index);
+            stored.entries.drain(..compacted);
             stored.snapshot = snapshot.clone();
         }
         op => durable.apply(op),
@@ -405,14 +405,14 @@ mod tests {
 
     use super::*;
 
-    fn hard(term: u64) -> StorageOp {
+    fn set_term(term: u64) -> StorageOp {
         let state = HardState { term: Term(term), vote: None, commit: Index::ZERO };
         StorageOp::HardState { log: LogId::CONFIGURATION, state }
     }
 
     fn directory() -> Directory {
         let mut directory = Directory::new(Recovered::fresh(NodeId(1)));
-        for (id, ops) in [(1, vec![hard(1), hard(2)]), (2, vec![hard(3)])] {
+        for (id, ops) in [(1, vec![set_term(1), set_term(2)]), (2, vec![set_term(3)])] {
             for op in &ops {
                 directory.write(op);
             }
@@ -453,11 +453,11 @@ mod tests {
             append(21..24),
             snapshot(22, true),
         ];
-        let (mut kept, mut expected) = (Recovered::fresh(NodeId(1)), Recovered::fresh(NodeId(1)));
+        let (mut actual, mut expected) = (Recovered::fresh(NodeId(1)), Recovered::fresh(NodeId(1)));
         for op in &ops {
-            apply_in_place(&mut kept, op);
+            apply_in_place(&mut actual, op);
             expected.apply(op);
-            assert_eq!(kept, expected, "{op:?}");
+            assert_eq!(actual, expected, "{op:?}");
         }
     }
 

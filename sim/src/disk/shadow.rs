@@ -13,7 +13,7 @@ use crate::hash::{mix, mix_bytes};
 pub(crate) struct EntrySummary {
     pub term: Term,
     /// Whether the entry carries content.
-    pub data: bool,
+    pub has_content: bool,
     /// The hash of the payload.
     pub hash: u64,
 }
@@ -25,7 +25,7 @@ impl EntrySummary {
             Payload::Data(bytes) => mix_bytes(2, bytes),
             Payload::Membership(membership) => hash_membership(membership),
         };
-        Self { term: entry.term, data: has_content(entry), hash }
+        Self { term: entry.term, has_content: has_content(entry), hash }
     }
 }
 
@@ -152,7 +152,7 @@ impl ShadowLog {
     /// The last entry of a term before `term` that carries content.
     pub(crate) fn last_content_before(&self, term: Term) -> Option<Index> {
         let count = self.summaries.partition_point(|summary| summary.term < term);
-        let offset = self.summaries[..count].iter().rposition(|summary| summary.data)?;
+        let offset = self.summaries[..count].iter().rposition(|summary| summary.has_content)?;
         Some(Index(self.first.0 + offset as u64))
     }
 
@@ -177,11 +177,11 @@ impl ShadowLog {
     /// The first index for which the node still knows the membership. For earlier entries it uses
     /// the membership at this index.
     pub(crate) fn remembered_from(&self) -> Index {
-        let cut =
+        let compacted =
             self.memberships.iter().filter(|(at, _)| *at > self.base_at_start && *at <= self.base);
         let mut governing = self.membership_at(self.base_at_start);
         let mut changes = vec![self.base_at_start];
-        for (at, membership) in cut {
+        for (at, membership) in compacted {
             if governing.is_none_or(|before| before != membership) {
                 changes.push(*at);
                 governing = Some(membership);
@@ -288,9 +288,9 @@ impl ShadowLog {
         if !agrees {
             // Entries up to the snapshot are from a divergent history. Drop them, leaving no gap
             // after the snapshot.
-            let later = index.0.saturating_sub(self.first.0).saturating_add(1);
-            let later = usize::try_from(later).unwrap_or(usize::MAX).min(self.summaries.len());
-            self.summaries.drain(..later);
+            let dropped = index.0.saturating_sub(self.first.0).saturating_add(1);
+            let dropped = usize::try_from(dropped).unwrap_or(usize::MAX).min(self.summaries.len());
+            self.summaries.drain(..dropped);
             self.first = index.next();
         }
         let known = self.membership_at(index).is_some_and(|existing| **existing == *membership);
@@ -382,17 +382,17 @@ mod tests {
         };
         let entries = (1..=20).flat_map(|i| [entry(2 * i - 1, 1), changed(i)]).collect();
         log.apply(&StorageOp::Append { log: LOG, entries });
-        let cut = |index, node| snapshot(index, 1, node, false);
+        let compact = |index, node| snapshot(index, 1, node, false);
         assert_eq!(log.remembered_from(), Index::ZERO, "nothing is compacted");
-        log.apply(&cut(31, 15));
+        log.apply(&compact(31, 15));
         assert_eq!(
             log.remembered_from(),
             Index::ZERO,
             "the initial membership and fifteen changes"
         );
-        log.apply(&cut(35, 17));
+        log.apply(&compact(35, 17));
         assert_eq!(log.remembered_from(), Index(4));
-        log.apply(&cut(40, 20));
+        log.apply(&compact(40, 20));
         assert_eq!(log.remembered_from(), Index(10));
         log.on_process_start();
         assert_eq!(

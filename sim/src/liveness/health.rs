@@ -16,10 +16,10 @@ pub(super) fn check(
     world: &World,
     cluster: ClusterId,
     members: &[&RunningNode<'_>],
-    class: &[RunningNode<'_>],
+    group: &[RunningNode<'_>],
     assessment: &mut Assessment,
 ) {
-    let leaders: Vec<&&RunningNode<'_>> = members.iter().filter(|m| m.leads).collect();
+    let leaders: Vec<&&RunningNode<'_>> = members.iter().filter(|m| m.is_leader).collect();
     let [leader] = leaders.as_slice() else {
         let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
         assessment.fail(format!(
@@ -32,9 +32,9 @@ pub(super) fn check(
         return;
     };
     super::shards::check(world, cluster, config, members, assessment);
-    let living: BTreeSet<NodeId> = members.iter().map(|m| m.id).collect();
+    let live: BTreeSet<NodeId> = members.iter().map(|m| m.id).collect();
     let in_force = leader.directory.written_log.membership();
-    let change_blocked = in_force.is_some_and(|m| is_change_blocked(config, m, &living));
+    let change_blocked = in_force.is_some_and(|m| is_change_blocked(config, m, &live));
     if change_blocked {
         assessment.excuse("masters-away");
     }
@@ -46,7 +46,7 @@ pub(super) fn check(
         }
         // A server whose name was taken while it was away is refused as long as the new holder
         // runs.
-        if !config.servers.contains_key(&member.id) && has_duplicate_name(member, class) {
+        if !config.servers.contains_key(&member.id) && has_duplicate_name(member, group) {
             assessment.excuse("duplicate-name");
             continue;
         }
@@ -64,11 +64,11 @@ pub(super) fn check(
         check_member(member, leader.id, config, assessment);
     }
     for (id, server) in &config.servers {
-        check_server_status(config, *id, server, living.contains(id), assessment);
+        check_server_status(config, *id, server, live.contains(id), assessment);
     }
     match in_force {
         Some(_) if change_blocked => {}
-        Some(membership) => check_membership(config, membership, &living, assessment),
+        Some(membership) => check_membership(config, membership, &live, assessment),
         None => assessment.fail(format!("{cluster:?} has no membership")),
     }
 }
@@ -78,10 +78,10 @@ pub(super) fn check(
 fn is_change_blocked(
     config: &Configuration,
     membership: &Membership,
-    living: &BTreeSet<NodeId>,
+    live: &BTreeSet<NodeId>,
 ) -> bool {
     let masters: BTreeSet<NodeId> = config.masters().map(|(id, _)| id).collect();
-    let running = masters.intersection(living).count();
+    let running = masters.intersection(live).count();
     let is_current = membership.incoming.voters == masters && !membership.is_joint();
     !is_current && running * 2 < masters.len()
 }
@@ -126,12 +126,12 @@ fn check_server_status(
     assessment: &mut Assessment,
 ) {
     // The last master is never removed, because no voter would be left.
-    let last = server.role == Role::Master && config.masters().count() == 1;
-    let awaited = server.registration == Registration::Static
+    let last_master = server.role == Role::Master && config.masters().count() == 1;
+    let is_permanent = server.registration == Registration::Static
         || config.defaults.auto_remove == AutoRemove::Never
-        || last;
+        || last_master;
     if !is_running
-        && !awaited
+        && !is_permanent
         && server.status == ServerStatus::Away
         && !config.is_auto_removable(id)
     {
@@ -142,7 +142,7 @@ fn check_server_status(
     let problem = match (is_running, server.status) {
         (true, ServerStatus::Away) => "is running but AWAY",
         (false, ServerStatus::Online) => "is down but ONLINE",
-        (false, ServerStatus::Away) if !awaited => "is down and dynamic but was not removed",
+        (false, ServerStatus::Away) if !is_permanent => "is down and dynamic but was not removed",
         _ => return,
     };
     assessment.fail(format!("server {id:?} '{}' {problem}", server.name));
@@ -153,7 +153,7 @@ fn check_server_status(
 fn check_membership(
     config: &Configuration,
     membership: &Membership,
-    living: &BTreeSet<NodeId>,
+    live: &BTreeSet<NodeId>,
     assessment: &mut Assessment,
 ) {
     if membership.is_joint() {
@@ -164,7 +164,7 @@ fn check_membership(
         let votes = voters.contains(id);
         // A master that crashed before catching up cannot be promoted.
         let problem = match server.role {
-            Role::Master if !votes && living.contains(id) => "is a master but not a voter",
+            Role::Master if !votes && live.contains(id) => "is a master but not a voter",
             Role::Replica if votes => "is a replica but is a voter",
             _ if !membership.contains(*id) => "is not in the Raft membership",
             _ => continue,
@@ -175,14 +175,14 @@ fn check_membership(
     // successor to be running.
     let replaced = |id: &NodeId| {
         let successor = config.servers.iter().find(|(_, server)| server.replaces == Some(*id));
-        successor.is_some_and(|(successor, _)| !living.contains(successor))
+        successor.is_some_and(|(successor, _)| !live.contains(successor))
     };
     let unlisted = membership.members();
     let unlisted = unlisted.iter().filter(|id| !config.servers.contains_key(id));
     for id in unlisted.filter(|id| !replaced(id)) {
         assessment.fail(format!("{id:?} is in the Raft membership but not in the configuration"));
     }
-    if membership.incoming.tie_breaker.is_none_or(|id| !living.contains(&id)) {
+    if membership.incoming.tie_breaker.is_none_or(|id| !live.contains(&id)) {
         let holder = membership.incoming.tie_breaker;
         assessment.fail(format!("the tie-breaker {holder:?} is not running"));
     }

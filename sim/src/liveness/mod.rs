@@ -58,7 +58,7 @@ pub(crate) struct RunningNode<'a> {
     pub(crate) host: usize,
     pub(crate) id: NodeId,
     pub(crate) status: Status,
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
     pub(crate) directory: &'a Directory,
 }
 
@@ -70,17 +70,17 @@ pub(crate) fn assess(world: &World) -> Assessment {
         let host_state = &world.hosts[host];
         let Some(dir) = host_state.dir else { continue };
         let status = node.status(host_state.clock.local(world.now));
-        let leads = node.configuration_log().is_some_and(|raft| raft.is_leader());
+        let is_leader = node.configuration_log().is_some_and(|raft| raft.is_leader());
         let directory = world.disks.get(dir);
-        let running = RunningNode { host, id: node.id(), status, leads, directory };
+        let running = RunningNode { host, id: node.id(), status, is_leader, directory };
         groups.entry(host_state.plan.credentials).or_default().push(running);
     }
     for host in &world.hosts {
-        if let Some(reason) = host.ended {
+        if let Some(reason) = host.end_reason {
             assessment.excuse(reason);
         }
-        let waits = host.ended.is_none() && !host.is_up();
-        if waits && (host.plan.start_at.is_some() || host.dir.is_some()) {
+        let is_down = host.end_reason.is_none() && !host.is_up();
+        if is_down && (host.plan.start_at.is_some() || host.dir.is_some()) {
             assessment.fail(format!("host {} is down", host.plan.index));
         }
     }
@@ -94,10 +94,10 @@ pub(crate) fn assess(world: &World) -> Assessment {
         // A stale node that has not been detected looks like a member, so nodes without a cluster
         // wait for its cluster instead of bootstrapping. It also masks the node it was cloned from
         // for peers that met the stale one first.
-        let hides = |old: &RunningNode<'_>| running.iter().any(|l| l.leads && l.id == old.id);
-        let alone = running.iter().all(|l| l.status.cluster.is_none());
+        let hides = |old: &RunningNode<'_>| running.iter().any(|l| l.is_leader && l.id == old.id);
+        let none_joined = running.iter().all(|l| l.status.cluster.is_none());
         let awaits_stale =
-            stale.iter().any(|old| old.status.cluster.is_some() && (alone || hides(old)));
+            stale.iter().any(|old| old.status.cluster.is_some() && (none_joined || hides(old)));
         check_stale_nodes(stale, &running, &mut assessment);
         check_credential_group(world, &running, mixed_credentials, awaits_stale, &mut assessment);
     }
@@ -112,17 +112,17 @@ fn check_stale_nodes(
     assessment: &mut Assessment,
 ) {
     for old in stale {
-        let knows = &old.directory.durable.identity;
-        let peer = |l: &RunningNode<'_>| {
+        let identity = &old.directory.durable.identity;
+        let detects = |l: &RunningNode<'_>| {
             let remembered = l.directory.peer_incarnation(old.id);
             // A node that is waiting for its own cluster's quorum does not contact other clusters.
             let waits = old.status.cluster.is_some() && old.status.no_quorum.is_some();
             let meets = !waits || old.status.cluster == l.status.cluster;
             meets
                 && l.id != old.id
-                && remembered.is_some_and(|start| !knows.knows_incarnation(start))
+                && remembered.is_some_and(|seen| !identity.knows_incarnation(seen))
         };
-        if running.iter().any(peer) {
+        if running.iter().any(detects) {
             assessment.fail(format!(
                 "host {} runs on a stale directory and no peer has rejected it",
                 old.host
@@ -142,15 +142,15 @@ fn check_credential_group(
     assessment: &mut Assessment,
 ) {
     let clusters: BTreeSet<ClusterId> = running.iter().filter_map(|l| l.status.cluster).collect();
-    let of = |cluster| running.iter().filter(move |l| l.status.cluster == Some(cluster));
+    let members_of = |cluster| running.iter().filter(move |l| l.status.cluster == Some(cluster));
     let (alive, lost): (Vec<ClusterId>, Vec<ClusterId>) = clusters
         .iter()
-        .partition(|cluster| electability::has_quorum(&of(**cluster).collect::<Vec<_>>()));
+        .partition(|cluster| electability::has_quorum(&members_of(**cluster).collect::<Vec<_>>()));
     for cluster in &lost {
-        let members: Vec<&RunningNode<'_>> = of(*cluster).collect();
-        let ended = electability::dissolved_into(world, *cluster);
+        let members: Vec<&RunningNode<'_>> = members_of(*cluster).collect();
+        let successor = electability::dissolved_into(world, *cluster);
         for member in &members {
-            match ended {
+            match successor {
                 Some(into) if alive.contains(&into) => {
                     check_dissolved_member(world, member, into, &alive, assessment);
                 }
@@ -158,9 +158,9 @@ fn check_credential_group(
             }
         }
         // A node that was admitted but has received no entries does not know the voters yet.
-        let knows = |m: &&&RunningNode<'_>| m.directory.written_log.membership().is_some();
-        let silent = members.iter().filter(knows).all(|m| m.status.no_quorum.is_none());
-        if ended.is_none() && silent && members.iter().any(|m| knows(&m)) {
+        let has_membership = |m: &&&RunningNode<'_>| m.directory.written_log.membership().is_some();
+        let silent = members.iter().filter(has_membership).all(|m| m.status.no_quorum.is_none());
+        if successor.is_none() && silent && members.iter().any(|m| has_membership(&m)) {
             assessment.fail(format!("{cluster:?} has no quorum, but no member reports that"));
         }
     }
@@ -168,7 +168,7 @@ fn check_credential_group(
         split::check(world, &alive, running, assessment);
     }
     for cluster in &alive {
-        let members: Vec<&RunningNode<'_>> = of(*cluster).collect();
+        let members: Vec<&RunningNode<'_>> = members_of(*cluster).collect();
         health::check(world, *cluster, &members, running, assessment);
     }
     for unjoined in running.iter().filter(|l| l.status.cluster.is_none()) {
@@ -184,7 +184,8 @@ fn check_credential_group(
         check_unjoined_node(unjoined, running, !lost.is_empty() && alive.is_empty(), assessment);
     }
     for member in running {
-        assessment.hash = mix(assessment.hash, u64::from(member.leads) + 2 * member.status.term.0);
+        assessment.hash =
+            mix(assessment.hash, u64::from(member.is_leader) + 2 * member.status.term.0);
         let version = member.status.configuration.as_ref().map_or(0, |c| c.version.0);
         assessment.hash = mix(assessment.hash, version);
     }

@@ -87,12 +87,12 @@ impl ShardCheck<'_> {
         // A server that is refused because its name was taken holds the log but never learns of
         // shards created since it was last admitted. Its operator is asked to restart it under
         // another name.
-        let learns = |member: &&&RunningNode<'_>| {
+        let knows_shard = |member: &&&RunningNode<'_>| {
             let known = member.status.configuration.as_ref().map(|config| config.version);
             self.shard.config.servers.contains_key(&member.id)
                 || known >= Some(self.shard.database.created)
         };
-        let answering = self.members.iter().filter(learns);
+        let answering = self.members.iter().filter(knows_shard);
         let answering: Vec<(NodeId, &ShadowLog)> =
             answering.filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&answering) {
@@ -147,22 +147,22 @@ impl ShardCheck<'_> {
     /// Whether the shard would have a quorum with the unlisted servers that stopped for the given
     /// reason. That must not hold for a graceful leave, which completes only when no log needs the
     /// server.
-    fn needs_departed_server(&self, logs: &[(NodeId, &ShadowLog)], ended: &str) -> bool {
-        let left = self.world.hosts.iter().filter(|host| host.ended == Some(ended));
-        let departed = left.filter_map(|host| {
+    fn needs_departed_server(&self, logs: &[(NodeId, &ShadowLog)], reason: &str) -> bool {
+        let stopped = self.world.hosts.iter().filter(|host| host.end_reason == Some(reason));
+        let departed = stopped.filter_map(|host| {
             let directory = self.world.disks.get(host.dir?);
-            let here = directory.durable.identity.cluster == Some(self.cluster);
-            let log = directory.written(self.log()).filter(|_| here)?;
+            let in_cluster = directory.durable.identity.cluster == Some(self.cluster);
+            let log = directory.written(self.log()).filter(|_| in_cluster)?;
             let listed = self.shard.config.servers.contains_key(&directory.node);
             (!listed && log.last_index() > Index::ZERO).then_some((directory.node, log))
         });
-        let with: Vec<(NodeId, &ShadowLog)> = logs.iter().copied().chain(departed).collect();
-        with.len() > logs.len() && can_elect(&with)
+        let combined: Vec<(NodeId, &ShadowLog)> = logs.iter().copied().chain(departed).collect();
+        combined.len() > logs.len() && can_elect(&combined)
     }
 
     /// Whether a permanently stopped server had an intact copy.
     fn intact_copy_departed(&self) -> bool {
-        let ended = self.world.hosts.iter().filter(|host| host.ended.is_some());
+        let ended = self.world.hosts.iter().filter(|host| host.end_reason.is_some());
         let mut directories = ended.filter_map(|host| Some(self.world.disks.get(host.dir?)));
         directories.any(|directory| directory.has_intact_copy(self.log()) == Some(true))
     }
@@ -172,9 +172,9 @@ impl ShardCheck<'_> {
     /// full sync.
     fn lacks_usable_copy(&self, member: &RunningNode<'_>, leader: &ShadowLog) -> bool {
         let local = self.local(member);
-        let begins = leader.base;
+        let base = leader.base;
         let lacks =
-            local.is_none_or(|local| local.needs_full_sync().is_some() || local.applied() < begins);
+            local.is_none_or(|local| local.needs_full_sync().is_some() || local.applied() < base);
         !self.has_intact_copy(member) || lacks
     }
 
@@ -247,14 +247,14 @@ impl ShardCheck<'_> {
             assessment.fail(format!("a membership change of {} is still in progress", self.name));
         }
         let masters: BTreeSet<NodeId> = self.shard.masters().map(|(id, _)| id).collect();
-        let living = |id: &NodeId| self.members.iter().find(|m| m.id == *id);
+        let find_member = |id: &NodeId| self.members.iter().find(|m| m.id == *id);
         for id in masters.difference(&membership.incoming.voters) {
             let status = self.shard.shard.copies.get(id);
-            if living(id).is_some() && status == Some(&CopyStatus::Online) {
+            if find_member(id).is_some() && status == Some(&CopyStatus::Online) {
                 assessment.fail(format!("{id:?} is ONLINE but not a voter of {}", self.name));
             }
         }
-        let is_running = |id: &NodeId| living(id).is_some();
+        let is_running = |id: &NodeId| find_member(id).is_some();
         // An `OFFLINE` copy becomes a voter only after an operator brings it back.
         let offline = |id: NodeId| self.shard.shard.copies.get(&id) == Some(&CopyStatus::Offline);
         let may_vote = |id: &&NodeId| membership.incoming.voters.contains(id) || !offline(**id);
@@ -268,16 +268,16 @@ impl ShardCheck<'_> {
             // A replaced server votes until its successor can, which requires the successor to be
             // running with a complete copy.
             let mut servers = self.shard.config.servers.iter();
-            let awaited = servers.find(|(_, server)| server.replaces == Some(*id)).is_some_and(
-                |(successor, _)| {
+            let awaits_successor = servers
+                .find(|(_, server)| server.replaces == Some(*id))
+                .is_some_and(|(successor, _)| {
                     let status = self.shard.shard.copies.get(successor);
                     !is_running(successor) || status == Some(&CopyStatus::Offline)
-                },
-            );
-            if server.is_none() && (awaited || change_blocked) {
+                });
+            if server.is_none() && (awaits_successor || change_blocked) {
                 assessment.needed.insert(*id);
             }
-            if awaited {
+            if awaits_successor {
                 assessment.excuse("successor-away");
             } else if change_blocked {
                 let names = ["shard-masters-away", "shard-masters-offline"];
@@ -298,17 +298,17 @@ impl ShardCheck<'_> {
     /// member.
     fn accepts_writes(&self, membership: &Membership, assessment: &mut Assessment) -> bool {
         let rule = self.shard.write_quorum();
-        let living = |id: &&NodeId| self.members.iter().any(|m| m.id == **id);
+        let is_live = |id: &&NodeId| self.members.iter().any(|m| m.id == **id);
         let voter_set = &membership.incoming;
         let needed = copies_needed(rule, voter_set.voters.len());
-        if voter_set.voters.iter().filter(living).count() < needed {
+        if voter_set.voters.iter().filter(is_live).count() < needed {
             assessment.excuse("write-quorum-away");
             return false;
         }
         let servers = &self.shard.config.servers;
         let in_use = |(id, _): (NodeId, _)| {
             let status = self.shard.shard.copies.get(&id);
-            living(&&id) && status != Some(&CopyStatus::Offline)
+            is_live(&&id) && status != Some(&CopyStatus::Offline)
         };
         if !self.shard.masters().any(in_use) {
             assessment.excuse("copies-offline");

@@ -13,7 +13,7 @@ use crate::world::World;
 pub(super) fn check(
     world: &World,
     alive: &[ClusterId],
-    living: &[RunningNode<'_>],
+    running: &[RunningNode<'_>],
     assessment: &mut Assessment,
 ) {
     let config_of = |cluster: &ClusterId| world.checks.config(*cluster);
@@ -23,22 +23,22 @@ pub(super) fn check(
     let awaits =
         |config: &&Configuration| config.databases.is_empty() && !config.reservations.is_empty();
     let (awaiting, configs): (Vec<_>, Vec<_>) = configs.into_iter().partition(awaits);
-    let holding = configs.iter().filter(|config| !config.databases.is_empty());
-    let holding: BTreeSet<ClusterId> = holding.map(|config| config.cluster).collect();
+    let with_data = configs.iter().filter(|config| !config.databases.is_empty());
+    let with_data: BTreeSet<ClusterId> = with_data.map(|config| config.cluster).collect();
     // A stale directory may have reported a live cluster as dissolved. An empty cluster that
     // recorded this never merges into it. The live cluster reports the split.
     let records_dissolution = |config: &&Configuration| {
-        let ended = |other| config.absorbed.get(other) == Some(&Absorption::Done);
-        config.databases.is_empty() && holding.iter().any(ended)
+        let dissolved = |other| config.absorbed.get(other) == Some(&Absorption::Done);
+        config.databases.is_empty() && with_data.iter().any(dissolved)
     };
     let (records_dissolution, configs): (Vec<_>, Vec<_>) =
         configs.into_iter().partition(records_dissolution);
-    if holding.len() + awaiting.len() + records_dissolution.len() < alive.len() {
+    if with_data.len() + awaiting.len() + records_dissolution.len() < alive.len() {
         assessment.fail(format!("clusters {alive:?} have not merged"));
         return;
     }
     for config in awaiting.iter().chain(&configs) {
-        let in_cluster = || living.iter().filter(|l| l.status.cluster == Some(config.cluster));
+        let in_cluster = || running.iter().filter(|l| l.status.cluster == Some(config.cluster));
         if in_cluster().all(|member| member.status.split_with.is_empty()) {
             assessment.fail(format!("no member of {:?} reports the split", config.cluster));
         }
@@ -56,7 +56,7 @@ pub(super) fn check(
     let lone: Vec<&&Configuration> = configs.iter().filter(|d| d.servers.len() == 1).collect();
     for source in lone {
         let others = configs.iter().filter(|other| other.cluster != source.cluster);
-        if !others.into_iter().any(|other| import_is_blocked(source, other, living, assessment)) {
+        if !others.into_iter().any(|other| import_is_blocked(source, other, running, assessment)) {
             let source = source.cluster;
             assessment.fail(format!(
                 "{source:?} has a single server but has not imported its databases into another \
@@ -71,7 +71,7 @@ pub(super) fn check(
 fn import_is_blocked(
     source: &Configuration,
     other: &Configuration,
-    living: &[RunningNode<'_>],
+    running: &[RunningNode<'_>],
     assessment: &mut Assessment,
 ) -> bool {
     let names = |config: &Configuration| -> BTreeSet<String> {
@@ -82,7 +82,7 @@ fn import_is_blocked(
         return true;
     }
     let in_cluster = |l: &&RunningNode<'_>| l.status.cluster == Some(source.cluster);
-    let damaged = living.iter().filter(in_cluster).any(|holder| {
+    let damaged = running.iter().filter(in_cluster).any(|holder| {
         let is_intact = |log| holder.directory.has_intact_copy(log) == Some(true);
         source.shards().any(|shard| !is_intact(shard.shard.log))
     });
@@ -92,7 +92,7 @@ fn import_is_blocked(
     }
     // Rely on the nodes' own reports for other conflicts, such as a name reserved for a third
     // cluster or a server mistaken for a member.
-    let has_clash = living.iter().any(|l| {
+    let has_clash = running.iter().any(|l| {
         let pair = [Some(source.cluster), Some(other.cluster)];
         let clash = l.status.clashes.iter().any(|(with, _)| pair.contains(&Some(*with)));
         pair.contains(&l.status.cluster) && clash

@@ -57,7 +57,7 @@ pub(crate) struct Link {
     state: [EndState; 2],
     /// The earliest time for the next arrival at each end, which keeps packets in order.
     /// [Low-priority packets](PacketKind::is_low_priority) are ordered separately.
-    horizon: [[u64; 2]; 2],
+    next_arrival: [[u64; 2]; 2],
     /// Whether the link is broken, so that packets in flight are lost.
     dead: bool,
     stalled: [VecDeque<StreamPacket>; 2],
@@ -112,7 +112,7 @@ impl Links {
             nodes,
             addr,
             state: [EndState::Connecting; 2],
-            horizon: [[0; 2]; 2],
+            next_arrival: [[0; 2]; 2],
             dead: false,
             stalled: [VecDeque::new(), VecDeque::new()],
             stalled_since: [0; 2],
@@ -137,13 +137,13 @@ impl Links {
     }
 
     /// The links of a process, each with the process's own end.
-    pub(crate) fn of_process(&self, by: ProcessId) -> Vec<(LinkRef, Side)> {
+    pub(crate) fn of_process(&self, process: ProcessId) -> Vec<(LinkRef, Side)> {
         let mut found = Vec::new();
         for (slot, link) in self.links.iter().enumerate() {
             let slot = u32::try_from(slot).unwrap_or(u32::MAX);
             let this = LinkRef { slot, generation: link.generation };
             for side in 0..2 {
-                if link.ends[side] == by && link.state[side] != EndState::Closed {
+                if link.ends[side] == process && link.state[side] != EndState::Closed {
                     found.push((this, side));
                 }
             }
@@ -167,7 +167,7 @@ impl Network {
             let at =
                 now + self.delay(ends[side].host, ends[1 - side].host) + self.rng.below(2 * MS);
             if let Some(entry) = self.links.get_mut(link) {
-                entry.horizon[side] = [at + 1; 2];
+                entry.next_arrival[side] = [at + 1; 2];
             }
             queue.push(at, SimEvent::LinkUp { link, side });
         }
@@ -210,8 +210,8 @@ impl Network {
         }
         if !self.fault_free && PacketKind::of(&packet.bytes).is_low_priority() {
             // Delay low-priority packets so that others can overtake them.
-            let more = self.delay(from_host, to_host);
-            at += self.rng.below(more.max(1));
+            let extra = self.delay(from_host, to_host);
+            at += self.rng.below(extra.max(1));
         }
         self.schedule_arrival(queue, link, to, at, packet);
     }
@@ -225,10 +225,10 @@ impl Network {
         packet: StreamPacket,
     ) {
         if let Some(entry) = self.links.get_mut(link) {
-            let horizon = &mut entry.horizon[side]
+            let next_arrival = &mut entry.next_arrival[side]
                 [usize::from(PacketKind::of(&packet.bytes).is_low_priority())];
-            let at = at.max(*horizon);
-            *horizon = at + 1;
+            let at = at.max(*next_arrival);
+            *next_arrival = at + 1;
             queue.push(at, SimEvent::Packet { link, side, packet });
         }
     }
@@ -278,8 +278,8 @@ impl Network {
         } else if waited > self.plan.give_up_ms * MS {
             self.reset(queue, now, link);
         } else {
-            let again = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
-            queue.push(again, SimEvent::Retransmit { link, side });
+            let retry_at = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
+            queue.push(retry_at, SimEvent::Retransmit { link, side });
         }
     }
 
@@ -332,7 +332,7 @@ impl Network {
         entry.dead |= abrupt;
         let wait = if silent || !open { late } else { delay };
         if entry.state[other] != EndState::Closed {
-            let last = entry.horizon[other].into_iter().max().unwrap_or_default();
+            let last = entry.next_arrival[other].into_iter().max().unwrap_or_default();
             let at = if entry.dead { now + wait } else { (now + wait).max(last) };
             queue.push(at, SimEvent::LinkDown { link, side: other });
         }
@@ -343,7 +343,7 @@ impl Network {
     /// process.
     pub(crate) fn mark_down(&mut self, link: LinkRef, side: Side) -> CloseNotice {
         let Some(entry) = self.links.get_mut(link) else { return CloseNotice::Nothing };
-        let ended = match entry.state[side] {
+        let notice = match entry.state[side] {
             EndState::Closed => return CloseNotice::Nothing,
             EndState::Open => CloseNotice::Down(entry.ends[side]),
             EndState::Connecting if side == 0 => CloseNotice::NeverUp(entry.ends[side], entry.addr),
@@ -351,6 +351,6 @@ impl Network {
         };
         entry.state[side] = EndState::Closed;
         self.links.free_if_ended(link);
-        ended
+        notice
     }
 }

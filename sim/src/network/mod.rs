@@ -107,12 +107,12 @@ impl Network {
         &mut self,
         queue: &mut Queue<SimEvent>,
         now: u64,
-        by: ProcessId,
+        dialer: ProcessId,
         addr: SocketAddr,
         trace_id: Option<MessageId>,
     ) {
         let delay =
-            host_at(addr).filter(|to| *to < HOSTS_MAX).map_or(MS, |to| self.delay(by.host, to));
-        queue.push(now + delay, SimEvent::DialArrives { by, addr, trace_id });
+            host_at(addr).filter(|to| *to < HOSTS_MAX).map_or(MS, |to| self.delay(dialer.host, to));
+        queue.push(now + delay, SimEvent::DialArrives { process: dialer, addr, trace_id });
     }
 }

@@ -15,7 +15,7 @@ fn linked() -> (Network, Queue<SimEvent>, LinkRef) {
     plan.jitter_percent = 300;
     let mut network = Network::new(1, plan);
     let mut queue = Queue::default();
-    let ends = [ProcessId { host: 0, run: 1 }, ProcessId { host: 1, run: 1 }];
+    let ends = [ProcessId { host: 0, boot: 1 }, ProcessId { host: 1, boot: 1 }];
     network.open(&mut queue, 0, ends, [NodeId(1), NodeId(2)], address(1));
     let mut opened = None;
     while let Some((_, event)) = queue.pop() {
@@ -30,7 +30,7 @@ fn linked() -> (Network, Queue<SimEvent>, LinkRef) {
 /// The tag of an ordinary packet. The next constant is the tag of a low-priority one, which may be
 /// overtaken.
 const IN_ORDER: u8 = 5;
-const MAY_WAIT: u8 = 9;
+const LOW_PRIORITY: u8 = 9;
 
 fn send(network: &mut Network, queue: &mut Queue<SimEvent>, now: u64, link: LinkRef, number: u8) {
     send_as(network, queue, now, link, [IN_ORDER, number]);
@@ -43,7 +43,7 @@ fn send_as(
     link: LinkRef,
     bytes: [u8; 2],
 ) {
-    assert_eq!(PacketKind::of(&bytes).is_low_priority(), bytes[0] == MAY_WAIT);
+    assert_eq!(PacketKind::of(&bytes).is_low_priority(), bytes[0] == LOW_PRIORITY);
     let packet =
         StreamPacket { pre_vote: false, trace_id: None, bytes: Bytes::copy_from_slice(&bytes) };
     network.send(queue, now, link.id(0), packet);
@@ -80,7 +80,7 @@ fn stream_stays_ordered_under_jitter() {
 fn low_priority_packets_are_overtaken_but_stay_ordered() {
     let (mut network, mut queue, link) = linked();
     for number in 0..100 {
-        let kind = if number % 2 == 0 { IN_ORDER } else { MAY_WAIT };
+        let kind = if number % 2 == 0 { IN_ORDER } else { LOW_PRIORITY };
         send_as(&mut network, &mut queue, 10 * MS + u64::from(number), link, [kind, number]);
     }
     let got = received(&mut network, &mut queue);
@@ -137,7 +137,7 @@ fn reused_link_slot_gets_a_new_id() {
     let (mut network, mut queue, old) = linked();
     network.reset(&mut queue, 0, old);
     received(&mut network, &mut queue);
-    let ends = [ProcessId { host: 0, run: 2 }, ProcessId { host: 1, run: 2 }];
+    let ends = [ProcessId { host: 0, boot: 2 }, ProcessId { host: 1, boot: 2 }];
     network.open(&mut queue, 0, ends, [NodeId(1), NodeId(2)], address(1));
     let new = std::iter::from_fn(|| queue.pop()).find_map(|(_, event)| match event {
         SimEvent::LinkUp { link, .. } => Some(link),

@@ -10,8 +10,8 @@ use super::databases::SHARDS;
 /// One of the fixed shard names.
 type ShardName = &'static str;
 
-fn shard<'de, D: Deserializer<'de>>(from: D) -> Result<ShardName, D::Error> {
-    let name = String::deserialize(from)?;
+fn shard<'de, D: Deserializer<'de>>(input: D) -> Result<ShardName, D::Error> {
+    let name = String::deserialize(input)?;
     SHARDS.into_iter().find(|known| *known == name).ok_or_else(|| {
         serde::de::Error::custom(format!("unknown shard '{name}'; expected one of {SHARDS:?}"))
     })
@@ -20,8 +20,8 @@ fn shard<'de, D: Deserializer<'de>>(from: D) -> Result<ShardName, D::Error> {
 /// The name of a coverage mark, that is, a rare state of a node.
 type MarkName = &'static str;
 
-fn mark<'de, D: Deserializer<'de>>(from: D) -> Result<MarkName, D::Error> {
-    let name = String::deserialize(from)?;
+fn mark<'de, D: Deserializer<'de>>(input: D) -> Result<MarkName, D::Error> {
+    let name = String::deserialize(input)?;
     let known = Mark::ALL.iter().map(|(_, known)| *known).find(|known| *known == name);
     known.ok_or_else(|| serde::de::Error::custom(format!("unknown coverage mark '{name}'")))
 }

@@ -74,7 +74,7 @@ pub const RANDOM_FAULTS: [RandomFault; 15] = [
 /// Disables one of the [`RANDOM_FAULTS`] by name.
 pub(super) fn disable_random_fault(plan: &mut Plan, name: &str) {
     let fault = RANDOM_FAULTS.iter().find(|(known, _)| *known == name);
-    fault.into_iter().for_each(|(_, off)| off(plan));
+    fault.into_iter().for_each(|(_, disable)| disable(plan));
 }
 
 impl Case {
@@ -96,8 +96,8 @@ impl Case {
             ("without_clients", &case.without_clients, plan.clients().len()),
             ("without_apps", &case.without_apps, plan.apps().len()),
         ];
-        for (field, named, count) in indexes {
-            if let Some(index) = named.iter().find(|index| **index >= count) {
+        for (field, omitted, count) in indexes {
+            if let Some(index) = omitted.iter().find(|index| **index >= count) {
                 return Err(format!(
                     "{field} names {index}, but seed {} has only {count}",
                     case.seed
@@ -171,29 +171,35 @@ mod tests {
     fn saved_case_reproduces_the_run() {
         for seed in [3, 17, 40] {
             let case = Case::of(seed, Profile::Swarm);
-            let read = Case::parse(&case.to_json()).expect("parses");
-            let (as_drawn, _) = run(seed, Options::default());
-            let (as_read, _) = run_plan(read.plan(), Options::default());
-            assert_eq!((as_drawn.hash, as_drawn.events), (as_read.hash, as_read.events), "{seed}");
+            let parsed = Case::parse(&case.to_json()).expect("parses");
+            let (original, _) = run(seed, Options::default());
+            let (replayed, _) = run_plan(parsed.plan(), Options::default());
+            assert_eq!(
+                (original.hash, original.events),
+                (replayed.hash, replayed.events),
+                "{seed}"
+            );
         }
     }
 
     #[test]
     fn rejects_references_to_unknown_hosts_and_faults() {
         let case = Case { schedule: Vec::new(), ..Case::of(3, Profile::Crash) };
-        let with = |change: fn(&mut Case)| {
+        let parse_error = |change: fn(&mut Case)| {
             let mut case = case.clone();
             change(&mut case);
             Case::parse(&case.to_json()).map(|_| ()).unwrap_err()
         };
-        assert!(with(|case| case.without_hosts.extend([99])).contains("without_hosts names 99"));
-        let unknown = with(|case| case.without.extend(["los".to_owned()]));
+        assert!(
+            parse_error(|case| case.without_hosts.extend([99])).contains("without_hosts names 99")
+        );
+        let unknown = parse_error(|case| case.without.extend(["los".to_owned()]));
         assert!(unknown.contains("'los'") && unknown.contains("loss"), "{unknown}");
-        let far = with(|case| {
+        let bad_host = parse_error(|case| {
             let action = crate::plan::Action::Pause { host: 77, lasts: 1 };
             case.schedule.push(ScheduledAction { at: 1, action });
         });
-        assert!(far.contains("host 77"), "{far}");
+        assert!(bad_host.contains("host 77"), "{bad_host}");
         assert!(Case::parse(&case.to_json()).is_ok());
         assert!(Case::parse("{\"seed\":3}").is_err_and(|message| message.contains("schedule")));
     }

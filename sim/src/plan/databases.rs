@@ -43,7 +43,7 @@ const WORKLOAD_MIX: [ClientWorkload; 4] = [
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
     /// The client's workload.
-    pub work: ClientWorkload,
+    pub workload: ClientWorkload,
     /// The number of its database.
     pub database: u8,
     /// The name of its shard.
@@ -130,8 +130,8 @@ impl DatabasePlan {
 
     /// A plan with one default database, one client per workload, and no faults.
     pub fn fault_free() -> Self {
-        let client = |work| ClientPlan {
-            work,
+        let client = |workload| ClientPlan {
+            workload,
             database: 0,
             shard: MAIN,
             every_ms: 100,
@@ -166,21 +166,21 @@ impl DatabasePlan {
         let count = rng.pick(&[1, 1, 2]).min(eligible.len().saturating_sub(1));
         for _ in 0..count {
             let host = eligible.remove(rng.index(eligible.len()));
-            let met = host.start_at.unwrap_or(0) + rng.between(3_000, 12_000) * MS;
-            let same = rng.one_in(5);
-            let drop_at = met + rng.between(1_000, 15_000) * MS;
+            let heals_at = host.start_at.unwrap_or(0) + rng.between(3_000, 12_000) * MS;
+            let conflicts = rng.one_in(5);
+            let drop_at = heals_at + rng.between(1_000, 15_000) * MS;
             let rules = if rng.one_in(3) { rules(rng, hosts) } else { DatabaseRules::default() };
-            let database = if same { 0 } else { own_database(host.index) };
+            let database = if conflicts { 0 } else { own_database(host.index) };
             let isolated = IsolatedHost {
                 host: host.index,
-                until: met.min(faults_until),
+                until: heals_at.min(faults_until),
                 database,
                 rules,
-                drop_at: (same && rng.one_in(2)).then_some(drop_at),
+                drop_at: (conflicts && rng.one_in(2)).then_some(drop_at),
             };
             for _ in 0..rng.between(1, 3) {
                 self.clients.push(ClientPlan {
-                    work: rng.pick(&WORKLOAD_MIX),
+                    workload: rng.pick(&WORKLOAD_MIX),
                     database,
                     shard: MAIN,
                     every_ms: rng.pick(&[20, 50, 200]),
@@ -269,26 +269,26 @@ fn short_logs(rng: &mut SimRng, limits: ShardLimits) -> (ShardLimits, Window) {
 fn clients(rng: &mut SimRng, databases: &[DatabaseRules]) -> Vec<ClientPlan> {
     let count = rng.pick(&[1, 2, 3, 4, 6]);
     // All clients together send about 5 to 40 requests per second.
-    let pace = rng.pick(&[25, 50, 100, 200]) * count;
-    let one = |_| {
+    let every_ms = rng.pick(&[25, 50, 100, 200]) * count;
+    let client = |_| {
         let database = rng.index(databases.len());
-        let named = databases[database].shards.keys().filter_map(|name| known(name));
+        let named = databases[database].shards.keys().filter_map(|name| static_shard_name(name));
         let shards: Vec<&'static str> = named.chain([MAIN]).collect();
         ClientPlan {
-            work: rng.pick(&WORKLOAD_MIX),
+            workload: rng.pick(&WORKLOAD_MIX),
             database: u8::try_from(database).unwrap_or(0),
             shard: rng.pick(&shards),
-            every_ms: pace,
+            every_ms,
             timeout_ms: rng.pick(&[300, 2_000, 2_000, 10_000]),
             sticky: rng.one_in(2),
             home: 0,
             sessions: None,
         }
     };
-    (0..count).map(one).collect()
+    (0..count).map(client).collect()
 }
 
-fn known(name: &str) -> Option<&'static str> {
+fn static_shard_name(name: &str) -> Option<&'static str> {
     SHARDS.into_iter().find(|shard| *shard == name)
 }
 
@@ -300,11 +300,11 @@ fn quorum(rng: &mut SimRng) -> QuorumRule {
 /// Draws a placement: some of the server names in random order, optionally followed by the rule for
 /// new nodes.
 fn placement(rng: &mut SimRng, names: &[String]) -> Vec<PlacementRule> {
-    let mut left = names.to_vec();
+    let mut remaining = names.to_vec();
     let mut placement = Vec::new();
-    let count = rng.index(left.len().min(4) + 1);
+    let count = rng.index(remaining.len().min(4) + 1);
     for _ in 0..count {
-        placement.push(PlacementRule::Server(left.remove(rng.index(left.len()))));
+        placement.push(PlacementRule::Server(remaining.remove(rng.index(remaining.len()))));
     }
     if placement.is_empty() || rng.one_in(2) {
         placement.push(PlacementRule::NewNode);

@@ -36,7 +36,7 @@ pub enum AppWorkload {
 #[derive(Clone, Debug)]
 pub struct AppPlan {
     /// The application's workload.
-    pub task: AppWorkload,
+    pub workload: AppWorkload,
     /// The number of its database.
     pub database: u8,
     /// The name of its shard.
@@ -48,7 +48,7 @@ pub struct AppPlan {
     /// The maximum number of requests that the application has in flight.
     pub concurrency: usize,
     /// Two read consistency levels. Each read picks one at random.
-    pub readings: [ReadConsistency; 2],
+    pub read_levels: [ReadConsistency; 2],
     /// The strategy for choosing a server.
     pub strategy: Strategy,
     /// The data center that the client is configured with.
@@ -65,9 +65,9 @@ pub struct AppPlan {
     /// [`quorate_core::client::ClientConfig::ping_interval`].
     pub ping: Duration,
     /// [`quorate_core::client::ClientConfig::idle_timeout`].
-    pub silence: Duration,
+    pub idle_timeout: Duration,
     /// [`quorate_core::client::ClientConfig::backoff_max`].
-    pub retry_max: Duration,
+    pub backoff_max: Duration,
     /// The drift of its clock in parts per million.
     pub drift_ppm: i32,
     /// Whether the client authenticates as a user that no server knows.
@@ -105,23 +105,23 @@ impl FailoverPlan {
     /// A plan with clients for every workload, default timeouts and no client faults.
     pub fn fault_free(hosts: usize) -> Self {
         let defaults = ClientConfig::new(Vec::new());
-        let app = |(which, task): (usize, AppWorkload)| AppPlan {
-            task,
+        let app = |(index, workload): (usize, AppWorkload)| AppPlan {
+            workload,
             database: 0,
             shard: MAIN,
             every_ms: 20,
             timeouts_ms: [10_000; 2],
             concurrency: 3,
-            readings: [ReadConsistency::Session, ReadConsistency::Linearizable],
-            strategy: STRATEGIES[which % 3],
+            read_levels: [ReadConsistency::Session, ReadConsistency::Linearizable],
+            strategy: STRATEGIES[index % 3],
             data_center: None,
             seeds: (0..hosts).collect(),
             colocated_with: None,
             start_at: 5_000 * MS,
             requests_max: defaults.requests_max,
             ping: defaults.ping_interval,
-            silence: defaults.idle_timeout,
-            retry_max: defaults.backoff_max,
+            idle_timeout: defaults.idle_timeout,
+            backoff_max: defaults.backoff_max,
             drift_ppm: 50,
             unknown_user: false,
         };
@@ -142,7 +142,7 @@ impl FailoverPlan {
                 }
             }
         }
-        let configures = plan.request_every_ms > 0
+        let reconfigures = plan.request_every_ms > 0
             && DatabasePlan::REQUESTS
                 .iter()
                 .zip(&plan.request_weights)
@@ -166,7 +166,7 @@ impl FailoverPlan {
             if strict {
                 rules.settings.read_quorum = QuorumRule::Count(2);
             }
-            if strict && !configures {
+            if strict && !reconfigures {
                 linearizable.push(number);
             }
         }
@@ -174,8 +174,8 @@ impl FailoverPlan {
         let count = if many { rng.between(8, 16) } else { rng.between(1, 5) };
         let starting: Vec<usize> =
             hosts.iter().filter(|host| host.start_at.is_some()).map(|host| host.index).collect();
-        let pace = rng.pick(&[15, 40, 100]) * count;
-        let apps = (0..count).map(|_| app(rng, plan, &starting, pace)).collect();
+        let every_ms = rng.pick(&[15, 40, 100]) * count;
+        let apps = (0..count).map(|_| app(rng, plan, &starting, every_ms)).collect();
         let fault_weights = Self::FAULTS.map(|_| zero_or_up_to(rng, 10));
         Self {
             apps,
@@ -190,32 +190,32 @@ impl FailoverPlan {
     }
 }
 
-fn app(rng: &mut SimRng, plan: &DatabasePlan, hosts: &[usize], pace: u64) -> AppPlan {
+fn app(rng: &mut SimRng, plan: &DatabasePlan, hosts: &[usize], every_ms: u64) -> AppPlan {
     let database = rng.index(plan.databases.len());
     let named = |name: &&'static str| plan.databases[database].shards.contains_key(*name);
     let shards: Vec<&'static str> = SHARDS.into_iter().filter(named).chain([MAIN]).collect();
     let seeds: Vec<usize> = hosts.iter().copied().filter(|_| rng.one_in(2)).collect();
     let seeds = if seeds.is_empty() { hosts.to_vec() } else { seeds };
-    let silence = rng.pick(&[250, 700, 1_500]);
+    let idle_timeout = rng.pick(&[250, 700, 1_500]);
     use ReadConsistency::{Linearizable, Local, Session};
-    let readings = [Session, Session, Linearizable, Local];
+    let read_levels = [Session, Session, Linearizable, Local];
     AppPlan {
-        task: rng.pick(&[Registers, Registers, Registers, Appends, Counters, Bank]),
+        workload: rng.pick(&[Registers, Registers, Registers, Appends, Counters, Bank]),
         database: u8::try_from(database).unwrap_or(0),
         shard: rng.pick(&shards),
-        every_ms: pace,
+        every_ms,
         timeouts_ms: [rng.pick(&[40, 150, 700, 3_000]), rng.pick(&[700, 3_000, 10_000, 30_000])],
         concurrency: rng.pick(&[1, 1, 3, 8]),
-        readings: [rng.pick(&readings), rng.pick(&readings)],
+        read_levels: [rng.pick(&read_levels), rng.pick(&read_levels)],
         strategy: rng.pick(&STRATEGIES),
         data_center: rng.pick(&[None, None, Some("a"), Some("b")]),
         seeds,
         colocated_with: (!rng.one_in(3)).then(|| rng.pick(hosts)),
         start_at: rng.between(0, 6_000) * MS,
         requests_max: rng.pick(&[2, 16, 4_096]),
-        ping: Duration::from_millis(silence / 3),
-        silence: Duration::from_millis(silence),
-        retry_max: Duration::from_millis(rng.pick(&[50, 300, 1_000])),
+        ping: Duration::from_millis(idle_timeout / 3),
+        idle_timeout: Duration::from_millis(idle_timeout),
+        backoff_max: Duration::from_millis(rng.pick(&[50, 300, 1_000])),
         drift_ppm: i32::try_from(rng.below(40_001)).unwrap_or(0) - 20_000,
         unknown_user: false,
     }

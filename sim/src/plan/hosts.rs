@@ -181,7 +181,7 @@ pub(super) fn draw(seed: u64, rng: &mut SimRng) -> Vec<HostPlan> {
         };
         if mixed_credentials && index >= 2 && rng.one_in(3) {
             let wrong = rng.index(3);
-            let differs = |which| u8::from(wrong == which);
+            let differs = |field| u8::from(wrong == field);
             host.credentials =
                 Credentials { group: differs(0), password: differs(1), encryption: differs(2) };
         }
@@ -211,8 +211,8 @@ fn names(rng: &mut SimRng, hosts: &mut [HostPlan]) {
 /// Adds the spare hosts.
 fn spares(rng: &mut SimRng, hosts: &mut Vec<HostPlan>) {
     for _ in 0..SPARES {
-        let of = rng.index(hosts.len());
-        let mut spare = hosts[of].clone();
+        let template = rng.index(hosts.len());
+        let mut spare = hosts[template].clone();
         spare.index = hosts.len();
         spare.start_at = None;
         hosts.push(spare);

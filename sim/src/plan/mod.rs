@@ -218,23 +218,24 @@ impl Plan {
             (side, rng.between(1_000, 20_000) * MS)
         });
         let mut databases = databases::draw(&mut SimRng::new(seed, RngStream::Databases), &hosts);
-        let mut others = SimRng::new(seed ^ 0x10e, RngStream::Databases);
-        if others.one_in(3) {
-            databases =
-                databases.map(|plan| plan.with_isolated_hosts(&mut others, &hosts, faults_until));
+        let mut extra_rng = SimRng::new(seed ^ 0x10e, RngStream::Databases);
+        if extra_rng.one_in(3) {
+            databases = databases
+                .map(|plan| plan.with_isolated_hosts(&mut extra_rng, &hosts, faults_until));
         }
         if let Some(plan) = &mut databases {
-            plan.restore_every_ms = if others.one_in(2) { others.between(500, 6_000) } else { 0 };
+            plan.restore_every_ms =
+                if extra_rng.one_in(2) { extra_rng.between(500, 6_000) } else { 0 };
             plan.swap_crash_every_ms =
-                if others.one_in(2) { others.between(300, 5_000) } else { 0 };
+                if extra_rng.one_in(2) { extra_rng.between(300, 5_000) } else { 0 };
         }
         let merges = MergePlan::draw(seed, databases.as_mut());
-        let mut syncs = SimRng::new(seed ^ 0x5749, RngStream::Databases);
+        let mut sync_rng = SimRng::new(seed ^ 0x5749, RngStream::Databases);
         if let Some(plan) = &mut databases {
-            plan.sync_every_ms = if syncs.one_in(4) { syncs.between(200, 5_000) } else { 0 };
-            if syncs.one_in(6) {
+            plan.sync_every_ms = if sync_rng.one_in(4) { sync_rng.between(200, 5_000) } else { 0 };
+            if sync_rng.one_in(6) {
                 // A stored reply is about twenty bytes.
-                plan.limits.session_bytes_max = syncs.pick(&[0, 10, 50, 200]);
+                plan.limits.session_bytes_max = sync_rng.pick(&[0, 10, 50, 200]);
             }
         }
         let mut sessions = SimRng::new(seed ^ 0x5e55, RngStream::Sessions);
@@ -246,11 +247,11 @@ impl Plan {
             Some(plan) if clients.one_in(2) => Some(FailoverPlan::draw(&mut clients, plan, &hosts)),
             _ => None,
         };
-        let known = failover.as_ref().and_then(|plan| plan.apps.first().cloned());
-        if let (Some(plan), Some(like)) = (&mut failover, known)
+        let first_app = failover.as_ref().and_then(|plan| plan.apps.first().cloned());
+        if let (Some(plan), Some(template)) = (&mut failover, first_app)
             && SimRng::new(seed ^ 0x57a9, RngStream::Failover).one_in(6)
         {
-            plan.apps.push(AppPlan { unknown_user: true, ..like });
+            plan.apps.push(AppPlan { unknown_user: true, ..template });
         }
         if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {
             // An isolated host cannot bootstrap if it has to wait for other servers.

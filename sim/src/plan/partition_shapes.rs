@@ -32,8 +32,8 @@ impl ActionGenerator<'_> {
         let reach = (hosts / 2).div_ceil(2);
         for (position, host) in circle.iter().enumerate() {
             let far = circle.iter().enumerate().filter(|(other, _)| {
-                let apart = position.abs_diff(*other);
-                apart.min(hosts - apart) > reach
+                let distance = position.abs_diff(*other);
+                distance.min(hosts - distance) > reach
             });
             let far = far.fold(0, |far, (_, host)| far | 1 << host);
             if far != 0 {
@@ -45,8 +45,8 @@ impl ActionGenerator<'_> {
 
     /// Splits the hosts into two sides, with one host that reaches both.
     fn bridge(&mut self, at: u64) {
-        let (between, side, lasts) = (1 << self.host(), self.random_hosts(), self.duration());
-        let all = self.all_hosts() & !between;
+        let (bridge_host, side, lasts) = (1 << self.host(), self.random_hosts(), self.duration());
+        let all = self.all_hosts() & !bridge_host;
         let action = self.split(side & all, all & !side, lasts);
         self.push(at, action);
     }
@@ -57,11 +57,11 @@ impl ActionGenerator<'_> {
         self.shuffle(&mut hosts);
         hosts.truncate(self.rng.index(self.hosts) + 1);
         let gap = self.rng.between(20, 1_000) * MS;
-        let all_cut = gap * hosts.len() as u64;
-        let mut back: Vec<u64> = (0..hosts.len() as u64).collect();
-        self.shuffle(&mut back);
-        for ((turn, host), back) in (0..).zip(hosts).zip(back) {
-            let lasts = all_cut - turn * gap + (back + 1) * gap;
+        let stagger = gap * hosts.len() as u64;
+        let mut heal_order: Vec<u64> = (0..hosts.len() as u64).collect();
+        self.shuffle(&mut heal_order);
+        for ((turn, host), heal_order) in (0..).zip(hosts).zip(heal_order) {
+            let lasts = stagger - turn * gap + (heal_order + 1) * gap;
             let action = self.split(1 << host, self.all_hosts(), lasts);
             self.push(at + turn * gap, action);
         }

@@ -93,14 +93,14 @@ impl Profile {
                 databases.swap_crash_every_ms = 0;
             }
         }
-        let off: &[&str] = match self {
+        let disabled: &[&str] = match self {
             Self::Partition => &["disk-hiccups", "sudden-deaths", "engine-faults"],
             Self::Client => &["sudden-deaths", "engine-faults"],
             Self::Swarm | Self::Crash | Self::Churn | Self::Disk => {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }
         };
-        off.iter().for_each(|name| disable_random_fault(&mut plan, name));
+        disabled.iter().for_each(|name| disable_random_fault(&mut plan, name));
         plan
     }
 }
@@ -124,15 +124,15 @@ impl FromStr for Profile {
     }
 }
 
-/// Zeroes the weights of all kinds not in `named`. If that leaves none enabled, weights those kinds
+/// Zeroes the weights of all kinds not in `allowed`. If that leaves none enabled, weights those kinds
 /// equally.
-fn restrict_to(kinds: &[&str], weights: &mut [u32], named: &[&str]) {
+fn restrict_to(kinds: &[&str], weights: &mut [u32], allowed: &[&str]) {
     for (kind, weight) in kinds.iter().zip(weights.iter_mut()) {
-        *weight = if named.contains(kind) { *weight } else { 0 };
+        *weight = if allowed.contains(kind) { *weight } else { 0 };
     }
     if weights.iter().all(|weight| *weight == 0) {
         for (kind, weight) in kinds.iter().zip(weights.iter_mut()) {
-            *weight = u32::from(named.contains(kind));
+            *weight = u32::from(allowed.contains(kind));
         }
     }
 }
@@ -145,11 +145,14 @@ mod tests {
     #[test]
     fn profile_schedules_only_its_own_faults() {
         for seed in 0..200 {
-            let of = |profile: Profile| {
-                schedule(&profile.plan(seed)).into_iter().map(|due| due.action).collect::<Vec<_>>()
+            let actions = |profile: Profile| {
+                schedule(&profile.plan(seed))
+                    .into_iter()
+                    .map(|scheduled| scheduled.action)
+                    .collect::<Vec<_>>()
             };
-            let apart = |action: &Action| matches!(action, Action::Partition { .. });
-            assert!(of(Profile::Partition).iter().all(|action| matches!(
+            let is_partition = |action: &Action| matches!(action, Action::Partition { .. });
+            assert!(actions(Profile::Partition).iter().all(|action| matches!(
                 action,
                 Action::Partition { .. }
                     | Action::IsolateLeader { .. }
@@ -157,8 +160,8 @@ mod tests {
                     | Action::Reset { .. }
                     | Action::Request { .. }
             )));
-            let crash = of(Profile::Crash);
-            assert!(crash.iter().skip_while(|action| apart(action)).all(|action| matches!(
+            let crash = actions(Profile::Crash);
+            assert!(crash.iter().skip_while(|action| is_partition(action)).all(|action| matches!(
                 action,
                 Action::Pause { .. }
                     | Action::Crash { .. }

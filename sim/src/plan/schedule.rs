@@ -24,8 +24,8 @@ pub struct ScheduledAction {
 
 /// Returns the plan's explicit schedule, or generates one.
 pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
-    if let Some(given) = &plan.schedule {
-        return given.clone();
+    if let Some(explicit) = &plan.schedule {
+        return explicit.clone();
     }
     let mut generator = ActionGenerator::new(plan);
     if let Some((side, until)) = plan.initial_partition {
@@ -57,7 +57,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
 /// Redirects requests that create a database away from isolated hosts. Otherwise both clusters
 /// would have a database of that name.
 fn avoid_creates_on_isolated_hosts(databases: &DatabasePlan, actions: &mut [ScheduledAction]) {
-    let alone = |at: u64, host: usize| {
+    let is_isolated = |at: u64, host: usize| {
         databases.isolated_hosts.iter().any(|isolated| isolated.host == host && at < isolated.until)
     };
     for ScheduledAction { at, action } in actions {
@@ -67,8 +67,8 @@ fn avoid_creates_on_isolated_hosts(databases: &DatabasePlan, actions: &mut [Sche
             OperatorRequest::Database(_, order) => matches!(**order, DatabaseRequest::Create(_)),
             _ => false,
         };
-        if creates && alone(*at, *host) {
-            *host = (0..).find(|other| !alone(*at, *other)).unwrap_or(*host);
+        if creates && is_isolated(*at, *host) {
+            *host = (0..).find(|other| !is_isolated(*at, *other)).unwrap_or(*host);
         }
     }
 }
@@ -335,15 +335,15 @@ impl<'a> ActionGenerator<'a> {
     pub(super) fn database_request(&mut self, kind: &str, databases: &DatabasePlan) -> Action {
         let shard = self.rng.pick(&SHARDS);
         let (host, target) = (self.host(), self.host());
-        let names = &self.plan.hosts;
-        let order = match kind {
-            "create" => DatabaseRequest::Create(rules(&mut self.rng, names)),
+        let hosts = &self.plan.hosts;
+        let request = match kind {
+            "create" => DatabaseRequest::Create(rules(&mut self.rng, hosts)),
             "drop" => DatabaseRequest::Drop,
             "configure" => {
                 let drop = self.rng.one_in(4);
-                DatabaseRequest::Configure(rules(&mut self.rng, names), drop)
+                DatabaseRequest::Configure(rules(&mut self.rng, hosts), drop)
             }
-            "add-shard" => DatabaseRequest::AddShard(shard, shard_rules(&mut self.rng, names)),
+            "add-shard" => DatabaseRequest::AddShard(shard, shard_rules(&mut self.rng, hosts)),
             "drop-shard" => DatabaseRequest::DropShard(shard),
             "set-owner" => {
                 let owner = (!self.rng.one_in(3)).then_some(target);
@@ -355,7 +355,7 @@ impl<'a> ActionGenerator<'a> {
             "create" => self.rng.index(DATABASES.into()),
             _ => self.rng.index(databases.databases.len()),
         };
-        order.sent_to(host, u8::try_from(number).unwrap_or(0))
+        request.sent_to(host, u8::try_from(number).unwrap_or(0))
     }
 
     fn engine_fault(&mut self, databases: &DatabasePlan) -> Action {

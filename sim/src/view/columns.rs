@@ -142,7 +142,7 @@ impl<'a> Columns<'a> {
 fn points(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) -> i64) -> Points {
     let (mut columns, mut last) = (Points::default(), 0);
     for point in &recording.points {
-        columns.t.push(since(&mut last, point.at));
+        columns.t.push(delta(&mut last, point.at));
         columns.lane.push(lanes.row(point.lane));
         columns.kind.push(point.kind as i64);
         columns.shard.push(shard(point.log));
@@ -158,24 +158,25 @@ fn messages(
     shard: &impl Fn(Option<LogId>) -> i64,
 ) -> Messages {
     let mut deliveries: Vec<&Delivery> = recording.deliveries.iter().collect();
-    deliveries.sort_by_key(|delivery| delivery.sent);
+    deliveries.sort_by_key(|delivery| delivery.message);
     let mut deliveries = deliveries.into_iter().peekable();
     let (mut columns, mut last) = (Messages::default(), 0);
     for (index, sent) in recording.sent.iter().enumerate() {
         let mut missing = receivers(sent, lanes.hosts);
-        while let Some(delivery) = deliveries.next_if(|delivery| delivery.sent as usize == index) {
+        while let Some(delivery) = deliveries.next_if(|delivery| delivery.message as usize == index)
+        {
             missing.retain(|to| *to != delivery.to);
             columns.add((sent, delivery), &mut last, lanes, shard);
         }
         for to in missing {
-            let blocked = matches!(to, Lane::Host(host) if sent.cut & (1 << host) != 0);
+            let blocked = matches!(to, Lane::Host(host) if sent.blocked & (1 << host) != 0);
             let outcome = match (blocked, sent.to) {
                 (true, _) => DeliveryOutcome::Partitioned,
                 (false, None) => DeliveryOutcome::Lost,
                 (false, Some(_)) => DeliveryOutcome::LinkClosed,
             };
             let delivery =
-                Delivery { sent: 0, to, at: sent.at, outcome, fault: TransitFault::Intact };
+                Delivery { message: 0, to, at: sent.at, outcome, fault: TransitFault::Intact };
             columns.add((sent, &delivery), &mut last, lanes, shard);
         }
     }
@@ -198,7 +199,7 @@ impl Messages {
         shard: &impl Fn(Option<LogId>) -> i64,
     ) {
         let info = &sent.info;
-        self.t.push(since(last, sent.at));
+        self.t.push(delta(last, sent.at));
         self.d.push(micros(delivery.at) - micros(sent.at));
         self.from.push(lanes.row(sent.from));
         self.to.push(lanes.row(delivery.to));
@@ -218,7 +219,7 @@ impl Messages {
 fn spans(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) -> i64) -> Spans {
     let (mut columns, mut last) = (Spans::default(), 0);
     for span in &recording.spans {
-        columns.t.push(since(&mut last, span.from));
+        columns.t.push(delta(&mut last, span.from));
         columns.d.push(span.to.map_or(NONE, |to| micros(to) - micros(span.from)));
         columns.lane.push(lanes.row(span.lane));
         columns.label.push(span.label.into());
@@ -232,7 +233,7 @@ fn spans(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) -> 
 fn states(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) -> i64) -> States {
     let (mut columns, mut last) = (States::default(), 0);
     for (at, track, state) in &recording.states {
-        columns.t.push(since(&mut last, *at));
+        columns.t.push(delta(&mut last, *at));
         columns.lane.push(lanes.row(Lane::Host(track.host)));
         columns.shard.push(shard(Some(track.log)));
         columns.role.push(state.map_or(NONE, |state| state.role.into()));
@@ -246,7 +247,7 @@ fn states(recording: &Recording, lanes: Lanes, shard: &impl Fn(Option<LogId>) ->
 fn lives(recording: &Recording, lanes: Lanes) -> ProcessStates {
     let (mut columns, mut last) = (ProcessStates::default(), 0);
     for (at, host, life) in &recording.process_states {
-        columns.t.push(since(&mut last, *at));
+        columns.t.push(delta(&mut last, *at));
         columns.lane.push(lanes.row(Lane::Host(*host)));
         columns.life.push(*life as i64);
     }
@@ -258,7 +259,7 @@ pub(super) fn micros(at: u64) -> i64 {
     number(at / 1_000)
 }
 
-fn since(last: &mut u64, at: u64) -> i64 {
+fn delta(last: &mut u64, at: u64) -> i64 {
     let passed = micros(at) - micros(*last);
     *last = at;
     passed

@@ -105,7 +105,7 @@ impl MessageInfo {
 
 impl From<&Packet> for MessageInfo {
     fn from(packet: &Packet) -> Self {
-        let about = |kind, log: &LogId| Self { log: Some(*log), ..Self::of(kind) };
+        let with_log = |kind, log: &LogId| Self { log: Some(*log), ..Self::of(kind) };
         match packet {
             Packet::Hello(hello) => {
                 Self { term: Some(hello.term), index: Some(hello.last_index), ..Self::of(2) }
@@ -118,12 +118,12 @@ impl From<&Packet> for MessageInfo {
             Packet::Request { .. } => Self::of(18),
             Packet::Response { .. } => Self::of(19),
             Packet::Logs { messages, .. } => summarize_batch(messages),
-            Packet::Sql { log, .. } => about(21, log),
+            Packet::Sql { log, .. } => with_log(21, log),
             Packet::SqlReply { .. } => Self::of(22),
-            Packet::Copy { log, .. } => about(23, log),
+            Packet::Copy { log, .. } => with_log(23, log),
             Packet::Copies { copies, .. } => Self { count: Some(copies.len()), ..Self::of(24) },
-            Packet::Verify { log, .. } => about(25, log),
-            Packet::Verified { log, .. } => about(26, log),
+            Packet::Verify { log, .. } => with_log(25, log),
+            Packet::Verified { log, .. } => with_log(26, log),
             Packet::StatsRequest { .. } => Self::of(27),
             Packet::StatsResponse { .. } => Self::of(28),
             Packet::RelayedConfig(_) => Self::of(39),
@@ -207,12 +207,15 @@ mod tests {
 
     #[test]
     fn batch_takes_the_kind_of_its_non_routine_message() {
-        let round = |kind| (LogId(1), Message { term: Term(3), body: kind });
-        let beats = Body::Heartbeat { commit: Index(4), round: 1 };
-        let votes = Body::VoteReply { granted: true };
-        assert_eq!(summarize_batch(&[round(beats.clone()), round(beats.clone())]).kind, 20);
-        assert_eq!(summarize_batch(&[round(beats), round(votes.clone())]).kind, 9);
-        let alone = summarize_batch(&[round(votes)]);
-        assert_eq!((alone.kind, alone.term, alone.log), (9, Some(Term(3)), Some(LogId(1))));
+        let message = |kind| (LogId(1), Message { term: Term(3), body: kind });
+        let heartbeat = Body::Heartbeat { commit: Index(4), round: 1 };
+        let vote = Body::VoteReply { granted: true };
+        assert_eq!(
+            summarize_batch(&[message(heartbeat.clone()), message(heartbeat.clone())]).kind,
+            20
+        );
+        assert_eq!(summarize_batch(&[message(heartbeat), message(vote.clone())]).kind, 9);
+        let single = summarize_batch(&[message(vote)]);
+        assert_eq!((single.kind, single.term, single.log), (9, Some(Term(3)), Some(LogId(1))));
     }
 }

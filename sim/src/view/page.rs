@@ -109,11 +109,11 @@ fn lane_headers(plan: &Plan, lanes: Lanes) -> Vec<LaneHeader> {
     let hosts = plan.hosts.iter().enumerate();
     lane_headers.extend(hosts.map(|(i, host)| head("host", format!("host {i}"), host.to_string())));
     lane_headers.extend(plan.clients().iter().enumerate().map(|(index, client)| {
-        let title = format!("{:?} in db{}/{}", client.work, client.database, client.shard);
+        let title = format!("{:?} in db{}/{}", client.workload, client.database, client.shard);
         head("client", format!("direct {index}"), title)
     }));
     lane_headers.extend(plan.apps().iter().enumerate().map(|(index, app)| {
-        let title = format!("{:?} in db{}/{}", app.task, app.database, app.shard);
+        let title = format!("{:?} in db{}/{}", app.workload, app.database, app.shard);
         head("failover", format!("client {index}"), title)
     }));
     debug_assert_eq!(lane_headers.len(), 2 + lanes.hosts + lanes.clients + lanes.failover);

@@ -95,7 +95,7 @@ pub(super) struct SentMessage {
     /// The receiver, or `None` for a multicast.
     pub(super) to: Option<Lane>,
     /// A bit mask of the hosts that a partition keeps it from.
-    pub(super) cut: u32,
+    pub(super) blocked: u32,
     pub(super) info: MessageInfo,
     pub(super) bytes: usize,
     pub(super) text: u32,
@@ -104,7 +104,7 @@ pub(super) struct SentMessage {
 /// The delivery of a message to one receiver.
 #[derive(Debug)]
 pub(super) struct Delivery {
-    pub(super) sent: u32,
+    pub(super) message: u32,
     pub(super) to: Lane,
     pub(super) at: u64,
     pub(super) outcome: DeliveryOutcome,
@@ -122,7 +122,7 @@ pub(super) struct Span {
     pub(super) outcome: Option<RequestOutcome>,
     pub(super) log: Option<LogId>,
     pub(super) host: Option<usize>,
-    cut: Option<u32>,
+    partition: Option<u32>,
 }
 
 /// Interned strings.
@@ -156,12 +156,12 @@ struct TruncatingWriter {
 
 impl fmt::Write for TruncatingWriter {
     fn write_str(&mut self, part: &str) -> fmt::Result {
-        let left = self.max.saturating_sub(self.text.len());
-        if part.len() <= left {
+        let room = self.max.saturating_sub(self.text.len());
+        if part.len() <= room {
             self.text.push_str(part);
             return Ok(());
         }
-        let fits = part.floor_char_boundary(left);
+        let fits = part.floor_char_boundary(room);
         self.text.push_str(&part[..fits]);
         self.text.push('…');
         Err(fmt::Error)
@@ -234,10 +234,10 @@ impl Recording {
                     self.add_fault_span(lane, now, lasts, format_args!("{kind}"), None);
                 }
             }
-            TraceEvent::Healed(cut) => {
+            TraceEvent::Healed(partition) => {
                 point(Lane::World, EventKind::Faults, None, None);
-                let ends = |span: &&mut Span| span.cut == Some(cut);
-                self.spans.iter_mut().filter(ends).for_each(|span| span.to = Some(now));
+                let is_healed = |span: &&mut Span| span.partition == Some(partition);
+                self.spans.iter_mut().filter(is_healed).for_each(|span| span.to = Some(now));
             }
             TraceEvent::FaultsEnded => {
                 point(Lane::World, EventKind::Faults, None, None);
@@ -255,7 +255,8 @@ impl Recording {
                     self.texts.add(format_truncated(LABEL_MAX, format_args!("{description:?}")));
                 self.open.insert(id, self.spans.len());
                 let outcome = Some(RequestOutcome::Pending);
-                let span = Span { lane, from: now, to: None, label, outcome, log, host, cut: None };
+                let span =
+                    Span { lane, from: now, to: None, label, outcome, log, host, partition: None };
                 self.spans.push(span);
             }
             TraceEvent::Response(id, outcome) => {
@@ -287,13 +288,13 @@ impl Recording {
         &mut self,
         now: u64,
         (from, to): (Lane, Option<Lane>),
-        cut: u32,
+        blocked: u32,
         (info, bytes): (MessageInfo, usize),
         line: fmt::Arguments<'_>,
     ) -> Option<MessageId> {
         let max = if info.is_routine() { ROUTINE_TEXT_MAX } else { TEXT_MAX };
         let text = self.texts.add(format_truncated(max, line));
-        self.sent.push(SentMessage { at: now, from, to, cut, info, bytes, text });
+        self.sent.push(SentMessage { at: now, from, to, blocked, info, bytes, text });
         let number = u32::try_from(self.sent.len()).ok().and_then(NonZeroU32::new)?;
         Some(MessageId { number, fault: TransitFault::Intact })
     }
@@ -306,8 +307,8 @@ impl Recording {
         to: Lane,
         outcome: DeliveryOutcome,
     ) {
-        let sent = trace_id.number.get() - 1;
-        self.deliveries.push(Delivery { sent, to, at: now, outcome, fault: trace_id.fault });
+        let message = trace_id.number.get() - 1;
+        self.deliveries.push(Delivery { message, to, at: now, outcome, fault: trace_id.fault });
     }
 
     fn record_fault(&mut self, now: u64, action: &Action, text: u32) {
@@ -325,10 +326,13 @@ impl Recording {
                 for host in hosts_in(hosts) {
                     let has = |set: u32| set & (1 << host) != 0;
                     let towards = |yes: bool, set: u32| if yes { set & !(1 << host) } else { 0 };
-                    let out = towards(has(from), to) | towards(*both && has(to), from);
-                    let back = towards(has(to), from) | towards(*both && has(from), to);
-                    for (arrow, set) in [("⇄", out & back), ("→", out & !back), ("←", back & !out)]
-                    {
+                    let outbound = towards(has(from), to) | towards(*both && has(to), from);
+                    let inbound = towards(has(to), from) | towards(*both && has(from), to);
+                    for (arrow, set) in [
+                        ("⇄", outbound & inbound),
+                        ("→", outbound & !inbound),
+                        ("←", inbound & !outbound),
+                    ] {
                         if set != 0 {
                             let peers: Vec<String> = hosts_in(set).map(|h| h.to_string()).collect();
                             let label =
@@ -375,11 +379,20 @@ impl Recording {
         from: u64,
         lasts: u64,
         label: fmt::Arguments<'_>,
-        cut: Option<u32>,
+        partition: Option<u32>,
     ) {
         let label = self.texts.add(format_truncated(LABEL_MAX, label));
         let to = Some(from + lasts);
-        self.spans.push(Span { lane, from, to, label, outcome: None, log: None, host: None, cut });
+        self.spans.push(Span {
+            lane,
+            from,
+            to,
+            label,
+            outcome: None,
+            log: None,
+            host: None,
+            partition,
+        });
     }
 }
 

@@ -57,16 +57,16 @@ impl Recording {
             }
             let copy = shard_config
                 .and_then(|shard_config| shard_config.shard.copies.get(&node.id()).copied());
-            let (role, term, version) = (role(raft), raft.term(), number(copy));
+            let (role, term, version) = (role(raft), raft.term(), status_index(copy));
             let state = LogState { role, term, version, owns: shard.is_owner() };
             self.set_state(now, Track { host, log }, state);
         }
-        let gone =
+        let dropped =
             |track: &Track| track.log != LogId::CONFIGURATION && node.shard(track.log).is_none();
         let all = Track { host, log: LogId(0) }..Track { host: host + 1, log: LogId(0) };
-        let gone: Vec<Track> =
-            self.current_states.range(all).map(|(t, _)| *t).filter(gone).collect();
-        gone.into_iter().for_each(|track| self.clear_state(now, track));
+        let dropped: Vec<Track> =
+            self.current_states.range(all).map(|(t, _)| *t).filter(dropped).collect();
+        dropped.into_iter().for_each(|track| self.clear_state(now, track));
     }
 
     /// Clears all states of a host whose process has stopped.
@@ -99,7 +99,7 @@ fn role(raft: &Raft) -> u8 {
     }
 }
 
-fn number(copy: Option<CopyStatus>) -> u64 {
+fn status_index(copy: Option<CopyStatus>) -> u64 {
     match copy {
         None => 0,
         Some(CopyStatus::NotAvailable) => 1,

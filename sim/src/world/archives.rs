@@ -91,8 +91,9 @@ impl World {
         if !any_shard(config.cluster, database, is_written) {
             return Some(Count::ArchivedUnwritten);
         }
-        let own = self.checks.config_ledger(config.cluster)?;
-        let always_alone = own.base() == Index::ZERO && own.history().all(|c| c.servers.len() == 1);
+        let source = self.checks.config_ledger(config.cluster)?;
+        let always_alone =
+            source.base() == Index::ZERO && source.history().all(|c| c.servers.len() == 1);
         let restarted =
             config.servers.values().all(|s| s.incarnation.is_some_and(|start| start.number > 1));
         let outranked = replacements().any(|(servers, other)| {

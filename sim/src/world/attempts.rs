@@ -28,8 +28,10 @@ fn takes_new_sequences() -> bool {
 
 impl World {
     /// Sends an attempt of an operation to `host`.
-    pub(super) fn send_attempt(&mut self, number: u64, host: usize) -> CheckResult {
-        let Some(pending) = self.clients.sessions.operations.get(&number) else { return Ok(()) };
+    pub(super) fn send_attempt(&mut self, operation_id: u64, host: usize) -> CheckResult {
+        let Some(pending) = self.clients.sessions.operations.get(&operation_id) else {
+            return Ok(());
+        };
         let client = pending.client;
         let plan = self.clients.plan(client).clone();
         let Some(sessions) = plan.sessions.clone() else { return Ok(()) };
@@ -40,7 +42,7 @@ impl World {
         let name = format!("db{}", plan.database);
         let has_shard = self.shard_at(host, &name, plan.shard).is_some();
         if !has_shard || pending.in_flight.len() >= ATTEMPTS_MAX {
-            self.schedule_retry(number, retry_after.min(500 * MS));
+            self.schedule_retry(operation_id, retry_after.min(500 * MS));
             return Ok(());
         }
         let timeout_ms = match self.rng.session.below(3) {
@@ -51,10 +53,10 @@ impl World {
         let timeout_ms = if self.fault_free.is_some() { timeout_ms.min(3_000) } else { timeout_ms };
         let lags = self.rng.session.chance(sessions.lag_ppm);
         let races = self.rng.session.chance(sessions.race_ppm);
-        let Some((once, intent)) = self.next_attempt(number, lags) else { return Ok(()) };
-        self.checks.record_send(&once, intent);
+        let Some((key, intent)) = self.next_attempt(operation_id, lags) else { return Ok(()) };
+        self.checks.record_send(&key, intent);
         let id = self.clients.peek_next();
-        let Some(pending) = self.clients.sessions.operations.get_mut(&number) else {
+        let Some(pending) = self.clients.sessions.operations.get_mut(&operation_id) else {
             return Ok(());
         };
         pending.in_flight.insert(id);
@@ -63,14 +65,14 @@ impl World {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction { statements },
-            kind: SqlKind::IdempotentWrite(once),
+            kind: SqlKind::IdempotentWrite(key),
             timeout: Duration::from_millis(timeout_ms),
         };
-        let after = if races { self.rng.session.below(20 * MS) } else { retry_after };
-        self.schedule_retry(number, after);
-        let (session, sequence) = (once.session, once.sequence);
-        let until = self.now + timeout_ms * MS;
-        let attempt = Attempt { operation: number, session, sequence, until };
+        let delay = if races { self.rng.session.below(20 * MS) } else { retry_after };
+        self.schedule_retry(operation_id, delay);
+        let (session, sequence) = (key.session, key.sequence);
+        let deadline = self.now + timeout_ms * MS;
+        let attempt = Attempt { operation: operation_id, session, sequence, deadline };
         let process = self.process_of(host);
         let in_flight = PendingRequest {
             client: Some(client),
@@ -89,19 +91,19 @@ impl World {
     /// Builds the idempotency key for an operation's next attempt.
     fn next_attempt(
         &mut self,
-        number: u64,
+        operation_id: u64,
         lags: bool,
     ) -> Option<(IdempotencyKey, OperationIntent)> {
         let sessions = &mut self.clients.sessions;
-        let pending = sessions.operations.get_mut(&number)?;
-        let open = sessions.open.get_mut(&pending.client);
-        let open = open.filter(|open| open.matches(pending.of, pending.session));
+        let pending = sessions.operations.get_mut(&operation_id)?;
+        let current = sessions.open.get_mut(&pending.client);
+        let current = current.filter(|current| current.matches(pending.target, pending.session));
         let mut acknowledged = 0;
-        if let Some(open) = open {
-            acknowledged = open.acknowledged;
+        if let Some(current) = current {
+            acknowledged = current.acknowledged;
             if pending.attempts > 0 && takes_new_sequences() {
-                open.last += 1;
-                pending.sequence = open.last;
+                current.last_sequence += 1;
+                pending.sequence = current.last_sequence;
             }
         }
         if pending.attempts > 0 && !pending.completed {
@@ -115,9 +117,10 @@ impl World {
         // A late duplicate must not acknowledge its own sequence number, since the original could
         // not have.
         let acknowledged = acknowledged.min(pending.sequence - 1);
-        let ((cluster, log), session, sequence) = (pending.of, pending.session, pending.sequence);
+        let ((cluster, log), session, sequence) =
+            (pending.target, pending.session, pending.sequence);
         let counter = pending.record.operation.counter();
-        let once = IdempotencyKey { cluster, log, session, sequence, acknowledged };
-        Some((once, OperationIntent { operation: number, counter }))
+        let key = IdempotencyKey { cluster, log, session, sequence, acknowledged };
+        Some((key, OperationIntent { operation: operation_id, counter }))
     }
 }

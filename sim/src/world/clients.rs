@@ -39,7 +39,7 @@ pub(crate) struct DirectClient {
     /// The shard and position of its last write.
     pub(super) last_write: Option<(LogId, Position)>,
     /// The value that it last read from each register.
-    pub(super) read: BTreeMap<i64, i64>,
+    pub(super) last_read: BTreeMap<i64, i64>,
 }
 
 /// A SQL request that a node has not answered yet.
@@ -70,9 +70,9 @@ impl PendingRequest {
             Operation::Read(_, Consistency::AsConfigured)
                 | Operation::ReadBank(Consistency::AsConfigured)
         );
-        let of = (self.record.cluster, self.record.log);
+        let shard = (self.record.cluster, self.record.log);
         let Self { process, at, timeout, watermark, .. } = *self;
-        WatermarkRequest { by: process, of, at, timeout, watermark, as_configured }
+        WatermarkRequest { process, shard, at, timeout, watermark, as_configured }
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct DirectClients {
     /// Open interactive transactions.
     pub(super) transactions: Transfers,
     /// The last number used as a request id, key or value.
-    last: u64,
+    last_id: u64,
 }
 
 impl DirectClients {
@@ -103,7 +103,7 @@ impl DirectClients {
             host: plan.home,
             lacks_table: true,
             last_write: None,
-            read: BTreeMap::new(),
+            last_read: BTreeMap::new(),
         };
         Self { all: plans.iter().map(client).collect(), ..Self::default() }
     }
@@ -118,13 +118,13 @@ impl DirectClients {
     }
 
     pub(super) fn next(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+        self.last_id += 1;
+        self.last_id
     }
 
     /// The number that [`DirectClients::next`] will return.
     pub(super) fn peek_next(&self) -> u64 {
-        self.last + 1
+        self.last_id + 1
     }
 
     /// The pending requests, in the form that the read watermark check takes.
@@ -241,17 +241,17 @@ impl World {
             kind,
             timeout: Duration::from_millis(plan.timeout_ms),
         };
-        let reads = matches!(kind, SqlKind::Read(_));
-        let in_snapshot = (reads && self.rng.client.one_in(3)).then(|| request.clone());
+        let is_read = matches!(kind, SqlKind::Read(_));
+        let in_snapshot = (is_read && self.rng.client.one_in(3)).then(|| request.clone());
         let id =
             self.submit_request(host, Some(client_index), (cluster, log), operation, request)?;
         if self.clients.requests.contains_key(&id) {
             self.clients.all[client_index].pending_request = Some(id);
         }
         if let Some(request) = in_snapshot
-            && let Some(of) = self.shard_at(host, &request.database, plan.shard)
+            && let Some(shard_key) = self.shard_at(host, &request.database, plan.shard)
         {
-            self.snapshot_read((client_index, host), of, request)?;
+            self.snapshot_read((client_index, host), shard_key, request)?;
         }
         Ok(())
     }
@@ -293,8 +293,9 @@ impl World {
         let id = self.clients.next();
         let (lane, log) =
             (pending.client.map_or(Lane::Operators, Lane::DirectClient), Some(pending.record.log));
-        let (of, description) = (RequestRef::Request(id), &pending.record.operation);
-        let event = TraceEvent::Request { id: of, lane, host: Some(host), log, description };
+        let (request_ref, description) = (RequestRef::Request(id), &pending.record.operation);
+        let event =
+            TraceEvent::Request { id: request_ref, lane, host: Some(host), log, description };
         trace_event!(
             self,
             event,
@@ -321,7 +322,7 @@ impl World {
         }
         let event = TraceEvent::Response(RequestRef::Request(id.0), RequestOutcome::from(reply));
         trace_event!(self, event, "host {host} replies to {}: {reply:?}", id.0);
-        let by = self.process_of(host);
+        let replier = self.process_of(host);
         let unexpected = |problem: &str| {
             let detail =
                 format!("host {host} replies to request {} with {reply:?}, but {problem}", id.0);
@@ -330,7 +331,7 @@ impl World {
         let Some(request) = self.clients.requests.remove(&id.0) else {
             return unexpected("no such request is pending");
         };
-        if request.process != by {
+        if request.process != replier {
             return unexpected("it was sent to another process");
         }
         let (log, ack_kind) = (request.record.log, request.ack_kind);
@@ -395,7 +396,7 @@ impl World {
             Reply::Done { at, rows } => match &request.operation {
                 Operation::Read(key, _) => {
                     if let Some(value) = rows.first().and_then(first_integer) {
-                        client.read.insert(*key, value);
+                        client.last_read.insert(*key, value);
                     }
                 }
                 Operation::ReadBank(_) => {}
@@ -417,10 +418,10 @@ impl World {
         ack_kind: AckKind,
         reply: &Reply,
     ) -> Option<WriteAck> {
-        let none = Vec::new();
+        let no_rows = Vec::new();
         let (at, rows) = match reply {
             Reply::Done { at, rows } => (at, rows),
-            Reply::Session { session } => (&session.at, &none),
+            Reply::Session { session } => (&session.at, &no_rows),
             _ => return None,
         };
         // A write that changed no rows only reports the copy's position, which is committed but
@@ -430,7 +431,7 @@ impl World {
         }
         let node = self.node(host)?;
         let cluster = node.cluster()?;
-        let ran = match ack_kind {
+        let is_owner = match ack_kind {
             AckKind::NoWrite => false,
             AckKind::Write => {
                 self.checks.shard(cluster, log)?.leaders.get(&at.term) == Some(&node.id())
@@ -441,12 +442,13 @@ impl World {
         };
         // Use the configuration that the node acts on. For a removed server, that is a relayed one,
         // newer than its own log.
-        let shard = node.latest_config()?.shard_of(log).filter(|_| ran)?;
+        let shard = node.latest_config()?.shard_of(log).filter(|_| is_owner)?;
         let mode = shard.database.settings.execution_mode;
         let asynchronous = mode == ExecutionMode::Asynchronous;
-        let repeats = ack_kind == AckKind::SessionWrite;
+        let may_be_retry = ack_kind == AckKind::SessionWrite;
         let directory = self.hosts[host].dir.map(|dir| self.disks.get(dir));
-        let written = directory.and_then(|directory| directory.written(log)).filter(|_| repeats);
+        let written =
+            directory.and_then(|directory| directory.written(log)).filter(|_| may_be_retry);
         let known_from = written.map(ShadowLog::remembered_from).unwrap_or_default();
         Some(WriteAck { log, at: *at, known_from, rule: shard.write_quorum(), asynchronous })
     }

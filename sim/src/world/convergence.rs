@@ -28,7 +28,7 @@ pub(crate) struct FaultFreePhase {
     /// The time by which the run must converge.
     pub deadline: u64,
     /// Whether the run has converged and can end.
-    pub over: bool,
+    pub converged: bool,
     /// The time from the start of the phase to convergence, in milliseconds.
     pub converged_ms: Option<u64>,
     /// Since when no problem has been observed, and the state hash during that time.
@@ -50,8 +50,8 @@ impl World {
         self.triggers.clear();
         for host in 0..self.hosts.len() {
             self.hosts[host].pending_crash = None;
-            self.hosts[host].disk_slow = 0;
-            self.hosts[host].engines_slow = 0;
+            self.hosts[host].disk_delay = 0;
+            self.hosts[host].engine_delay = 0;
             self.hosts[host].disk_full = false;
             let now = self.now;
             self.hosts[host].disturb_clock(|clock| clock.set_rate(now, 0));
@@ -79,69 +79,69 @@ impl World {
     /// directories, an election, removals, joins and a merge.
     fn convergence_timeout(&self) -> u64 {
         let timings = &self.plan.timings;
-        let after = match self.plan.defaults.auto_remove {
+        let remove_ms = match self.plan.defaults.auto_remove {
             quorate_core::configuration::AutoRemove::AfterMs(ms) => ms,
             _ => 0,
         };
-        let all = self.network.plan.give_up_ms
+        let total_ms = self.network.plan.give_up_ms
             + 3 * millis(timings.max_no_heartbeat)
-            + 2 * after
+            + 2 * remove_ms
             + millis(timings.leave)
             + 20 * millis(timings.election_max)
             + 10 * millis(timings.retry)
             + 40_000;
-        all * MS + self.catch_up_time()
+        total_ms * MS + self.catch_up_time()
     }
 
     /// The time that the most lagging log needs to catch up, committed or not, given the run's
     /// batch limits and latencies.
     fn catch_up_time(&self) -> u64 {
         let (limits, network) = (&self.plan.limits, &self.network.plan);
-        let mut ends: BTreeMap<ShardKey, (u64, u64)> = BTreeMap::new();
+        let mut ranges: BTreeMap<ShardKey, (u64, u64)> = BTreeMap::new();
         for dir in self.hosts.iter().filter_map(|host| host.dir) {
             let directory = self.disks.get(dir);
             let Some(cluster) = directory.durable_log.cluster else { continue };
-            let own = std::iter::once((&LogId::CONFIGURATION, &directory.durable_log));
-            for (log, shadow) in own.chain(&directory.durable_shards) {
+            let config_log = std::iter::once((&LogId::CONFIGURATION, &directory.durable_log));
+            for (log, shadow) in config_log.chain(&directory.durable_shards) {
                 let end = shadow.last_index().0;
                 let commit = self.checks.shard(cluster, *log).map(Ledger::commit);
-                let (first, last) = ends.entry((cluster, *log)).or_insert((end, end));
+                let (first, last) = ranges.entry((cluster, *log)).or_insert((end, end));
                 *first = end.min(*first);
                 *last = end.max(*last).max(commit.unwrap_or_default().0);
             }
         }
-        let behind = ends.values().map(|(first, last)| last - first).max();
+        let behind = ranges.values().map(|(first, last)| last - first).max();
         let entries_per_round = limits.append_count_max * limits.in_flight_max;
         let rounds = behind.unwrap_or(0) / u64::try_from(entries_per_round).unwrap_or(1).max(1);
-        let us = 2 * network.latency_max_us()
+        let round_us = 2 * network.latency_max_us()
             + self.plan.disks.sync_max_us
             + 2 * self.plan.clocks.lateness_us;
-        2 * rounds * us * (MS / 1_000)
+        2 * rounds * round_us * (MS / 1_000)
     }
 
     /// Checks whether the run has converged, and schedules the next check.
     pub(super) fn check_convergence(&mut self) -> CheckResult {
         let mut assessment = assess(self);
         let (hash, now) = (assessment.hash, self.now);
-        let mut answered = self.check_all_answered().is_ok();
+        let mut settled = self.check_all_answered().is_ok();
         if assessment.problems.is_empty() {
-            answered &= self.run_probes(&assessment.probes)?.is_empty();
-            answered &= assessment.problems_after_probes.is_empty();
-            answered &= self.unfinished_operations(&assessment.probes).is_empty();
+            settled &= self.run_probes(&assessment.probes)?.is_empty();
+            settled &= assessment.problems_after_probes.is_empty();
+            settled &= self.unfinished_operations(&assessment.probes).is_empty();
             for stall in self.stalled_clients(&assessment.probes) {
                 match stall {
                     ClientStall::Expected(reason) => assessment.excuse(reason),
-                    ClientStall::Unexpected(_) => answered = false,
+                    ClientStall::Unexpected(_) => settled = false,
                 }
             }
         }
         let Some(phase) = self.fault_free.as_mut() else { return Ok(()) };
         if assessment.problems.is_empty() {
             let (since, _) = *phase.stable_since.get_or_insert((now, hash));
-            if phase.stable_since.is_some_and(|(_, before)| before != hash) {
+            if phase.stable_since.is_some_and(|(_, last_hash)| last_hash != hash) {
                 phase.stable_since = Some((now, hash));
-            } else if now - since >= STABLE_PERIOD && answered {
-                phase.over = true;
+            } else if now - since >= STABLE_PERIOD && settled {
+                phase.converged = true;
                 phase.converged_ms = Some((since - phase.since) / MS);
                 phase.degraded = assessment.degraded;
             }
@@ -155,15 +155,15 @@ impl World {
     /// Checks at the end of the run that it converged, and otherwise describes the remaining
     /// problems.
     pub(super) fn check_converged(&mut self) -> CheckResult {
-        let over = self.fault_free.as_ref().is_some_and(|phase| phase.over);
-        if over {
+        let converged = self.fault_free.as_ref().is_some_and(|phase| phase.converged);
+        if converged {
             return Ok(());
         }
         self.check_all_answered()?;
         let Assessment { problems: unexplained, probes, problems_after_probes, .. } = assess(self);
         let detail = match unexplained.as_slice() {
             [] => {
-                let open = self.run_probes(&probes)?;
+                let failed = self.run_probes(&probes)?;
                 let unfinished = self.unfinished_operations(&probes).join("; ");
                 let unexpected_stall = |stall| match stall {
                     ClientStall::Unexpected(reason) => Some(reason),
@@ -172,9 +172,9 @@ impl World {
                 let clients =
                     self.stalled_clients(&probes).into_iter().filter_map(unexpected_stall);
                 let clients = clients.collect::<Vec<_>>().join("; ");
-                let (open, after) = (open.join("; "), problems_after_probes.join("; "));
+                let (failed, remaining) = (failed.join("; "), problems_after_probes.join("; "));
                 format!(
-                    "the cluster did not stabilize; failed probe writes: {open}; {after}; \
+                    "the cluster did not stabilize; failed probe writes: {failed}; {remaining}; \
                      unfinished session operations: {unfinished}; {clients}"
                 )
             }

@@ -118,8 +118,8 @@ impl World {
         if due > self.now {
             host_state.spins = 0;
         }
-        let late = self.plan.clocks.lateness(due);
-        self.due[host] = due.max(self.now).saturating_add(late);
+        let lateness = self.plan.clocks.lateness(due);
+        self.due[host] = due.max(self.now).saturating_add(lateness);
     }
 
     /// Checks changes to a node's term, role and commit index in the configuration log.
@@ -131,8 +131,8 @@ impl World {
         };
         let Some(raft) = node.configuration_log() else { return Ok(()) };
         let seen = host_state.seen;
-        let (term, leads, commit) = (raft.term(), raft.is_leader(), raft.commit());
-        if (term, leads, commit) == (seen.term, seen.leads, seen.commit) {
+        let (term, is_leader, commit) = (raft.term(), raft.is_leader(), raft.commit());
+        if (term, is_leader, commit) == (seen.term, seen.is_leader, seen.commit) {
             return Ok(());
         }
         let id = node.id();
@@ -145,7 +145,7 @@ impl World {
             return Err(Violation::new("raft-state-regressed", detail));
         }
         let directory = self.disks.get(dir);
-        if leads && (!seen.leads || term > seen.term) {
+        if is_leader && (!seen.is_leader || term > seen.term) {
             let view = RaftView {
                 log: &directory.written_log,
                 term_at: &|index| raft.term_at(index),
@@ -165,16 +165,16 @@ impl World {
                 "host {host} {id:?} becomes leader in term {term}, joint {joint}, by {quorum:?}"
             );
         }
-        let leader_term = if leads { Some(term) } else { seen.leads.then_some(seen.term) };
-        let mut known = seen.commit;
+        let leader_term = if is_leader { Some(term) } else { seen.is_leader.then_some(seen.term) };
+        let mut checked = seen.commit;
         // A bootstrapping node commits with its own disk alone.
         let alone =
             directory.written_log.membership().is_some_and(|m| m.voters().into_iter().eq([id]));
         if commit > seen.commit && (all_outputs_done || leader_term.is_some() || alone) {
             self.observe_config_commit(host, commit, leader_term)?;
-            known = commit;
+            checked = commit;
         }
-        self.hosts[host].seen = ObservedRaftState { term, leads, commit: known };
+        self.hosts[host].seen = ObservedRaftState { term, is_leader, commit: checked };
         Ok(())
     }
 
@@ -195,9 +195,9 @@ impl World {
         };
         let before = directory.written_log.cluster.and_then(|c| self.checks.config_ledger(c));
         let removed_before = before.map_or(0, |l| l.removals());
-        let decided =
+        let decision =
             self.checks.check_commit(&self.disks, directory, view, commit, leader_term)?;
-        if let Some(quorum) = decided {
+        if let Some(quorum) = decision {
             self.counts.add(Count::Commits);
             count_tie_break(&mut self.counts, quorum);
             let after = directory.written_log.cluster.and_then(|c| self.checks.config_ledger(c));
@@ -223,18 +223,17 @@ impl World {
         let mut changed = Vec::new();
         for (log, shard) in node.shards() {
             let raft = shard.log();
-            let (term, leads, commit) = (raft.term(), raft.is_leader(), raft.commit());
-            let now = ObservedRaftState { term, leads, commit };
+            let (term, is_leader, commit) = (raft.term(), raft.is_leader(), raft.commit());
+            let state = ObservedRaftState { term, is_leader, commit };
             let seen = host_state.seen_shards.get(&log).copied().unwrap_or_default();
-            if now != seen {
-                changed.push((log, seen, now));
+            if state != seen {
+                changed.push((log, seen, state));
             }
             let open_term = host_state.engines.get(&log).and_then(|engine| engine.transaction);
             // A node that was paused may not have received the engine's reply yet.
-            let is_queued_reply =
-                |input: &Input| matches!(input, Input::Engine { log: of, .. } if *of == log);
+            let is_queued_reply = |input: &Input| matches!(input, Input::Engine { log: queued_log, .. } if *queued_log == log);
             let open_term = open_term.filter(|_| !host_state.inbox.iter().any(is_queued_reply));
-            if let Some(term) = open_term.filter(|term| !now.leads || *term != now.term)
+            if let Some(term) = open_term.filter(|term| !state.is_leader || *term != state.term)
                 && all_outputs_done
                 // Replacing a copy discards its open transaction.
                 && shard.is_open()
@@ -242,13 +241,13 @@ impl World {
                 let detail = format!(
                     "host {host} keeps a transaction of {log:?} from term {term} open in term {} \
                      (is leader: {})",
-                    now.term, now.leads
+                    state.term, state.is_leader
                 );
                 return Err(Violation::new("transaction-outlives-term", detail));
             }
         }
-        changed.into_iter().try_for_each(|(log, seen, now)| {
-            self.observe_shard(host, all_outputs_done, log, seen, now)
+        changed.into_iter().try_for_each(|(log, seen, state)| {
+            self.observe_shard(host, all_outputs_done, log, seen, state)
         })
     }
 
@@ -258,15 +257,15 @@ impl World {
         all_outputs_done: bool,
         log: LogId,
         seen: ObservedRaftState,
-        now: ObservedRaftState,
+        state: ObservedRaftState,
     ) -> CheckResult {
         let host_state = &self.hosts[host];
         let (Some(node), Some(dir)) = (host_state.node.as_ref(), host_state.dir) else {
             return Ok(());
         };
         let id = node.id();
-        if now.term < seen.term || now.commit < seen.commit {
-            let detail = format!("{id:?} regressed in {log:?} from {seen:?} to {now:?}");
+        if state.term < seen.term || state.commit < seen.commit {
+            let detail = format!("{id:?} regressed in {log:?} from {seen:?} to {state:?}");
             return Err(Violation::new("raft-state-regressed", detail));
         }
         let directory = self.disks.get(dir);
@@ -277,25 +276,31 @@ impl World {
             term_at: &|index| raft.term_at(index),
             membership: Some(raft.membership()),
         };
-        if now.leads && (!seen.leads || now.term > seen.term) {
-            self.checks.check_election(&self.disks, directory, view, now.term)?;
+        if state.is_leader && (!seen.is_leader || state.term > seen.term) {
+            self.checks.check_election(&self.disks, directory, view, state.term)?;
             self.counts.add(Count::ShardElections);
             trace_host!(
                 self,
                 host,
                 Elections(log),
                 "host {host} {id:?} becomes leader of {log:?} in term {}",
-                now.term
+                state.term
             );
         }
-        let leader_term = if now.leads { Some(now.term) } else { seen.leads.then_some(seen.term) };
-        let mut known = seen.commit;
-        if now.commit > seen.commit && (all_outputs_done || leader_term.is_some()) {
+        let leader_term =
+            if state.is_leader { Some(state.term) } else { seen.is_leader.then_some(seen.term) };
+        let mut checked = seen.commit;
+        if state.commit > seen.commit && (all_outputs_done || leader_term.is_some()) {
             // Record which copies were caught up until this commit.
-            self.checks.record_caught_up_before_commit(&self.disks, directory, log, now.commit);
-            let decided =
-                self.checks.check_commit(&self.disks, directory, view, now.commit, leader_term)?;
-            if decided.is_some() {
+            self.checks.record_caught_up_before_commit(&self.disks, directory, log, state.commit);
+            let decision = self.checks.check_commit(
+                &self.disks,
+                directory,
+                view,
+                state.commit,
+                leader_term,
+            )?;
+            if decision.is_some() {
                 self.counts.add(Count::ShardCommits);
                 self.checks.record_all_caught_up(&self.disks, log);
                 trace_host!(
@@ -303,12 +308,12 @@ impl World {
                     host,
                     Commits(log),
                     "host {host} commits {} of {log:?}",
-                    now.commit
+                    state.commit
                 );
             }
-            known = now.commit;
+            checked = state.commit;
         }
-        self.hosts[host].seen_shards.insert(log, ObservedRaftState { commit: known, ..now });
+        self.hosts[host].seen_shards.insert(log, ObservedRaftState { commit: checked, ..state });
         Ok(())
     }
 }

@@ -46,10 +46,11 @@ impl World {
             "host {host} calls the engine of {log:?}: {:?}",
             call.kind
         );
-        let by = self.process_of(host);
+        let process = self.process_of(host);
         let wait = self.draw_engine_latency(host);
         if call.kind.is_for_readers() {
-            self.queue.push(self.now + wait, SimEvent::Query { by, log, call: Box::new(call) });
+            self.queue
+                .push(self.now + wait, SimEvent::Query { process, log, call: Box::new(call) });
             return Ok(());
         }
         let opens = matches!(call.kind, EngineCallKind::Open { create: false, .. });
@@ -81,7 +82,7 @@ impl World {
         engine.calls.push_back((call, term));
         let waiting = engine.calls.len();
         if waiting == 1 {
-            self.queue.push(self.now + wait, SimEvent::Engine { by, log });
+            self.queue.push(self.now + wait, SimEvent::Engine { process, log });
         }
         self.check_bound(host, "pending engine calls", waiting, CALLS_MAX)
     }
@@ -90,9 +91,9 @@ impl World {
         let Some(plan) = &self.plan.databases else { return 0 };
         let wait = self.rng.engine.between(plan.call_min_us, plan.call_max_us) * 1_000;
         let hiccup = self.fault_free.is_none() && self.rng.engine.chance(plan.hiccup_ppm);
-        let more = if hiccup { self.rng.engine.below(1_000 * MS) } else { 0 };
-        let hangs = self.hosts[host].engines_hang_until.saturating_sub(self.now);
-        hangs + wait + more + self.hosts[host].engines_slow
+        let extra = if hiccup { self.rng.engine.below(1_000 * MS) } else { 0 };
+        let hang = self.hosts[host].engines_hang_until.saturating_sub(self.now);
+        hang + wait + extra + self.hosts[host].engine_delay
     }
 
     /// Closes the engine of a copy, discarding any open transaction.
@@ -108,17 +109,17 @@ impl World {
     }
 
     /// Executes an engine's oldest pending call and delivers the reply.
-    pub(super) fn complete_engine_call(&mut self, by: ProcessId, log: LogId) -> CheckResult {
-        let host = by.host;
+    pub(super) fn complete_engine_call(&mut self, process: ProcessId, log: LogId) -> CheckResult {
+        let host = process.host;
         let Some(engine) = self.hosts[host].engines.get_mut(&log) else { return Ok(()) };
         let Some((call, call_term)) = engine.calls.pop_front() else { return Ok(()) };
         if !engine.calls.is_empty() {
             let wait = self.draw_engine_latency(host);
-            self.queue.push(self.now + wait, SimEvent::Engine { by, log });
+            self.queue.push(self.now + wait, SimEvent::Engine { process, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        let failed = self.hosts[host].engines.get(&log).map_or(0, |engine| engine.failed_epoch);
-        if failed == call.epoch {
+        let failed_at = self.hosts[host].engines.get(&log).map_or(0, |engine| engine.failed_epoch);
+        if failed_at == call.epoch {
             return Ok(());
         }
         let answer = match self.execute_engine_call((host, dir), log, &call.kind, call_term)? {
@@ -170,13 +171,13 @@ impl World {
             self.counts.add(Count::CommitsFailed);
         }
         // A write that fails in its last step may still have taken effect.
-        let done = matches!(
+        let takes_effect = matches!(
             kind,
             EngineCallKind::Commit(..) | EngineCallKind::Apply(..) | EngineCallKind::Sync
         ) && self.rng.engine.one_in(2);
         let text = "input/output error".to_owned();
         let fault = if self.rng.engine.one_in(3) { Fault::Full(text) } else { Fault::Io(text) };
-        Some((fault, done))
+        Some((fault, takes_effect))
     }
 
     fn execute_engine_call(
@@ -254,11 +255,11 @@ impl World {
         let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
         let term = shard.map(|shard| shard.log().term());
         if let Some(engine) = self.hosts[host].engines.get_mut(&log) {
-            let ends = |call: &EngineCall| {
+            let closes = |call: &EngineCall| {
                 matches!(call.kind, EngineCallKind::Rollback | EngineCallKind::Open { .. })
             };
-            let over = engine.calls.iter().any(|(call, _)| ends(call));
-            engine.transaction = term.filter(|_| open && !over);
+            let closing = engine.calls.iter().any(|(call, _)| closes(call));
+            engine.transaction = term.filter(|_| open && !closing);
         }
     }
 
@@ -340,12 +341,13 @@ impl World {
         let config = cluster.and_then(|cluster| self.checks.config_ledger(cluster)?.config());
         let expected_name =
             config.map(|config| CopyIdentity::new(config.origin, log).to_record().value);
-        let named = metadata.get(&CopyIdentity::KEY);
+        let stored_name = metadata.get(&CopyIdentity::KEY);
         if actual.at.index > Index::ZERO
-            && expected_name.is_some_and(|expected_name| named != Some(&expected_name))
+            && expected_name.is_some_and(|expected_name| stored_name != Some(&expected_name))
         {
-            let detail =
-                format!("host {host} {log:?}: the copy stores the wrong shard name {named:?}");
+            let detail = format!(
+                "host {host} {log:?}: the copy stores the wrong shard name {stored_name:?}"
+            );
             return Err(Violation::new("copy-misnamed", detail));
         }
         Ok(())
@@ -354,14 +356,14 @@ impl World {
     /// Executes a read-only call and delivers the reply.
     pub(super) fn complete_query(
         &mut self,
-        by: ProcessId,
+        process: ProcessId,
         log: LogId,
         call: EngineCall,
     ) -> CheckResult {
-        let Some(dir) = self.hosts[by.host].dir else {
+        let Some(dir) = self.hosts[process.host].dir else {
             return Ok(());
         };
-        let open = self.open_generation(by.host, log);
+        let open = self.open_generation(process.host, log);
         let (id, snapshot, transaction) = match call.kind {
             EngineCallKind::Query(id, transaction) => (id, None, transaction),
             EngineCallKind::QuerySnapshot(id, key, transaction) => (id, Some(key), transaction),
@@ -391,9 +393,9 @@ impl World {
                 copy.query(&transaction, &SqlLimits::default())
             }
         };
-        self.fingerprint.word(0x400 + by.host as u64);
+        self.fingerprint.word(0x400 + process.host as u64);
         let answer = EngineResponse::Queried(id, result);
-        self.deliver(by.host, Input::Engine { log, epoch: call.epoch, answer }, false)
+        self.deliver(process.host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
     /// Checks that an owner executes transactions only on a copy that has applied all content from
@@ -407,20 +409,24 @@ impl World {
     ) -> CheckResult {
         let shard = self.node(host).and_then(|node| node.shard(log));
         // A call from an earlier term is harmless, because it is rolled back right after it runs.
-        let leads = shard.filter(|s| s.log().is_leader() && s.log().term() == call_term);
-        let (Some(shard), Some(shadow)) = (leads, self.disks.get(dir).written(log)) else {
+        let leader = shard.filter(|s| s.log().is_leader() && s.log().term() == call_term);
+        let (Some(shard), Some(shadow)) = (leader, self.disks.get(dir).written(log)) else {
             return Ok(());
         };
         let ledger = shadow.cluster.and_then(|cluster| self.checks.shard(cluster, log));
-        let gone = ledger.map(|ledger| ledger.content.position_at(shadow.base));
-        let least = shadow.last_content_before(shard.log().term()).max(gone);
-        ensure(least.is_none_or(|least| at.index >= least), "executed-on-stale-copy", || {
-            format!(
-                "host {host} executes transactions of {log:?} on a copy at index {}, but its log \
-                 has entry {least:?} from an earlier term",
-                at.index
-            )
-        })
+        let compacted = ledger.map(|ledger| ledger.content.position_at(shadow.base));
+        let min_index = shadow.last_content_before(shard.log().term()).max(compacted);
+        ensure(
+            min_index.is_none_or(|min_index| at.index >= min_index),
+            "executed-on-stale-copy",
+            || {
+                format!(
+                    "host {host} executes transactions of {log:?} on a copy at index {}, but its log \
+                 has entry {min_index:?} from an earlier term",
+                    at.index
+                )
+            },
+        )
     }
 
     /// Simulates a crash of a host's engines. The call in progress may or may not take effect, and

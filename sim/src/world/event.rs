@@ -18,10 +18,10 @@ pub(crate) struct ProcessId {
     /// The host's index.
     pub host: usize,
     /// The number of times that the host had been started when this process began.
-    pub run: u32,
+    pub boot: u32,
 }
 
-/// An event in the simulation. `by` is the process that the event concerns, `side` the end of a
+/// An event in the simulation. `process` is the process that the event concerns, `side` the end of a
 /// link at which it happens, and `trace_id` a message's id in the recording, if there is one.
 #[derive(Clone, Debug)]
 pub(crate) enum SimEvent {
@@ -32,7 +32,7 @@ pub(crate) enum SimEvent {
     /// A packet arrives.
     Packet { link: LinkRef, side: Side, packet: StreamPacket },
     /// A dial reaches its target address.
-    DialArrives { by: ProcessId, addr: SocketAddr, trace_id: Option<MessageId> },
+    DialArrives { process: ProcessId, addr: SocketAddr, trace_id: Option<MessageId> },
     /// The handshake completes at one end of a link.
     LinkUp { link: LinkRef, side: Side },
     /// One end notices that its link is down.
@@ -40,17 +40,17 @@ pub(crate) enum SimEvent {
     /// The packets that a partition blocked are retried.
     Retransmit { link: LinkRef, side: Side },
     /// A dial fails.
-    DialFailed { by: ProcessId, addr: SocketAddr, error: DialError },
+    DialFailed { process: ProcessId, addr: SocketAddr, error: DialError },
     /// A process learns that an incoming connection failed to authenticate.
-    Refused { by: ProcessId, from: SocketAddr },
+    Refused { process: ProcessId, from: SocketAddr },
     /// The oldest pending batch of a directory becomes durable.
-    Synced { dir: DirId, by: ProcessId },
+    Synced { dir: DirId, process: ProcessId },
     /// The oldest pending call of an engine completes.
-    Engine { by: ProcessId, log: LogId },
+    Engine { process: ProcessId, log: LogId },
     /// The oldest pending file operation of a copy completes.
-    Files { by: ProcessId, log: LogId },
+    Files { process: ProcessId, log: LogId },
     /// A read-only call on a copy completes.
-    Query { by: ProcessId, log: LogId, call: Box<EngineCall> },
+    Query { process: ProcessId, log: LogId, call: Box<EngineCall> },
     /// A direct client may send its next request.
     ClientTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.
@@ -62,7 +62,7 @@ pub(crate) enum SimEvent {
     /// A host's engines return to normal speed.
     EnginesRecovered(usize),
     /// A read of log entries from disk completes.
-    LogRead { dir: DirId, by: ProcessId, log: LogId, read: LogRead },
+    LogRead { dir: DirId, process: ProcessId, log: LogId, read: LogRead },
     /// The transport reports its traffic counters to a process.
     Traffic(ProcessId),
     /// The action at this index of the schedule is due.
@@ -73,8 +73,8 @@ pub(crate) enum SimEvent {
     LinksRecovered(usize),
     /// A host's disk returns to normal speed.
     DiskRecovered(usize),
-    /// A host starts or restarts, unless its start count is no longer `run`.
-    Start { host: usize, run: u32 },
+    /// A host starts or restarts, unless its start count is no longer `boot`.
+    Start { host: usize, boot: u32 },
     /// A process learns its host's address.
     AddressAssigned(ProcessId),
     /// The discovery provider of a process starts to answer.

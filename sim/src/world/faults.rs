@@ -23,8 +23,8 @@ impl World {
         let action = match self.schedule[index].action.clone() {
             Action::IsolateLeader { id, which, sends, hears, lasts } => {
                 let Some(host) = self.leader_of(which) else { return Ok(()) };
-                let (own, all) = (1 << host, u32::MAX);
-                let (from, to) = if sends { (all, own) } else { (own, all) };
+                let (leader, all) = (1 << host, u32::MAX);
+                let (from, to) = if sends { (all, leader) } else { (leader, all) };
                 let both = !sends && !hears;
                 Action::Partition { id, from, to, both, datagrams: true, streams: true, lasts }
             }
@@ -55,7 +55,7 @@ impl World {
             Action::Clone { host } => self.clone_disk(host)?,
             Action::FailDisk { host, down } => self.fail_disk(host, down)?,
             Action::SlowDisk { host, extra, lasts } => {
-                self.hosts[host].disk_slow = extra;
+                self.hosts[host].disk_delay = extra;
                 self.schedule_in(lasts, SimEvent::DiskRecovered(host));
             }
             Action::FillDisk { host, lasts } => {
@@ -63,7 +63,7 @@ impl World {
                 self.schedule_in(lasts, SimEvent::DiskSpaceFreed(host));
             }
             Action::SlowEngines { host, extra, lasts } => {
-                self.hosts[host].engines_slow = extra;
+                self.hosts[host].engine_delay = extra;
                 self.schedule_in(lasts, SimEvent::EnginesRecovered(host));
             }
             Action::HangEngines { host, lasts } => {
@@ -85,7 +85,7 @@ impl World {
             }
             Action::Jump { host, ahead } => {
                 self.hosts[host].disturb_clock(|clock| clock.jump(self.now, ahead));
-                self.hosts[host].jumped = self.now;
+                self.hosts[host].jumped_at = self.now;
                 self.reset_timer(host);
             }
             Action::SlowLinks { host, extra, lasts } => {
@@ -93,8 +93,8 @@ impl World {
                 self.schedule_in(lasts, SimEvent::LinksRecovered(host));
             }
             Action::Reset { host, one_in } => {
-                let by = self.process_of(host);
-                for (link, _) in self.network.links.of_process(by) {
+                let process = self.process_of(host);
+                for (link, _) in self.network.links.of_process(process) {
                     if self.network.rng.one_in(one_in) {
                         self.counts.add(Count::Resets);
                         self.network.reset(&mut self.queue, self.now, link);
@@ -124,11 +124,11 @@ impl World {
     }
 
     fn crash_many(&mut self, hosts: u32, power: bool, down: u64) -> CheckResult {
-        let mut later = 0;
+        let mut stagger = 0;
         for host in 0..self.hosts.len() {
             if hosts & (1 << host) != 0 {
-                self.kill(host, power, Some(down + later))?;
-                later += self.rng.fault.between(0, 1_000) * MS;
+                self.kill(host, power, Some(down + stagger))?;
+                stagger += self.rng.fault.between(0, 1_000) * MS;
             }
         }
         Ok(())
@@ -140,21 +140,21 @@ impl World {
         let dir = self.hosts[host].dir?;
         let directory = self.disks.get(dir);
         let live = |(log, stored): (&LogId, &RecoveredLog)| Some((*log, stored.copy?));
-        let all: Vec<_> = directory.durable.logs.iter().filter_map(live).collect();
-        let (log, generation) = all.get(which % all.len().max(1)).copied()?;
+        let copies: Vec<_> = directory.durable.logs.iter().filter_map(live).collect();
+        let (log, generation) = copies.get(which % copies.len().max(1)).copied()?;
         let ledger = directory.written_log.cluster.and_then(|c| self.checks.shard(c, log));
         let lost = directory.node;
         let is_intact = |id| {
             let holds = |h: &Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
-            let ended = self.hosts.iter().any(|h| h.ended.is_some() && holds(h));
+            let ended = self.hosts.iter().any(|h| h.end_reason.is_some() && holds(h));
             let stored = self.disks.current_of(id).filter(|_| id != lost && !ended);
             let stored = stored.filter(|stored| !stored.has_corrupt_logs());
             stored.is_some_and(|stored| stored.has_intact_copy(log) == Some(true))
         };
-        let governing = ledger.and_then(|ledger| ledger.commit_membership.as_ref());
-        let own = directory.written(log).and_then(|log| log.membership());
+        let committed = ledger.and_then(|ledger| ledger.commit_membership.as_ref());
+        let local = directory.written(log).and_then(|log| log.membership());
         let is_expendable =
-            governing.into_iter().chain(own).all(|stored| is_quorum(stored, &is_intact));
+            committed.into_iter().chain(local).all(|stored| is_quorum(stored, &is_intact));
         is_expendable.then_some((dir, log, generation))
     }
 
@@ -186,7 +186,7 @@ impl World {
         };
         let config = self.committed_config(dir);
         let Some(origin) = config.map(|config| config.origin) else { return Ok(()) };
-        let own = CopyIdentity::new(origin, log).to_record().value;
+        let identity = CopyIdentity::new(origin, log).to_record().value;
         let others: Vec<MemoryEngine> = self
             .disks
             .iter()
@@ -196,7 +196,7 @@ impl World {
             })
             // A copy that was never written to has no shard name, so it would not count as
             // misplaced.
-            .filter(|copy| name(copy).is_some_and(|name| name != own))
+            .filter(|copy| name(copy).is_some_and(|name| name != identity))
             .collect();
         let Some(other) = others.get(other % others.len().max(1)) else { return Ok(()) };
         self.disks.get_mut(dir).files(log).misplace(generation, other.clone());
@@ -216,7 +216,7 @@ impl World {
         let Some(dir) = self.hosts[host].dir else { return };
         let directory = self.disks.get(dir);
         let member = directory.durable.identity.cluster.is_some() && directory.retired.is_none();
-        if !member || self.hosts[host].ended.is_some() || !self.can_lose_disk(host) {
+        if !member || self.hosts[host].end_reason.is_some() || !self.can_lose_disk(host) {
             return;
         }
         let logs: Vec<LogId> = directory.durable.logs.keys().copied().collect();
@@ -236,9 +236,9 @@ impl World {
             return true;
         };
         let lost = directory.node;
-        let stays = |id| {
+        let survives = |id| {
             let holder = |h: &&Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
-            let ended = self.hosts.iter().find(holder).is_none_or(|h| h.ended.is_some());
+            let ended = self.hosts.iter().find(holder).is_none_or(|h| h.end_reason.is_some());
             // A node with a corrupt log stops voting once it detects the corruption.
             let is_readable =
                 self.disks.current_of(id).is_some_and(|candidate| !candidate.has_corrupt_logs());
@@ -247,26 +247,26 @@ impl World {
         let mut memberships =
             ledger.commit_membership.iter().chain(directory.written_log.membership());
         let shards = self.checks.shards_of(ledger.cluster);
-        let mut governing =
+        let mut committed =
             shards.filter_map(|shard| Some((shard.log, shard.commit_membership.as_ref()?)));
-        let own = directory.written_shards.iter();
-        let mut own = own.filter_map(|(log, shard)| Some((*log, shard.membership()?)));
+        let local = directory.written_shards.iter();
+        let mut local = local.filter_map(|(log, shard)| Some((*log, shard.membership()?)));
         let keeps_quorum = |(log, membership): (LogId, &Arc<Membership>)| {
             // A node with a corrupt copy can still vote but cannot supply the data.
             let is_intact = |id| {
                 self.disks.current_of(id).is_some_and(|d| d.has_intact_copy(log) != Some(false))
             };
-            let candidate = |id| (stays(id) && is_intact(id)) || !membership.is_voter(lost);
+            let candidate = |id| (survives(id) && is_intact(id)) || !membership.is_voter(lost);
             is_quorum(membership, &candidate)
         };
-        memberships.all(|membership| is_quorum(membership, &stays))
-            && governing.all(keeps_quorum)
-            && own.all(keeps_quorum)
+        memberships.all(|membership| is_quorum(membership, &survives))
+            && committed.all(keeps_quorum)
+            && local.all(keeps_quorum)
     }
 
     fn wipe(&mut self, host: usize, down: u64, ruthless: bool) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        if self.hosts[host].ended.is_some() || !(ruthless || self.can_lose_disk(host)) {
+        if self.hosts[host].end_reason.is_some() || !(ruthless || self.can_lose_disk(host)) {
             return Ok(());
         }
         self.kill(host, true, None)?;
@@ -282,7 +282,7 @@ impl World {
     fn roll_back_directory(&mut self, host: usize, copy: usize) -> CheckResult {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let directory = self.disks.get(dir);
-        let is_expendable = self.can_lose_disk(host) && self.hosts[host].ended.is_none();
+        let is_expendable = self.can_lose_disk(host) && self.hosts[host].end_reason.is_none();
         if !is_expendable || directory.retired.is_some() {
             return Ok(());
         }
@@ -304,16 +304,16 @@ impl World {
         let (Some(spare), Some(dir)) = (spare, self.hosts[host].dir) else { return Ok(()) };
         let directory = self.disks.get(dir);
         let member = directory.durable.identity.cluster.is_some();
-        if self.hosts[host].ended.is_some() || directory.retired.is_some() || !member {
+        if self.hosts[host].end_reason.is_some() || directory.retired.is_some() || !member {
             return Ok(());
         }
         self.kill(host, false, None)?;
         self.counts.add(Count::Clones);
         let state = self.disks.get(dir).durable.clone();
-        let engines = self.disks.get(dir).copy_files.clone();
+        let files = self.disks.get(dir).copy_files.clone();
         self.disks.get_mut(dir).retire();
         let mut copy = Directory::new(state);
-        copy.copy_files = engines;
+        copy.copy_files = files;
         copy.copy_corruption_from(self.disks.get(dir));
         let copy = self.disks.add(copy);
         self.hosts[spare].dir = Some(copy);

@@ -32,7 +32,7 @@ impl World {
             "host {host} starts a file operation on {log:?}: {}",
             describe_call(&call)
         );
-        let by = self.process_of(host);
+        let process = self.process_of(host);
         let wait = self.draw_engine_latency(host);
         match call {
             CopyCall::Write { .. } => self.reach_swap_step(host, SwapStep::Receiving),
@@ -49,19 +49,19 @@ impl World {
         calls.push_back(call);
         let waiting = calls.len();
         if waiting == 1 {
-            self.queue.push(self.now + wait, SimEvent::Files { by, log });
+            self.queue.push(self.now + wait, SimEvent::Files { process, log });
         }
         self.check_bound(host, "pending file operations", waiting, CALLS_MAX)
     }
 
     /// Executes a copy's oldest pending file operation and delivers the reply.
-    pub(super) fn complete_file_call(&mut self, by: ProcessId, log: LogId) -> CheckResult {
-        let host = by.host;
+    pub(super) fn complete_file_call(&mut self, process: ProcessId, log: LogId) -> CheckResult {
+        let host = process.host;
         let calls = self.hosts[host].file_calls.entry(log).or_default();
         let Some(call) = calls.pop_front() else { return Ok(()) };
         if !calls.is_empty() {
             let wait = self.draw_engine_latency(host);
-            self.queue.push(self.now + wait, SimEvent::Files { by, log });
+            self.queue.push(self.now + wait, SimEvent::Files { process, log });
         }
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         self.draw_file_fault(host, dir, log, &call);

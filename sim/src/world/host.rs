@@ -27,7 +27,7 @@ pub(crate) struct PendingCrash {
 pub(crate) struct ObservedRaftState {
     pub term: Term,
     /// Whether the node was leader.
-    pub leads: bool,
+    pub is_leader: bool,
     pub commit: Index,
 }
 
@@ -44,13 +44,13 @@ pub(crate) struct Host {
     /// The node, while the process is running.
     pub node: Option<Node>,
     /// The number of times that the host has been started.
-    pub run: u32,
+    pub boot: u32,
     /// Whether the process is paused.
     pub paused: bool,
     /// When the process last resumed from a pause.
-    pub resumed: u64,
+    pub resumed_at: u64,
     /// When the clock last jumped. Timeouts that were pending then may have expired early.
-    pub jumped: u64,
+    pub jumped_at: u64,
     /// The inputs that arrived while the process was paused.
     pub inbox: VecDeque<Input>,
     /// The last checked state of the configuration log.
@@ -68,7 +68,7 @@ pub(crate) struct Host {
     /// Whether engines currently fail for lack of disk space.
     pub disk_full: bool,
     /// The extra latency of each engine call, in nanoseconds.
-    pub engines_slow: u64,
+    pub engine_delay: u64,
     /// The time until which all engine calls hang.
     pub engines_hang_until: u64,
     /// The configuration that this process last reported.
@@ -76,7 +76,7 @@ pub(crate) struct Host {
     /// A crash that is waiting for its crash point.
     pub pending_crash: Option<PendingCrash>,
     /// The reason why the host will never be restarted, if there is one.
-    pub ended: Option<&'static str>,
+    pub end_reason: Option<&'static str>,
     /// The addresses of the cluster that the host's former cluster dissolved into.
     pub merge_targets: Vec<SocketAddr>,
     /// Whether the disk has failed, so that no write becomes durable.
@@ -84,9 +84,9 @@ pub(crate) struct Host {
     /// The discovery provider has not answered since the process started.
     pub provider_failing: bool,
     /// The extra latency of each sync, in nanoseconds.
-    pub disk_slow: u64,
+    pub disk_delay: u64,
     /// When the last queued sync completes. Syncs complete in order.
-    pub disk_busy: u64,
+    pub disk_busy_until: u64,
     /// The links that the node considers open.
     pub links: Vec<LinkId>,
     /// The number of dials in progress.

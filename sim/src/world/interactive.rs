@@ -31,7 +31,7 @@ enum Stage {
 /// The state of a client's unfinished transfer.
 #[derive(Debug)]
 struct Transfer {
-    of: ShardKey,
+    shard: ShardKey,
     stage: Stage,
     transaction: Option<TransactionId>,
     accounts: [i64; 2],
@@ -42,7 +42,7 @@ struct Transfer {
     key: i64,
     key_inserted: bool,
     /// When the client learned that the transaction had begun.
-    begun: u64,
+    begun_at: u64,
 }
 
 /// The unfinished transfers, by client.
@@ -55,19 +55,25 @@ impl World {
     pub(super) fn next_transfer_step(
         &mut self,
         client_index: usize,
-        of: ShardKey,
+        id: ShardKey,
     ) -> Option<(Operation, SqlKind, Vec<Statement>)> {
-        if self.clients.transactions.0.get(&client_index).is_some_and(|transfer| transfer.of != of)
+        if self
+            .clients
+            .transactions
+            .0
+            .get(&client_index)
+            .is_some_and(|transfer| transfer.shard != id)
         {
             self.drop_transfer(client_index);
         }
         if !self.clients.transactions.0.contains_key(&client_index) {
             let client = &self.clients.all[client_index];
-            let plain = client.plan.work == ClientWorkload::Bank && client.plan.sessions.is_none();
+            let plain =
+                client.plan.workload == ClientWorkload::Bank && client.plan.sessions.is_none();
             if !plain || client.lacks_table || !self.rng.client.one_in(3) {
                 return None;
             }
-            self.begin_transfer(client_index, of);
+            self.begin_transfer(client_index, id);
         }
         let limit = self.plan.databases.as_ref()?.limits.interactive_timeout;
         let abandons = self.rng.client.one_in(6);
@@ -82,25 +88,25 @@ impl World {
             Stage::AddKey => append(transfer.key).1,
             Stage::End => {
                 transfer.stage = Stage::Ended;
-                let of = transfer.transaction?;
+                let id = transfer.transaction?;
                 let key = transfer.key_inserted.then_some(transfer.key);
                 if abandons {
-                    return Some((Operation::Abandon(key), SqlKind::Rollback(of), Vec::new()));
+                    return Some((Operation::Abandon(key), SqlKind::Rollback(id), Vec::new()));
                 }
                 // Allow twice the limit, because clocks drift.
                 let limit = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
-                let late = now > transfer.begun.saturating_add(limit.saturating_mul(2));
+                let late = now > transfer.begun_at.saturating_add(limit.saturating_mul(2));
                 let operation = Operation::Finish { key, late };
-                return Some((operation, SqlKind::Finish(of, None), Vec::new()));
+                return Some((operation, SqlKind::Finish(id, None), Vec::new()));
             }
         };
         Some((Operation::Step, SqlKind::Step(transfer.transaction?), statements))
     }
 
-    fn begin_transfer(&mut self, client_index: usize, of: ShardKey) {
+    fn begin_transfer(&mut self, client_index: usize, shard: ShardKey) {
         let (accounts, amount) = draw_transfer(&mut self.rng.client);
         let transfer = Transfer {
-            of,
+            shard,
             stage: Stage::Begin,
             transaction: None,
             accounts,
@@ -108,7 +114,7 @@ impl World {
             balances: Vec::new(),
             key: self.clients.unique(),
             key_inserted: false,
-            begun: 0,
+            begun_at: 0,
         };
         self.clients.transactions.0.insert(client_index, transfer);
     }
@@ -120,15 +126,15 @@ impl World {
         let Some(transfer) = self.clients.transactions.0.get_mut(&client_index) else { return };
         match (transfer.stage, reply) {
             (Stage::Begin, Some(Reply::Began { transaction })) => {
-                (transfer.transaction, transfer.begun) = (Some(*transaction), now);
+                (transfer.transaction, transfer.begun_at) = (Some(*transaction), now);
                 transfer.stage = Stage::Read;
                 self.counts.add(Count::InteractiveBegun);
             }
             (Stage::Read, Some(Reply::Stepped { rows, error: None })) => {
                 transfer.balances = rows.iter().filter_map(first_integer).collect();
-                let both = transfer.balances.len() == transfer.accounts.len();
-                transfer.stage = if both { Stage::Write } else { Stage::Ended };
-                if !both {
+                let found_both = transfer.balances.len() == transfer.accounts.len();
+                transfer.stage = if found_both { Stage::Write } else { Stage::Ended };
+                if !found_both {
                     self.drop_transfer(client_index);
                 }
             }
@@ -153,7 +159,7 @@ impl World {
     fn drop_transfer(&mut self, client_index: usize) {
         let Some(transfer) = self.clients.transactions.0.remove(&client_index) else { return };
         if transfer.stage != Stage::Ended {
-            self.checks.record_uncommitted_key(transfer.of, transfer.key);
+            self.checks.record_uncommitted_key(transfer.shard, transfer.key);
         }
     }
 }

@@ -130,7 +130,7 @@ impl World {
             let clock = Clock::draw(&mut rng.clock, plan.clocks.drift_ppm);
             hosts.push(Host::new(host.clone(), clock));
             if let Some(at) = host.start_at {
-                queue.push(at, SimEvent::Start { host: index, run: 0 });
+                queue.push(at, SimEvent::Start { host: index, boot: 0 });
             }
             if host.upgraded_at > 0 {
                 queue.push(host.upgraded_at, SimEvent::Upgrade(index));
@@ -211,7 +211,7 @@ impl World {
         let (host, timer) = first_due(&self.due[..self.hosts.len()]);
         let event = self.queue.next_at().unwrap_or(NEVER);
         let at = timer.min(event);
-        if at == NEVER || self.fault_free.as_ref().is_some_and(|p| p.over || at > p.deadline) {
+        if at == NEVER || self.fault_free.as_ref().is_some_and(|p| p.converged || at > p.deadline) {
             return Ok(false);
         }
         if self.fingerprint.events() >= EVENTS_MAX {
@@ -244,45 +244,49 @@ impl World {
     fn handle_event(&mut self, event: SimEvent) -> CheckResult {
         match event {
             // An event that is addressed to a process is dropped if that process has stopped.
-            SimEvent::DialArrives { by, .. }
-            | SimEvent::DialFailed { by, .. }
-            | SimEvent::Refused { by, .. }
-            | SimEvent::Synced { by, .. }
-            | SimEvent::Engine { by, .. }
-            | SimEvent::Files { by, .. }
-            | SimEvent::Query { by, .. }
-            | SimEvent::LogRead { by, .. }
-            | SimEvent::Traffic(by)
-            | SimEvent::AddressAssigned(by)
-            | SimEvent::ProviderRecovered(by)
-            | SimEvent::ReplaceNode(by)
-                if !self.is_alive(by) => {}
+            SimEvent::DialArrives { process, .. }
+            | SimEvent::DialFailed { process, .. }
+            | SimEvent::Refused { process, .. }
+            | SimEvent::Synced { process, .. }
+            | SimEvent::Engine { process, .. }
+            | SimEvent::Files { process, .. }
+            | SimEvent::Query { process, .. }
+            | SimEvent::LogRead { process, .. }
+            | SimEvent::Traffic(process)
+            | SimEvent::AddressAssigned(process)
+            | SimEvent::ProviderRecovered(process)
+            | SimEvent::ReplaceNode(process)
+                if !self.is_alive(process) => {}
             SimEvent::Datagram { to, from, trace_id, bytes } => {
                 self.on_datagram(to, from, trace_id, bytes)?;
             }
             SimEvent::Packet { link, side, packet } => self.on_packet(link, side, packet)?,
             SimEvent::Upgrade(host) => self.upgrade(host)?,
-            SimEvent::DialArrives { by, addr, trace_id } => self.on_dial(by, addr, trace_id)?,
+            SimEvent::DialArrives { process, addr, trace_id } => {
+                self.on_dial(process, addr, trace_id)?
+            }
             SimEvent::LinkUp { link, side } => self.on_link_up(link, side)?,
             SimEvent::LinkDown { link, side } => self.on_link_down(link, side)?,
             SimEvent::Retransmit { link, side } => {
                 self.network.retransmit(&mut self.queue, self.now, link, side)
             }
-            SimEvent::DialFailed { by, addr, error } => self.on_dial_failed(by, addr, error)?,
-            SimEvent::Refused { by, from } => {
-                self.deliver(by.host, Input::PeerRefused { from }, false)?
+            SimEvent::DialFailed { process, addr, error } => {
+                self.on_dial_failed(process, addr, error)?
             }
-            SimEvent::Synced { dir, by } => self.complete_sync(dir, by)?,
-            SimEvent::Engine { by, log } => self.complete_engine_call(by, log)?,
-            SimEvent::Files { by, log } => self.complete_file_call(by, log)?,
-            SimEvent::Query { by, log, call } => self.complete_query(by, log, *call)?,
+            SimEvent::Refused { process, from } => {
+                self.deliver(process.host, Input::PeerRefused { from }, false)?
+            }
+            SimEvent::Synced { dir, process } => self.complete_sync(dir, process)?,
+            SimEvent::Engine { process, log } => self.complete_engine_call(process, log)?,
+            SimEvent::Files { process, log } => self.complete_file_call(process, log)?,
+            SimEvent::Query { process, log, call } => self.complete_query(process, log, *call)?,
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,
-            SimEvent::EnginesRecovered(host) => self.hosts[host].engines_slow = 0,
-            SimEvent::Traffic(by) => self.report_traffic(by)?,
-            SimEvent::LogRead { dir, by, log, read } => {
-                self.complete_log_read(dir, by, log, read)?
+            SimEvent::EnginesRecovered(host) => self.hosts[host].engine_delay = 0,
+            SimEvent::Traffic(process) => self.report_traffic(process)?,
+            SimEvent::LogRead { dir, process, log, read } => {
+                self.complete_log_read(dir, process, log, read)?
             }
             SimEvent::Failover(event) => self.handle_failover_event(event)?,
             SimEvent::Scheduled(index) => self.perform_action(index)?,
@@ -291,12 +295,12 @@ impl World {
                 trace_event!(self, TraceEvent::Healed(id), "partition {id} is healed");
             }
             SimEvent::LinksRecovered(host) => self.network.slow[host] = 0,
-            SimEvent::DiskRecovered(host) => self.hosts[host].disk_slow = 0,
-            SimEvent::Start { host, run } => self.start_if_allowed(host, run)?,
-            SimEvent::AddressAssigned(by) => self.assign_address(by)?,
-            SimEvent::ProviderRecovered(by) => self.provider_recovered(by)?,
-            SimEvent::ReplaceNode(by) => self.replace_node(by)?,
-            SimEvent::Resume(by) => self.resume(by)?,
+            SimEvent::DiskRecovered(host) => self.hosts[host].disk_delay = 0,
+            SimEvent::Start { host, boot } => self.start_if_allowed(host, boot)?,
+            SimEvent::AddressAssigned(process) => self.assign_address(process)?,
+            SimEvent::ProviderRecovered(process) => self.provider_recovered(process)?,
+            SimEvent::ReplaceNode(process) => self.replace_node(process)?,
+            SimEvent::Resume(process) => self.resume(process)?,
             SimEvent::EndFaults => self.end_faults()?,
             SimEvent::CheckConvergence => self.check_convergence()?,
             SimEvent::UnsafeRecovery => self.recover_lost_clusters()?,
@@ -336,14 +340,14 @@ impl World {
         (self.fingerprint, self.trace)
     }
 
-    /// Queues an event to happen in `after` nanoseconds.
-    fn schedule_in(&mut self, after: u64, event: impl Into<SimEvent>) {
-        self.queue.push(self.now + after, event.into());
+    /// Queues an event to happen in `delay` nanoseconds.
+    fn schedule_in(&mut self, delay: u64, event: impl Into<SimEvent>) {
+        self.queue.push(self.now + delay, event.into());
     }
 
-    /// Schedules a host's restart in `after` nanoseconds.
-    fn schedule_start(&mut self, host: usize, after: u64) {
-        self.schedule_in(after, SimEvent::Start { host, run: self.hosts[host].run });
+    /// Schedules a host's restart in `delay` nanoseconds.
+    fn schedule_start(&mut self, host: usize, delay: u64) {
+        self.schedule_in(delay, SimEvent::Start { host, boot: self.hosts[host].boot });
     }
 
     /// The node that runs on a host, if its process is up.
@@ -356,11 +360,11 @@ impl World {
         self.node(host).map_or(Ok(()), |node| check_bound(node.id(), items, length, bound))
     }
 
-    fn is_alive(&self, by: ProcessId) -> bool {
-        self.hosts[by.host].run == by.run && self.hosts[by.host].is_up()
+    fn is_alive(&self, process: ProcessId) -> bool {
+        self.hosts[process.host].boot == process.boot && self.hosts[process.host].is_up()
     }
 
     fn process_of(&self, host: usize) -> ProcessId {
-        ProcessId { host, run: self.hosts[host].run }
+        ProcessId { host, boot: self.hosts[host].boot }
     }
 }

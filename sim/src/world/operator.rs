@@ -28,7 +28,7 @@ const OPEN_SESSION_TIMEOUT_MAX: u64 = 10_000 * MS;
 #[derive(Clone, Debug)]
 pub(crate) struct IssuedCommand {
     /// The process that received the command.
-    pub by: ProcessId,
+    pub process: ProcessId,
     /// When the command was sent.
     pub at: u64,
     pub command: Command,
@@ -77,15 +77,17 @@ impl World {
 
     fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {
         let id = CommandId(self.issued.len() as u64);
-        let (of, lane, description) = (RequestRef::Command(id.0), Lane::Operators, &command);
-        let event = TraceEvent::Request { id: of, lane, host: Some(host), log: None, description };
+        let (request_ref, lane, description) =
+            (RequestRef::Command(id.0), Lane::Operators, &command);
+        let event =
+            TraceEvent::Request { id: request_ref, lane, host: Some(host), log: None, description };
         trace_event!(self, event, "host {host} receives command {}: {command:?}", id.0);
         self.counts.add(Count::Commands);
-        let by = self.process_of(host);
+        let process = self.process_of(host);
         let known = self.hosts[host].node.as_ref().and_then(|node| node.configuration());
         let since = known.map_or(ConfigVersion::ZERO, |config| config.version);
         let issued =
-            IssuedCommand { by, at: self.now, command: command.clone(), since, reply: None };
+            IssuedCommand { process, at: self.now, command: command.clone(), since, reply: None };
         self.issued.push(issued);
         self.deliver(host, Input::Command { id, command }, false)
     }
@@ -154,11 +156,16 @@ impl World {
                 ConfigCommand::CreateDatabase { name, id, rules: Box::new(rules) }
             }
             DatabaseRequest::Drop => ConfigCommand::DropDatabase { name },
-            DatabaseRequest::Configure(rules, all) => {
-                let unnamed =
+            DatabaseRequest::Configure(rules, drop_omitted) => {
+                let is_omitted =
                     |shard: &&String| *shard != "main" && !rules.shards.contains_key(*shard);
-                let drop =
-                    existing?.shards.keys().filter(unnamed).filter(|_| all).cloned().collect();
+                let drop = existing?
+                    .shards
+                    .keys()
+                    .filter(is_omitted)
+                    .filter(|_| drop_omitted)
+                    .cloned()
+                    .collect();
                 ConfigCommand::Configure { name, id: id?, rules: Box::new(rules), drop }
             }
             DatabaseRequest::AddShard(shard, rules) => {
@@ -194,7 +201,7 @@ impl World {
     ) -> CheckResult {
         let event = TraceEvent::Response(RequestRef::Command(id.0), RequestOutcome::from(reply));
         trace_event!(self, event, "host {host} replies to command {}: {reply:?}", id.0);
-        let by = self.process_of(host);
+        let process = self.process_of(host);
         let index = usize::try_from(id.0).unwrap_or(usize::MAX);
         let unexpected = |problem: &str| {
             let detail = format!("host {host} replies to {id:?} with {reply:?}, but {problem}");
@@ -202,7 +209,9 @@ impl World {
         };
         match self.issued.get_mut(index) {
             None => return unexpected("no such command was issued"),
-            Some(issued) if issued.by != by => return unexpected("it was sent to another process"),
+            Some(issued) if issued.process != process => {
+                return unexpected("it was sent to another process");
+            }
             Some(IssuedCommand { reply: Some(_), .. }) => {
                 return unexpected("it was already answered");
             }
@@ -214,7 +223,7 @@ impl World {
             self.counts.add(if is_complete { Count::StatsComplete } else { Count::StatsPartial });
             let servers_max = Configuration::SERVERS_MAX + 1;
             // A paused node cannot notice the timeout until it resumes.
-            let since = at.max(self.hosts[host].resumed);
+            let since = at.max(self.hosts[host].resumed_at);
             if servers.len() > servers_max || self.now > since + STATS_TIMEOUT_MS * MS + GRACE {
                 let detail = format!(
                     "host {host} returned statistics too late or for too many servers: {reply:?}"
@@ -230,10 +239,10 @@ impl World {
     /// answered.
     pub(super) fn check_all_answered(&self) -> CheckResult {
         for (id, issued) in self.issued.iter().enumerate() {
-            if issued.reply.is_none() && self.is_alive(issued.by) {
+            if issued.reply.is_none() && self.is_alive(issued.process) {
                 let detail = format!(
                     "host {} has not answered command {id}, sent at {} ms: {:?}",
-                    issued.by.host,
+                    issued.process.host,
                     issued.at / 1_000_000,
                     issued.command
                 );
@@ -243,16 +252,16 @@ impl World {
         for (id, pending) in &self.clients.requests {
             // Of the requests without a client, only restores are checked. A probe may still be in
             // flight.
-            let restores = matches!(pending.record.operation, Operation::Restore(_));
+            let is_restore = matches!(pending.record.operation, Operation::Restore(_));
             // Session requests are retried continually, so they count only once their timeout has
             // passed.
-            let until = match (&pending.record.operation, pending.attempt) {
+            let deadline = match (&pending.record.operation, pending.attempt) {
                 (Operation::OpenSession, _) => pending.at + OPEN_SESSION_TIMEOUT_MAX,
-                (_, Some(attempt)) => attempt.until,
+                (_, Some(attempt)) => attempt.deadline,
                 _ => 0,
             };
-            let due = until == 0 || self.now > until + GRACE;
-            if (pending.client.is_some() || restores) && due && self.is_alive(pending.process) {
+            let due = deadline == 0 || self.now > deadline + GRACE;
+            if (pending.client.is_some() || is_restore) && due && self.is_alive(pending.process) {
                 let detail = format!(
                     "host {} has not answered request {id}, sent at {} ms: {:?}",
                     pending.process.host,

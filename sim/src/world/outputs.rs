@@ -79,10 +79,10 @@ impl World {
                 self.hosts[host].dials += 1;
                 let dials = self.hosts[host].dials;
                 self.check_bound(host, "dials in progress", dials, DIALS_MAX)?;
-                let by = self.process_of(host);
+                let process = self.process_of(host);
                 let ends = (Lane::Host(host), host_at(addr).map(Lane::Host));
                 let trace_id = self.trace.record_dial(self.now, ends, addr);
-                self.network.dial(&mut self.queue, self.now, by, addr, trace_id);
+                self.network.dial(&mut self.queue, self.now, process, addr, trace_id);
             }
             Output::Close { link } => {
                 self.hosts[host].links.retain(|open| *open != link);
@@ -118,14 +118,14 @@ impl World {
             Output::ReadLog { log, read } => {
                 if let Some(dir) = self.hosts[host].dir {
                     let wait =
-                        self.rng.disk.between(10, 1_000) * 1_000 + self.hosts[host].disk_slow;
-                    let (at, by) = (self.now + wait, self.process_of(host));
-                    self.queue.push(at, SimEvent::LogRead { dir, by, log, read });
+                        self.rng.disk.between(10, 1_000) * 1_000 + self.hosts[host].disk_delay;
+                    let (at, process) = (self.now + wait, self.process_of(host));
+                    self.queue.push(at, SimEvent::LogRead { dir, process, log, read });
                 }
             }
             Output::CountTraffic => {
-                let by = self.process_of(host);
-                self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(by));
+                let process = self.process_of(host);
+                self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));
             }
             Output::Stop(reason) => {
                 trace_event!(self, TraceEvent::Stopped(host), "host {host} stops: {reason}");
@@ -145,24 +145,24 @@ impl World {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let commit = self.hosts[host].seen.commit;
         trace_host!(self, host, Disk, "host {host} writes {} {}", id.0, describe_ops(&ops));
-        let named = ops.iter().rev().find_map(|op| match op {
+        let new_cluster = ops.iter().rev().find_map(|op| match op {
             StorageOp::Identity(identity) => Some(identity.cluster),
             _ => None,
         });
-        let cluster = named.unwrap_or(self.disks.get(dir).written_log.cluster);
+        let cluster = new_cluster.unwrap_or(self.disks.get(dir).written_log.cluster);
         for op in &ops {
             let directory = self.disks.get(dir);
             if pre_vote {
                 check_pre_vote_is_stateless(directory, op)?;
             }
-            let of_shard = shard_of(op);
-            let known = of_shard.and_then(|log| self.hosts[host].seen_shards.get(&log));
-            let known = of_shard.map_or(commit, |_| known.map_or(Index::ZERO, |s| s.commit));
+            let shard_log = shard_of(op);
+            let known = shard_log.and_then(|log| self.hosts[host].seen_shards.get(&log));
+            let known = shard_log.map_or(commit, |_| known.map_or(Index::ZERO, |s| s.commit));
             self.checks.check_storage_op(directory, known, cluster, op)?;
             if let Some(cluster) = cluster {
                 self.queue_membership_checks(host, dir, cluster, op);
             }
-            if let (StorageOp::DropLog { log }, Some(_)) = (op, of_shard) {
+            if let (StorageOp::DropLog { log }, Some(_)) = (op, shard_log) {
                 self.check_files_archived(host, dir, *log)?;
                 self.hosts[host].live_generations.remove(log);
                 self.defer(DeferredCheck::LogDropped(*log));
@@ -171,18 +171,18 @@ impl World {
                 self.hosts[host].live_generations.insert(*log, *generation);
             }
             if let StorageOp::Snapshot { log, snapshot, reset } = op {
-                let shadow = of_shard.and_then(|log| self.disks.get(dir).written(log));
-                let begins = shadow.is_none_or(|shadow| shadow.last_index() == Index::ZERO);
-                if of_shard.is_some() && begins && *reset {
+                let shadow = shard_log.and_then(|log| self.disks.get(dir).written(log));
+                let is_empty = shadow.is_none_or(|shadow| shadow.last_index() == Index::ZERO);
+                if shard_log.is_some() && is_empty && *reset {
                     self.defer(DeferredCheck::Import(*log, Box::new(snapshot.clone())));
                 }
                 self.defer(DeferredCheck::SnapshotWritten(*log, snapshot.index, snapshot.term));
-                if of_shard.is_some() {
+                if shard_log.is_some() {
                     self.check_compaction(host, dir, *log, snapshot.index, *reset)?;
                 }
             }
             let change = self.disks.get_mut(dir).write(op);
-            if of_shard.is_some() {
+            if shard_log.is_some() {
                 if change.truncated.is_some() {
                     self.counts.add(Count::ShardTruncations);
                 }
@@ -194,12 +194,12 @@ impl World {
             self.count_op(op, change);
         }
         self.fingerprint.word(ops.len() as u64);
-        let records = ops.iter().any(records_live_copy);
+        let switches_copy = ops.iter().any(records_live_copy);
         let directory = self.disks.get_mut(dir);
         directory.enqueue(Batch { id, ops });
         check_bound(directory.node, "pending write batches", directory.pending.len(), PENDING_MAX)?;
         self.reach_crash_point(host, CrashPoint::Write);
-        if records {
+        if switches_copy {
             self.reach_swap_step(host, SwapStep::Recording);
         }
         if !self.hosts[host].disk_failed {
@@ -230,14 +230,14 @@ impl World {
         }
         self.counts.add(Count::ShardCompactions);
         let ledger = self.shard_ledger(dir, log);
-        let least = ledger.map_or(Index::ZERO, |ledger| ledger.content.position_at(index));
+        let min_index = ledger.map_or(Index::ZERO, |ledger| ledger.content.position_at(index));
         let open = self.open_generation(host, log);
         let live = self.hosts[host].live_generations.get(&log).copied().or(open);
         let Some(synced) = self.synced_index(dir, log, live) else { return Ok(()) };
-        ensure(synced >= least, "unsynced-entries-compacted", || {
+        ensure(synced >= min_index, "unsynced-entries-compacted", || {
             format!(
                 "host {host} compacts {log:?} up to index {index}, which includes content at \
-                 {least}, but its copy is only synced up to {synced}"
+                 {min_index}, but its copy is only synced up to {synced}"
             )
         })
     }
@@ -259,23 +259,23 @@ impl World {
     fn schedule_sync(&mut self, host: usize, dir: DirId) {
         let disks = &self.plan.disks;
         let (low, high, hiccup) = (disks.sync_min_us, disks.sync_max_us, disks.hiccup_ppm);
-        let mut wait = self.rng.disk.between(low, high) * 1_000 + self.hosts[host].disk_slow;
+        let mut wait = self.rng.disk.between(low, high) * 1_000 + self.hosts[host].disk_delay;
         if self.fault_free.is_none() && self.rng.disk.chance(hiccup) {
             wait += self.rng.disk.below(1_000 * MS);
         }
-        let at = (self.now + wait).max(self.hosts[host].disk_busy);
-        self.hosts[host].disk_busy = at;
-        let by = self.process_of(host);
-        self.queue.push(at, SimEvent::Synced { dir, by });
+        let at = (self.now + wait).max(self.hosts[host].disk_busy_until);
+        self.hosts[host].disk_busy_until = at;
+        let process = self.process_of(host);
+        self.queue.push(at, SimEvent::Synced { dir, process });
     }
 
     /// Makes a directory's oldest pending batch durable and notifies the node.
-    pub(super) fn complete_sync(&mut self, dir: DirId, by: ProcessId) -> CheckResult {
-        if self.hosts[by.host].disk_failed {
+    pub(super) fn complete_sync(&mut self, dir: DirId, process: ProcessId) -> CheckResult {
+        if self.hosts[process.host].disk_failed {
             return Ok(());
         }
         let batch = self.disks.get(dir).pending.front();
-        let records = batch.is_some_and(|batch| batch.ops.iter().any(records_live_copy));
+        let switches_copy = batch.is_some_and(|batch| batch.ops.iter().any(records_live_copy));
         let Some((id, grown)) = self.disks.get_mut(dir).sync() else { return Ok(()) };
         if !grown.is_empty() {
             let directory = self.disks.get(dir);
@@ -286,39 +286,39 @@ impl World {
         }
         self.counts.add(Count::Syncs);
         self.fingerprint.word(id.0);
-        self.reach_crash_point(by.host, CrashPoint::Durable);
-        if records {
-            self.reach_swap_step(by.host, SwapStep::Recorded);
+        self.reach_crash_point(process.host, CrashPoint::Durable);
+        if switches_copy {
+            self.reach_swap_step(process.host, SwapStep::Recorded);
         }
-        if self.crashing == Some(by.host) {
-            return self.crash_if_due(by.host);
+        if self.crashing == Some(process.host) {
+            return self.crash_if_due(process.host);
         }
-        trace_host!(self, by.host, Disk, "host {} batch {} is durable", by.host, id.0);
-        self.deliver(by.host, Input::Persisted { id }, false)
+        trace_host!(self, process.host, Disk, "host {} batch {} is durable", process.host, id.0);
+        self.deliver(process.host, Input::Persisted { id }, false)
     }
 
     /// Delivers traffic counters to a node. They cover the node of every host, as a transport that
     /// had connected to all of them would report.
-    pub(super) fn report_traffic(&mut self, by: ProcessId) -> CheckResult {
+    pub(super) fn report_traffic(&mut self, process: ProcessId) -> CheckResult {
         let nodes: Vec<NodeId> =
             self.hosts.iter().filter_map(|host| Some(self.disks.get(host.dir?).node)).collect();
         let traffic = nodes.into_iter().map(|node| (node, Traffic::default())).collect();
-        self.fingerprint.word(0x700 + by.host as u64);
-        self.deliver(by.host, Input::Traffic { traffic }, false)
+        self.fingerprint.word(0x700 + process.host as u64);
+        self.deliver(process.host, Input::Traffic { traffic }, false)
     }
 
     /// Reads log entries from the current durable state and delivers them.
     pub(super) fn complete_log_read(
         &mut self,
         dir: DirId,
-        by: ProcessId,
+        process: ProcessId,
         log: LogId,
         read: LogRead,
     ) -> CheckResult {
         let result = self.disks.get(dir).read(log, read);
         self.counts.add(Count::LogReads);
-        self.fingerprint.word(0x600 + by.host as u64);
-        self.deliver(by.host, Input::LogRead { log, id: read.id, result }, false)
+        self.fingerprint.word(0x600 + process.host as u64);
+        self.deliver(process.host, Input::LogRead { log, id: read.id, result }, false)
     }
 
     fn multicast(&mut self, host: usize, bytes: &Bytes) -> CheckResult {
@@ -339,8 +339,8 @@ impl World {
         }
         self.fingerprint.bytes(bytes);
         let hosts = self.hosts.len();
-        let cut = self.network.partitions.datagrams_blocked_from(host);
-        let trace_id = self.trace.record_announcement(self.now, host, cut, bytes);
+        let blocked = self.network.partitions.datagrams_blocked_from(host);
+        let trace_id = self.trace.record_announcement(self.now, host, blocked, bytes);
         let damaged =
             self.network.multicast(&mut self.queue, self.now, host, hosts, (trace_id, bytes));
         self.counts.add_many(Count::DatagramsDamaged, damaged);
@@ -397,9 +397,13 @@ impl World {
         }
         let mut trace_id = None;
         if self.trace.is_on() {
-            let cut = !self.network.partitions.stream_open(host, other.host);
-            trace_id =
-                self.trace.record_packet(self.now, (host, other.host), cut, (&packet, bytes.len()));
+            let blocked = !self.network.partitions.stream_open(host, other.host);
+            trace_id = self.trace.record_packet(
+                self.now,
+                (host, other.host),
+                blocked,
+                (&packet, bytes.len()),
+            );
         }
         let Some(dir) = self.hosts[host].dir else { return Ok((false, trace_id)) };
         if let Packet::Response { response: Response::Done { cluster, version }, .. } = &packet {
@@ -508,15 +512,17 @@ impl World {
                 DeferredCheck::ClientReply(request, reply) => {
                     self.checks.check_reply(&request, &reply)?
                 }
-                DeferredCheck::SessionReply(of, sent, reply) => {
-                    self.checks.check_session_reply(of, sent, &reply)?
+                DeferredCheck::SessionReply(shard, key, reply) => {
+                    self.checks.check_session_reply(shard, key, &reply)?
                 }
-                DeferredCheck::ReadWatermark(of, at, watermark) => {
-                    self.checks.check_read_watermark(of, at, watermark)?
+                DeferredCheck::ReadWatermark(shard, at, watermark) => {
+                    self.checks.check_read_watermark(shard, at, watermark)?
                 }
-                DeferredCheck::NotExecuted(of, sent) => self.checks.check_not_executed(of, sent)?,
-                DeferredCheck::SessionExpired(of, session) => {
-                    self.checks.check_session_expired(of, session)?
+                DeferredCheck::NotExecuted(shard, key) => {
+                    self.checks.check_not_executed(shard, key)?
+                }
+                DeferredCheck::SessionExpired(shard, session) => {
+                    self.checks.check_session_expired(shard, session)?
                 }
                 DeferredCheck::OnlineRequested(grant, commit) => {
                     self.counts.add(Count::Grants);
@@ -618,7 +624,7 @@ impl World {
         // The same input may have deposed the leader after it made the request.
         let seen = host_state.seen_shards.get(&grant.log);
         let leads = shard.is_some_and(|shard| shard.log().is_leader())
-            || seen.is_some_and(|seen| seen.leads);
+            || seen.is_some_and(|seen| seen.is_leader);
         let already_checked = self.checks.is_grant_checked(&grant);
         // A retried request has already been checked.
         if leads && !already_checked {
@@ -762,8 +768,9 @@ fn describe_op(op: &StorageOp) -> String {
                 };
                 format!("{}/{} {payload_text}", e.index, e.term)
             };
-            let of = if *log == LogId::CONFIGURATION { String::new() } else { format!("{log:?} ") };
-            format!("append {of}{}", entries.iter().map(entry).collect::<Vec<_>>().join(", "))
+            let prefix =
+                if *log == LogId::CONFIGURATION { String::new() } else { format!("{log:?} ") };
+            format!("append {prefix}{}", entries.iter().map(entry).collect::<Vec<_>>().join(", "))
         }
         StorageOp::Snapshot { snapshot, reset, .. } => {
             format!("snapshot {}/{} reset {reset}", snapshot.index, snapshot.term)

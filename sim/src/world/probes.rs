@@ -95,14 +95,14 @@ impl World {
             }
             self.send_probe(host, cluster, log)?;
         }
-        let open = wanted.iter().filter_map(|probe| match self.probes.all.get(probe) {
+        let unfinished = wanted.iter().filter_map(|probe| match self.probes.all.get(probe) {
             Some(ProbeState::Done) => None,
             Some(ProbeState::Failed(reason)) => {
                 Some(format!("host {} {:?}: {reason}", probe.0, probe.2))
             }
             _ => Some(format!("host {} {:?}: no reply", probe.0, probe.2)),
         });
-        Ok(open.collect())
+        Ok(unfinished.collect())
     }
 
     fn send_probe(&mut self, host: usize, cluster: ClusterId, log: LogId) -> CheckResult {

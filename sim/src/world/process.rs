@@ -27,17 +27,17 @@ fn provider(state: SeedSourceState) -> Vec<SeedSource> {
 impl World {
     /// Gives a host an empty directory with a new node id.
     pub(super) fn new_directory(&mut self, host: usize) -> DirId {
-        let node = NodeId(self.rng.node.wide());
+        let node = NodeId(self.rng.node.bits128());
         let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
         self.hosts[host].dir = Some(dir);
         dir
     }
 
-    /// Starts a host, unless it has been started since `run`, has stopped permanently, or has a
+    /// Starts a host, unless it has been started since `boot`, has stopped permanently, or has a
     /// stale directory that peers could not detect.
-    pub(super) fn start_if_allowed(&mut self, host: usize, run: u32) -> CheckResult {
+    pub(super) fn start_if_allowed(&mut self, host: usize, boot: u32) -> CheckResult {
         let host_state = &self.hosts[host];
-        if host_state.is_up() || host_state.run != run || host_state.ended.is_some() {
+        if host_state.is_up() || host_state.boot != boot || host_state.end_reason.is_some() {
             return Ok(());
         }
         let dir = match host_state.dir {
@@ -52,7 +52,7 @@ impl World {
                 "host {host} stays down: peers could not detect that its directory is stale"
             );
             if self.fault_free.is_some() {
-                self.hosts[host].ended = Some("superseded");
+                self.hosts[host].end_reason = Some("superseded");
             }
             return Ok(());
         }
@@ -79,7 +79,7 @@ impl World {
         directory.written_log.on_process_start();
         directory.written_shards.values_mut().for_each(ShadowLog::on_process_start);
         let host_state = &mut self.hosts[host];
-        host_state.run += 1;
+        host_state.boot += 1;
         host_state.node = Some(node);
         host_state.paused = false;
         host_state.inbox.clear();
@@ -92,11 +92,11 @@ impl World {
         host_state.reported_config = ReportedConfig::default();
         host_state.dials = 0;
         host_state.spins = 0;
-        host_state.disk_busy = self.now;
+        host_state.disk_busy_until = self.now;
         host_state.disk_failed = false;
-        if let AddressKnowledge::Late(after) = host_state.plan.address_knowledge {
-            let after = if self.fault_free.is_some() { after.min(500 * MS) } else { after };
-            self.queue.push(self.now + after, SimEvent::AddressAssigned(self.process_of(host)));
+        if let AddressKnowledge::Late(delay) = host_state.plan.address_knowledge {
+            let delay = if self.fault_free.is_some() { delay.min(500 * MS) } else { delay };
+            self.queue.push(self.now + delay, SimEvent::AddressAssigned(self.process_of(host)));
         }
         if let Some(outage) = self.hosts[host].plan.provider_outage {
             let outage = if self.fault_free.is_some() { outage.min(500 * MS) } else { outage };
@@ -107,19 +107,19 @@ impl World {
     }
 
     /// Delivers the first successful lookup of a process's discovery provider.
-    pub(super) fn provider_recovered(&mut self, by: ProcessId) -> CheckResult {
-        let host = &mut self.hosts[by.host];
+    pub(super) fn provider_recovered(&mut self, process: ProcessId) -> CheckResult {
+        let host = &mut self.hosts[process.host];
         host.provider_failing = false;
         let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.merge_targets).copied().collect();
         let sources = provider(SeedSourceState::Ok { addresses: addrs.len() });
-        let join_targets = self.join_options(by.host).targets;
-        self.deliver(by.host, Input::Seeds { addrs, sources, join_targets }, false)
+        let join_targets = self.join_options(process.host).targets;
+        self.deliver(process.host, Input::Seeds { addrs, sources, join_targets }, false)
     }
 
     /// Tells a process the address that its host has just been assigned.
-    pub(super) fn assign_address(&mut self, by: ProcessId) -> CheckResult {
-        let addresses = self.addresses(by.host, address(by.host));
-        self.deliver(by.host, Input::AddressesChanged { addresses }, false)
+    pub(super) fn assign_address(&mut self, process: ProcessId) -> CheckResult {
+        let addresses = self.addresses(process.host, address(process.host));
+        self.deliver(process.host, Input::AddressesChanged { addresses }, false)
     }
 
     fn addresses(&self, host: usize, node: SocketAddr) -> Addresses {
@@ -219,8 +219,8 @@ impl World {
     }
 
     fn end_process(&mut self, host: usize, survive: usize, power: bool) {
-        let by = self.process_of(host);
-        for (link, side) in self.network.links.of_process(by) {
+        let process = self.process_of(host);
+        for (link, side) in self.network.links.of_process(process) {
             self.clients.forget_link(link.id(side));
             self.network.close(&mut self.queue, self.now, link, side, power);
         }
@@ -257,7 +257,7 @@ impl World {
                 if self.hosts[host].plan.returns_after_leaving {
                     self.start_in(host, 100, 20_000);
                 } else {
-                    self.hosts[host].ended = Some(match reason {
+                    self.hosts[host].end_reason = Some(match reason {
                         StopReason::Removed => "removed",
                         StopReason::LeftUnacknowledged => "left-unheard",
                         _ if self.is_listed(dir) => "left-awaited",
@@ -280,7 +280,7 @@ impl World {
                 }
                 self.counts.add(Count::Dissolutions);
                 self.disks.get_mut(dir).retire();
-                let node = NodeId(self.rng.node.wide());
+                let node = NodeId(self.rng.node.bits128());
                 let new = if committed {
                     Recovered::after_dissolve(node, from)
                 } else {
@@ -306,19 +306,20 @@ impl World {
 
     /// Whether the directory's node is still in its cluster's committed configuration.
     fn is_listed(&self, dir: DirId) -> bool {
-        let own = self.disks.get(dir);
-        let config = own.durable.identity.cluster.and_then(|cluster| self.checks.config(cluster));
-        config.is_some_and(|config| config.servers.contains_key(&own.node))
+        let directory = self.disks.get(dir);
+        let config =
+            directory.durable.identity.cluster.and_then(|cluster| self.checks.config(cluster));
+        config.is_some_and(|config| config.servers.contains_key(&directory.node))
     }
 
     /// Whether another server of the same cluster is running, is not shutting down, and knows a
     /// coordinator.
     fn has_remaining_member(&self, dir: DirId) -> bool {
-        let own = self.disks.get(dir);
-        let cluster = own.durable.identity.cluster;
+        let directory = self.disks.get(dir);
+        let cluster = directory.durable.identity.cluster;
         self.running().any(|(host, node)| {
             let status = node.status(self.hosts[host].clock.local(self.now));
-            let stays = status.state == quorate_core::State::Member && node.id() != own.node;
+            let stays = status.state == quorate_core::State::Member && node.id() != directory.node;
             stays && status.cluster == cluster && status.coordinator.is_some()
         })
     }
@@ -345,7 +346,7 @@ impl World {
             self.new_directory(host);
             self.start_in(host, 100, 10_000);
         } else {
-            self.hosts[host].ended = Some("stale-disk");
+            self.hosts[host].end_reason = Some("stale-disk");
         }
         Ok(())
     }
@@ -358,15 +359,15 @@ impl World {
     }
 
     /// Stops a node with an unreadable log and starts a new node on an empty directory.
-    pub(super) fn replace_node(&mut self, by: ProcessId) -> CheckResult {
-        let Some(dir) = self.hosts[by.host].dir else {
+    pub(super) fn replace_node(&mut self, process: ProcessId) -> CheckResult {
+        let Some(dir) = self.hosts[process.host].dir else {
             return Ok(());
         };
-        self.kill(by.host, false, None)?;
+        self.kill(process.host, false, None)?;
         self.counts.add(Count::NodeReplacements);
         self.disks.get_mut(dir).retire();
-        self.new_directory(by.host);
-        self.start_in(by.host, 1, 1_000);
+        self.new_directory(process.host);
+        self.start_in(process.host, 1, 1_000);
         Ok(())
     }
 
@@ -379,21 +380,21 @@ impl World {
         host_state.paused = true;
         self.due[host] = NEVER;
         self.counts.add(Count::Pauses);
-        let by = self.process_of(host);
-        self.queue.push(self.now + lasts, SimEvent::Resume(by));
+        let process = self.process_of(host);
+        self.queue.push(self.now + lasts, SimEvent::Resume(process));
         trace_event!(self, TraceEvent::Paused(host), "host {host} pauses for {} ms", lasts / MS);
     }
 
     /// Resumes a paused process. Its expired timer fires randomly before or after the queued
     /// inputs.
-    pub(super) fn resume(&mut self, by: ProcessId) -> CheckResult {
-        if !self.is_alive(by) || !self.hosts[by.host].paused {
+    pub(super) fn resume(&mut self, process: ProcessId) -> CheckResult {
+        if !self.is_alive(process) || !self.hosts[process.host].paused {
             return Ok(());
         }
-        let host = by.host;
+        let host = process.host;
         trace_event!(self, TraceEvent::Resumed(host), "host {host} resumes");
         self.hosts[host].paused = false;
-        self.hosts[host].resumed = self.now;
+        self.hosts[host].resumed_at = self.now;
         if self.rng.fault.one_in(2) {
             self.reset_timer(host);
             if self.due[host] <= self.now {
@@ -402,7 +403,7 @@ impl World {
         }
         while let Some(input) = self.hosts[host].inbox.pop_front() {
             self.deliver(host, input, false)?;
-            if !self.is_alive(by) {
+            if !self.is_alive(process) {
                 return Ok(());
             }
         }
@@ -455,7 +456,7 @@ impl World {
         let reason = "no space left on device".into();
         self.deliver(host, Input::StorageFailed { reason }, false)?;
         // The node must stop by itself. A paused one cannot, so it is killed.
-        let run = self.hosts[host].run;
+        let boot = self.hosts[host].boot;
         if self.hosts[host].is_up() && !self.hosts[host].paused {
             let detail = format!("host {host} keeps running after its disk failed");
             return Err(Violation::new("node-outlives-its-disk", detail));
@@ -463,7 +464,7 @@ impl World {
         if self.hosts[host].paused {
             return self.kill(host, false, Some(down));
         }
-        self.queue.push(self.now + down, SimEvent::Start { host, run });
+        self.queue.push(self.now + down, SimEvent::Start { host, boot });
         Ok(())
     }
 }

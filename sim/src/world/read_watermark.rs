@@ -23,9 +23,9 @@ const WAIT_MIN: u64 = 500 * MS;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WatermarkRequest {
     /// The process that received the request.
-    pub(super) by: ProcessId,
+    pub(super) process: ProcessId,
     /// The shard.
-    pub(super) of: ShardKey,
+    pub(super) shard: ShardKey,
     /// When the request was submitted.
     pub(super) at: u64,
     /// The timeout given to the node.
@@ -37,12 +37,12 @@ pub(super) struct WatermarkRequest {
 }
 
 impl WatermarkRequest {
-    /// Whether the node may have timed out waiting for the watermark. `jumped` is the time of the
+    /// Whether the node may have timed out waiting for the watermark. `jumped_at` is the time of the
     /// last clock jump on any host, since a jump on this node or on one that reads for it ends the
     /// wait early.
-    fn has_waited(&self, now: u64, jumped: u64) -> bool {
+    fn has_waited(&self, now: u64, jumped_at: u64) -> bool {
         let timeout = u64::try_from(self.timeout.as_nanos()).unwrap_or(u64::MAX);
-        jumped > self.at || now - self.at >= WAIT_MIN.min(timeout / 4)
+        jumped_at > self.at || now - self.at >= WAIT_MIN.min(timeout / 4)
     }
 }
 
@@ -92,8 +92,8 @@ impl Watermark {
 
 impl Watermarks {
     /// The watermark for a request submitted to a process now.
-    pub(super) fn get(&self, by: ProcessId, cluster: ClusterId, log: LogId) -> Index {
-        self.0.get(&(by, cluster, log)).map_or(Index::ZERO, |watermark| watermark.at)
+    pub(super) fn get(&self, process: ProcessId, cluster: ClusterId, log: LogId) -> Index {
+        self.0.get(&(process, cluster, log)).map_or(Index::ZERO, |watermark| watermark.at)
     }
 }
 
@@ -101,12 +101,12 @@ impl World {
     /// Whether another pending request has waited for the same watermark. When one request times
     /// out, the node drops the watermark for all, and that request's fallback read may still be
     /// running.
-    fn others_have_waited(&self, request: WatermarkRequest, jumped: u64) -> bool {
+    fn others_have_waited(&self, request: WatermarkRequest, jumped_at: u64) -> bool {
         let same = |other: WatermarkRequest| {
             other.as_configured
-                && (other.by, other.of, other.watermark)
-                    == (request.by, request.of, request.watermark)
-                && other.has_waited(self.now, jumped)
+                && (other.process, other.shard, other.watermark)
+                    == (request.process, request.shard, request.watermark)
+                && other.has_waited(self.now, jumped_at)
         };
         self.clients.pending_watermark_requests().any(same)
             || self.failover.iter().flat_map(FailoverClients::pending_watermark_requests).any(same)
@@ -114,22 +114,20 @@ impl World {
 
     /// Checks a reply against the watermark and advances the watermark.
     pub(super) fn track_watermark(&mut self, request: WatermarkRequest, reply: &Reply) {
-        let key = (request.by, request.of.0, request.of.1);
+        let key = (request.process, request.shard.0, request.shard.1);
         let at = reply.applied_at().map(|at| at.index);
         if request.as_configured && at.is_none_or(|at| at < request.watermark) {
-            let jumped = self.hosts.iter().map(|host| host.jumped).max().unwrap_or_default();
-            let waited =
-                request.has_waited(self.now, jumped) || self.others_have_waited(request, jumped);
+            let jumped_at = self.hosts.iter().map(|host| host.jumped_at).max().unwrap_or_default();
+            let waited = request.has_waited(self.now, jumped_at)
+                || self.others_have_waited(request, jumped_at);
             let watermark = self.clients.watermarks.0.entry(key).or_default();
             match watermark.classify(self.now, request, waited) {
                 StaleReadCause::TimedOut => self.counts.add(Count::ReadWatermarksDropped),
                 StaleReadCause::DroppedByAnother => {}
                 StaleReadCause::DidNotWait => {
-                    self.deferred_checks.extend(
-                        at.map(|at| {
-                            DeferredCheck::ReadWatermark(request.of, at, request.watermark)
-                        }),
-                    );
+                    self.deferred_checks.extend(at.map(|at| {
+                        DeferredCheck::ReadWatermark(request.shard, at, request.watermark)
+                    }));
                 }
             }
         }
@@ -147,8 +145,8 @@ mod tests {
     /// A default read submitted at time `at`, when the node's watermark was 222.
     fn read(at: u64) -> WatermarkRequest {
         WatermarkRequest {
-            by: ProcessId { host: 5, run: 1 },
-            of: (ClusterId(1), LogId(1)),
+            process: ProcessId { host: 5, boot: 1 },
+            shard: (ClusterId(1), LogId(1)),
             at,
             timeout: Duration::from_secs(1),
             watermark: Index(222),

@@ -47,7 +47,7 @@ impl World {
 
     /// The hosts that may still take part in a cluster, up or down.
     fn members(&self, cluster: ClusterId) -> Vec<(usize, DirId)> {
-        let hosts = self.hosts.iter().enumerate().filter(|(_, host)| host.ended.is_none());
+        let hosts = self.hosts.iter().enumerate().filter(|(_, host)| host.end_reason.is_none());
         let with_dir = hosts.filter_map(|(index, host)| host.dir.map(|dir| (index, dir)));
         let takes_part =
             |dir: &Directory| dir.retired.is_none() && dir.written_log.cluster == Some(cluster);
@@ -56,14 +56,14 @@ impl World {
 
     fn recover(&mut self, host: usize, dir: DirId, from: ClusterId) -> CheckResult {
         self.kill(host, false, None)?;
-        let into = ClusterId(self.rng.node.wide());
+        let into = ClusterId(self.rng.node.bits128());
         let state = &self.disks.get(dir).durable;
         if state.identity.cluster != Some(from) {
             return Ok(());
         }
-        let run = self.hosts[host].run;
-        let again = self.now + self.rng.fault.between(1, 1_000) * MS;
-        self.queue.push(again, SimEvent::Start { host, run });
+        let boot = self.hosts[host].boot;
+        let restart_at = self.now + self.rng.fault.between(1, 1_000) * MS;
+        self.queue.push(restart_at, SimEvent::Start { host, boot });
         let live = state.logs.iter().filter_map(|(log, state)| Some((*log, state.copy?)));
         let live: Vec<(LogId, Generation)> = live.collect();
         let files = &self.disks.get(dir).copy_files;
@@ -85,21 +85,21 @@ impl World {
         let mut state = state.clone();
         let ends: BTreeMap<LogId, (Index, Term)> = self.disks.get(dir).shard_ends();
         ops.iter().for_each(|op| state.apply(op));
-        let begins = ops.iter().find_map(|op| match op {
+        let base = ops.iter().find_map(|op| match op {
             StorageOp::Snapshot { log: LogId::CONFIGURATION, snapshot, .. } => {
                 Some((snapshot.index, snapshot.term))
             }
             _ => None,
         });
-        if let Some((index, term)) = begins {
+        if let Some((index, term)) = base {
             let survivor = Membership::single_voter(state.identity.node, configuration.version);
             self.checks
                 .record_recovery(from, Ledger::recovered(configuration, index, term, survivor));
         }
-        let engines = self.disks.get(dir).copy_files.clone();
+        let copy_files = self.disks.get(dir).copy_files.clone();
         self.disks.get_mut(dir).retire();
         let mut directory = Directory::new(state);
-        directory.copy_files = engines;
+        directory.copy_files = copy_files;
         for (log, shadow) in &directory.durable_shards {
             // The survivor's copy may be ahead of its log, in which case the copy determines the
             // content.

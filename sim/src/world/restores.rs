@@ -82,7 +82,7 @@ impl World {
         content: RestoreSource,
     ) -> CheckResult {
         let found = self.shard_at(host, &database, shard).zip(self.hosts[host].dir);
-        let Some((of, dir)) = found else { return Ok(()) };
+        let Some((target, dir)) = found else { return Ok(()) };
         let number = self.clients.next();
         let copy = match content {
             RestoreSource::Garbage => None,
@@ -94,10 +94,10 @@ impl World {
         };
         let copy = copy.map(|copy| with_marker_row(copy, number));
         if let Some(copy) = &copy {
-            self.checks.record_upload(of, number, copy);
+            self.checks.record_upload(target, number, copy);
         }
         let file = copy.map_or_else(|| b"rubbish".to_vec(), |copy| copy.to_file());
-        self.disks.get_mut(dir).files(of.1).store.uploads.insert(number, file);
+        self.disks.get_mut(dir).files(target.1).store.uploads.insert(number, file);
         self.counts.add(Count::ContentRestores);
         let upload = Upload { node: self.disks.get(dir).node, number };
         let request = SqlRequest {
@@ -107,7 +107,7 @@ impl World {
             kind: SqlKind::Restore(upload),
             timeout: RESTORE_TIMEOUT,
         };
-        self.submit_request(host, None, of, Operation::Restore(number), request)?;
+        self.submit_request(host, None, target, Operation::Restore(number), request)?;
         Ok(())
     }
 }
@@ -122,8 +122,8 @@ fn with_marker_row(mut copy: MemoryEngine, number: u64) -> MemoryEngine {
         let at = copy.position();
         let next = Position { index: Index(at.index.0 + 1), term: at.term };
         // If the table exists from an earlier restore, there is nothing to commit.
-        let ran = copy.execute(&batch, &SqlLimits::default());
-        let _empty = ran.and_then(|_| copy.commit(next, &[]));
+        let result = copy.execute(&batch, &SqlLimits::default());
+        let _empty = result.and_then(|_| copy.commit(next, &[]));
     }
     let synced = copy.sync();
     assert!(synced.is_ok(), "syncing an in-memory copy cannot fail");

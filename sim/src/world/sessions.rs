@@ -23,12 +23,12 @@ use crate::view::{EventKind, Lane, TraceEvent};
 /// The client's state of an open session.
 #[derive(Debug)]
 pub(super) struct OpenSession {
-    of: ShardKey,
+    target: ShardKey,
     pub(super) id: SessionId,
     /// The last sequence number used.
-    pub(super) last: u64,
+    pub(super) last_sequence: u64,
     /// The sequence numbers above `acknowledged` that have a final reply.
-    ended: BTreeSet<u64>,
+    answered: BTreeSet<u64>,
     /// All sequence numbers up to this one have a final reply.
     pub(super) acknowledged: u64,
 }
@@ -36,8 +36,8 @@ pub(super) struct OpenSession {
 impl OpenSession {
     /// Compares both shard and id, because session ids are unique only within one shard of one
     /// cluster.
-    pub(super) fn matches(&self, of: ShardKey, id: SessionId) -> bool {
-        (self.of, self.id) == (of, id)
+    pub(super) fn matches(&self, target: ShardKey, id: SessionId) -> bool {
+        (self.target, self.id) == (target, id)
     }
 }
 
@@ -51,14 +51,14 @@ pub(crate) struct Attempt {
     /// The sequence number in that session.
     pub sequence: u64,
     /// The attempt's deadline in simulated nanoseconds.
-    pub until: u64,
+    pub deadline: u64,
 }
 
 /// An exactly-once operation that may still be sent.
 #[derive(Debug)]
 pub(super) struct PendingOperation {
     pub(super) client: usize,
-    pub(super) of: ShardKey,
+    pub(super) target: ShardKey,
     pub(super) record: RequestRecord,
     pub(super) statements: Vec<Statement>,
     pub(super) session: SessionId,
@@ -89,9 +89,10 @@ impl ClientSessions {
     }
 
     /// Describes the operations on the given shards that have no final reply yet.
-    pub(super) fn unfinished(&self, of: &BTreeSet<ShardKey>) -> Vec<String> {
-        let open = self.operations.iter().filter(|(_, op)| !op.completed && of.contains(&op.of));
-        open.map(|(number, pending)| format!("{number} {:?}", pending.record)).collect()
+    pub(super) fn unfinished(&self, shards: &BTreeSet<ShardKey>) -> Vec<String> {
+        let open =
+            self.operations.iter().filter(|(_, op)| !op.completed && shards.contains(&op.target));
+        open.map(|(op_id, pending)| format!("{op_id} {:?}", pending.record)).collect()
     }
 }
 
@@ -119,7 +120,7 @@ impl World {
         }
         let plan = self.clients.plan(client).clone();
         let name = format!("db{}", plan.database);
-        let Some(of) = self.shard_at(host, &name, plan.shard) else { return Ok(()) };
+        let Some(target) = self.shard_at(host, &name, plan.shard) else { return Ok(()) };
         let request = SqlRequest {
             database: name,
             shard: Some(plan.shard.to_owned()),
@@ -130,7 +131,7 @@ impl World {
         let id = self.clients.peek_next();
         self.clients.sessions.opening.insert(client, id);
         let actual_id =
-            self.submit_request(host, Some(client), of, Operation::OpenSession, request)?;
+            self.submit_request(host, Some(client), target, Operation::OpenSession, request)?;
         assert_eq!(actual_id, id, "the request has the predicted id");
         Ok(())
     }
@@ -145,9 +146,9 @@ impl World {
         self.clients.sessions.opening.remove(&client);
         if let Reply::Session { session } = reply {
             self.counts.add(Count::SessionsOpened);
-            let of = (record.cluster, record.log);
-            let (id, ended) = (*session, BTreeSet::new());
-            let open = OpenSession { of, id, last: 0, ended, acknowledged: 0 };
+            let target = (record.cluster, record.log);
+            let (id, answered) = (*session, BTreeSet::new());
+            let open = OpenSession { target, id, last_sequence: 0, answered, acknowledged: 0 };
             self.clients.sessions.open.insert(client, open);
         }
     }
@@ -159,14 +160,14 @@ impl World {
         operation: Operation,
         statements: Vec<Statement>,
     ) -> CheckResult {
-        let number = self.clients.next();
+        let op_id = self.clients.next();
         let Some(open) = self.clients.sessions.open.get_mut(&client) else { return Ok(()) };
-        open.last += 1;
-        let ((cluster, log), session, sequence) = (open.of, open.id, open.last);
+        open.last_sequence += 1;
+        let ((cluster, log), session, sequence) = (open.target, open.id, open.last_sequence);
         let before = self.checks.shard_progress(cluster, log);
         let pending = PendingOperation {
             client,
-            of: (cluster, log),
+            target: (cluster, log),
             record: RequestRecord { cluster, log, operation, before },
             statements,
             session,
@@ -176,42 +177,42 @@ impl World {
             completed: false,
             turn: 0,
         };
-        self.clients.sessions.operations.insert(number, pending);
+        self.clients.sessions.operations.insert(op_id, pending);
         let host = self.clients.host(client);
-        self.send_attempt(number, host)
+        self.send_attempt(op_id, host)
     }
 
     /// Sends the next attempt of an operation, unless `turn` is outdated.
-    pub(super) fn session_turn(&mut self, number: u64, turn: u32) -> CheckResult {
-        let Some(pending) = self.clients.sessions.operations.get(&number) else { return Ok(()) };
+    pub(super) fn session_turn(&mut self, op_id: u64, turn: u32) -> CheckResult {
+        let Some(pending) = self.clients.sessions.operations.get(&op_id) else { return Ok(()) };
         if pending.turn != turn {
             return Ok(());
         }
-        let (client, of, session) = (pending.client, pending.of, pending.session);
-        let (sent, over) = (pending.attempts, pending.completed);
+        let (client, target, session) = (pending.client, pending.target, pending.session);
+        let (attempts, done) = (pending.attempts, pending.completed);
         let open = pending.in_flight.clone();
-        let Some(host) = self.host_for(client, of) else {
-            self.schedule_retry(number, 300 * MS);
+        let Some(host) = self.host_for(client, target) else {
+            self.schedule_retry(op_id, 300 * MS);
             return Ok(());
         };
         let current = self.clients.sessions.open.get(&client);
-        if sent == 0 && !current.is_some_and(|open| open.matches(of, session)) {
-            return self.move_to_new_session(number, host);
+        if attempts == 0 && !current.is_some_and(|open| open.matches(target, session)) {
+            return self.move_to_new_session(op_id, host);
         }
-        if over {
+        if done {
             self.counts.add(Count::DuplicatesLate);
-            self.send_attempt(number, host)?;
-            self.clients.sessions.operations.remove(&number);
+            self.send_attempt(op_id, host)?;
+            self.clients.sessions.operations.remove(&op_id);
             return Ok(());
         }
         let lost: Vec<u64> = open.into_iter().filter(|id| self.is_lost(*id)).collect();
         for id in lost {
             self.clients.requests.remove(&id);
-            if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
+            if let Some(pending) = self.clients.sessions.operations.get_mut(&op_id) {
                 pending.in_flight.remove(&id);
             }
         }
-        self.send_attempt(number, host)
+        self.send_attempt(op_id, host)
     }
 
     /// Whether no reply to a request can arrive any more, because it was answered or its process
@@ -222,7 +223,7 @@ impl World {
 
     /// Chooses the host for the next attempt. In the fault-free phase, only hosts that know the
     /// shard qualify.
-    fn host_for(&mut self, client: usize, of: ShardKey) -> Option<usize> {
+    fn host_for(&mut self, client: usize, target: ShardKey) -> Option<usize> {
         let hosts = self.hosts.len();
         let rng = &mut self.rng.session;
         let preferred = self.clients.host(client);
@@ -233,38 +234,38 @@ impl World {
         let plan = self.clients.plan(client);
         let name = format!("db{}", plan.database);
         let mut all = (0..hosts).map(|step| (drawn + step) % hosts);
-        all.find(|host| self.shard_at(*host, &name, plan.shard) == Some(of))
+        all.find(|host| self.shard_at(*host, &name, plan.shard) == Some(target))
     }
 
     /// Moves an operation that was not executed in its expired session to the client's next
     /// session.
-    fn move_to_new_session(&mut self, number: u64, host: usize) -> CheckResult {
-        let Some(pending) = self.clients.sessions.operations.get_mut(&number) else {
+    fn move_to_new_session(&mut self, op_id: u64, host: usize) -> CheckResult {
+        let Some(pending) = self.clients.sessions.operations.get_mut(&op_id) else {
             return Ok(());
         };
         let client = pending.client;
         let Some(open) = self.clients.sessions.open.get_mut(&client) else {
             self.open_session(client, host)?;
-            self.schedule_retry(number, 50 * MS);
+            self.schedule_retry(op_id, 50 * MS);
             return Ok(());
         };
-        if open.of != pending.of {
+        if open.target != pending.target {
             // The shard name now refers to a different shard.
-            self.clients.sessions.operations.remove(&number);
+            self.clients.sessions.operations.remove(&op_id);
             return Ok(());
         }
-        open.last += 1;
-        (pending.session, pending.sequence) = (open.id, open.last);
+        open.last_sequence += 1;
+        (pending.session, pending.sequence) = (open.id, open.last_sequence);
         self.counts.add(Count::SessionsRenewed);
-        self.send_attempt(number, host)
+        self.send_attempt(op_id, host)
     }
 
-    /// Schedules an operation's next turn in `after` nanoseconds, cancelling any earlier one.
-    pub(super) fn schedule_retry(&mut self, number: u64, after: u64) {
-        let Some(pending) = self.clients.sessions.operations.get_mut(&number) else { return };
+    /// Schedules an operation's next turn in `delay` nanoseconds, cancelling any earlier one.
+    pub(super) fn schedule_retry(&mut self, op_id: u64, delay: u64) {
+        let Some(pending) = self.clients.sessions.operations.get_mut(&op_id) else { return };
         pending.turn += 1;
         let turn = pending.turn;
-        self.schedule_in(after, SimEvent::SessionTurn { operation: number, turn });
+        self.schedule_in(delay, SimEvent::SessionTurn { operation: op_id, turn });
     }
 
     /// Handles the reply to an attempt.
@@ -275,34 +276,34 @@ impl World {
         (request, attempt): (&PendingRequest, Attempt),
         reply: &Reply,
     ) {
-        let Attempt { operation: number, session, sequence, .. } = attempt;
-        let of = (request.record.cluster, request.record.log);
+        let Attempt { operation: op_id, session, sequence, .. } = attempt;
+        let target = (request.record.cluster, request.record.log);
         let (mut first, mut unfinished) = (false, false);
-        if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
+        if let Some(pending) = self.clients.sessions.operations.get_mut(&op_id) {
             pending.in_flight.remove(&id);
             (first, unfinished) = (pending.attempts == 1, !pending.completed);
         }
         let is_final = reply.is_final();
-        let sent = (session.key(), sequence);
+        let key = (session.key(), sequence);
         if first && !is_final && *reply != Reply::Failed(ShardError::OutcomeUnknown) {
-            self.defer(DeferredCheck::NotExecuted(of, sent));
+            self.defer(DeferredCheck::NotExecuted(target, key));
         }
         if is_final {
-            self.defer(DeferredCheck::SessionReply(of, sent, reply.clone()));
-            self.complete_operation(number, &request.record, reply);
+            self.defer(DeferredCheck::SessionReply(target, key, reply.clone()));
+            self.complete_operation(op_id, &request.record, reply);
         } else if *reply == Reply::Failed(ShardError::SessionExpired) {
-            self.on_session_expired(host, number, (of, session));
+            self.on_session_expired(host, op_id, (target, session));
         } else if unfinished {
-            let after = 1 + self.rng.session.below(100 * MS);
-            self.schedule_retry(number, after);
+            let delay = 1 + self.rng.session.below(100 * MS);
+            self.schedule_retry(op_id, delay);
         }
     }
 
     /// Handles a final reply, which may be a duplicate.
-    fn complete_operation(&mut self, number: u64, record: &RequestRecord, reply: &Reply) {
+    fn complete_operation(&mut self, op_id: u64, record: &RequestRecord, reply: &Reply) {
         let sessions = &mut self.clients.sessions;
         let Some(pending) =
-            sessions.operations.get_mut(&number).filter(|pending| !pending.completed)
+            sessions.operations.get_mut(&op_id).filter(|pending| !pending.completed)
         else {
             let superseded = *reply == Reply::Failed(ShardError::Superseded);
             let count = if superseded { Count::AnswersSuperseded } else { Count::RepliesRepeated };
@@ -310,12 +311,12 @@ impl World {
             return;
         };
         pending.completed = true;
-        let (client, of, session) = (pending.client, pending.of, pending.session);
+        let (client, target, session) = (pending.client, pending.target, pending.session);
         let sequence = pending.sequence;
         let open = sessions.open.get_mut(&client);
-        if let Some(open) = open.filter(|open| open.matches(of, session)) {
-            open.ended.insert(sequence);
-            while open.ended.remove(&(open.acknowledged + 1)) {
+        if let Some(open) = open.filter(|open| open.matches(target, session)) {
+            open.answered.insert(sequence);
+            while open.answered.remove(&(open.acknowledged + 1)) {
                 open.acknowledged += 1;
             }
         }
@@ -324,10 +325,10 @@ impl World {
         let plan = self.clients.plan(client).sessions.as_ref();
         let late_ppm = plan.map_or(0, |plan| plan.late_ppm);
         if self.rng.session.chance(late_ppm) {
-            let after = 1 + self.rng.session.long_tailed(2_000 * MS);
-            self.schedule_retry(number, after);
+            let delay = 1 + self.rng.session.long_tailed(2_000 * MS);
+            self.schedule_retry(op_id, delay);
         } else {
-            self.clients.sessions.operations.remove(&number);
+            self.clients.sessions.operations.remove(&op_id);
         }
     }
 
@@ -335,42 +336,42 @@ impl World {
     fn on_session_expired(
         &mut self,
         host: usize,
-        number: u64,
-        (of, session): (ShardKey, SessionId),
+        op_id: u64,
+        (target, session): (ShardKey, SessionId),
     ) {
         let sessions = &mut self.clients.sessions;
-        let Some(pending) = sessions.operations.get_mut(&number) else { return };
-        let (client, over, sent) = (pending.client, pending.completed, pending.attempts);
-        if sessions.open.get(&client).is_some_and(|open| open.matches(of, session)) {
+        let Some(pending) = sessions.operations.get_mut(&op_id) else { return };
+        let (client, done, attempts) = (pending.client, pending.completed, pending.attempts);
+        if sessions.open.get(&client).is_some_and(|open| open.matches(target, session)) {
             sessions.open.remove(&client);
             self.counts.add(Count::SessionsExpired);
         }
         let plan = self.clients.plan(client);
         let name = format!("db{}", plan.database);
-        let here = self.shard_at(host, &name, plan.shard) == Some(of);
-        let ends = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
-        if here && ends == Some(UNLIMITED_SESSION_TTL) {
-            self.defer(DeferredCheck::SessionExpired(of, session));
+        let same_shard = self.shard_at(host, &name, plan.shard) == Some(target);
+        let ttl = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
+        if same_shard && ttl == Some(UNLIMITED_SESSION_TTL) {
+            self.defer(DeferredCheck::SessionExpired(target, session));
         }
-        if over {
+        if done {
             return;
         }
         trace_event!(
             self,
             TraceEvent::InLane(Lane::DirectClient(client), EventKind::Requests),
-            "the session of operation {number} expired after {sent} attempts"
+            "the session of operation {op_id} expired after {attempts} attempts"
         );
-        if sent == 1 && !(self.fault_free.is_some() && self.sessions_expire_in_flight()) {
+        if attempts == 1 && !(self.fault_free.is_some() && self.sessions_expire_in_flight()) {
             // The only attempt was rejected, so the operation can safely be retried in a new
             // session.
-            if let Some(pending) = self.clients.sessions.operations.get_mut(&number) {
+            if let Some(pending) = self.clients.sessions.operations.get_mut(&op_id) {
                 pending.attempts = 0;
             }
-            self.schedule_retry(number, 10 * MS);
+            self.schedule_retry(op_id, 10 * MS);
             return;
         }
         self.counts.add(Count::SessionOutcomesUnknown);
-        self.clients.sessions.operations.remove(&number);
+        self.clients.sessions.operations.remove(&op_id);
     }
 
     /// Whether the session lifetime is so short that a session may expire before its first request
@@ -378,24 +379,24 @@ impl World {
     /// progress, which is not a bug in the nodes.
     fn sessions_expire_in_flight(&self) -> bool {
         let Some(databases) = &self.plan.databases else { return false };
-        let us = 4 * self.plan.network.latency_max_us()
+        let latency_us = 4 * self.plan.network.latency_max_us()
             + 2 * databases.call_max_us
             + 2 * self.plan.disks.sync_max_us;
-        databases.limits.session_time_to_live < Duration::from_micros(us)
+        databases.limits.session_time_to_live < Duration::from_micros(latency_us)
     }
 
     /// Schedules all operations for a prompt retry at the start of the fault-free phase.
     pub(super) fn retry_all_operations(&mut self) {
         let open: Vec<u64> = self.clients.sessions.operations.keys().copied().collect();
-        for number in open {
-            let after = self.rng.session.below(2_000 * MS);
-            self.schedule_retry(number, after);
+        for op_id in open {
+            let delay = self.rng.session.below(2_000 * MS);
+            self.schedule_retry(op_id, delay);
         }
     }
 
     /// Describes the unfinished operations on shards that accept writes.
     pub(super) fn unfinished_operations(&self, probes: &[super::Probe]) -> Vec<String> {
-        let of = probes.iter().map(|(_, cluster, log)| (*cluster, *log)).collect();
-        self.clients.sessions.unfinished(&of)
+        let shards = probes.iter().map(|(_, cluster, log)| (*cluster, *log)).collect();
+        self.clients.sessions.unfinished(&shards)
     }
 }

@@ -37,7 +37,7 @@ impl World {
     pub(super) fn snapshot_read(
         &mut self,
         (client, host): (usize, usize),
-        of: ShardKey,
+        shard: ShardKey,
         mut request: SqlRequest,
     ) -> CheckResult {
         let statements = &mut request.transaction.statements;
@@ -54,9 +54,15 @@ impl World {
         };
         statements.push(operation.marker());
         request.kind = SqlKind::Read(Consistency::Local);
-        let (by, at, timeout) = (self.process_of(host), self.now, request.timeout);
-        let watermark_request =
-            WatermarkRequest { by, of, at, timeout, watermark: Index::ZERO, as_configured: false };
+        let (process, at, timeout) = (self.process_of(host), self.now, request.timeout);
+        let watermark_request = WatermarkRequest {
+            process,
+            shard,
+            at,
+            timeout,
+            watermark: Index::ZERO,
+            as_configured: false,
+        };
         let id = CommandId(self.clients.next());
         self.clients.snapshots.in_flight.insert(id, (client, watermark_request, expected));
         self.deliver(host, Input::Sql { id, request }, false)

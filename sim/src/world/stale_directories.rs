@@ -48,7 +48,7 @@ impl World {
     /// Whether a directory is stale and its host may still start it.
     fn is_startable_stale(&self, dir: DirId, directory: &Directory) -> bool {
         directory.retired.is_some()
-            && self.hosts.iter().any(|h| h.dir == Some(dir) && h.ended.is_none())
+            && self.hosts.iter().any(|h| h.dir == Some(dir) && h.end_reason.is_none())
     }
 
     /// Whether all peers know an incarnation that `old` does not. `pending_rollback` substitutes
@@ -62,21 +62,21 @@ impl World {
         let node = old.identity.node;
         // Without a cluster, it would bootstrap or join one with a node id that is in use.
         let Some(cluster) = old.identity.cluster else { return false };
-        let alone = |log: LogId| {
+        let is_sole_quorum = |log: LogId| {
             let log = ShadowLog::of(old, log);
             log.membership().is_none_or(|m| is_quorum(m, &|id| id == node))
         };
         // A shard in which the node alone is a quorum could accept writes before any peer is
         // contacted.
         let shards = old.logs.keys().filter(|log| **log != LogId::CONFIGURATION);
-        if alone(LogId::CONFIGURATION) || shards.copied().any(alone) {
+        if is_sole_quorum(LogId::CONFIGURATION) || shards.copied().any(is_sole_quorum) {
             return false;
         }
         self.disks.iter().all(|(other, directory)| {
             let takes_part =
                 directory.retired.is_none() || self.is_startable_stale(other, directory);
             let state = match pending_rollback {
-                Some((replaced, with)) if replaced == other => with,
+                Some((replaced, backup)) if replaced == other => backup,
                 _ => &directory.durable,
             };
             let concerned = takes_part
@@ -89,7 +89,7 @@ impl World {
 }
 
 fn remembers_newer(state: &Recovered, node: NodeId, old: &Recovered) -> bool {
-    state.peer_incarnations.get(&node).is_some_and(|start| !old.identity.knows_incarnation(*start))
+    state.peer_incarnations.get(&node).is_some_and(|known| !old.identity.knows_incarnation(*known))
 }
 
 #[cfg(test)]

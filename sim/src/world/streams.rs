@@ -88,99 +88,105 @@ impl World {
     ) -> CheckResult {
         let StreamPacket { pre_vote, trace_id, bytes } = packet;
         let arrival = self.network.arrival(link, side);
-        let is_deliverable = arrival.is_some_and(|by| self.is_alive(by));
+        let is_deliverable = arrival.is_some_and(|process| self.is_alive(process));
         if trace_id.is_some()
             && let Some(link_state) = self.network.links.get(link)
         {
             let host = link_state.ends[side].host;
             self.record_arrival(trace_id, host, is_deliverable);
         }
-        let Some(by) = arrival.filter(|_| is_deliverable) else { return Ok(()) };
+        let Some(process) = arrival.filter(|_| is_deliverable) else { return Ok(()) };
         self.counts.add(Count::Packets);
-        self.fingerprint.word(0x200 + by.host as u64);
-        self.deliver(by.host, Input::Packet { link: link.id(side), bytes }, pre_vote)
+        self.fingerprint.word(0x200 + process.host as u64);
+        self.deliver(process.host, Input::Packet { link: link.id(side), bytes }, pre_vote)
     }
 
     /// Handles a dial that reaches its target. The handshake succeeds only if the group, password
     /// and encryption settings match.
     pub(super) fn on_dial(
         &mut self,
-        by: ProcessId,
+        dialer: ProcessId,
         addr: SocketAddr,
         trace_id: Option<MessageId>,
     ) -> CheckResult {
-        let soon = self.network.rng.between(1, 5) * MS;
+        let latency = self.network.rng.between(1, 5) * MS;
         let dial_timeout = self.network.rng.between(500, 3_000) * MS;
         let fails =
             self.fault_free.is_none() && self.network.rng.chance(self.network.plan.dial_fail_ppm);
         if addr.ip().is_loopback() {
-            return self.schedule_dial_failure(by, addr, DialError::Myself, soon);
+            return self.schedule_dial_failure(dialer, addr, DialError::Myself, latency);
         }
         let target = host_at(addr).filter(|host| *host < self.hosts.len());
         let Some(target) = target else {
-            return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
+            return self.schedule_dial_failure(dialer, addr, DialError::Unreachable, dial_timeout);
         };
-        if fails || !self.network.can_connect(by.host, target) {
+        if fails || !self.network.can_connect(dialer.host, target) {
             self.trace.record_delivery(
                 self.now,
                 trace_id,
                 Lane::Host(target),
                 DeliveryOutcome::Lost,
             );
-            return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
+            return self.schedule_dial_failure(dialer, addr, DialError::Unreachable, dial_timeout);
         }
         self.record_arrival(trace_id, target, true);
-        let (dialler, dialled) = (&self.hosts[by.host], &self.hosts[target]);
-        let ids = (dialler.node.as_ref().map(Node::id), dialled.node.as_ref().map(Node::id));
+        let (source, dest) = (&self.hosts[dialer.host], &self.hosts[target]);
+        let ids = (source.node.as_ref().map(Node::id), dest.node.as_ref().map(Node::id));
         let (Some(one), Some(other)) = ids else {
-            return self.schedule_dial_failure(by, addr, DialError::Unreachable, soon);
+            return self.schedule_dial_failure(dialer, addr, DialError::Unreachable, latency);
         };
-        if dialled.paused {
-            return self.schedule_dial_failure(by, addr, DialError::Unreachable, dial_timeout);
+        if dest.paused {
+            return self.schedule_dial_failure(dialer, addr, DialError::Unreachable, dial_timeout);
         }
-        if target == by.host {
-            return self.schedule_dial_failure(by, addr, DialError::Myself, soon);
+        if target == dialer.host {
+            return self.schedule_dial_failure(dialer, addr, DialError::Myself, latency);
         }
-        if dialler.plan.credentials != dialled.plan.credentials {
+        if source.plan.credentials != dest.plan.credentials {
             self.counts.add(Count::Refusals);
             let from = SocketAddr::new(
-                address(by.host).ip(),
+                address(dialer.host).ip(),
                 40_000 + u16::try_from(self.network.rng.below(20_000)).unwrap_or(0),
             );
             let acceptor = self.process_of(target);
-            self.schedule_in(soon, SimEvent::Refused { by: acceptor, from });
-            return self.schedule_dial_failure(by, addr, DialError::Refused, soon);
+            self.schedule_in(latency, SimEvent::Refused { process: acceptor, from });
+            return self.schedule_dial_failure(dialer, addr, DialError::Refused, latency);
         }
-        let ends = [by, self.process_of(target)];
-        self.network.open(&mut self.queue, self.now + soon, ends, [one, other], addr);
+        let ends = [dialer, self.process_of(target)];
+        self.network.open(&mut self.queue, self.now + latency, ends, [one, other], addr);
         Ok(())
     }
 
     fn schedule_dial_failure(
         &mut self,
-        by: ProcessId,
+        dialer: ProcessId,
         addr: SocketAddr,
         error: DialError,
         wait: u64,
     ) -> CheckResult {
-        self.schedule_in(wait, SimEvent::DialFailed { by, addr, error });
+        self.schedule_in(wait, SimEvent::DialFailed { process: dialer, addr, error });
         Ok(())
     }
 
     pub(super) fn on_dial_failed(
         &mut self,
-        by: ProcessId,
+        dialer: ProcessId,
         addr: SocketAddr,
         error: DialError,
     ) -> CheckResult {
-        self.hosts[by.host].dials = self.hosts[by.host].dials.saturating_sub(1);
-        trace_host!(self, by.host, Links, "host {} failed to dial {addr}: {error:?}", by.host);
-        self.deliver(by.host, Input::DialFailed { addr, error }, false)
+        self.hosts[dialer.host].dials = self.hosts[dialer.host].dials.saturating_sub(1);
+        trace_host!(
+            self,
+            dialer.host,
+            Links,
+            "host {} failed to dial {addr}: {error:?}",
+            dialer.host
+        );
+        self.deliver(dialer.host, Input::DialFailed { addr, error }, false)
     }
 
     pub(super) fn on_link_up(&mut self, link: LinkRef, side: Side) -> CheckResult {
-        let Some(by) = self.network.complete_handshake(link, side) else { return Ok(()) };
-        if !self.is_alive(by) {
+        let Some(process) = self.network.complete_handshake(link, side) else { return Ok(()) };
+        if !self.is_alive(process) {
             self.network.close(&mut self.queue, self.now, link, side, false);
             return Ok(());
         }
@@ -189,35 +195,35 @@ impl World {
         let dialed = (side == 0).then_some(link_state.addr);
         self.counts.add(Count::Links);
         if side == 0 {
-            self.hosts[by.host].dials = self.hosts[by.host].dials.saturating_sub(1);
+            self.hosts[process.host].dials = self.hosts[process.host].dials.saturating_sub(1);
         }
         trace_host!(
             self,
-            by.host,
+            process.host,
             Links,
             "host {} opens link {:?} to {peer:?}",
-            by.host,
+            process.host,
             link.id(side)
         );
         let input = Input::LinkUp { link: link.id(side), peer, dialed, same_host: false };
-        self.deliver(by.host, input, false)
+        self.deliver(process.host, input, false)
     }
 
     pub(super) fn on_link_down(&mut self, link: LinkRef, side: Side) -> CheckResult {
         match self.network.mark_down(link, side) {
-            CloseNotice::Down(by) if self.is_alive(by) => {
+            CloseNotice::Down(process) if self.is_alive(process) => {
                 trace_host!(
                     self,
-                    by.host,
+                    process.host,
                     Links,
                     "host {} loses link {:?}",
-                    by.host,
+                    process.host,
                     link.id(side)
                 );
-                self.deliver(by.host, Input::LinkDown { link: link.id(side) }, false)
+                self.deliver(process.host, Input::LinkDown { link: link.id(side) }, false)
             }
-            CloseNotice::NeverUp(by, addr) if self.is_alive(by) => {
-                self.on_dial_failed(by, addr, DialError::Unreachable)
+            CloseNotice::NeverUp(process, addr) if self.is_alive(process) => {
+                self.on_dial_failed(process, addr, DialError::Unreachable)
             }
             _ => Ok(()),
         }

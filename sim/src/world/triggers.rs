@@ -17,7 +17,7 @@ struct Trigger {
     /// The trigger fires when the mark's count exceeds this value.
     threshold: u64,
     /// The action against the host that reaches the mark.
-    strike: TriggeredAction,
+    action: TriggeredAction,
 }
 
 /// The triggers that have not fired yet.
@@ -28,11 +28,11 @@ pub(super) struct Triggers {
 
 impl Triggers {
     /// Adds a trigger on the named mark that ignores the next `skip` occurrences.
-    pub(super) fn add_trigger(&mut self, name: &str, skip: u64, strike: TriggeredAction) {
+    pub(super) fn add_trigger(&mut self, name: &str, skip: u64, action: TriggeredAction) {
         let known = Mark::ALL.iter().find(|(_, known)| *known == name);
         let Some((mark, _)) = known.copied() else { return };
         let threshold = marks::reached(mark) + skip;
-        self.armed.push(Trigger { mark, threshold, strike });
+        self.armed.push(Trigger { mark, threshold, action });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -45,8 +45,8 @@ impl Triggers {
 
     /// Removes and returns the triggers whose mark has been reached.
     fn take_triggered(&mut self) -> Vec<Trigger> {
-        let seen = |trigger: &mut Trigger| marks::reached(trigger.mark) > trigger.threshold;
-        self.armed.extract_if(.., seen).collect()
+        let is_due = |trigger: &mut Trigger| marks::reached(trigger.mark) > trigger.threshold;
+        self.armed.extract_if(.., is_due).collect()
     }
 }
 
@@ -54,10 +54,10 @@ impl World {
     /// Fires the triggers whose mark was reached during the last event.
     pub(super) fn fire_triggers(&mut self) -> CheckResult {
         let host = self.last_active_host;
-        for Trigger { mark, strike, .. } in self.triggers.take_triggered() {
+        for Trigger { mark, action, .. } in self.triggers.take_triggered() {
             self.counts.add(Count::Triggers);
-            trace_host!(self, host, Process, "host {host} reached {mark:?}, triggering {strike:?}");
-            match strike {
+            trace_host!(self, host, Process, "host {host} reached {mark:?}, triggering {action:?}");
+            match action {
                 TriggeredAction::Crash { power, down } => self.kill(host, power, Some(down))?,
                 TriggeredAction::Pause { lasts } => self.pause(host, lasts),
                 TriggeredAction::Request { host: receiver, order } => {

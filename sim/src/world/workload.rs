@@ -94,11 +94,12 @@ impl World {
     pub(super) fn next_operation(&mut self, client_index: usize, log: LogId) -> SqlOperation {
         let rng = &mut self.rng.client;
         let client = &self.clients.all[client_index].plan;
-        let work = client.work;
-        let counts = client.sessions.as_ref().is_some_and(|sessions| sessions.increments_counter);
+        let workload = client.workload;
+        let increments =
+            client.sessions.as_ref().is_some_and(|sessions| sessions.increments_counter);
         if std::mem::take(&mut self.clients.all[client_index].lacks_table) {
-            return create_table(match work {
-                _ if counts => COUNTERS,
+            return create_table(match workload {
+                _ if increments => COUNTERS,
                 ClientWorkload::Appends => APPENDS,
                 ClientWorkload::Bank => BANK,
                 ClientWorkload::Registers => REGISTERS,
@@ -107,17 +108,18 @@ impl World {
         if rng.one_in(40) {
             return (Operation::Compare, Vec::new());
         }
-        if counts {
+        if increments {
             return increment(i64::try_from(client_index).unwrap_or(0) % COUNTERS_MAX);
         }
-        let wrote = self.clients.all[client_index].last_write.filter(|(of, _)| *of == log);
-        let consistency = match (rng.below(4), wrote) {
+        let last_write =
+            self.clients.all[client_index].last_write.filter(|(written, _)| *written == log);
+        let consistency = match (rng.below(4), last_write) {
             (0, _) => Consistency::Local,
             (1, Some((_, position))) => Consistency::AtLeast(position),
             (2, _) => Consistency::AsConfigured,
             _ => Consistency::Linearizable,
         };
-        match work {
+        match workload {
             ClientWorkload::Appends => append(self.clients.unique()),
             ClientWorkload::Bank if rng.one_in(3) => read_bank(consistency),
             ClientWorkload::Bank => {
@@ -125,7 +127,7 @@ impl World {
             }
             ClientWorkload::Registers => {
                 let key = rng.integer(REGISTERS_MAX);
-                let known = self.clients.all[client_index].read.get(&key).copied();
+                let known = self.clients.all[client_index].last_read.get(&key).copied();
                 match (rng.below(3), known) {
                     (0, _) => {
                         let new = self.clients.unique();

@@ -48,9 +48,9 @@ fn backup_fails_when_the_server_becomes_unreachable() {
     let child = start_backup(&lab, 2, &listener, &dir.join("demo.sqlite"));
     let _open = serve_first_half(&listener);
     eventually("the first half is on disk", Duration::from_secs(20), || {
-        let all = list_dir(&dir);
-        let content = all.first().map(|file| fs::read(file).expect("the file is readable"));
-        if content.as_deref() == Some(b"half") { Ok(()) } else { Err(format!("{all:?}")) }
+        let files = list_dir(&dir);
+        let content = files.first().map(|file| fs::read(file).expect("the file is readable"));
+        if content.as_deref() == Some(b"half") { Ok(()) } else { Err(format!("{files:?}")) }
     });
     lab.unplug(1);
     await_exit(child, Duration::from_secs(120)).assert(1, &["after 4 of 8 bytes"]);

@@ -185,9 +185,9 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     let original = std::fs::read(&copy).expect("a file");
     std::fs::write(&copy, "this is no database, whatever its name says ".repeat(1000))
         .expect("written");
-    let log = copy.with_file_name("copy.sqlite-wal");
-    let original_wal = std::fs::read(&log).unwrap_or_default();
-    let _ = std::fs::remove_file(&log);
+    let wal = copy.with_file_name("copy.sqlite-wal");
+    let original_wal = std::fs::read(&wal).unwrap_or_default();
+    let _ = std::fs::remove_file(&wal);
     nodes[2].start();
     let body = json!({ "sql": "INSERT INTO a VALUES (2)", "timeout_ms": 5000 });
     let output = eventually("the error reports the corruption", SETTLE_TIMEOUT, || {
@@ -206,7 +206,7 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     // Restoring the original file recovers all data.
     nodes[2].kill();
     std::fs::write(&copy, original).expect("written");
-    std::fs::write(&log, original_wal).expect("written");
+    std::fs::write(&wal, original_wal).expect("written");
     nodes[2].start();
     await_rows(&nodes[..1], "alone", "SELECT count(*) FROM a", &json!([[1]]), SETTLE_TIMEOUT);
 }

@@ -65,11 +65,11 @@ fn count_reads_per_node(
 /// each node served.
 fn count_round_robin_reads(lab: &Lab, nodes: &[Node], url: &str, used: Range<usize>) -> Vec<u64> {
     lab.run_async(1, async || {
-        let (first, started) = (request_counts(nodes), Instant::now());
+        let (initial, started) = (request_counts(nodes), Instant::now());
         let client = connect(url).await;
         // The client connects to the servers gradually.
-        while request_counts_since(&first, nodes)[used.clone()].contains(&0) {
-            let counts = request_counts_since(&first, nodes);
+        while request_counts_since(&initial, nodes)[used.clone()].contains(&0) {
+            let counts = request_counts_since(&initial, nodes);
             assert!(started.elapsed() < SETTLE_TIMEOUT, "{counts:?}");
             client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
@@ -87,15 +87,15 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     let (mut nodes, token) = with_user(&lab, 3);
     let url_with = |query: &str| url(&nodes, &format!("token={token}&{query}"));
     let sticky = count_reads_per_node(&lab, &nodes, &url_with("strategy=sticky"), 1, 60);
-    let turns =
+    let per_request =
         count_round_robin_reads(&lab, &nodes, &url_with("strategy=round-robin-request"), 0..3);
-    println!("60 requests of one client: sticky {sticky:?}, round-robin-request {turns:?}");
+    println!("60 requests of one client: sticky {sticky:?}, round-robin-request {per_request:?}");
     assert_eq!(sticky.iter().filter(|count| **count == 60).count(), 1, "{sticky:?}");
-    assert!(turns.iter().all(|count| (15..=25).contains(count)), "{turns:?}");
-    let connects =
+    assert!(per_request.iter().all(|count| (15..=25).contains(count)), "{per_request:?}");
+    let per_connect =
         count_reads_per_node(&lab, &nodes, &url_with("strategy=round-robin-connect"), 30, 2);
-    println!("60 requests of 30 clients: round-robin-connect {connects:?}");
-    assert!(connects.iter().all(|count| *count > 0), "{connects:?}");
+    println!("60 requests of 30 clients: round-robin-connect {per_connect:?}");
+    assert!(per_connect.iter().all(|count| *count > 0), "{per_connect:?}");
 
     // Put n2 and n3 in the client's data center.
     let output = nodes[0].run(&["db", "config", "demo", "--json"]).assert(0, &[]);
@@ -121,8 +121,8 @@ fn strategies_distribute_requests_and_prefer_the_local_data_center() {
         client.query("SELECT 1", ()).await.expect("the query succeeds");
         nodes[1].kill();
         // The client may use n1 until it has connected to n3.
-        let (found, started) = (requests_served(&nodes[2]), Instant::now());
-        while requests_served(&nodes[2]) == found {
+        let (initial, started) = (requests_served(&nodes[2]), Instant::now());
+        while requests_served(&nodes[2]) == initial {
             let server = client.view().current_server;
             assert!(started.elapsed() < SETTLE_TIMEOUT, "the client still uses {server:?}");
             client.query("SELECT 1", ()).await.expect("the query succeeds");
@@ -181,18 +181,18 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
         let started = Instant::now();
         // The node applies backpressure, so this write may time out.
         let _ = stream.write_all(&out);
-        let grown = loop {
-            let grown = resident_kb(nodes[0].id()).saturating_sub(before);
-            assert!(grown < 160 * 1024, "memory grew by {grown} kB");
+        let growth_kb = loop {
+            let growth_kb = resident_kb(nodes[0].id()).saturating_sub(before);
+            assert!(growth_kb < 160 * 1024, "memory grew by {growth_kb} kB");
             // Other clients are still served.
             nodes[0].run_ok(&["sql", "demo", "SELECT 1"]);
             let disconnected = metrics(&nodes[0]).contains("quorate_clients 0");
             if disconnected || started.elapsed() > Duration::from_secs(60) {
-                break grown;
+                break growth_kb;
             }
             std::thread::sleep(Duration::from_millis(500));
         };
-        println!("disconnected after {:?}; memory grew by {grown} kB", started.elapsed());
+        println!("disconnected after {:?}; memory grew by {growth_kb} kB", started.elapsed());
         assert!(started.elapsed() < Duration::from_secs(45), "{:?}", started.elapsed());
         stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
         let mut rest = Vec::new();
@@ -218,10 +218,10 @@ fn client_uses_tls_and_reports_tls_mismatches() {
         let client =
             Client::connect(&tls_url(&authority.file)).await.expect("the certificate is trusted");
         client.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)", ()).await.expect("done");
-        let wrong = Client::connect(&tls_url(&other_authority.file))
+        let untrusted = Client::connect(&tls_url(&other_authority.file))
             .await
             .expect_err("the certificate is untrusted");
-        assert!(wrong.to_string().contains("certificate"), "{wrong}");
+        assert!(untrusted.to_string().contains("certificate"), "{untrusted}");
         let refused =
             Client::connect(&url(&nodes, &plain)).await.expect_err("a plaintext client fails");
         assert!(refused.to_string().contains("tls"), "the error must suggest TLS: {refused}");

@@ -22,8 +22,8 @@ fn client_fails_over_when_its_server_is_killed() {
     let mut longest = Duration::ZERO;
     let written = lab.run_async(1, async || {
         let client = connect(&url).await;
-        let done = client.execute("INSERT INTO t VALUES (?, ?, ?)", (1, 1, 1)).await.unwrap();
-        assert_eq!(done.rows_affected(), 1);
+        let result = client.execute("INSERT INTO t VALUES (?, ?, ?)", (1, 1, 1)).await.unwrap();
+        assert_eq!(result.rows_affected(), 1);
         let rows: Vec<(i64, i64)> = client.fetch("SELECT id, writer FROM t", ()).await.unwrap();
         assert_eq!(rows, [(1, 1)]);
         let refused = client.execute("INSERT INTO t VALUES (1, 1, 1)", ()).await.unwrap_err();
@@ -35,9 +35,10 @@ fn client_fails_over_when_its_server_is_killed() {
         assert_eq!(results[1].rows_affected(), 1);
         for id in 3..400 {
             if id == 100 {
-                let used = client.view().current_server.expect("a current server").to_string();
-                let node =
-                    nodes.iter_mut().find(|node| node.view().is_ok_and(|view| view.node == used));
+                let current = client.view().current_server.expect("a current server").to_string();
+                let node = nodes
+                    .iter_mut()
+                    .find(|node| node.view().is_ok_and(|view| view.node == current));
                 node.expect("the current server is one of the nodes").kill();
             }
             let started = Instant::now();
@@ -67,8 +68,8 @@ fn client_skips_bad_seeds_and_reports_the_error_for_each() {
     lab.run_async(1, async || {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = (silent.local_addr().unwrap(), silent);
-        let all = format!("127.0.0.1:1,{},{http},{live}", silent.0);
-        let client = connect(&format!("quorate://{all}/demo?token={token}")).await;
+        let seeds = format!("127.0.0.1:1,{},{http},{live}", silent.0);
+        let client = connect(&format!("quorate://{seeds}/demo?token={token}")).await;
         let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap();
         assert_eq!(count, (0,));
         // No seed is usable.
@@ -130,9 +131,9 @@ fn write_during(lab: &Lab, host: usize, url: &str, faults: impl FnOnce()) -> BTr
         let client = connect(url).await.timeout(Duration::from_secs(30));
         while running() {
             let (id, started) = (next.fetch_add(1, Ordering::Relaxed), Instant::now());
-            let done = client.execute("INSERT INTO t VALUES (?, ?, 0)", (id, writer)).await;
+            let result = client.execute("INSERT INTO t VALUES (?, ?, 0)", (id, writer)).await;
             let took = started.elapsed();
-            match done {
+            match result {
                 Ok(_) => _ = latencies.lock().expect("no panic").insert(id, took),
                 Err(error) => {
                     errors.lock().expect("no panic").push(format!("{id} after {took:?}: {error}"))
@@ -159,8 +160,8 @@ fn write_during(lab: &Lab, host: usize, url: &str, faults: impl FnOnce()) -> BTr
 
 /// The duration of fault injection: `CLIENT_SECONDS`, or 20 seconds by default.
 fn fault_duration() -> Duration {
-    let given = std::env::var("CLIENT_SECONDS").ok().and_then(|text| text.parse().ok());
-    Duration::from_secs(given.unwrap_or(20))
+    let seconds = std::env::var("CLIENT_SECONDS").ok().and_then(|text| text.parse().ok());
+    Duration::from_secs(seconds.unwrap_or(20))
 }
 
 #[test]
@@ -172,16 +173,16 @@ fn writers_see_no_errors_while_nodes_are_killed_and_frozen() {
         let started = Instant::now();
         let mut round = 0_usize;
         while started.elapsed() < fault_duration() {
-            let at = round % 3;
+            let victim = round % 3;
             match round % 4 {
                 0 | 2 => {
-                    nodes[at].kill();
+                    nodes[victim].kill();
                     thread::sleep(Duration::from_millis(700));
-                    nodes[at].start();
+                    nodes[victim].start();
                 }
                 // One freeze is shorter than the client's response timeout, the other longer.
-                1 => nodes[at].freeze_for(Duration::from_millis(600)),
-                _ => nodes[at].freeze_for(Duration::from_secs(4)),
+                1 => nodes[victim].freeze_for(Duration::from_millis(600)),
+                _ => nodes[victim].freeze_for(Duration::from_secs(4)),
             }
             // Inject one fault at a time: wait for full recovery first.
             lab.await_cluster(&nodes);
@@ -224,10 +225,10 @@ fn rolling_restart_under_load_causes_no_errors() {
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
     let written = write_during(&lab, 1, &url, || {
-        for at in 0..3 {
+        for index in 0..3 {
             thread::sleep(Duration::from_millis(500));
-            assert_eq!(nodes[at].stop(), 0);
-            nodes[at].start();
+            assert_eq!(nodes[index].stop(), 0);
+            nodes[index].start();
             lab.await_cluster(&nodes);
             await_copies_online(&nodes);
         }
@@ -240,7 +241,7 @@ fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
-    let ((started, ready), down) = (std::sync::mpsc::channel(), AtomicBool::new(false));
+    let ((step_done, ready), down) = (std::sync::mpsc::channel(), AtomicBool::new(false));
     let acknowledged = thread::scope(|scope| {
         let (lab, url, down) = (&lab, &url, &down);
         // Move the sender into the thread, so that a panic there unblocks the receiver.
@@ -248,14 +249,14 @@ fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
             lab.run_async(1, async move || {
                 let client = connect(url).await;
                 client.execute("INSERT INTO t VALUES (0, 0, 0)", ()).await.unwrap();
-                started.send(()).unwrap();
+                step_done.send(()).unwrap();
                 // Wait until all nodes are down, or a survivor could still accept the call.
                 while !down.load(Ordering::Relaxed) || client.view().current_server.is_some() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 let short = client.timeout(Duration::from_millis(800));
                 let long = client.timeout(Duration::from_secs(60));
-                let mut all = vec![0];
+                let mut ids = vec![0];
                 let began = Instant::now();
                 let error =
                     short.execute("INSERT INTO t VALUES (100, 0, 0)", ()).await.unwrap_err();
@@ -263,12 +264,12 @@ fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
                 assert!(error.to_string().contains("no server"), "{error}");
                 let took = began.elapsed();
                 assert!(took >= Duration::from_millis(800) && took < Duration::from_secs(3));
-                started.send(()).unwrap();
+                step_done.send(()).unwrap();
                 for id in 1..=20 {
                     long.execute("INSERT INTO t VALUES (?, 0, 0)", (id,)).await.unwrap();
-                    all.push(id);
+                    ids.push(id);
                 }
-                all
+                ids
             })
         });
         ready.recv().expect("the first write succeeded");
@@ -287,9 +288,10 @@ fn sticky_clients_keep_their_server_and_spread_over_all_servers() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let seed = |node: &Node| node.client().unwrap().parse::<SocketAddr>().unwrap();
-    let seeds: Vec<_> = nodes.iter().map(seed).map(|at| (at.ip().to_string(), at.port())).collect();
+    let seeds: Vec<_> =
+        nodes.iter().map(seed).map(|addr| (addr.ip().to_string(), addr.port())).collect();
     lab.run_async(1, async || {
-        let with = async |strategy| {
+        let client_with = async |strategy| {
             let token = Some(token.clone());
             let options = Options { strategy, token, ..Options::new(seeds.clone()) };
             let client = Client::connect_with(options, "demo", None).await.unwrap();
@@ -298,7 +300,7 @@ fn sticky_clients_keep_their_server_and_spread_over_all_servers() {
         // Each client uses one server; together they use all three.
         let mut used = BTreeSet::new();
         for _ in 0..24 {
-            let client = with(Strategy::Sticky).await;
+            let client = client_with(Strategy::Sticky).await;
             let before = client.view().current_server;
             for _ in 0..20 {
                 client.query("SELECT 1", ()).await.unwrap();
@@ -375,9 +377,9 @@ fn thousand_listeners_see_a_server_join_and_leave_in_order() {
     let url = url(&nodes, &format!("token={token}&timeout-ms=60000"));
     let before: u64 = nodes.iter().map(|node| resident_kb(node.id())).max().unwrap_or_default();
     let counts = Arc::new(ListenerCounts::default());
-    let await_all = |step: &str, by: &AtomicI64| {
+    let await_all = |step: &str, counter: &AtomicI64| {
         eventually(step, Duration::from_secs(120), || {
-            let count = by.load(Ordering::Relaxed);
+            let count = counter.load(Ordering::Relaxed);
             if count == LISTENERS as i64 { Ok(()) } else { Err(count.to_string()) }
         });
     };

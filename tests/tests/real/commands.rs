@@ -13,8 +13,8 @@ fn status_table_shows_every_server_and_its_attributes() {
     let view = lab.start(&mut nodes);
     let output = nodes[1].run(&["status"]).assert(0, &[]);
     for server in &view.servers {
-        let begins = |l: &&str| l.trim_start().starts_with(&server.name);
-        let line = output.lines().find(begins).unwrap_or_else(|| panic!("{output}"));
+        let is_server_row = |l: &&str| l.trim_start().starts_with(&server.name);
+        let line = output.lines().find(is_server_row).unwrap_or_else(|| panic!("{output}"));
         for part in ["master", "static", "ONLINE", server.address.as_str()] {
             assert!(line.contains(part), "{part} is missing in {line}");
         }

@@ -16,10 +16,10 @@ fn orientdb_default_files_load_unchanged() {
         ("--config", "orientdb-2.2-hazelcast.xml"),
         ("--db-config", "orientdb-2.2-db-config.json"),
     ];
-    let with = |node: Node| {
+    let configure = |node: Node| {
         flags.iter().fold(node, |n, (flag, file)| n.with([*flag, &testdata_path(file)]))
     };
-    let mut nodes: Vec<Node> = (1..=2).map(|number| with(lab.node(number))).collect();
+    let mut nodes: Vec<Node> = (1..=2).map(|number| configure(lab.node(number))).collect();
     let view = lab.start(&mut nodes);
     assert!(view.servers.iter().all(|s| s.role == "master" && s.registration == "static"));
     assert!(view.warnings.iter().any(|w| w.starts_with("PASSWORD")), "{:?}", view.warnings);

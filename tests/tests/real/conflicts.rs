@@ -40,7 +40,7 @@ fn await_status(node: &Node, expected: &str) -> String {
 
 /// Runs the `quorate SUBCOMMAND …` that `message` suggests, exactly as printed, plus `extra`.
 #[track_caller]
-fn follow(lab: &Lab, message: &str, subcommand: &str, extra: &[&str]) -> String {
+fn run_suggested(lab: &Lab, message: &str, subcommand: &str, extra: &[&str]) -> String {
     let start = message.find(&format!("quorate {subcommand} ")).expect(message);
     let command = message[start..].split(['`', '\n']).next().expect("a command");
     let args: Vec<&str> = command.split(' ').skip(1).chain(extra.iter().copied()).collect();
@@ -71,7 +71,7 @@ fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works(
 
     let log = nodes[2].log();
     assert!(log.contains("backup/databases/demo/") && !log.contains("databases/solo"), "{log}");
-    follow(&lab, &log, "restore", &["--yes"]);
+    run_suggested(&lab, &log, "restore", &["--yes"]);
     await_row(&nodes, "demo", 2);
 }
 
@@ -100,7 +100,7 @@ fn a_database_without_tables_never_replaces_data() {
     nodes[1].kill();
     nodes[1].start_with(&["--join", "localhost:2434"]);
     assert_stays_split(&nodes[1]);
-    follow(&lab, &await_status(&nodes[0], "SPLIT"), "merge", &[]);
+    run_suggested(&lab, &await_status(&nodes[0], "SPLIT"), "merge", &[]);
     await_row(&nodes, "demo", 2);
 }
 
@@ -121,7 +121,7 @@ fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves
     nodes[2].start_with(&["--no-auto-archive"]);
     let status = assert_stays_split(&nodes[2]);
     await_row(&nodes[2..], "demo", 2);
-    follow(&lab, &status, "merge", &[]);
+    run_suggested(&lab, &status, "merge", &[]);
     lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 1);
 }
@@ -156,12 +156,12 @@ fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into
     let view = lab.await_cluster(&nodes);
     let follower = nodes.iter().find(|node| Some(&*node.name) != view.coordinator_name());
     let status = await_status(follower.expect("a follower"), "SPLIT");
-    let report = follow(&lab, &status, "merge", &["--timeout", "90"]);
+    let report = run_suggested(&lab, &status, "merge", &["--timeout", "90"]);
     nodes.push(shrunk.remove(0));
     lab.await_cluster(&nodes);
     await_row(&nodes, "demo", 2);
     await_row(&nodes, "other", 3);
-    follow(&lab, &report, "restore", &["--yes"]);
+    run_suggested(&lab, &report, "restore", &["--yes"]);
     await_row(&nodes, "demo", 1);
 }
 
@@ -191,12 +191,12 @@ fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
     let advice = await_status(&nodes[survivor], &wiped);
     assert!(nodes[survivor].log().contains("quorate recover --unsafe"));
     nodes[survivor].stop();
-    follow(&lab, &advice, "recover", &[]);
+    run_suggested(&lab, &advice, "recover", &[]);
     nodes[survivor].start();
     lab.await_cluster(&nodes[..2]);
 
     let advice = await_status(&nodes[2], "already been recovered");
-    follow(&lab, &advice, "merge", &["--timeout", "90"]);
+    run_suggested(&lab, &advice, "merge", &["--timeout", "90"]);
     lab.await_cluster(&nodes);
     execute(&nodes[lost], "demo", "UPDATE t SET id = 3 WHERE id = 2");
     await_row(&nodes, "demo", 3);

@@ -90,8 +90,8 @@ fn assert_intact_copy(node: &Node, round: u64) {
 }
 
 fn owner(nodes: &[Node]) -> Option<usize> {
-    let running = nodes.iter().find_map(|node| node.get("/db").ok())?;
-    let owner = running.1[0]["shards"]["main"]["owner"].as_str()?.to_owned();
+    let response = nodes.iter().find_map(|node| node.get("/db").ok())?;
+    let owner = response.1[0]["shards"]["main"]["owner"].as_str()?.to_owned();
     nodes.iter().position(|node| node.name == owner)
 }
 
@@ -143,9 +143,9 @@ fn crash(nodes: &mut [Node], victim: usize, down_ms: u64, round: u64, syncing: O
 
 #[test]
 fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let rounds: u64 = number("CRASH_ROUNDS").unwrap_or(10);
-    let mut rng = Rng(number("CRASH_SEED").unwrap_or(7));
+    let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
+    let rounds: u64 = env_number("CRASH_ROUNDS").unwrap_or(10);
+    let mut rng = Rng(env_number("CRASH_SEED").unwrap_or(7));
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let clients: Vec<HttpClient> = nodes.iter().map(HttpClient::for_node).collect();
@@ -169,7 +169,7 @@ fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
 
 /// Injects the faults of one round.
 fn inject_faults(nodes: &mut [Node], rng: &mut Rng, round: u64) {
-    let any = usize::try_from(rng.below(3)).expect("small");
+    let target = usize::try_from(rng.below(3)).expect("small");
     match round % 5 {
         // During writes: kill the owner, the coordinator or a random node.
         0 => {
@@ -178,39 +178,39 @@ fn inject_faults(nodes: &mut [Node], rng: &mut Rng, round: u64) {
                 1 => coordinator(nodes),
                 _ => None,
             };
-            let down = rng.below(1500);
-            crash(nodes, victim.unwrap_or(any), down, round, None);
+            let down_ms = rng.below(1500);
+            crash(nodes, victim.unwrap_or(target), down_ms, round, None);
         }
         // During a delta sync: restart a node, then kill it or the owner while it catches up.
         1 => {
-            let down = 500 + rng.below(1500);
-            crash(nodes, any, down, round, None);
+            let down_ms = 500 + rng.below(1500);
+            crash(nodes, target, down_ms, round, None);
             rng.pause(800);
-            let victim = if rng.below(2) == 0 { Some(any) } else { owner(nodes) };
-            let down = rng.below(500);
-            crash(nodes, victim.unwrap_or(any), down, round, None);
+            let victim = if rng.below(2) == 0 { Some(target) } else { owner(nodes) };
+            let down_ms = rng.below(500);
+            crash(nodes, victim.unwrap_or(target), down_ms, round, None);
         }
         // During a full sync: delete a node's copy, then kill that node or its donor.
         2 | 3 => {
-            nodes[any].kill();
-            assert_intact_copy(&nodes[any], round);
-            for dir in generations(&nodes[any]) {
+            nodes[target].kill();
+            assert_intact_copy(&nodes[target], round);
+            for dir in generations(&nodes[target]) {
                 std::fs::remove_dir_all(dir).expect("the copy is removed");
             }
-            nodes[any].start();
+            nodes[target].start();
             rng.pause(1200);
-            let victim = if round % 5 == 2 { Some(any) } else { donor(nodes, any) };
-            let down = rng.below(500);
-            crash(nodes, victim.unwrap_or(any), down, round, Some(any));
+            let victim = if round % 5 == 2 { Some(target) } else { donor(nodes, target) };
+            let down_ms = rng.below(500);
+            crash(nodes, victim.unwrap_or(target), down_ms, round, Some(target));
         }
         // While a healthy copy is being replaced by a forced full sync.
         _ => {
             let body = json!({ "full": true, "force": true });
-            let response = HttpClient::for_node(&nodes[any]).post("/db/demo/sync", &body);
+            let response = HttpClient::for_node(&nodes[target]).post("/db/demo/sync", &body);
             assert_eq!(response.as_ref().map(|a| a.0), Ok(200), "{response:?}");
             rng.pause(600);
-            let down = rng.below(500);
-            crash(nodes, any, down, round, None);
+            let down_ms = rng.below(500);
+            crash(nodes, target, down_ms, round, None);
         }
     }
 }

@@ -61,24 +61,24 @@ fn acknowledged_writes_survive_killing_the_writers_server() {
     let mut nodes = with_database(&lab, 3);
     let (mut acknowledged, mut unknown) = (BTreeSet::new(), BTreeSet::new());
     // The writer fails over to the next node, and retries writes that were not applied.
-    let mut at = 0;
+    let mut current = 0;
     for id in 0..500_i64 {
         match id {
-            150 => nodes[at].kill(),
+            150 => nodes[current].kill(),
             300 => {
                 restart_killed(&mut nodes);
                 lab.await_cluster(&nodes);
-                nodes[at].kill();
+                nodes[current].kill();
             }
             _ => {}
         }
         eventually("the write is applied or has an unknown outcome", SETTLE_TIMEOUT, || {
-            match insert(&nodes[at], id) {
+            match insert(&nodes[current], id) {
                 Ok((200, _)) => _ = acknowledged.insert(id),
                 Ok((504, _)) => _ = unknown.insert(id),
                 Ok((503, output)) => return Err(output.to_string()),
                 Err(error) => {
-                    at = (at + 1) % 3;
+                    current = (current + 1) % 3;
                     return Err(error);
                 }
                 Ok(other) => panic!("{id}: {other:?}"),
@@ -89,7 +89,8 @@ fn acknowledged_writes_survive_killing_the_writers_server() {
     assert!(unknown.len() <= 2, "{unknown:?}");
     assert_eq!(acknowledged.len() + unknown.len(), 500);
     restart_killed(&mut nodes);
-    let reference = eventually("the writer's node responds", SETTLE_TIMEOUT, || ids(&nodes[at]));
+    let reference =
+        eventually("the writer's node responds", SETTLE_TIMEOUT, || ids(&nodes[current]));
     let lost: Vec<_> = acknowledged.difference(&reference).collect();
     assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
     await_exact_ids(&nodes, &reference);
@@ -139,9 +140,9 @@ fn shards_are_stored_only_on_their_servers_and_fail_independently() {
     );
     nodes[2].run_ok(&["db", "create", "world", "--db-config", &config]);
     for shard in ["client_usa", "client_europe", "client_china"] {
-        let at = format!("world/{shard}");
-        nodes[2].run_ok(&["sql", &at, "CREATE TABLE c (id INTEGER PRIMARY KEY)"]);
-        nodes[2].run_ok(&["sql", &at, "INSERT INTO c VALUES (0)"]);
+        let target = format!("world/{shard}");
+        nodes[2].run_ok(&["sql", &target, "CREATE TABLE c (id INTEGER PRIMARY KEY)"]);
+        nodes[2].run_ok(&["sql", &target, "INSERT INTO c VALUES (0)"]);
     }
     // In addition, every server has `main`.
     let expected = [3, 4, 2];
@@ -203,7 +204,7 @@ fn failed_sql_reports_the_error_and_changes_nothing() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let node = &nodes[0];
-    let wrong: [(&[&str], i32, &str); 8] = [
+    let cases: [(&[&str], i32, &str); 8] = [
         (&["sql", "demo", "SELEC 1"], 1, "syntax error"),
         (
             &["sql", "demo", "INSERT INTO t VALUES (1,1,1)", "INSERT INTO t VALUES (1,1,1)"],
@@ -217,7 +218,7 @@ fn failed_sql_reports_the_error_and_changes_nothing() {
         (&["sql", "demo/nothing", "SELECT 1"], 1, "has no shard 'nothing'"),
         (&["sql", "../demo", "SELECT 1"], 2, "invalid database name"),
     ];
-    for (args, expected, part) in wrong {
+    for (args, expected, part) in cases {
         node.run(args).assert(expected, &[part]);
     }
     assert_eq!(ids(&nodes[0]), Ok(BTreeSet::new()));

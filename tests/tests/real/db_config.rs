@@ -35,9 +35,9 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     node.run(&change).assert(2, &["nothing was changed: pass --yes"]);
     assert_eq!(db_view(node)["config"], initial["config"]);
     node.run(&[&change[..], &["--yes"]].concat()).assert(0, &["changes applied"]);
-    let now = db_view(node);
-    assert_eq!(now["config"]["writeQuorum"], "all", "{now}");
-    assert_eq!(now["config"]["clusters"]["notes"]["servers"], json!(["n1", "n2"]), "{now}");
+    let current = db_view(node);
+    assert_eq!(current["config"]["writeQuorum"], "all", "{current}");
+    assert_eq!(current["config"]["clusters"]["notes"]["servers"], json!(["n1", "n2"]), "{current}");
     for statement in ["CREATE TABLE n (id INTEGER PRIMARY KEY)", "INSERT INTO n VALUES (1), (2)"] {
         nodes[2].run_ok(&["sql", "demo/notes", statement]);
     }
@@ -49,11 +49,11 @@ fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     node.run(&["db", "config", "demo", "--file", &file, "--yes"])
         .assert(0, &["demo/notes: on n3; no longer on n1"]);
     eventually("the copy is on n3", SETTLE_TIMEOUT, || {
-        let now = db_view(&nodes[0]);
-        if now["shards"]["notes"]["copies"] == json!({ "n2": "ONLINE", "n3": "ONLINE" }) {
+        let current = db_view(&nodes[0]);
+        if current["shards"]["notes"]["copies"] == json!({ "n2": "ONLINE", "n3": "ONLINE" }) {
             return Ok(());
         }
-        Err(now.to_string())
+        Err(current.to_string())
     });
 
     // Omitting a shard keeps it. Dropping it reports the data that would be lost.
@@ -141,7 +141,7 @@ fn set_owner_moves_the_shard_to_a_static_owner() {
     nodes[1].run_ok(&["server", "set-owner", "demo", "--none"]);
     let (_, output) = nodes[1].run(&["db", "list"]);
     assert!(!output.contains("static"), "{output}");
-    let wrong: [(&[&str], i32, &str); 5] = [
+    let cases: [(&[&str], i32, &str); 5] = [
         (
             &["server", "set-owner", "demo", "n9"],
             1,
@@ -152,7 +152,7 @@ fn set_owner_moves_the_shard_to_a_static_owner() {
         (&["server", "set-owner", "de.mo", "n1"], 2, "invalid database name"),
         (&["server", "set-owner", "demo"], 2, "<SERVER>"),
     ];
-    for (args, expected, part) in wrong {
+    for (args, expected, part) in cases {
         nodes[0].run(args).assert(expected, &[part]);
     }
 }
@@ -175,7 +175,7 @@ fn offline_copy_serves_nothing_until_set_online() {
     assert_eq!(code, 0, "other copies must serve the request: {output}");
     let (code, output) = nodes[2].run(&["sync", "demo"]);
     assert!(output.contains("is OFFLINE") && output.contains("set-online"), "{code} {output}");
-    let wrong: [(&[&str], &str); 5] = [
+    let cases: [(&[&str], &str); 5] = [
         (&["server", "set-offline", "demo", "n9"], "'n9'"),
         (&["server", "set-offline", "demo/far", "n1"], "there is no shard 'far'"),
         (&["server", "set-offline", "nothing", "n1"], "there is no database 'nothing'"),
@@ -185,7 +185,7 @@ fn offline_copy_serves_nothing_until_set_online() {
             "'n1' may be the last master with a complete copy",
         ),
     ];
-    for (args, part) in wrong {
+    for (args, part) in cases {
         nodes[0].run(args).assert(i32::from(!part.is_empty()), &[part]);
     }
     for server in ["n2", "n3"] {

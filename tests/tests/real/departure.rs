@@ -67,8 +67,8 @@ fn losing_the_tie_breaker_of_two_reports_no_quorum_and_names_it() {
     let mut nodes = start_dynamic_cluster(&lab, 2);
     let view = lab.await_cluster(&nodes);
     let tie_breaker = view.tie_breaker().expect("a tie-breaker").to_owned();
-    let mut gone = take_node(&mut nodes, &tie_breaker);
-    gone.kill();
+    let mut killed = take_node(&mut nodes, &tie_breaker);
+    killed.kill();
     let survivor = &nodes[0];
     let view = lab.wait_until(survivor, "reports that it has no quorum", |v| {
         v.no_quorum.as_ref().is_some_and(|q| q.missing == [tie_breaker.clone()])
@@ -78,8 +78,8 @@ fn losing_the_tie_breaker_of_two_reports_no_quorum_and_names_it() {
     let reason = body["reason"].as_str().unwrap_or_default().to_owned();
     assert!(code == 503 && reason.contains("NoQuorum") && reason.contains(&tie_breaker), "{body}");
     // The cluster recovers when the tie-breaker returns.
-    gone.start();
-    nodes.push(gone);
+    killed.start();
+    nodes.push(killed);
     lab.await_cluster(&nodes);
 }
 

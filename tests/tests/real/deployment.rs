@@ -30,9 +30,10 @@ fn without_auto_deploy_a_new_server_gets_no_copy_until_sync() {
     // Wait long enough for an automatic transfer of this size to have finished.
     holds_for("n3 gets no copy", Duration::from_secs(3), || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
-        let mut own = copies.as_array().ok_or("no copies")?.iter().filter(|c| c["server"] == "n3");
+        let mut on_n3 =
+            copies.as_array().ok_or("no copies")?.iter().filter(|c| c["server"] == "n3");
         let has_data = |copy: &Value| copy["applied"].as_u64().unwrap_or(0) > 0;
-        let is_empty = own.all(|copy| copy["status"] == "NOT_AVAILABLE" && !has_data(copy));
+        let is_empty = on_n3.all(|copy| copy["status"] == "NOT_AVAILABLE" && !has_data(copy));
         if is_empty { Ok(()) } else { Err(copies.to_string()) }
     });
     // The server still forwards requests to those that have a copy.
@@ -85,11 +86,11 @@ fn replaced_and_dropped_copies_are_archived_intact_and_three_are_kept() {
     assert!(nodes[0].archived_copies().is_empty(), "no copy was replaced on n1");
     await_exact_ids(&nodes, &(0..next).collect());
     nodes[2].run_ok(&["db", "drop", "demo"]);
-    for (at, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         let archived = eventually("the dropped database is archived", SETTLE_TIMEOUT, || {
             let archived = node.archived_copies();
             let is_gone = list_dir(node.data.join("shards")).is_empty();
-            let done = is_gone && archived.len() == if at == 1 { 3 } else { 1 };
+            let done = is_gone && archived.len() == if index == 1 { 3 } else { 1 };
             if done { Ok(archived) } else { Err(format!("{archived:?}")) }
         });
         let newest = archived.last().expect("an archived copy");
@@ -135,8 +136,8 @@ fn new_server_fetches_shards_from_several_donors_in_parallel() {
     let lines = |message: &str| -> Vec<(usize, String, String)> {
         let found = log.lines().enumerate().filter(|(_, line)| line.contains(message));
         found
-            .filter_map(|(at, line)| {
-                Some((at, log_field(line, "shard")?, log_field(line, "donor")?))
+            .filter_map(|(index, line)| {
+                Some((index, log_field(line, "shard")?, log_field(line, "donor")?))
             })
             .collect()
     };
@@ -146,9 +147,9 @@ fn new_server_fetches_shards_from_several_donors_in_parallel() {
     assert_eq!(fetched, shards.into(), "{log}");
     let donors: BTreeSet<&str> = done.iter().map(|(_, _, donor)| donor.as_str()).collect();
     assert!(donors.len() >= 2, "all shards came from {donors:?}\n{log}");
-    let first_done = done.iter().map(|(at, ..)| *at).min().expect("a completed transfer");
-    let before = started.iter().filter(|(at, ..)| *at < first_done).count();
-    assert!(before >= 2, "the transfers did not overlap\n{log}");
+    let first_done = done.iter().map(|(index, ..)| *index).min().expect("a completed transfer");
+    let concurrent = started.iter().filter(|(index, ..)| *index < first_done).count();
+    assert!(concurrent >= 2, "the transfers did not overlap\n{log}");
     for shard in shards {
         let path = format!("/db/demo/query?shard={shard}");
         let count = json!({ "sql": "SELECT count(*) FROM t", "consistency": "local" });

@@ -107,8 +107,9 @@ fn forced_full_sync_without_disk_space_reports_failure() {
     await_listed_online(&nodes[0], 2, SETTLE_TIMEOUT);
     let generation = || {
         let (_, copies) = nodes[1].get("/db/demo/copies")?;
-        let own = copies.as_array().and_then(|all| all.iter().find(|copy| copy["server"] == "n2"));
-        own.and_then(|copy| copy["generation"].as_u64()).ok_or_else(|| copies.to_string())
+        let on_n2 =
+            copies.as_array().and_then(|list| list.iter().find(|copy| copy["server"] == "n2"));
+        on_n2.and_then(|copy| copy["generation"].as_u64()).ok_or_else(|| copies.to_string())
     };
     let before = generation().expect("the generation of the copy");
     disk.fill_except(3 << 20);

@@ -105,9 +105,9 @@ fn sync_command_forces_a_full_sync_and_backup_writes_a_sqlite_file() {
     let file = lab.path_string("demo.sqlite");
     let (code, output) = nodes[1].run(&["backup", "demo", &file]);
     assert!(code == 0 && !output.contains("warning"), "{code} {output}");
-    let head = std::fs::read(&file).expect("the backup exists");
-    assert!(head.starts_with(b"SQLite format 3\0"), "{} bytes", head.len());
-    assert!(head.len() > 500 * 2000, "{} bytes", head.len());
+    let content = std::fs::read(&file).expect("the backup exists");
+    assert!(content.starts_with(b"SQLite format 3\0"), "{} bytes", content.len());
+    assert!(content.len() > 500 * 2000, "{} bytes", content.len());
     nodes[1].run(&["backup", "demo", &file]).assert(2, &["already exists"]);
     let (code, output) = nodes[1].run(&["backup", "other", "x.sqlite"]);
     assert!(code != 0 && output.contains("there is no database 'other'"), "{code} {output}");

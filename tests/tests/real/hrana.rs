@@ -50,8 +50,8 @@ impl Cluster {
             let owner = body["shards"]["main"]["owner"].as_str().map(str::to_owned);
             owner.ok_or_else(|| body.to_string())
         });
-        let owner_at = |node: &&Node| node.name == owner;
-        let find = |owns: bool| self.nodes.iter().find(|node| owner_at(node) == owns);
+        let is_owner = |node: &&Node| node.name == owner;
+        let find = |owns: bool| self.nodes.iter().find(|node| is_owner(node) == owns);
         (find(true).expect("the owner"), find(false).expect("another"))
     }
 
@@ -148,8 +148,8 @@ fn read_only_connection_survives_a_node_restart() {
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     eventually("the node serves the database again", SETTLE_TIMEOUT, || {
-        let again = cluster.nodes[0].http()?;
-        assert_eq!(again, address, "the node must keep its address");
+        let new_address = cluster.nodes[0].http()?;
+        assert_eq!(new_address, address, "the node must keep its address");
         let response = cluster.nodes[0].get("/db/demo")?;
         let response =
             response.1["shards"]["main"]["owner"].as_str().map(|_| ()).ok_or("no owner yet");
@@ -246,8 +246,8 @@ fn reader_can_read_and_each_writing_statement_is_denied() {
         execute("SELECT count(*) FROM t"),
     ]));
     assert_eq!((first_value(&response, 0), first_value(&response, 5)), (&json!("0"), &json!("0")));
-    for at in 1..5 {
-        assert_eq!(error_code(&response, at), "SQLITE_AUTH", "{at}: {response}");
+    for index in 1..5 {
+        assert_eq!(error_code(&response, index), "SQLITE_AUTH", "{index}: {response}");
     }
     // A reader may run a transactional batch, as long as it does not write.
     let batch = |sql: &str| {
@@ -344,10 +344,10 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
     let (code, response) = cluster.pipeline(node, &Value::Null, requests);
     assert!(code == 200 && response["baton"].is_null(), "{response}");
     let codes: Vec<&str> = (0..17).map(|at| error_code(&response, at)).collect();
-    let (ok, wrong) = ("no error", "HRANA_PROTO_ERROR");
+    let (ok, proto_error) = ("no error", "HRANA_PROTO_ERROR");
     let mut expected = [ok; 17];
     for index in [1, 2, 3, 5] {
-        expected[index] = wrong;
+        expected[index] = proto_error;
     }
     [expected[9], expected[11], expected[16]] = ["SQLITE_TOOBIG", "SQLITE_ERROR", "STREAM_CLOSED"];
     assert_eq!(codes, expected, "{response}");
@@ -405,15 +405,15 @@ fn baton_is_single_use_bound_to_node_and_user_and_expires() {
     }
     // A stream with an open transaction expires after ten seconds.
     let (_, response) = cluster.pipeline(node, second, json!([execute("BEGIN READONLY")]));
-    let inside = response["baton"].clone();
+    let open_baton = response["baton"].clone();
     std::thread::sleep(Duration::from_millis(11_500));
-    let (code, output) = request(node, &inside);
+    let (code, output) = request(node, &open_baton);
     assert!(code == 410 && output["code"] == "STREAM_EXPIRED", "{code} {output}");
     // A stream without stored SQL can move to another node. Its statements fail until the client
     // ends the lost transaction.
     let (_, response) = cluster.pipeline(node, &Value::Null, json!([execute("BEGIN READONLY")]));
-    let ends = json!([execute("SELECT 1"), execute("ROLLBACK"), execute("SELECT 1")]);
-    let (_, response) = cluster.pipeline(other, &response["baton"], ends);
+    let statements = json!([execute("SELECT 1"), execute("ROLLBACK"), execute("SELECT 1")]);
+    let (_, response) = cluster.pipeline(other, &response["baton"], statements);
     assert_eq!(response["results"][0]["error"]["code"], "BATON_INVALID", "{response}");
     assert_eq!(first_value(&response, 2), "1", "{response}");
 }
@@ -486,14 +486,14 @@ fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
     cluster.execute(&cluster.nodes[0], "CREATE TABLE t (a)");
     let (owner, other) = cluster.owner_and_non_owner();
     let (owner, other) = (owner.name.clone(), other.name.clone());
-    let at = |cluster: &Cluster, name: &str| {
+    let index_of = |cluster: &Cluster, name: &str| {
         cluster.nodes.iter().position(|node| node.name == name).expect("a node")
     };
-    let other = at(&cluster, &other);
+    let other = index_of(&cluster, &other);
     let requests = json!([execute("BEGIN IMMEDIATE"), execute("INSERT INTO t VALUES (1)")]);
     let (_, begun) = cluster.pipeline(&cluster.nodes[other], &Value::Null, requests);
     assert_eq!(error_code(&begun, 1), "no error", "{begun}");
-    let owner = at(&cluster, &owner);
+    let owner = index_of(&cluster, &owner);
     cluster.nodes[owner].kill();
     let requests = json!([
         execute("INSERT INTO t VALUES (2)"),

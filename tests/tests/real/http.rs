@@ -142,12 +142,12 @@ fn requests_over_the_limits_are_rejected() {
         format!("GET /status HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "x".repeat(100_000));
     let response = node.exchange(head.as_bytes(), RESPONSE_TIMEOUT).expect("a response");
     assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
-    let listening = b"GET /events HTTP/1.1\r\nhost: localhost\r\n\r\n";
-    let mut listeners = node.connections(2048, listening).expect("2048 listeners");
+    let subscribe = b"GET /events HTTP/1.1\r\nhost: localhost\r\n\r\n";
+    let mut listeners = node.connections(2048, subscribe).expect("2048 listeners");
     for listener in &mut listeners {
-        let mut begin = [0; 12];
-        listener.read_exact(&mut begin).expect("a response");
-        assert_eq!(&begin, b"HTTP/1.1 200");
+        let mut status_line = [0; 12];
+        listener.read_exact(&mut status_line).expect("a response");
+        assert_eq!(&status_line, b"HTTP/1.1 200");
     }
     let one_more = b"GET /events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     let response = node.exchange(one_more, RESPONSE_TIMEOUT).expect("a response");

@@ -76,9 +76,9 @@ fn merging_three_single_servers_imports_all_databases() {
         std::thread::sleep(Duration::from_secs(1));
     });
     for (name, acked) in names.iter().zip(&acked) {
-        let first: BTreeSet<i64> = (0..20).collect();
+        let initial: BTreeSet<i64> = (0..20).collect();
         await_ids(&nodes, name, |local_ids| {
-            local_ids.is_superset(&first) && local_ids.is_superset(acked)
+            local_ids.is_superset(&initial) && local_ids.is_superset(acked)
         });
         assert!(acked.len() > 20, "{name}: only {} writes were acknowledged", acked.len());
         await_verified(&nodes[0], name);
@@ -116,9 +116,9 @@ fn name_conflict_is_reported_as_a_split_until_one_database_is_dropped() {
         eventually(&format!("{} reports the name conflict", node.name), SETTLE_TIMEOUT, || {
             let output = name_conflicts(node)?;
             let reason = output.first().and_then(|clash| clash[1].as_str()).unwrap_or_default();
-            let names =
+            let is_reported =
                 reason.contains("demo") && !reason.contains("solo") && reason.contains("drop");
-            if names { Ok(()) } else { Err(format!("{output:?}")) }
+            if is_reported { Ok(()) } else { Err(format!("{output:?}")) }
         });
         let (_, table) = node.run(&["status"]);
         assert!(table.contains("SPLIT") && table.contains("demo"), "{table}");
@@ -155,16 +155,16 @@ fn import_resumes_after_a_kill_at_every_step() {
         ("shards", 1, "placing-"),
         ("shards", 1, "1"),
     ];
-    for (under, depth, prefix) in steps {
+    for (subdir, depth, prefix) in steps {
         // On a busy machine the poll can miss a short-lived file, so retry.
-        let caught = (0..5).any(|_| kill_during_import_step(under, depth, prefix));
+        let caught = (0..5).any(|_| kill_during_import_step(subdir, depth, prefix));
         assert!(caught, "{prefix} was never observed");
     }
 }
 
 /// Kills the importing node as soon as the given file appears, and checks that the import completes
 /// after a restart. Returns false if the file was never observed.
-fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
+fn kill_during_import_step(subdir: &str, depth: usize, prefix: &str) -> bool {
     let lab = Lab::bridged(3);
     let mut nodes = start_isolated_clusters(&lab, &[2, 1]);
     create_database(&nodes[0], "demo", 0..5);
@@ -175,7 +175,7 @@ fn kill_during_import_step(under: &str, depth: usize, prefix: &str) -> bool {
         nodes[2].execute("solo", fill).expect("acknowledged");
     }
     lab.heal();
-    let dir = nodes[2].data.join(under);
+    let dir = nodes[2].data.join(subdir);
     let exists = || match prefix {
         // The old copy has the same name, so also require that the old directory has been archived.
         "1" => {

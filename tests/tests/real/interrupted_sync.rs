@@ -70,8 +70,8 @@ fn received_bytes(node: &Node) -> u64 {
 fn await_received(node: &Node, bytes: u64) {
     let started = Instant::now();
     while received_bytes(node) < bytes {
-        let late = started.elapsed() >= WAIT_TIMEOUT;
-        assert!(!late, "{} of {bytes}: {}", received_bytes(node), node.log());
+        let timed_out = started.elapsed() >= WAIT_TIMEOUT;
+        assert!(!timed_out, "{} of {bytes}: {}", received_bytes(node), node.log());
         std::thread::sleep(Duration::from_micros(300));
     }
 }
@@ -116,37 +116,37 @@ fn check_resume_after_kills(megabytes: u64) {
     nodes[2].start_with(&rate);
     await_received(&nodes[2], size / 4);
     nodes[2].kill();
-    let first = received_bytes(&nodes[2]);
-    assert!(first < size, "the receiver must be killed during the transfer");
+    let first_kill = received_bytes(&nodes[2]);
+    assert!(first_kill < size, "the receiver must be killed during the transfer");
     // Resume, then kill the donor. Another donor must take over.
     nodes[2].start_with(&rate);
-    await_received(&nodes[2], first.max(size / 2) + 2_000_000);
+    await_received(&nodes[2], first_kill.max(size / 2) + 2_000_000);
     let donor =
         log_fields(&nodes[2], TRANSFER_STARTED, "donor").pop().expect("the donor is logged");
-    let at =
+    let donor_index =
         nodes.iter().position(|node| node.name == donor).expect("the donor is one of the nodes");
-    nodes[at].kill();
-    let second = received_bytes(&nodes[2]);
-    assert!(second < size, "the donor must be killed during the transfer");
+    nodes[donor_index].kill();
+    let second_kill = received_bytes(&nodes[2]);
+    assert!(second_kill < size, "the donor must be killed during the transfer");
     nodes[2].await_log(TRANSFER_COMPLETED, WAIT_TIMEOUT);
     let (took, traffic) = (started.elapsed(), loopback_bytes(&client) - before);
-    let last =
+    let last_donor =
         log_fields(&nodes[2], TRANSFER_COMPLETED, "donor").pop().expect("the completion is logged");
-    assert_ne!(last, donor, "another donor must finish the transfer: {}", nodes[2].log());
-    let (bytes, kept) =
+    assert_ne!(last_donor, donor, "another donor must finish the transfer: {}", nodes[2].log());
+    let (bytes, reused) =
         (completed_number(&nodes[2], "bytes"), completed_number(&nodes[2], "reused_bytes"));
     // Some chunks, at least the first, differ between the two donors' files and are fetched again.
     assert!(
-        kept >= second / 10 * 9,
-        "reused {kept} of {second} received bytes; the snapshot has {bytes}"
+        reused >= second_kill / 10 * 9,
+        "reused {reused} of {second_kill} received bytes; the snapshot has {bytes}"
     );
     println!(
         "{:.0} MB snapshot, receiver killed at {:.0} MB, donor killed at {:.0} MB: {:.0} MB \
          reused, {:.0} MB of network traffic, {:.1} s including both restarts",
         bytes as f64 / 1e6,
-        first as f64 / 1e6,
-        second as f64 / 1e6,
-        kept as f64 / 1e6,
+        first_kill as f64 / 1e6,
+        second_kill as f64 / 1e6,
+        reused as f64 / 1e6,
         traffic as f64 / 1e6,
         took.as_secs_f64(),
     );
@@ -154,14 +154,14 @@ fn check_resume_after_kills(megabytes: u64) {
         traffic < bytes + bytes / 4,
         "{traffic} bytes of traffic for a snapshot of {bytes} bytes"
     );
-    nodes[at].start();
+    nodes[donor_index].start();
     await_copies_equal(&nodes);
     check_delta_catch_up(&mut nodes, megabytes);
 }
 
 /// Checks that a node that missed 1,000 rows gets a delta sync, not a full sync.
 fn check_delta_catch_up(nodes: &mut [Node], megabytes: u64) {
-    let copies = log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").len();
+    let transfers = log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").len();
     nodes[2].kill();
     for (id, node) in (0..1000).zip(nodes[..2].iter().cycle()) {
         await_insert(node, id, WAIT_TIMEOUT);
@@ -180,7 +180,7 @@ fn check_delta_catch_up(nodes: &mut [Node], megabytes: u64) {
     assert!(traffic < 3_000_000, "{traffic} bytes");
     assert_eq!(
         log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").len(),
-        copies,
+        transfers,
         "no full sync may occur"
     );
     await_copies_equal(nodes);
@@ -212,22 +212,22 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     assert_eq!(nodes[2].stop(), 0);
     delete_copy(&nodes[2]);
     // The snapshot does not fit to begin with.
-    let (free, all) = disk.space();
-    let used = (all - free) >> 20;
+    let (free, total) = disk.space();
+    let used = (total - free) >> 20;
     disk.resize(used + 24);
     nodes[2].start_with(&["--copy-rate", "8"]);
     eventually("the status reports the lack of disk space", WAIT_TIMEOUT, || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
-        let own = copies.as_array().into_iter().flatten().find(|copy| copy["server"] == "n3");
-        let text = own.map(ToString::to_string).unwrap_or_default();
+        let on_n3 = copies.as_array().into_iter().flatten().find(|copy| copy["server"] == "n3");
+        let text = on_n3.map(ToString::to_string).unwrap_or_default();
         if text.contains("No space left") { Ok(()) } else { Err(text) }
     });
     let log = nodes[2].log();
     assert!(log.contains(NO_SPACE) && log.contains("are free"), "{log}");
     assert!(nodes[2].is_running(), "the node must keep running");
     assert_eq!(received_bytes(&nodes[2]), 0, "a transfer that cannot fit must not start");
-    let more = json!({ "sql": "INSERT INTO big (v) VALUES (x'00')" });
-    nodes[1].post_ok("/db/demo/execute", &more).unwrap();
+    let insert = json!({ "sql": "INSERT INTO big (v) VALUES (x'00')" });
+    nodes[1].post_ok("/db/demo/execute", &insert).unwrap();
     // The snapshot fits, but another file takes the space during the transfer.
     let before = log_fields(&nodes[2], NO_SPACE, "shard").len();
     disk.resize(used + 90);
@@ -235,8 +235,8 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     let filler_path = nodes[2].data.join("filler");
     let mut filler = fs::File::create(&filler_path).expect("a file");
     while log_fields(&nodes[2], TRANSFER_COMPLETED, "bytes").is_empty() {
-        let (free, all) = disk.space();
-        if free <= all / 20 {
+        let (free, total) = disk.space();
+        if free <= total / 20 {
             break;
         }
         filler.write_all(&vec![1; 1 << 20]).expect("the filler is written");
@@ -257,9 +257,9 @@ fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     drop(filler);
     fs::remove_file(&filler_path).expect("removed");
     await_copies_equal(&nodes);
-    let kept = completed_number(&nodes[2], "reused_bytes");
-    println!("disk full after {received} bytes, of which {kept} were reused");
-    assert!(!was_interrupted || kept >= received / 10 * 9, "{kept} of {received}");
+    let reused = completed_number(&nodes[2], "reused_bytes");
+    println!("disk full after {received} bytes, of which {reused} were reused");
+    assert!(!was_interrupted || reused >= received / 10 * 9, "{reused} of {received}");
     nodes[2].run_ok(&["verify", "demo"]);
 }
 
@@ -297,8 +297,8 @@ fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
         write();
         // The space of a large file may be freed after the response is sent.
         eventually("the disk space is freed", WAIT_TIMEOUT, || match disk.space().0 {
-            now if now + (8 << 20) > free => Ok(()),
-            now => Err(format!("{megabytes} MB: {now} bytes are free, {free} before")),
+            free_now if free_now + (8 << 20) > free => Ok(()),
+            free_now => Err(format!("{megabytes} MB: {free_now} bytes are free, {free} before")),
         });
     }
     assert!(node.is_running(), "{}", node.log());
@@ -334,9 +334,9 @@ fn check_disk_fills_during_writes(others_write: bool) {
         if messages.iter().any(|message| log.contains(message)) { Ok(()) } else { Err(log) }
     });
     assert!(acknowledged > 3, "{acknowledged}: {}", nodes[0].log());
-    let last = "INSERT INTO big (v) VALUES (x'00')";
+    let small_insert = "INSERT INTO big (v) VALUES (x'00')";
     if others_write {
-        eventually("the other nodes accept writes", WAIT_TIMEOUT, || run(&nodes[1], last));
+        eventually("the other nodes accept writes", WAIT_TIMEOUT, || run(&nodes[1], small_insert));
     }
     let sql = "SELECT count(*) FROM big WHERE length(v) = 300000";
     let count =
@@ -349,7 +349,7 @@ fn check_disk_fills_during_writes(others_write: bool) {
             assert_eq!(nodes[0].exit_code(), 7, "{}", nodes[0].log());
             nodes[0].start();
         }
-        run(&nodes[0], last)
+        run(&nodes[0], small_insert)
     });
     lab.await_cluster(&nodes);
     await_copies_equal(&nodes);

@@ -59,9 +59,9 @@ fn rejection_message(cluster_config: &str, outsider_config: &str) -> String {
     lab.wait_until(&outsider, "reports that it was rejected", |v| !v.refused.is_empty());
     lab.wait_until(&nodes[0], "reports that it rejected a peer", |v| !v.refused.is_empty());
     assert_undisturbed(&nodes, &before);
-    let still = outsider.view().expect("the rejected node keeps running");
-    assert!(!still.refused.is_empty(), "the rejected node must keep retrying: {still:#?}");
-    assert_ne!(still.cluster, before.cluster);
+    let view = outsider.view().expect("the rejected node keeps running");
+    assert!(!view.refused.is_empty(), "the rejected node must keep retrying: {view:#?}");
+    assert_ne!(view.cluster, before.cluster);
     let log = outsider.log();
     let line = log.lines().find(|l| l.contains("differ")).expect("the rejection is logged");
     // Strip the timestamp and the peer address.

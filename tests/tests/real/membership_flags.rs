@@ -20,8 +20,8 @@ fn forward(port: u16, done: &AtomicBool) {
             continue;
         };
         let Ok(inner) = TcpStream::connect(("127.0.0.1", port)) else { continue };
-        for ends in [[&outer, &inner], [&inner, &outer]] {
-            let [mut from, mut to] = ends.map(|end| end.try_clone().expect("a descriptor"));
+        for streams in [[&outer, &inner], [&inner, &outer]] {
+            let [mut from, mut to] = streams.map(|end| end.try_clone().expect("a descriptor"));
             std::thread::spawn(move || {
                 let _ = to.set_nodelay(true);
                 let _ = std::io::copy(&mut from, &mut to);

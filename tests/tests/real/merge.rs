@@ -11,15 +11,15 @@ fn two_empty_clusters_of_the_same_group_merge() {
     let (one, other) = (lab.await_cluster(&nodes[..2]), lab.await_cluster(&nodes[2..]));
     assert_ne!(one.cluster, other.cluster);
     lab.heal();
-    let all = lab.await_cluster(&nodes);
+    let merged = lab.await_cluster(&nodes);
     assert!(
-        all.cluster == one.cluster || all.cluster == other.cluster,
+        merged.cluster == one.cluster || merged.cluster == other.cluster,
         "one of the two cluster ids must survive"
     );
-    let dissolved = if all.cluster == one.cluster { &nodes[2..] } else { &nodes[..2] };
+    let dissolved = if merged.cluster == one.cluster { &nodes[2..] } else { &nodes[..2] };
     for node in dissolved {
-        let id = &all.server(&node.name).expect("a server").id;
-        let before = if all.cluster == one.cluster { &other } else { &one };
+        let id = &merged.server(&node.name).expect("a server").id;
+        let before = if merged.cluster == one.cluster { &other } else { &one };
         assert_ne!(
             Some(id),
             before.server(&node.name).map(|s| &s.id),

@@ -56,9 +56,12 @@ fn two_dynamic_nodes_split_and_converge() {
     let nodes = with_table(&lab, 2, r#"{ "newNodeStrategy": "dynamic" }"#);
     await_write(&nodes[0], 1);
     await_exact_ids(&nodes, &[1].into());
-    let tie = nodes[0].view().expect("a response").tie_breaker().map(str::to_owned);
-    let (winner, loser) =
-        if tie.as_deref() == Some("n1") { (&nodes[0], &nodes[1]) } else { (&nodes[1], &nodes[0]) };
+    let tie_breaker = nodes[0].view().expect("a response").tie_breaker().map(str::to_owned);
+    let (winner, loser) = if tie_breaker.as_deref() == Some("n1") {
+        (&nodes[0], &nodes[1])
+    } else {
+        (&nodes[1], &nodes[0])
+    };
     lab.unplug(2);
     lab.wait_until(winner, "continues alone", |v| v.servers.len() == 1 && v.no_quorum.is_none());
     await_no_quorum(loser, &winner.name);

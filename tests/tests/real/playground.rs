@@ -54,10 +54,10 @@ fn scripted_faults_cause_no_failed_or_lost_write() {
     let (code, output, errors) = lab.run_with(1, &args, &[("TMPDIR", &tmp)], "");
     println!("{output}");
     assert_eq!(code, 0, "{output}{errors}");
-    let last = output.lines().last().expect("a summary");
-    assert!(number_before(last, "writes") > 500, "{last}");
-    let problems = ["errors", "lost", "duplicated"].map(|word| number_before(last, word));
-    assert_eq!(problems, [0, 0, 0], "{last}");
+    let summary = output.lines().last().expect("a summary");
+    assert!(number_before(summary, "writes") > 500, "{summary}");
+    let problems = ["errors", "lost", "duplicated"].map(|word| number_before(summary, word));
+    assert_eq!(problems, [0, 0, 0], "{summary}");
     for event in [
         "n2 was killed",
         "n2 was restarted",
@@ -79,14 +79,14 @@ fn writes_rejected_without_quorum_set_the_exit_code_and_nothing_is_lost() {
     let lab = Lab::loopback();
     let script = "wait 0.5; kill 1; kill 2; wait 3; start 1; start 2; wait 6; quit";
     let (code, output, errors) = lab.run_with(1, &["playground", "--script", script], &[], "");
-    let last = output.lines().last().expect("a summary");
+    let summary = output.lines().last().expect("a summary");
     assert_eq!(
-        (number_before(last, "errors"), number_before(last, "lost")),
+        (number_before(summary, "errors"), number_before(summary, "lost")),
         (0, 0),
         "{output}{errors}"
     );
     // Whether a write is rejected or only delayed depends on timing.
-    let refused = number_before(last, "refused");
+    let refused = number_before(summary, "refused");
     assert_eq!(code, if refused > 0 { 4 } else { 0 }, "{output}{errors}");
 }
 
@@ -126,8 +126,8 @@ fn nodes_exit_when_the_playground_is_killed() {
     playground.signal(Signal::KILL);
     playground.await_exit(WAIT_TIMEOUT);
     eventually("the nodes have exited", WAIT_TIMEOUT, || {
-        let left = processes(&tmp);
-        if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }
+        let running = processes(&tmp);
+        if running.is_empty() { Ok(()) } else { Err(running.join("\n")) }
     });
 }
 
@@ -149,10 +149,10 @@ fn interactive_keys_kill_and_restart_nodes() {
     screen.wait_for_screen("n2    running");
     screen.send("q");
     let status = screen.wait_for_exit();
-    let shown = screen.output();
-    assert!(status.success(), "{shown}");
-    let last = shown.rfind(" writes, ").expect("a summary");
-    assert!(shown[last..].contains("0 errors, 0 lost"), "{}", &shown[last..]);
+    let text = screen.output();
+    assert!(status.success(), "{text}");
+    let summary_start = text.rfind(" writes, ").expect("a summary");
+    assert!(text[summary_start..].contains("0 errors, 0 lost"), "{}", &text[summary_start..]);
     assert!(is_empty(&tmp));
 }
 

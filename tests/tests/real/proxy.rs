@@ -82,8 +82,9 @@ fn write(
         let insert = json!({ "sql": "INSERT INTO t VALUES (?, ?, 0)", "args": [id, writer] });
         send("/db/demo/execute", insert).map_err(|error| format!("row {id}: {error}"))?;
         acknowledged.push(id);
-        let own = json!({ "sql": "SELECT count(*) FROM t WHERE writer = ?", "args": [writer] });
-        let seen = send("/db/demo/query", own)?["results"][0]["rows"][0][0].as_u64();
+        let count_query =
+            json!({ "sql": "SELECT count(*) FROM t WHERE writer = ?", "args": [writer] });
+        let seen = send("/db/demo/query", count_query)?["results"][0]["rows"][0][0].as_u64();
         if seen != Some(acknowledged.len() as u64) {
             return Err(format!("wrote {} rows but read {seen:?}", acknowledged.len()));
         }
@@ -96,15 +97,17 @@ fn http_writes_apply_exactly_once_without_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
-    let all = under_load(
+    let results = under_load(
         WRITERS,
         |writer, running| lab.inside(1, || write(&proxy.address, &token, writer, running)),
         || inject_faults(&lab, &mut nodes),
     );
-    let errors: Vec<&String> = all.iter().filter_map(|written| written.as_ref().err()).collect();
+    let errors: Vec<&String> =
+        results.iter().filter_map(|written| written.as_ref().err()).collect();
     assert!(errors.is_empty(), "{errors:?}\n{}", proxy.log());
-    let written: BTreeSet<i64> = all.iter().flatten().flat_map(|(ids, _)| ids.clone()).collect();
-    let longest = all.iter().flatten().map(|(_, longest)| *longest).max().unwrap_or_default();
+    let written: BTreeSet<i64> =
+        results.iter().flatten().flat_map(|(ids, _)| ids.clone()).collect();
+    let longest = results.iter().flatten().map(|(_, longest)| *longest).max().unwrap_or_default();
     println!("plain HTTP: {} writes, 0 errors, longest stall {longest:?}", written.len());
     assert!(written.len() > 100, "{}", written.len());
     await_exact_ids(&nodes, &written);
@@ -252,12 +255,13 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let proxy = Proxy::start(&lab, "proxy", &["--to", &url]);
     let insert = json!({ "sql": "INSERT INTO t VALUES (1, 1, 1)" }).to_string();
     let count = json!({ "sql": "SELECT count(*) FROM t" }).to_string();
-    let (sql, drivers) = ("/db/demo/execute", "/db/demo/v2/pipeline");
+    let (sql, hrana_path) = ("/db/demo/execute", "/db/demo/v2/pipeline");
     let send = |path: &str, authorization: &str, body: &str| {
         proxy.send(&lab, "POST", path, authorization, body).expect("a response")
     };
     for authorization in ["", "Bearer wrong", "Basic YTpi", "Nonsense"] {
-        for (path, body) in [(sql, &insert), (drivers, &pipeline("INSERT INTO t VALUES (1, 1, 1)"))]
+        for (path, body) in
+            [(sql, &insert), (hrana_path, &pipeline("INSERT INTO t VALUES (1, 1, 1)"))]
         {
             let (code, output) = send(path, authorization, body);
             assert_eq!(code, 401, "{authorization} at {path}: {output}");
@@ -273,12 +277,13 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let reader_auth = bearer(&reader);
     send("/db/demo/query", &reader_auth, &count).assert(200, &["[0]"]);
     send(sql, &reader_auth, &insert).assert(403, &["writer role"]);
-    let (code, output) = send(drivers, &reader_auth, &pipeline("INSERT INTO t VALUES (1, 1, 1)"));
+    let (code, output) =
+        send(hrana_path, &reader_auth, &pipeline("INSERT INTO t VALUES (1, 1, 1)"));
     assert!(code == 200 && output.contains("SQLITE_AUTH"), "{code} {output}");
     let steps = ["BEGIN", "SELECT count(*) FROM t", "ROLLBACK"]
         .map(|sql| json!({ "type": "execute", "stmt": { "sql": sql } }));
     let begin = json!({ "requests": steps });
-    let (code, output) = send(drivers, &reader_auth, &begin.to_string());
+    let (code, output) = send(hrana_path, &reader_auth, &begin.to_string());
     assert!(
         code == 200 && !output.contains("error"),
         "a reader must be able to use a read transaction: {output}"
@@ -291,8 +296,8 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let (code, output) =
         with_token.send(&lab, "POST", "/db/demo/query", "Bearer wrong", &count).unwrap();
     assert_eq!(code, 401, "an invalid token must not fall back to the proxy's: {output}");
-    let page = "/db/demo/query HTTP/1.1\r\norigin: http://elsewhere.example\r\nx-rest:";
-    with_token.send(&lab, "POST", page, "", &count).unwrap().assert(401, &["browser"]);
+    let browser_request = "/db/demo/query HTTP/1.1\r\norigin: http://elsewhere.example\r\nx-rest:";
+    with_token.send(&lab, "POST", browser_request, "", &count).unwrap().assert(401, &["browser"]);
 }
 
 #[test]

@@ -57,8 +57,8 @@ fn backup_from_any_node_contains_all_acknowledged_writes() {
         let file = lab.path(&format!("{round}.sqlite"));
         let name = file.display().to_string();
         let output = node_at(round + 1).run(&["backup", "demo", &name]).assert(0, &[]);
-        let kept = rusqlite::Connection::open(&file).expect("the backup opens");
-        let count = kept.query_row("SELECT count(*) FROM big", [], |row| row.get::<_, u32>(0));
+        let backup = rusqlite::Connection::open(&file).expect("the backup opens");
+        let count = backup.query_row("SELECT count(*) FROM big", [], |row| row.get::<_, u32>(0));
         assert_eq!(count, Ok(3000 * (round + 2)), "round {round}: {output}");
     }
 }
@@ -79,8 +79,8 @@ fn restore_reaches_all_servers_even_if_one_is_killed() {
     let after = await_equal_copies(&nodes, 3000);
     assert!(after > before, "{after} {before}");
     eventually("every node has archived its old copy", Duration::from_secs(10), || {
-        let kept: Vec<usize> = nodes.iter().map(|node| node.archived_copies().len()).collect();
-        if kept == [1, 1, 1] { Ok(()) } else { Err(format!("{kept:?}")) }
+        let archived: Vec<usize> = nodes.iter().map(|node| node.archived_copies().len()).collect();
+        if archived == [1, 1, 1] { Ok(()) } else { Err(format!("{archived:?}")) }
     });
     // Kill each server in turn during a restore.
     for victim in 0..3_usize {

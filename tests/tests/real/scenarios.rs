@@ -381,8 +381,8 @@ fn removed_server_rejoins_and_one_shard_is_resynced_by_command() {
     let sync = ["sync", "demo", "--shard", "orders", "--full", "--force"];
     nodes[2].run_ok(&sync);
     eventually("the old copy is archived", SETTLE_TIMEOUT, || match archived_count(&nodes[2]) {
-        now if now == before + 1 => Ok(()),
-        now => Err(format!("{now} archived, {before} before")),
+        archived if archived == before + 1 => Ok(()),
+        archived => Err(format!("{archived} archived, {before} before")),
     });
     eventually("the shard has all rows", SETTLE_TIMEOUT, || {
         nodes[2].sql("demo/orders", "SELECT 'rows ' || count(*) FROM o").check(0, &["rows 2"])

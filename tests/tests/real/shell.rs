@@ -112,14 +112,14 @@ fn shell_fails_over_and_reports_it() {
     let mut shell = Piped::start(lab.command(1, &["shell", "--url", &url, "--mode", "csv"]));
     let current = shell.send_and_await(".servers", |line| line.contains("in use"));
     let current = current.split_whitespace().next().expect("a name").to_owned();
-    let count = |line: &str| line.trim().parse::<u32>().is_ok();
+    let is_count = |line: &str| line.trim().parse::<u32>().is_ok();
     for id in 1..=20 {
         if id == 10 {
             let node = nodes.iter_mut().find(|node| node.name == current);
             node.expect("the current server is one of the nodes").kill();
         }
         shell.send(&format!("INSERT INTO t VALUES ({id}, 0, 0);"));
-        let stdout = shell.send_and_await("SELECT count(*) FROM t;", count);
+        let stdout = shell.send_and_await("SELECT count(*) FROM t;", is_count);
         assert_eq!(stdout.trim(), id.to_string());
     }
     shell.finish().assert(0, &[&format!("{current} is unavailable; now using n")]);
@@ -163,10 +163,10 @@ fn interactive_shell_supports_multiline_input_completion_and_history() {
         "Tab must complete the column name: {saved}"
     );
 
-    let mut again = start_interactive(&nodes[0], &state);
-    let offset = again.wait_for_output(0, "demo@n1> ");
-    again.send("\u{1b}[A\r");
-    again.wait_for_output(offset, "42");
-    again.send(".quit\r");
-    assert!(again.wait_for_exit().success());
+    let mut reopened = start_interactive(&nodes[0], &state);
+    let offset = reopened.wait_for_output(0, "demo@n1> ");
+    reopened.send("\u{1b}[A\r");
+    reopened.wait_for_output(offset, "42");
+    reopened.send(".quit\r");
+    assert!(reopened.wait_for_exit().success());
 }

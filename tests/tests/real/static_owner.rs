@@ -37,8 +37,8 @@ fn while_the_static_owner_is_away_only_inserts_are_rejected() {
     nodes[1].sql("demo", "UPDATE t SET number = 5 WHERE id = 1").assert(0, &["1 row affected"]);
     eventually("`db list` shows the acting owner", SETTLE_TIMEOUT, || {
         let (_, output) = nodes[0].run(&["db", "list"]);
-        let known = output.contains("n3 (static, down: no inserts; acting owner n");
-        if known { Ok(()) } else { Err(output) }
+        let is_listed = output.contains("n3 (static, down: no inserts; acting owner n");
+        if is_listed { Ok(()) } else { Err(output) }
     });
     let body = json!({ "sql": "SELECT number FROM t", "consistency": "linearizable" });
     let (code, output) = nodes[0].post("/db/demo/query", &body).expect("a response");

@@ -65,8 +65,8 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
         assert!(measured["acknowledged"].as_u64() >= Some(20), "{before}");
         assert!((1..2_000_000).contains(&measured["average_us"].as_u64().unwrap()), "{before}");
         assert!(measured["worst_us"].as_u64() >= measured["average_us"].as_u64(), "{before}");
-        let back = pair(&before, "latency", &other.name, &dead);
-        assert_eq!(*back, Value::Null, "a non-owner measures no latency: {before}");
+        let reverse = pair(&before, "latency", &other.name, &dead);
+        assert_eq!(*reverse, Value::Null, "a non-owner measures no latency: {before}");
     }
     assert_eq!(insert_row(&nodes[queried]).map(|response| response.0), Ok(200));
     let after = status_json(&nodes[queried], &["--all"]);
@@ -90,12 +90,12 @@ fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
     assert!(kinds["entries"]["messages"].as_u64() >= Some(20), "{kinds}");
 
     nodes[owner_index].kill();
-    let moved = |shown: &str| {
+    let moved = |dead_mark: &str| {
         let report = status_json(&nodes[queried], &["--all"]);
         let shard = &report["shards"][0];
         let owner = shard["owner"].as_str().unwrap_or_default().to_owned();
         let moved = !owner.is_empty() && owner != dead && mark(&report, &owner) == "X";
-        let moved = moved && mark(&report, &dead) == shown && shard["writes"] == "yes";
+        let moved = moved && mark(&report, &dead) == dead_mark && shard["writes"] == "yes";
         if moved { Ok((report.clone(), owner)) } else { Err(report.to_string()) }
     };
     let (report, new_owner) =
@@ -138,8 +138,8 @@ fn frozen_server_times_out_quickly_and_lost_quorum_names_the_missing_servers() {
     let report = eventually("the shard is reported as not writable", SETTLE_TIMEOUT, || {
         let report = status_json(&nodes[0], &["--db"]);
         let reason = report["shards"][0]["why"].as_str().unwrap_or_default().to_owned();
-        let known = report["shards"][0]["writes"] == "no" && reason.contains("no owner");
-        if known { Ok(reason) } else { Err(report.to_string()) }
+        let is_reported = report["shards"][0]["writes"] == "no" && reason.contains("no owner");
+        if is_reported { Ok(reason) } else { Err(report.to_string()) }
     });
     assert!(report.contains("n2") && report.contains("n3") && !report.contains("n1"), "{report}");
     let output = status(&nodes[0], &["--db"]).assert(0, &["WRITES: demo/main is not writable"]);
@@ -165,7 +165,7 @@ fn invalid_flags_and_parameters_list_the_valid_ones() {
     let (code, output) = nodes[0].get("/status?db=demo&latency=true").expect("a response");
     assert!(code == 200 && output["shards"][0]["writes"] == "yes", "{code} {output}");
     assert_eq!(output["latency"], json!([]), "a single node has no peer latencies");
-    let shown = |columns: u16| {
+    let render = |columns: u16| {
         let command = nodes[0].command(&["status", "--all"]);
         let mut terminal = Pty::start(command, (columns, 60));
         terminal.wait_for_screen("KIND");
@@ -173,7 +173,7 @@ fn invalid_flags_and_parameters_list_the_valid_ones() {
         terminal.screen()
     };
     for columns in [80, 160] {
-        let screen = shown(columns);
+        let screen = render(columns);
         assert!(screen.contains("database demo") && screen.contains("X owner"), "{screen}");
     }
     let metrics = nodes[0].exchange(

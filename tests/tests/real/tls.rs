@@ -29,8 +29,8 @@ impl Authority {
         let mut params = CertificateParams::new(vec![]).expect("parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
-        let own = params.self_signed(&key).expect("a certificate");
-        let file = lab.file(&format!("{name}.pem"), &own.pem());
+        let certificate = params.self_signed(&key).expect("a certificate");
+        let file = lab.file(&format!("{name}.pem"), &certificate.pem());
         Self { issuer: Issuer::new(params, key), file }
     }
 
@@ -108,22 +108,22 @@ fn tls_mismatches_give_specific_errors_and_the_node_keeps_serving() {
     let authority = Authority::new(&lab, "ca");
     let other = Authority::new(&lab, "other");
     let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &["localhost"], 2099));
-    let at = address(&node);
-    let port = at.split(':').nth(1).expect("a port").to_owned();
+    let addr = address(&node);
+    let port = addr.split(':').nth(1).expect("a port").to_owned();
     let by_name = format!("https://localhost:{port}");
     let ca = ["--tls-ca", authority.file.as_str()];
     let cases: [(&str, &str, &[&str], i32, &str); 6] = [
         (
             "plain HTTP to a TLS port",
-            &format!("http://{at}"),
+            &format!("http://{addr}"),
             &[],
             1,
             "this port requires TLS: use https://",
         ),
         ("unknown authority", &by_name, &[], 12, "pass the CA certificate with --tls-ca"),
         ("wrong authority", &by_name, &["--tls-ca", &other.file], 12, "is not trusted"),
-        ("wrong host name", &format!("https://{at}"), &ca, 12, "is not valid for 127.0.0.1"),
-        ("--tls-ca with an http URL", &format!("http://{at}"), &ca, 2, "use https://"),
+        ("wrong host name", &format!("https://{addr}"), &ca, 12, "is not valid for 127.0.0.1"),
+        ("--tls-ca with an http URL", &format!("http://{addr}"), &ca, 2, "use https://"),
         ("missing CA file", &by_name, &["--tls-ca", "nosuch.pem"], 2, "nosuch.pem"),
     ];
     for (case, url, flags, expected, part) in cases {
@@ -152,8 +152,8 @@ fn self_signed_certificate_is_trusted_unless_it_is_a_ca() {
         let mut params =
             CertificateParams::new(LOCAL_NAMES.map(str::to_owned)).expect("parameters");
         params.is_ca = is_ca;
-        let own = params.self_signed(&key).expect("a certificate");
-        let certificate = lab.file(&format!("{name}.crt"), &own.pem());
+        let signed = params.self_signed(&key).expect("a certificate");
+        let certificate = lab.file(&format!("{name}.crt"), &signed.pem());
         let key = lab.file(&format!("{name}.key"), &key.serialize_pem());
         let mut node =
             start_tls_node(&lab, &CertificateFiles { certificate: certificate.clone(), key });
@@ -259,13 +259,13 @@ fn garbage_on_the_tls_port_does_not_affect_the_node() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let node = start_tls_node(&lab, &authority.sign(&lab, "n1", &LOCAL_NAMES, 2099));
-    let at = address(&node);
+    let addr = address(&node);
     let output = HttpClient::for_node(&node).inside(|| {
         let mut output = Vec::new();
         let mut junk = vec![vec![0x16; 100_000], vec![0; 100_000], vec![0x16, 3, 3, 0xff, 0xff]];
         junk.push(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec());
         for bytes in junk {
-            let mut stream = TcpStream::connect(&at).expect("connected");
+            let mut stream = TcpStream::connect(&addr).expect("connected");
             stream.set_read_timeout(Some(Duration::from_secs(15))).expect("the timeout is set");
             let _ = stream.write_all(&bytes);
             let mut response = Vec::new();
@@ -324,8 +324,9 @@ fn proxy_uses_tls_upstream_and_on_its_own_port() {
     let to = format!("quorate://{}", node.client().expect("an address"));
     let token = node.admin_token();
 
-    let own = ["--tls-cert", &pair.certificate, "--tls-key", &pair.key];
-    let proxy = Proxy::start(&lab, "proxy", &[&["--to", &to], &trust[..], &own[..]].concat());
+    let cert_flags = ["--tls-cert", &pair.certificate, "--tls-key", &pair.key];
+    let proxy =
+        Proxy::start(&lab, "proxy", &[&["--to", &to], &trust[..], &cert_flags[..]].concat());
     let url = format!("https://{}", proxy.address);
     let sql = ["sql", "demo", "SELECT 41 + 1", "--http", &url, "--token", &token];
     lab.run(1, &[&sql[..], &trust[..]].concat()).assert(0, &["42"]);

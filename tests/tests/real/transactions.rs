@@ -12,19 +12,19 @@ use quorate_tests::{
 /// Increments the counter in a read-modify-write transaction. Returns false if the transaction is
 /// known not to have been applied.
 async fn increment(client: &Client) -> Result<bool, Error> {
-    let lost = |error: &Error| {
+    let is_not_applied = |error: &Error| {
         matches!(error, Error::Shard(ShardError::TransactionLost { .. }) | Error::TimedOut { .. })
     };
-    let all = async {
+    let attempt = async {
         let mut transaction = client.begin().await?;
         let sql = "SELECT number FROM t WHERE id = ?";
         let (count,) = transaction.fetch_one::<(i64,)>(sql, (1,)).await?;
         transaction.execute("UPDATE t SET number = ? WHERE id = ?", (count + 1, 1)).await?;
         transaction.commit().await
     };
-    match all.await {
+    match attempt.await {
         Ok(_) => Ok(true),
-        Err(error) if lost(&error) => Ok(false),
+        Err(error) if is_not_applied(&error) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -37,18 +37,18 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
     lab.run_async(1, async || {
         let client = connect(&url).await;
         let mut transaction = client.begin().await.unwrap();
-        let done = transaction.execute("INSERT INTO t VALUES (1, 0, 7)", ()).await.unwrap();
-        assert_eq!((done.rows_affected(), done.last_insert_rowid()), (1, Some(1)));
+        let result = transaction.execute("INSERT INTO t VALUES (1, 0, 7)", ()).await.unwrap();
+        assert_eq!((result.rows_affected(), result.last_insert_rowid()), (1, Some(1)));
         let error = transaction.execute("INSERT INTO t VALUES (1, 0, 7)", ()).await.unwrap_err();
         assert!(matches!(&error, Error::Sql(_)), "{error}");
         let seen = transaction.fetch::<(i64, i64)>("SELECT id, number FROM t", ()).await.unwrap();
         assert_eq!(seen, [(1, 7)]);
         let elsewhere = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap();
         assert_eq!(elsewhere, (0,), "uncommitted rows must not be visible");
-        let done = transaction.commit().await.unwrap();
+        let result = transaction.commit().await.unwrap();
         let after = client.fetch_one::<(i64,)>("SELECT number FROM t", ()).await.unwrap();
         assert_eq!(after, (7,));
-        assert!(done.lsn > 0);
+        assert!(result.lsn > 0);
 
         let mut rolled_back = client.begin().await.unwrap();
         rolled_back.execute("DELETE FROM t", ()).await.unwrap();
@@ -85,7 +85,7 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let seeds = url(&nodes, &format!("token={token}"));
-    let (done, lost) = (Mutex::new(0), Mutex::new(0));
+    let (committed, lost) = (Mutex::new(0), Mutex::new(0));
     lab.run_async(1, async || {
         let client = connect(&seeds).await;
         client.execute("INSERT INTO t VALUES (1, 0, 0)", ()).await.unwrap();
@@ -95,7 +95,7 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
             let client = connect(&seeds).await.timeout(Duration::from_secs(20));
             while running() {
                 match increment(&client).await {
-                    Ok(true) => *done.lock().unwrap() += 1,
+                    Ok(true) => *committed.lock().unwrap() += 1,
                     Ok(false) => *lost.lock().unwrap() += 1,
                     Err(error) => panic!("{error}"),
                 }
@@ -116,18 +116,18 @@ fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
             });
         }
         eventually("more than 100 transactions commit", 2 * SETTLE_TIMEOUT, || {
-            let done = *done.lock().unwrap();
-            if done > 100 { Ok(()) } else { Err(done.to_string()) }
+            let committed = *committed.lock().unwrap();
+            if committed > 100 { Ok(()) } else { Err(committed.to_string()) }
         });
     });
-    let (done, lost) = (done.into_inner().unwrap(), lost.into_inner().unwrap());
-    println!("{done} transactions committed and {lost} reported as lost, with 4 kills");
+    let (committed, lost) = (committed.into_inner().unwrap(), lost.into_inner().unwrap());
+    println!("{committed} transactions committed and {lost} reported as lost, with 4 kills");
     let count = lab.run_async(1, async || {
         // A new client has no consistency token, so it needs a linearizable read to see every
         // commit.
         let client = connect(&seeds).await.read_consistency(ReadConsistency::Linearizable);
         client.fetch_one::<(i64,)>("SELECT number FROM t", ()).await.unwrap().0
     });
-    assert_eq!(count, done, "each committed transaction must count exactly once");
-    assert!(done > 100, "only {done} transactions committed");
+    assert_eq!(count, committed, "each committed transaction must count exactly once");
+    assert!(committed > 100, "only {committed} transactions committed");
 }

@@ -86,7 +86,7 @@ fn every_endpoint_enforces_its_required_role() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
-    let own = node.admin_token();
+    let admin_secret = node.admin_token();
     let token = |user: &str| bearer(&add_token(node, user, "t"));
     // Each credential header with the role level that it grants.
     let credentials = [
@@ -96,7 +96,7 @@ fn every_endpoint_enforces_its_required_role() {
         (token("eve"), 1),
         (token("bob"), 2),
         (token("ada"), 3),
-        (bearer(&own), 3),
+        (bearer(&admin_secret), 3),
     ];
     for (method, path, body, needed) in PATHS {
         for (number, (credentials, level)) in credentials.iter().enumerate() {
@@ -256,9 +256,10 @@ fn data_directories_and_logs_contain_no_plaintext_secrets() {
     let basic = ["status", "--user", "ada"];
     nodes[0].run_with(&basic, &[("QUORATE_PASSWORD", PASSWORD)], "").assert(0, &[]);
     assert_eq!(status(&nodes[1], "GET", "/status", &bearer(&token), ""), 200);
-    let own = bearer(&nodes[1].admin_token());
+    let admin_auth = bearer(&nodes[1].admin_token());
     for path in ["/status", "/layout", "/metrics", "/users", "/db"] {
-        let (_, output) = send_request(&nodes[1], "GET", path, &own, "").expect("a response");
+        let (_, output) =
+            send_request(&nodes[1], "GET", path, &admin_auth, "").expect("a response");
         assert!(!output.contains(&token) && !output.contains("argon2"), "{path}: {output}");
     }
     // Stop the nodes so that their files no longer change.
@@ -357,9 +358,9 @@ fn password_guessing_is_rate_limited_without_blocking_tokens() {
     let count = |code| codes.iter().filter(|c| **c == code).count();
     assert_eq!(count(401) + count(429), 40, "{codes:?}");
     assert!((1..=12).contains(&count(401)), "expected a burst of ten, plus any refill: {codes:?}");
-    let again = || send_request(&nodes[0], "GET", "/status", guess, "").expect("a response");
+    let guess_again = || send_request(&nodes[0], "GET", "/status", guess, "").expect("a response");
     // The rate limiter may have refilled by one attempt.
-    let response = Some(again()).filter(|(code, _)| *code != 401).unwrap_or_else(again);
+    let response = Some(guess_again()).filter(|(code, _)| *code != 401).unwrap_or_else(guess_again);
     response.assert(429, &["retry-after: "]);
     assert_eq!(
         status(&nodes[0], "GET", "/status", &good, ""),
@@ -445,14 +446,16 @@ fn without_users_only_the_local_machine_may_connect() {
             node.run(&["status"]).check(0, &["n1", "n2"])
         });
     }
-    let own = nodes[0].data.join("admin.token").display().to_string();
+    let token_file = nodes[0].data.join("admin.token").display().to_string();
     let run_remotely = |args: &[&str]| {
         lab.run(2, &[args, &["--http", "http://10.77.0.1:2480", "--data", "none"]].concat())
     };
-    for more in
-        [&["status"][..], &["status", "--token-file", &own], &["stop", "--token-file", &own]]
-    {
-        run_remotely(more).assert(12, &["quorate user add NAME"]);
+    for command in [
+        &["status"][..],
+        &["status", "--token-file", &token_file],
+        &["stop", "--token-file", &token_file],
+    ] {
+        run_remotely(command).assert(12, &["quorate user add NAME"]);
     }
     let fetch = |path: &str| {
         let response = lab.inside(2, || exchange("10.77.0.1:2480", "GET", path, "", ""));
@@ -480,13 +483,13 @@ fn no_users_notice_appears_only_when_the_last_user_is_dropped() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     nodes[0].run_ok(&["user", "add", "zoe", "--role", "admin"]);
-    let own = add_token(&nodes[0], "zoe", "t");
-    let output = nodes[0].run_ok(&["user", "drop", "zoe", "--token", &own]);
+    let zoe_token = add_token(&nodes[0], "zoe", "t");
+    let output = nodes[0].run_ok(&["user", "drop", "zoe", "--token", &zoe_token]);
     assert!(output.contains("dropped user zoe") && !output.contains(NO_USERS), "{output}");
     let list = nodes[0].run_ok(&["user", "list", "--json"]);
-    let left: Vec<serde_json::Value> = serde_json::from_str(&list).expect("a list");
+    let remaining: Vec<serde_json::Value> = serde_json::from_str(&list).expect("a list");
     // The admin is listed first and can only be dropped last.
-    let names = left.iter().rev().map(|user| user["user"].as_str().expect("a name"));
+    let names = remaining.iter().rev().map(|user| user["user"].as_str().expect("a name"));
     let notices = names.map(|name| nodes[0].run_ok(&["user", "drop", name]).contains(NO_USERS));
     let notices: Vec<bool> = notices.collect();
     assert_eq!(notices.iter().position(|shown| *shown), Some(notices.len() - 1), "{notices:?}");

@@ -34,7 +34,7 @@ fn verify_compares_at_one_lsn_under_load_and_detects_a_modified_copy() {
             lsns.push(copies["n1"]["lsn"].as_u64().expect("a number"));
         }
         assert!(
-            lsns.windows(2).all(|two| two[0] < two[1]),
+            lsns.windows(2).all(|pair| pair[0] < pair[1]),
             "the verified LSN must advance: {lsns:?}"
         );
     })[0];

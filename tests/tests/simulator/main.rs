@@ -111,8 +111,8 @@ fn failing_runs_shrink_to_fewer_than_twenty_steps() {
         let case: serde_json::Value =
             serde_json::from_str(&std::fs::read_to_string(&file).expect("the case file exists"))
                 .expect("valid JSON");
-        let left = case["schedule"].as_array().map_or(usize::MAX, Vec::len);
-        assert!(left < 20, "{left} steps remain: {report}");
+        let steps = case["schedule"].as_array().map_or(usize::MAX, Vec::len);
+        assert!(steps < 20, "{steps} steps remain: {report}");
         run(simulator_with_faults(), &["run", "--case", &file, "--fault", fault])
             .assert(1, &["FAILED"]);
         run(simulator(), &["run", "--case", &file]).assert(0, &[]);
@@ -154,6 +154,6 @@ fn normal_builds_contain_no_deliberate_fault() {
     }
     // Control: the same search finds the names in the build that has the faults.
     let bytes = std::fs::read(simulator_with_faults()).expect("the binary can be read");
-    let known = |fault: &str| bytes.windows(fault.len()).any(|w| w == fault.as_bytes());
-    assert!(FAULTS.into_iter().all(known));
+    let is_present = |fault: &str| bytes.windows(fault.len()).any(|w| w == fault.as_bytes());
+    assert!(FAULTS.into_iter().all(is_present));
 }

@@ -77,9 +77,9 @@ fn event_count(output: &str) -> usize {
     count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no events: {output}"))
 }
 
-/// The first seed at or after `first` whose output satisfies `wanted`.
-fn seed(first: u32, wanted: impl Fn(&str) -> bool) -> String {
-    let seeds = (first..first + SEEDS_MAX).map(|seed: u32| seed.to_string());
+/// The first seed at or after `start` whose output satisfies `wanted`.
+fn seed(start: u32, wanted: impl Fn(&str) -> bool) -> String {
+    let seeds = (start..start + SEEDS_MAX).map(|seed: u32| seed.to_string());
     let mut seeds =
         seeds.filter(|seed| wanted(&run_simulator(simulator(), &["run", "--seed", seed])));
     seeds.next().expect("a seed in the range matches")
@@ -94,10 +94,10 @@ fn clean_run_can_be_replayed() {
 
 #[test]
 fn failed_run_opens_at_the_violation() {
-    let found = run_simulator(simulator_with_faults(), &["mutants", "--fault", "commit-old-term"]);
-    let row = found.lines().find(|line| line.starts_with("commit-old-term"));
+    let table = run_simulator(simulator_with_faults(), &["mutants", "--fault", "commit-old-term"]);
+    let row = table.lines().find(|line| line.starts_with("commit-old-term"));
     let words: Vec<&str> = row.unwrap_or_default().split_whitespace().collect();
-    let [_, seed, .., invariant] = words.as_slice() else { panic!("not found: {found}") };
+    let [_, seed, .., invariant] = words.as_slice() else { panic!("not found: {table}") };
     let args = ["--seed", seed, "--fault", "commit-old-term"];
     let run = render(simulator_with_faults(), "broken", &args);
     assert!(run.output.contains(invariant), "{}", run.output);

@@ -26,7 +26,7 @@ fn write_is_applied_once_when_its_response_is_lost() {
     world.set_behavior(first, Behavior::AppliesAndDisconnects);
     let tickets: Vec<TicketId> = (1..=5).map(|key| world.write(key, 2000)).collect();
     world.deliver_and_run_for(1000);
-    assert!(tickets.iter().all(|ticket| world.is_done(*ticket)), "{:?}", world.results);
+    assert!(tickets.iter().all(|ticket| world.succeeded(*ticket)), "{:?}", world.results);
     assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
     assert_ne!(world.current_server(), Some(NodeId(first.into())));
 }
@@ -38,9 +38,9 @@ fn fails_over_after_the_idle_timeout() {
     world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Frozen);
     let ticket = world.write(1, 10_000);
     world.deliver_and_run_for(1400);
-    assert!(!world.is_done(ticket));
+    assert!(!world.succeeded(ticket));
     world.run_for(300);
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
     assert_ne!(world.current_server(), Some(first));
 }
 
@@ -59,7 +59,7 @@ fn fails_over_instead_of_reporting_a_server_local_error() {
         world.set_behavior(u8::try_from(first.0).unwrap(), Behavior::Fails(error.clone()));
         let ticket = world.write(1, 5000);
         world.deliver_and_run_for(500);
-        assert!(world.is_done(ticket), "{error}: {:?}", world.results);
+        assert!(world.succeeded(ticket), "{error}: {:?}", world.results);
         assert_ne!(world.current_server(), Some(first), "{error}");
     }
 }
@@ -90,13 +90,13 @@ fn brief_quorum_loss_is_not_reported() {
     assert_eq!(world.results.get(&ticket), None);
     world.set_behavior(1, Behavior::Healthy);
     world.run_for(1500);
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
 
     // A lasting loss is reported, and immediately for later requests.
     world.set_behavior(1, Behavior::Fails(error.clone()));
-    for waits in [9500, 500, 500] {
+    for wait_ms in [9500, 500, 500] {
         let ticket = world.write(2, 60_000);
-        world.deliver_and_run_for(waits);
+        world.deliver_and_run_for(wait_ms);
         assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Shard(error.clone()))));
     }
 }
@@ -133,7 +133,7 @@ fn total_outage_fails_only_requests_whose_deadline_passes() {
     assert!(!world.results.contains_key(&sent) && !world.results.contains_key(&long));
     world.heal();
     world.run_for(3000);
-    assert!(world.is_done(sent) && world.is_done(long), "{:?}", world.results);
+    assert!(world.succeeded(sent) && world.succeeded(long), "{:?}", world.results);
     assert_eq!(world.keys.get(&3), None);
     assert!([2, 4].iter().all(|key| world.keys[key] == 1), "{:?}", world.keys);
 }
@@ -159,8 +159,8 @@ fn expired_session_is_replaced_without_resending_in_doubt_writes() {
     world.sessions.clear();
     world.write_ok(2);
     // This write is applied, and its session expires before the retry.
-    let using = world.server();
-    world.set_behavior(using, Behavior::AppliesAndDisconnects);
+    let server = world.server();
+    world.set_behavior(server, Behavior::AppliesAndDisconnects);
     let third = world.write(3, 5000);
     world.deliver_to_server();
     world.sessions.clear();
@@ -174,16 +174,16 @@ fn expired_session_is_replaced_without_resending_in_doubt_writes() {
 fn session_read_sees_own_writes_after_failover() {
     let mut world = World::of(3);
     let ticket = world.write_ok(1);
-    let wrote = world.response(ticket).position.index;
+    let written = world.response(ticket).position.index;
     // The current server crashes while the other copies lag.
     let first = world.server();
     world.crash(first);
     let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "no copy has applied the write yet");
-    world.set_applied(wrote.0);
+    world.set_applied(written.0);
     world.run_for(2000);
-    assert!(world.response(read).position.index >= wrote);
+    assert!(world.response(read).position.index >= written);
     // A local read accepts a stale copy.
     let last = world.servers.values_mut().filter(|s| s.up);
     last.for_each(|server| server.applied = 0);
@@ -197,8 +197,8 @@ fn explicit_and_default_main_shard_share_a_read_position() {
     for names in [[Some("main"), None], [None, Some("main")]] {
         let mut world = World::of(1);
         let kinds = [RequestKind::Write, RequestKind::Read(ReadConsistency::Session)];
-        let [wrote, read] = [(kinds[0], names[0]), (kinds[1], names[1])].map(|(kind, shard)| {
-            let ticket = world.request_as(Request {
+        let [written, read] = [(kinds[0], names[0]), (kinds[1], names[1])].map(|(kind, shard)| {
+            let ticket = world.submit_request(Request {
                 database: "demo".to_owned(),
                 shard: shard.map(str::to_owned),
                 transaction: Transaction::default(),
@@ -208,7 +208,7 @@ fn explicit_and_default_main_shard_share_a_read_position() {
             world.run_until_idle();
             ticket
         });
-        assert!(world.is_done(wrote), "{:?}", world.results);
+        assert!(world.succeeded(written), "{:?}", world.results);
         let is_answered = world.results.contains_key(&read);
         assert!(!is_answered, "{names:?}: the copy has not applied the write");
     }
@@ -219,10 +219,10 @@ fn token_read_waits_for_both_the_token_and_own_position() {
     let mut world = World::of(1);
     let ticket = world.write_ok(1);
     let ClientResponse { position, shard, .. } = *world.response(ticket);
-    let of = shard.expect("the response names its shard");
+    let shard_id = shard.expect("the response names its shard");
     let token = |index: u64| ConsistencyToken {
-        database: of.database,
-        log: of.log,
+        database: shard_id.database,
+        log: shard_id.log,
         at: Position { index: Index(index), ..position },
     };
     // The token is ahead of this client, so the read waits for the token's position.
@@ -245,36 +245,36 @@ fn valid_token_works_when_own_position_is_from_a_discarded_history() {
     let mut world = World::of(1);
     let ticket = world.write_ok(1);
     let ClientResponse { position, shard, .. } = *world.response(ticket);
-    let of = shard.expect("the response names its shard");
+    let shard_id = shard.expect("the response names its shard");
     let before = Position { index: Index(position.index.0 - 1), ..position };
-    let given = ConsistencyToken { database: of.database, log: of.log, at: before };
-    let read = world.request(RequestKind::Read(ReadConsistency::Since(given)), 0, 5000);
-    let Some((over, ToServer::Sql { id, kind, .. })) = world.to_servers.pop_front() else {
+    let token = ConsistencyToken { database: shard_id.database, log: shard_id.log, at: before };
+    let read = world.request(RequestKind::Read(ReadConsistency::Since(token)), 0, 5000);
+    let Some((conn, ToServer::Sql { id, kind, .. })) = world.to_servers.pop_front() else {
         panic!("the read was not sent")
     };
-    assert_eq!(kind, SqlKind::Read(Consistency::Since(ConsistencyToken { at: position, ..given })));
+    assert_eq!(kind, SqlKind::Read(Consistency::Since(ConsistencyToken { at: position, ..token })));
     let reply = Reply::Failed(ShardError::TokenOfAnotherHistory { at: position });
-    world.to_client.push_back((over, ToClient::Reply { id, reply, shard: Some(of) }));
+    world.to_client.push_back((conn, ToClient::Reply { id, reply, shard: Some(shard_id) }));
     world.set_applied(before.index.0);
     world.run_until_idle();
-    assert!(world.is_done(read), "{:?}", world.results);
+    assert!(world.succeeded(read), "{:?}", world.results);
 }
 
 #[test]
 fn request_beyond_the_limit_is_rejected() {
-    let mut world = World::with(1, |config| config.requests_max = 3);
-    let all: Vec<TicketId> = (0..4).map(|key| world.write(key, 1000)).collect();
-    assert_eq!(world.results[&all[3]], Err(ClientError::Busy));
+    let mut world = World::with_config(1, |config| config.requests_max = 3);
+    let tickets: Vec<TicketId> = (0..4).map(|key| world.write(key, 1000)).collect();
+    assert_eq!(world.results[&tickets[3]], Err(ClientError::Busy));
     world.run_until_idle();
-    assert!(all[..3].iter().all(|ticket| world.is_done(*ticket)));
+    assert!(tickets[..3].iter().all(|ticket| world.succeeded(*ticket)));
 }
 
 #[test]
 fn writes_beyond_the_session_window_are_queued() {
     let mut world = World::of(1);
-    let all: Vec<TicketId> = (0..1000).map(|key| world.write(key, 5000)).collect();
+    let tickets: Vec<TicketId> = (0..1000).map(|key| world.write(key, 5000)).collect();
     world.run_until_idle();
-    assert!(all.iter().all(|ticket| world.is_done(*ticket)));
+    assert!(tickets.iter().all(|ticket| world.succeeded(*ticket)));
     assert!(world.keys.values().all(|times| *times == 1));
     assert_eq!(world.sessions.len(), 1);
 }
@@ -284,7 +284,7 @@ fn cancelled_request_gets_no_result_and_blocks_nothing() {
     let mut world = World::of(3);
     world.write_ok(0);
     let first = world.write(1, 1000);
-    world.forget(first);
+    world.cancel(first);
     world.run_until_idle();
     for key in 2..600 {
         world.write(key, 1000);
@@ -293,26 +293,26 @@ fn cancelled_request_gets_no_result_and_blocks_nothing() {
     assert!(!world.results.contains_key(&first));
     assert_eq!(world.results.len(), 599);
     // The cancelled write is acknowledged too, so sequence numbers keep advancing.
-    let last = world.ran.keys().last().expect("some writes ran").1;
+    let last = world.executed.keys().last().expect("some writes ran").1;
     assert!(last >= 598);
 }
 
 #[test]
 fn one_live_seed_is_enough_to_find_all_servers() {
-    let mut world = World::with(3, |config| config.seeds = (1..=3).map(address).collect());
+    let mut world = World::with_config(3, |config| config.seeds = (1..=3).map(address).collect());
     world.crash(1);
     world.crash(2);
     let ticket = world.write(1, 5000);
     world.run_for(2000);
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
     assert_eq!(world.current_server(), Some(NodeId(3)));
     // The only seed crashes, so the other servers are known only from the layout.
-    let mut world = World::with(3, |config| config.seeds = vec![address(2)]);
+    let mut world = World::with_config(3, |config| config.seeds = vec![address(2)]);
     world.run_until_idle();
     world.crash(2);
     let ticket = world.write(1, 5000);
     world.run_for(2000);
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
 }
 
 /// Lets the client connect, performs `writes` writes, and returns the requests that each server
@@ -329,11 +329,11 @@ fn requests_per_server(world: &mut World, writes: i64) -> Vec<u64> {
 
 #[test]
 fn local_data_center_is_preferred_with_fallback() {
-    let near = |config: &mut ClientConfig| {
+    let prefer_local = |config: &mut ClientConfig| {
         config.data_center = Some("even".to_owned());
         config.strategy = Strategy::RoundRobinRequest;
     };
-    let mut world = World::with(4, near);
+    let mut world = World::with_config(4, prefer_local);
     let requests = requests_per_server(&mut world, 100);
     assert_eq!((requests[0], requests[2]), (0, 0), "{requests:?}");
     assert!(requests[1] >= 50 && requests[3] >= 50, "{requests:?}");
@@ -341,12 +341,12 @@ fn local_data_center_is_preferred_with_fallback() {
     world.crash(4);
     let ticket = world.write(1000, 5000);
     world.run_for(3000);
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
 }
 
 #[test]
 fn degraded_server_rejoins_the_rotation() {
-    let mut world = World::with(2, |config| {
+    let mut world = World::with_config(2, |config| {
         config.data_center = Some("odd".to_owned());
         config.strategy = Strategy::RoundRobinRequest;
     });
@@ -354,7 +354,7 @@ fn degraded_server_rejoins_the_rotation() {
     world.set_behavior(1, Behavior::Fails(ShardError::NotOwner { owner: None }));
     let first = world.write(0, 5000);
     world.run_for(900);
-    assert!(world.is_done(first), "the remote server must serve the write: {:?}", world.results);
+    assert!(world.succeeded(first), "the remote server must serve the write: {:?}", world.results);
     // While the server is degraded, it gets only occasional probes.
     world.servers.values_mut().for_each(|server| server.requests = 0);
     for key in 1..=100 {
@@ -377,7 +377,7 @@ fn degraded_server_rejoins_the_rotation() {
 fn each_strategy_distributes_requests_as_documented() {
     // `RoundRobinRequest` spreads requests evenly. The other strategies use one server.
     let counts = |strategy| {
-        let mut world = World::with(3, |config| config.strategy = strategy);
+        let mut world = World::with_config(3, |config| config.strategy = strategy);
         let mut counts = requests_per_server(&mut world, 300);
         counts.sort_unstable();
         counts
@@ -392,27 +392,27 @@ fn each_strategy_distributes_requests_as_documented() {
 
 #[test]
 fn round_robin_connect_rotates_servers() {
-    let mut world = World::with(3, |config| config.strategy = Strategy::RoundRobinConnect);
+    let mut world = World::with_config(3, |config| config.strategy = Strategy::RoundRobinConnect);
     world.run_until_idle();
     for _ in 0..8 {
-        let using = world.server();
-        world.crash(using);
-        world.start(using);
+        let server = world.server();
+        world.crash(server);
+        world.start(server);
         world.run_for(3000);
     }
     let mut last = world.dialed[world.dialed.len() - 6..].to_vec();
-    let turns = last.clone();
+    let order = last.clone();
     last.sort_unstable();
     last.dedup();
-    assert_eq!(last.len(), 3, "{turns:?}");
-    assert!(turns.windows(2).all(|pair| pair[0] != pair[1]), "{turns:?}");
+    assert_eq!(last.len(), 3, "{order:?}");
+    assert!(order.windows(2).all(|pair| pair[0] != pair[1]), "{order:?}");
 }
 
 #[test]
 fn rejection_by_all_servers_fails_requests_and_pauses_dialing() {
     reaches!(RefusedByAll);
     let reason = "the token is wrong".to_owned();
-    let mut world = World::with(3, |_| {});
+    let mut world = World::with_config(3, |_| {});
     world.refuse_all(Some((&reason, true)));
     let ticket = world.write(1, 5000);
     world.to_client.clear();
@@ -432,27 +432,27 @@ fn recreated_database_does_not_confuse_equal_session_ids() {
     world.write_ok(1);
     // While the server is frozen, the database is dropped and recreated, so log indexes restart.
     world.set_behavior(1, Behavior::Frozen);
-    let left: Vec<TicketId> = (2..=5).map(|key| world.write(key, 60_000)).collect();
+    let earlier: Vec<TicketId> = (2..=5).map(|key| world.write(key, 60_000)).collect();
     world.run_for(10);
     world.log = LogId(8);
-    (world.index, world.sessions, world.ran) = (0, Default::default(), Default::default());
+    (world.index, world.sessions, world.executed) = (0, Default::default(), Default::default());
     world.set_behavior(1, Behavior::Healthy);
     let later: Vec<TicketId> = (6..=9).map(|key| world.write(key, 60_000)).collect();
     world.run_for(70_000);
     // Writes sent to the old database may have been applied there.
-    for ticket in left {
+    for ticket in earlier {
         let result = &world.results[&ticket];
         assert!(matches!(result, Err(ClientError::OutcomeUnknown { .. })), "{result:?}");
     }
     for (key, ticket) in (6..).zip(later) {
-        assert!(world.is_done(ticket), "{:?}", world.results[&ticket]);
+        assert!(world.succeeded(ticket), "{:?}", world.results[&ticket]);
         assert_eq!(world.keys.get(&key), Some(&1), "each write must be applied exactly once");
     }
 }
 
 /// Server 3 is down, and the others have been failing the returned write for five seconds.
 fn with_degraded_servers() -> (World, TicketId) {
-    let mut world = World::with(3, |_| {});
+    let mut world = World::with_config(3, |_| {});
     world.crash(3);
     let error = ShardError::Unavailable("in no cluster".to_owned());
     (1..=2).for_each(|server| world.set_behavior(server, Behavior::Fails(error.clone())));
@@ -466,7 +466,7 @@ fn degraded_servers_do_not_hide_a_restarted_one() {
     let (mut world, ticket) = with_degraded_servers();
     world.start(3);
     world.run_for(10_000);
-    assert!(world.is_done(ticket), "{:?} {:?}", world.results, world.dialed);
+    assert!(world.succeeded(ticket), "{:?} {:?}", world.results, world.dialed);
 }
 
 #[test]
@@ -476,7 +476,7 @@ fn degraded_servers_do_not_hide_a_slow_one() {
     world.start(3);
     world.slow(3, 400);
     world.run_for(10_000);
-    assert!(world.is_done(ticket), "{:?} {:?}", world.results, world.dialed);
+    assert!(world.succeeded(ticket), "{:?} {:?}", world.results, world.dialed);
     assert_eq!(world.conns.len(), 1, "the other connections must be closed");
 }
 
@@ -492,7 +492,7 @@ fn every_degraded_server_is_retried() {
         world.set_behavior(server, Behavior::Healthy);
         let ticket = world.write(i64::from(server) + 1, 10_000);
         world.run_for(10_000);
-        assert!(world.is_done(ticket), "{server}: {:?}", world.results);
+        assert!(world.succeeded(ticket), "{server}: {:?}", world.results);
         world.set_behavior(server, unavailable());
         let ticket = world.write(i64::from(server) + 10, 2_000);
         world.run_for(3_000);
@@ -515,7 +515,7 @@ fn brief_rejection_by_all_servers_is_not_final() {
     assert!(!world.results.contains_key(&ticket), "{:?}", world.results);
     world.refuse(2, None);
     world.run_for(5000);
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
     // The other servers keep rejecting the client, which does not affect it.
     world.write_ok(3);
     // If all servers keep rejecting it, the rejection is final.
@@ -529,7 +529,7 @@ fn brief_rejection_by_all_servers_is_not_final() {
 
 #[test]
 fn redialing_backs_off() {
-    let mut world = World::with(1, |_| {});
+    let mut world = World::with_config(1, |_| {});
     world.crash(1);
     world.run_for(60_000);
     let dialed = world.dialed.len();
@@ -538,7 +538,7 @@ fn redialing_backs_off() {
 
 #[test]
 fn layout_change_is_reported_and_new_servers_are_used() {
-    let mut world = World::with(3, |config| config.seeds = vec![address(1)]);
+    let mut world = World::with_config(3, |config| config.seeds = vec![address(1)]);
     let mut first = world.layout.clone();
     first.servers.truncate(1);
     for (_, message) in &mut world.to_client {
@@ -563,15 +563,15 @@ fn layout_change_is_reported_and_new_servers_are_used() {
 fn rate_limiting_does_not_mask_a_permanent_rejection() {
     let mut world = World::of(3);
     world.write_ok(1);
-    let gone = "the token is not there any more";
-    world.refuse_all(Some((gone, true)));
+    let reason = "the token is not there any more";
+    world.refuse_all(Some((reason, true)));
     world.close_all();
     world.run_until_idle();
     let ticket = world.write(2, 60_000);
     world.run_for(500);
     world.refuse_all(Some(("too many attempts", false)));
     world.run_for(10_000);
-    assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Refused(gone.to_owned()))));
+    assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Refused(reason.to_owned()))));
 }
 
 /// For example, all servers' clocks were briefly ahead, so that the token appeared expired.
@@ -597,23 +597,23 @@ fn rejected_client_retries_after_a_backoff() {
 /// The servers restarted with different addresses.
 #[test]
 fn updated_seeds_are_dialed() {
-    let [before, now] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let [before, after] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let mut time = Time::ZERO;
     let mut client = Client::new(ClientConfig::new(vec![before]), [7; 32], time);
     let mut dialled = BTreeSet::new();
-    for turn in 0..200 {
+    for round in 0..200 {
         while let Some(output) = client.poll_output() {
             if let Output::Dial(id, address) = output {
                 dialled.insert(address);
                 client.handle(time, Input::Closed(id));
             }
         }
-        if turn == 100 {
+        if round == 100 {
             assert_eq!(dialled, [before].into());
-            client.handle(time, Input::Seeds(vec![now]));
+            client.handle(time, Input::Seeds(vec![after]));
         }
         time = client.next_timeout().expect("a retry is scheduled");
         client.handle(time, Input::Timer);
     }
-    assert_eq!(dialled, [before, now].into());
+    assert_eq!(dialled, [before, after].into());
 }

@@ -11,18 +11,18 @@ use crate::shard::ShardError;
 
 fn explore(seed: u64, steps: u32) -> [bool; 3] {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut below = move |n: u64| rng.next_u64() % n;
+    let mut random = move |n: u64| rng.next_u64() % n;
     let strategies = [Strategy::Sticky, Strategy::RoundRobinConnect, Strategy::RoundRobinRequest];
-    let strategy = strategies[usize::try_from(below(3)).unwrap()];
-    let mut world = World::with(3, |config| config.strategy = strategy);
+    let strategy = strategies[usize::try_from(random(3)).unwrap()];
+    let mut world = World::with_config(3, |config| config.strategy = strategy);
     let (mut key, mut writes, mut reads) = (0, BTreeMap::new(), BTreeMap::new());
     let mut floor = 0;
     for _ in 0..steps {
-        let server = u8::try_from(below(3) + 1).unwrap();
-        match below(100) {
+        let server = u8::try_from(random(3) + 1).unwrap();
+        match random(100) {
             0..12 => {
                 key += 1;
-                let ms = [50, 1000, 20_000][usize::try_from(below(3)).unwrap()];
+                let ms = [50, 1000, 20_000][usize::try_from(random(3)).unwrap()];
                 let deadline = world.now + std::time::Duration::from_millis(ms);
                 writes.insert(world.write(key, ms), (key, deadline));
             }
@@ -32,14 +32,14 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
             }
             18..48 => _ = world.deliver_to_server(),
             48..78 => _ = world.deliver_to_client(),
-            78..84 => world.tick(below(40)),
-            84..86 => world.tick(below(2000)),
+            78..84 => world.tick(random(40)),
+            84..86 => world.tick(random(2000)),
             86 => world.crash(server),
             87..90 => world.start(server),
             90 => world.close_first(),
-            91 if below(4) == 0 => world.sessions.clear(),
+            91 if random(4) == 0 => world.sessions.clear(),
             92..94 => {
-                let behavior = match below(7) {
+                let behavior = match random(7) {
                     0 => Behavior::Frozen,
                     1 => Behavior::AppliesAndDisconnects,
                     2 => Behavior::AppliesWithUnknownOutcome,
@@ -54,13 +54,13 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
             _ => {
                 let index = world.index;
                 world.servers.values_mut().for_each(|server| {
-                    server.applied = server.applied.max(below(index + 1));
+                    server.applied = server.applied.max(random(index + 1));
                 });
             }
         }
-        for (ticket, answer) in &world.results {
+        for (ticket, result) in &world.results {
             if writes.contains_key(ticket)
-                && let Ok(ClientResponse { position, .. }) = answer
+                && let Ok(ClientResponse { position, .. }) = result
             {
                 floor = floor.max(position.index.0);
             }
@@ -73,8 +73,8 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
     for (ticket, (key, deadline)) in &writes {
         assert!(world.now >= *deadline);
         let times = world.keys.get(key).copied().unwrap_or_default();
-        let answer = world.results.get(ticket);
-        let consistent = match answer {
+        let result = world.results.get(ticket);
+        let consistent = match result {
             Some(Ok(_)) => {
                 done = true;
                 times == 1
@@ -92,7 +92,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
         };
         assert!(
             consistent,
-            "seed {seed}: key {key} was written {times} times, but the result was {answer:?}"
+            "seed {seed}: key {key} was written {times} times, but the result was {result:?}"
         );
     }
     for (ticket, floor) in reads {

@@ -21,7 +21,7 @@ fn hung_write_is_retried_elsewhere_and_applied_once() {
         let (mut world, first) = hanging(session);
         let tickets: Vec<TicketId> = (1..=3).map(|key| world.write(key, 60_000)).collect();
         world.deliver_and_run_for(within);
-        assert!(tickets.iter().all(|ticket| world.is_done(*ticket)), "{:?}", world.results);
+        assert!(tickets.iter().all(|ticket| world.succeeded(*ticket)), "{:?}", world.results);
         assert!(world.keys.values().all(|times| *times == 1), "{:?}", world.keys);
         assert_ne!(world.current_server(), Some(first));
     }
@@ -36,7 +36,7 @@ fn lost_session_request_is_retried() {
     assert!(matches!(world.results[&first], Err(ClientError::TimedOut { .. })));
     let later = world.write(2, 2000);
     world.run_until_idle();
-    assert!(world.is_done(later), "{:?}", world.results);
+    assert!(world.succeeded(later), "{:?}", world.results);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn short_timeouts_still_detect_a_hung_server() {
         }
         let last = world.write(100, 500);
         world.run_until_idle();
-        assert!(world.is_done(last), "{:?}", world.results);
+        assert!(world.succeeded(last), "{:?}", world.results);
         assert_ne!(world.current_server(), Some(first));
     }
 }
@@ -66,7 +66,7 @@ fn long_statement_does_not_cause_failover() {
         assert!(!world.results.contains_key(&ticket));
         world.to_servers.push_back(running);
         world.run_until_idle();
-        assert!(world.is_done(ticket), "{kind:?}: {:?}", world.results);
+        assert!(world.succeeded(ticket), "{kind:?}: {:?}", world.results);
     }
     assert_eq!(world.dialed.len(), 1);
 }
@@ -76,14 +76,14 @@ fn slow_large_message_does_not_cause_failover() {
     let mut world = World::of(3);
     world.write_ok(0);
     let ticket = world.write(1, 60_000);
-    let long = world.to_servers.pop_front().expect("the request was sent");
+    let large = world.to_servers.pop_front().expect("the request was sent");
     for _ in 0..80 {
         // Pings queue behind the large message.
         world.tick(500);
-        world.report_progress(long.0);
+        world.report_progress(large.0);
     }
-    world.to_servers.push_front(long);
+    world.to_servers.push_front(large);
     world.run_until_idle();
-    assert!(world.is_done(ticket), "{:?}", world.results);
+    assert!(world.succeeded(ticket), "{:?}", world.results);
     assert_eq!(world.dialed.len(), 1);
 }

@@ -113,7 +113,7 @@ fn unknown_database_from_a_lagging_server_is_retried() {
 
 #[test]
 fn state_of_removed_servers_and_databases_is_pruned() {
-    let mut world = World::with(1, |config| config.strategy = Strategy::RoundRobinRequest);
+    let mut world = World::with_config(1, |config| config.strategy = Strategy::RoundRobinRequest);
     world.run_until_idle();
     let id = *world.conns.keys().next().expect("the client is connected");
     for number in 2..120_u8 {
@@ -148,9 +148,9 @@ fn read_position_survives_a_layout_of_another_cluster() {
     let other = Layout { cluster, shards: Vec::new(), ..world.layout.clone() };
     // Seed 9745450: it must also survive a drop, because a partitioned server may still serve the
     // database.
-    let (version, own) = (ConfigVersion(9), world.layout.clone());
-    let dropped = Layout { version, shards: Vec::new(), ..own.clone() };
-    for layout in [other, own, dropped] {
+    let (version, original) = (ConfigVersion(9), world.layout.clone());
+    let dropped = Layout { version, shards: Vec::new(), ..original.clone() };
+    for layout in [other, original, dropped] {
         world.to_client.push_back((id, ToClient::Layout(layout)));
         world.run_until_idle();
         assert_eq!(world.client.usage().seen, 1);

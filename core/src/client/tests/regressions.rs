@@ -52,8 +52,8 @@ fn expired_requests_leave_the_queue_while_disconnected() {
     let long = world.write(0, 60_000);
     for key in 1..40 {
         world.write(key, 100);
-        let forgotten = world.write(key, 60_000);
-        world.forget(forgotten);
+        let cancelled = world.write(key, 60_000);
+        world.cancel(cancelled);
         world.run_for(150);
     }
     let usage = world.client.usage();
@@ -67,18 +67,18 @@ fn expired_requests_leave_the_queue_while_disconnected() {
 /// listed as offline or is in another data centre.
 #[test]
 fn dead_preferred_servers_do_not_hide_a_live_one() {
-    for far in [false, true] {
-        let mut world = World::with(9, |config| {
+    for remote in [false, true] {
+        let mut world = World::with_config(9, |config| {
             config.backoff_max = std::time::Duration::from_millis(50);
-            config.data_center = far.then(|| "odd".to_owned());
+            config.data_center = remote.then(|| "odd".to_owned());
             config.seeds.truncate(1);
         });
-        let last = if far { 8 } else { 9 };
-        world.layout.servers[last - 1].is_online = far;
+        let last = if remote { 8 } else { 9 };
+        world.layout.servers[last - 1].is_online = remote;
         world.write_ok(1);
         let last = u8::try_from(last).unwrap();
-        let gone = (1..=9).filter(|server| *server != last);
-        gone.for_each(|server| world.set_behavior(server, Behavior::Frozen));
+        let dead = (1..=9).filter(|server| *server != last);
+        dead.for_each(|server| world.set_behavior(server, Behavior::Frozen));
         let ticket = world.write(2, 60_000);
         world.run_for(30_000);
         let answer = world.results.get(&ticket);
@@ -97,9 +97,9 @@ fn failover_adopts_the_new_servers_cluster() {
     (1..=2).for_each(|server| world.set_behavior(server, unavailable()));
     world.write(1, 60_000);
     world.run_for(2000);
-    let used = world.current_server().expect("the client is connected");
-    let leads_there = |to: &std::net::SocketAddr| world.servers[to].node == used;
-    let (first, second): (Vec<_>, Vec<_>) = world.conns.iter().partition(|(_, to)| leads_there(to));
+    let current = world.current_server().expect("the client is connected");
+    let is_current = |to: &std::net::SocketAddr| world.servers[to].node == current;
+    let (first, second): (Vec<_>, Vec<_>) = world.conns.iter().partition(|(_, to)| is_current(to));
     let (first, second) = (*first[0].0, *second[0].0);
     let layouts = [(second, other.clone()), (first, world.layout.clone())];
     world.to_client.extend(layouts.map(|(id, layout)| (id, ToClient::Layout(layout))));

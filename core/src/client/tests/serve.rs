@@ -11,7 +11,7 @@ fn sql(id: u64, kind: SqlKind) -> ToServer {
     ToServer::Sql { id, database, shard, transaction: Transaction::default(), kind, timeout_ms }
 }
 
-fn once() -> IdempotencyKey {
+fn idempotency_key() -> IdempotencyKey {
     let (cluster, session) = (ClusterId(1), SessionId::default());
     IdempotencyKey { cluster, log: LOG, session, sequence: 1, acknowledged: 0 }
 }
@@ -30,7 +30,7 @@ fn access_levels_are_enforced() {
     let cases = [
         (READ, Some(AccessLevel::Read)),
         (SqlKind::Write, Some(AccessLevel::Write)),
-        (SqlKind::IdempotentWrite(once()), Some(AccessLevel::Write)),
+        (SqlKind::IdempotentWrite(idempotency_key()), Some(AccessLevel::Write)),
         (SqlKind::OpenSession, Some(AccessLevel::Write)),
         (SqlKind::Compare, None),
         (restore, None),
@@ -38,16 +38,16 @@ fn access_levels_are_enforced() {
     for (kind, needed) in cases {
         for rights in [AccessLevel::Observe, AccessLevel::Read, AccessLevel::Write] {
             let mut service = Service::default();
-            let served = service.on_message(sql(1, kind), rights);
-            let may = needed.is_some_and(|needed| rights >= needed);
-            match served {
+            let action = service.on_message(sql(1, kind), rights);
+            let allowed = needed.is_some_and(|needed| rights >= needed);
+            match action {
                 Ok(ServiceAction::Execute(1, request)) => {
-                    assert!(may, "{kind:?} {rights:?}");
+                    assert!(allowed, "{kind:?} {rights:?}");
                     assert_eq!(request.timeout, TIMEOUT_MAX, "the timeout must be capped");
                     assert_eq!(service.in_flight_count(), 1);
                 }
                 Ok(ServiceAction::Send(ToClient::Denied { id: 1, .. })) => {
-                    assert!(!may, "{kind:?} {rights:?}");
+                    assert!(!allowed, "{kind:?} {rights:?}");
                     assert_eq!(service.in_flight_count(), 0);
                 }
                 other => panic!("{kind:?} {rights:?}: {other:?}"),

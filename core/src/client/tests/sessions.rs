@@ -5,14 +5,14 @@ use super::world::*;
 use crate::ids::{ConfigVersion, NodeId};
 use crate::shard::ShardError;
 
-fn unknown() -> ShardError {
+fn unknown_database() -> ShardError {
     ShardError::UnknownDatabase { name: "demo".to_owned() }
 }
 
 #[test]
 fn failed_write_does_not_delay_the_next_one() {
     let no_quorum = ShardError::NoQuorum { missing: vec![NodeId(2)], needed: 2, voters: 3 };
-    for error in [unknown(), no_quorum] {
+    for error in [unknown_database(), no_quorum] {
         let mut world = World::of(3);
         world.set_all(&Behavior::Fails(error.clone()));
         let refused = world.write(1, 1000);
@@ -32,7 +32,7 @@ fn failed_write_does_not_delay_the_next_one() {
 fn unknown_databases_leave_no_session_state() {
     for refused in [true, false] {
         let mut world = World::of(1);
-        world.set_behavior(1, Behavior::Fails(unknown()));
+        world.set_behavior(1, Behavior::Fails(unknown_database()));
         world.read_only = !refused;
         for key in 0..10_000 {
             let ticket =
@@ -47,7 +47,7 @@ fn unknown_databases_leave_no_session_state() {
 #[test]
 fn abandoned_sessions_are_bounded() {
     for behavior in [Behavior::Hangs, Behavior::Fails(ShardError::Busy)] {
-        let mut world = World::with(1, |config| config.requests_max = 50);
+        let mut world = World::with_config(1, |config| config.requests_max = 50);
         world.run_until_idle();
         world.set_behavior(1, behavior.clone());
         for key in 0..2000 {
@@ -90,7 +90,7 @@ fn session_of_a_removed_shard_is_dropped_once_drained() {
 }
 
 /// A world with an open session that has no free sequence numbers.
-fn full(ms: u64) -> World {
+fn with_full_window(ms: u64) -> World {
     let mut world = World::of(1);
     world.write_ok(0);
     (1..=256).for_each(|key| _ = world.write(key, ms));
@@ -99,7 +99,7 @@ fn full(ms: u64) -> World {
 
 #[test]
 fn oldest_response_frees_the_whole_session_window() {
-    let mut world = full(5000);
+    let mut world = with_full_window(5000);
     (257..=600).for_each(|key| _ = world.write(key, 5000));
     assert_eq!(world.to_servers.len(), 256);
     while world.deliver_to_server() {}
@@ -113,7 +113,7 @@ fn oldest_response_frees_the_whole_session_window() {
 
 #[test]
 fn write_queued_behind_expired_writes_is_still_sent() {
-    let mut world = full(1000);
+    let mut world = with_full_window(1000);
     (257..=512).for_each(|key| _ = world.write(key, 1500));
     let last = world.write(513, 60_000);
     world.crash(1);

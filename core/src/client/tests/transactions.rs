@@ -12,8 +12,8 @@ use crate::shard::{ShardError, SqlKind, TransactionId};
 fn begin(world: &mut World) -> TransactionId {
     let ticket = world.request(RequestKind::Begin, 0, 2000);
     world.run_until_idle();
-    let Ok(done) = &world.results[&ticket] else { panic!("{:?}", world.results) };
-    done.transaction.expect("the transaction is open")
+    let Ok(response) = &world.results[&ticket] else { panic!("{:?}", world.results) };
+    response.transaction.expect("the transaction is open")
 }
 
 fn is_lost(answer: Option<&ClientResult>) -> bool {
@@ -23,14 +23,14 @@ fn is_lost(answer: Option<&ClientResult>) -> bool {
 #[test]
 fn transaction_commits_after_its_steps() {
     let mut world = World::of(3);
-    let of = begin(&mut world);
+    let txn = begin(&mut world);
     for key in [1, 2] {
-        let step = world.request(RequestKind::Step(of), key, 1000);
+        let step = world.request(RequestKind::Step(txn), key, 1000);
         world.run_until_idle();
         assert_eq!(world.results[&step].as_ref().expect("the step succeeded").rows[0].affected, 1);
     }
     assert!(world.keys.is_empty(), "nothing is committed yet");
-    let finish = world.request(RequestKind::Finish(of), 0, 1000);
+    let finish = world.request(RequestKind::Finish(txn), 0, 1000);
     world.run_until_idle();
     let at = world.results[&finish].as_ref().expect("the commit succeeded").position;
     assert_eq!((at.index.0, world.keys.len()), (world.index, 2));
@@ -51,10 +51,10 @@ fn session_is_opened_before_begin() {
 #[test]
 fn session_near_expiry_is_replaced_before_begin() {
     let mut world = World::of(3);
-    for quiet in [599_000, 1000] {
-        let of = begin(&mut world);
-        world.request_ok(RequestKind::Finish(of), 0);
-        world.run_for(quiet);
+    for idle_ms in [599_000, 1000] {
+        let txn = begin(&mut world);
+        world.request_ok(RequestKind::Finish(txn), 0);
+        world.run_for(idle_ms);
     }
     assert_eq!(world.sessions.len(), 2, "a new session after ten idle minutes");
     begin(&mut world);
@@ -64,11 +64,11 @@ fn session_near_expiry_is_replaced_before_begin() {
 #[test]
 fn commit_proceeds_when_the_session_window_is_full() {
     let mut world = World::of(3);
-    let of = begin(&mut world);
+    let txn = begin(&mut world);
     let writes = (1..=300).map(|key| world.write(key, 10_000)).collect::<Vec<_>>();
     // The owner blocks these writes while the transaction is open.
     let waiting = std::mem::take(&mut world.to_servers);
-    let finish = world.request(RequestKind::Finish(of), 0, 2000);
+    let finish = world.request(RequestKind::Finish(txn), 0, 2000);
     world.run_until_idle();
     assert!(world.results[&finish].is_ok(), "{:?}", world.results.get(&finish));
     world.to_servers.extend(waiting);
@@ -79,13 +79,13 @@ fn commit_proceeds_when_the_session_window_is_full() {
 #[test]
 fn failed_statement_leaves_the_transaction_open() {
     let mut world = World::of(3);
-    let of = begin(&mut world);
-    let bad = world.request(RequestKind::Step(of), -1, 1000);
-    let good = world.request(RequestKind::Step(of), 1, 1000);
+    let txn = begin(&mut world);
+    let bad = world.request(RequestKind::Step(txn), -1, 1000);
+    let good = world.request(RequestKind::Step(txn), 1, 1000);
     world.run_until_idle();
     assert!(matches!(&world.results[&bad], Err(ClientError::Shard(ShardError::Sql(_)))));
     assert!(world.results[&good].is_ok());
-    let rollback = world.request(RequestKind::Abandon(of), 0, 1000);
+    let rollback = world.request(RequestKind::Abandon(txn), 0, 1000);
     world.run_until_idle();
     assert!(world.results[&rollback].is_ok() && world.open.is_none() && world.keys.is_empty());
 }
@@ -95,10 +95,10 @@ fn lost_step_response_rolls_back_the_transaction() {
     reaches!(TransactionLost);
     for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
-        let of = begin(&mut world);
+        let txn = begin(&mut world);
         let first = world.server();
         world.set_behavior(first, behavior.clone());
-        let step = world.request(RequestKind::Step(of), 1, 2000);
+        let step = world.request(RequestKind::Step(txn), 1, 2000);
         world.deliver_and_run_for(100);
         assert!(is_lost(world.results.get(&step)), "{behavior:?}: {:?}", world.results);
         world.set_behavior(first, Behavior::Healthy);
@@ -113,9 +113,9 @@ fn lost_step_response_rolls_back_the_transaction() {
 #[test]
 fn reads_and_steps_drain_on_the_old_server_after_failover() {
     let mut world = World::of(3);
-    let of = begin(&mut world);
+    let txn = begin(&mut world);
     let first = world.server();
-    let step = world.request(RequestKind::Step(of), 1, 10_000);
+    let step = world.request(RequestKind::Step(txn), 1, 10_000);
     let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 10_000);
     while world.deliver_to_server() {}
     let answers = std::mem::take(&mut world.to_client);
@@ -134,12 +134,12 @@ fn reads_and_steps_drain_on_the_old_server_after_failover() {
 #[test]
 fn step_timeout_loses_the_transaction() {
     let mut world =
-        World::with(3, |config| config.idle_timeout = std::time::Duration::from_secs(60));
+        World::with_config(3, |config| config.idle_timeout = std::time::Duration::from_secs(60));
     world.run_until_idle();
-    let of = begin(&mut world);
+    let txn = begin(&mut world);
     let first = world.server();
     world.set_behavior(first, Behavior::Frozen);
-    let step = world.request(RequestKind::Step(of), 1, 300);
+    let step = world.request(RequestKind::Step(txn), 1, 300);
     world.deliver_and_run_for(301);
     assert!(is_lost(world.results.get(&step)), "{:?}", world.results);
 }
@@ -167,28 +167,28 @@ fn unanswered_begin_is_retried_elsewhere() {
     let mut world = World::of(3);
     let first = begin(&mut world);
     world.request_ok(RequestKind::Finish(first), 0);
-    let hangs = world.server();
+    let hung = world.server();
     let ticket = world.request(RequestKind::Begin, 0, 30_000);
     let lost = world.to_servers.pop_front().expect("the request was sent");
     assert!(matches!(lost.1, ToServer::Sql { kind: SqlKind::Begin, .. }));
     world.run_for(20_000);
     assert!(world.results.get(&ticket).is_some_and(Result::is_ok), "{:?}", world.results);
-    assert_ne!(world.server(), hangs);
+    assert_ne!(world.server(), hung);
 }
 
 #[test]
 fn step_that_did_not_run_is_retried() {
     for error in [ShardError::Busy, ShardError::NotOwner { owner: None }, ShardError::TimedOut] {
         let mut world = World::of(3);
-        let of = begin(&mut world);
+        let txn = begin(&mut world);
         let first = world.server();
         world.set_behavior(first, Behavior::Fails(error.clone()));
-        let step = world.request(RequestKind::Step(of), 1, 5000);
+        let step = world.request(RequestKind::Step(txn), 1, 5000);
         world.run_until_idle();
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(1000);
         assert!(matches!(world.results.get(&step), Some(Ok(_))), "{error}: {:?}", world.results);
-        assert_eq!(world.open, Some((of, vec![1])), "{error}: the step must run once");
+        assert_eq!(world.open, Some((txn, vec![1])), "{error}: the step must run once");
     }
 }
 
@@ -197,11 +197,11 @@ fn commit_with_lost_response_is_retried_and_applied_once() {
     reaches!(OutcomeInDoubt);
     for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
-        let of = begin(&mut world);
-        world.request_ok(RequestKind::Step(of), 7);
+        let txn = begin(&mut world);
+        world.request_ok(RequestKind::Step(txn), 7);
         let first = world.server();
         world.set_behavior(first, behavior.clone());
-        let finish = world.request(RequestKind::Finish(of), 0, 5000);
+        let finish = world.request(RequestKind::Finish(txn), 0, 5000);
         world.run_until_idle();
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(1000);
@@ -217,9 +217,9 @@ fn commit_with_lost_response_is_retried_and_applied_once() {
 #[test]
 fn commit_of_a_lost_transaction_fails_immediately() {
     let mut world = World::of(3);
-    let of = begin(&mut world);
+    let txn = begin(&mut world);
     world.open = None;
-    let finish = world.request(RequestKind::Finish(of), 0, 5000);
+    let finish = world.request(RequestKind::Finish(txn), 0, 5000);
     world.run_until_idle();
     assert!(is_lost(world.results.get(&finish)), "{:?}", world.results);
 }
@@ -228,9 +228,9 @@ fn commit_of_a_lost_transaction_fails_immediately() {
 fn commit_with_an_expired_session_fails_immediately() {
     reaches!(SessionReplaced);
     let mut world = World::of(3);
-    let of = begin(&mut world);
+    let txn = begin(&mut world);
     world.sessions.clear();
-    let finish = world.request(RequestKind::Finish(of), 0, 5000);
+    let finish = world.request(RequestKind::Finish(txn), 0, 5000);
     world.run_until_idle();
     assert!(is_lost(world.results.get(&finish)), "{:?}", world.results);
     assert_eq!((world.open.clone(), world.keys.len()), (None, 0));
@@ -245,7 +245,7 @@ fn cancelled_begin_is_rolled_back() {
     let ticket = world.request(RequestKind::Begin, 0, 2000);
     world.deliver_to_server();
     assert!(world.open.is_some(), "the response is in flight");
-    world.forget(ticket);
+    world.cancel(ticket);
     world.run_until_idle();
     assert_eq!((world.open.clone(), world.client.usage().in_flight), (None, 0));
 }
@@ -260,13 +260,13 @@ enum Stage {
     Finished(u32, u32),
 }
 
-fn next(stage: Stage, first_key: i64, answer: &ClientResult) -> Stage {
+fn next_stage(stage: Stage, first_key: i64, answer: &ClientResult) -> Stage {
     match (stage, answer) {
-        (Stage::Begin, Ok(done)) => {
-            Stage::Step(done.transaction.expect("the transaction is open"), first_key)
+        (Stage::Begin, Ok(response)) => {
+            Stage::Step(response.transaction.expect("the transaction is open"), first_key)
         }
-        (Stage::Step(of, key), Ok(_)) if key == first_key => Stage::Step(of, key + 1),
-        (Stage::Step(of, _), Ok(_)) => Stage::Finish(of),
+        (Stage::Step(txn, key), Ok(_)) if key == first_key => Stage::Step(txn, key + 1),
+        (Stage::Step(txn, _), Ok(_)) => Stage::Finish(txn),
         (Stage::Finish(_), Ok(_)) => Stage::Finished(1, 1),
         (Stage::Finish(_), Err(ClientError::OutcomeUnknown { .. })) => Stage::Finished(0, 1),
         (_, Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => Stage::Finished(0, 0),
@@ -276,27 +276,27 @@ fn next(stage: Stage, first_key: i64, answer: &ClientResult) -> Stage {
 
 fn explore(seed: u64) -> [bool; 3] {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut below = move |n: u64| rng.next_u64() % n;
-    let mut world = World::with(3, |config| {
+    let mut random = move |n: u64| rng.next_u64() % n;
+    let mut world = World::with_config(3, |config| {
         config.strategy = [Strategy::Sticky, Strategy::RoundRobinRequest][(seed % 2) as usize];
     });
     // Each transaction's first key, its stage and its pending request.
-    let mut all: Vec<(i64, Stage, TicketId)> = Vec::new();
+    let mut txns: Vec<(i64, Stage, TicketId)> = Vec::new();
     for step in 0..600u64 {
-        let server = u8::try_from(below(3) + 1).unwrap();
-        match below(100) {
+        let server = u8::try_from(random(3) + 1).unwrap();
+        match random(100) {
             0..5 if step < 500 => {
                 let key = i64::try_from(step).unwrap() * 2 + 1;
-                all.push((key, Stage::Begin, world.request(RequestKind::Begin, 0, 3000)));
+                txns.push((key, Stage::Begin, world.request(RequestKind::Begin, 0, 3000)));
             }
             5..40 => _ = world.deliver_to_server(),
             40..76 => _ = world.deliver_to_client(),
-            76..84 => world.tick(below(30)),
-            84 => world.tick(below(2500)),
+            76..84 => world.tick(random(30)),
+            84 => world.tick(random(2500)),
             85 => world.crash(server),
             86..90 => world.start(server),
             90 => world.close_first(),
-            91 if below(3) == 0 => world.sessions.clear(),
+            91 if random(3) == 0 => world.sessions.clear(),
             // The owner times out the open transaction.
             92 => world.open = None,
             93 => {
@@ -307,48 +307,46 @@ fn explore(seed: u64) -> [bool; 3] {
                     Behavior::Fails(ShardError::NotOwner { owner: None }),
                     Behavior::Fails(ShardError::TimedOut),
                 ];
-                world.set_behavior(server, behaviors[usize::try_from(below(5)).unwrap()].clone());
+                world.set_behavior(server, behaviors[usize::try_from(random(5)).unwrap()].clone());
             }
             94..99 => world.set_behavior(server, Behavior::Healthy),
             _ => {}
         }
-        advance_all(&mut world, &mut all);
+        advance_all(&mut world, &mut txns);
     }
     world.heal();
     for _ in 0..40 {
         world.run_for(1000);
-        world.open.take_if(|_| below(4) == 0);
-        advance_all(&mut world, &mut all);
+        world.open.take_if(|_| random(4) == 0);
+        advance_all(&mut world, &mut txns);
     }
     let mut reached = [false; 3];
-    for (key, stage, _) in all {
-        let Stage::Finished(least, most) = stage else {
-            panic!("seed {seed}: {key} is at {stage:?}")
-        };
+    for (key, stage, _) in txns {
+        let Stage::Finished(min, max) = stage else { panic!("seed {seed}: {key} is at {stage:?}") };
         let times = [key, key + 1].map(|key| world.keys.get(&key).copied().unwrap_or_default());
         assert_eq!(times[0], times[1], "seed {seed}: transaction {key} was applied partially");
         assert!(
-            (least..=most).contains(&times[0]),
+            (min..=max).contains(&times[0]),
             "seed {seed}: transaction {key} was applied {times:?} times, expected {stage:?}"
         );
-        reached[usize::try_from(least + most).unwrap()] = true;
+        reached[usize::try_from(min + max).unwrap()] = true;
     }
     reached
 }
 
 /// Sends the next request of each transaction whose previous one has completed.
-fn advance_all(world: &mut World, all: &mut [(i64, Stage, TicketId)]) {
-    for (key, stage, ticket) in all {
+fn advance_all(world: &mut World, txns: &mut [(i64, Stage, TicketId)]) {
+    for (key, stage, ticket) in txns {
         let Some(answer) =
             world.results.get(ticket).filter(|_| !matches!(stage, Stage::Finished(..)))
         else {
             continue;
         };
-        *stage = next(*stage, *key, answer);
+        *stage = next_stage(*stage, *key, answer);
         *ticket = match *stage {
             Stage::Begin | Stage::Finished(..) => continue,
-            Stage::Step(of, key) => world.request(RequestKind::Step(of), key, 1500),
-            Stage::Finish(of) => world.request(RequestKind::Finish(of), 0, 3000),
+            Stage::Step(txn, key) => world.request(RequestKind::Step(txn), key, 1500),
+            Stage::Finish(txn) => world.request(RequestKind::Finish(txn), 0, 3000),
         };
     }
 }

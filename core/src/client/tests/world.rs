@@ -55,7 +55,7 @@ pub(super) struct World {
     /// The open sessions.
     pub sessions: BTreeSet<SessionId>,
     /// The log index and key of each executed write, by session and sequence number.
-    pub ran: BTreeMap<(SessionId, u64), (u64, i64)>,
+    pub executed: BTreeMap<(SessionId, u64), (u64, i64)>,
     /// How often each key was inserted.
     pub keys: BTreeMap<i64, u32>,
     pub index: u64,
@@ -81,13 +81,13 @@ pub(super) fn address(number: u8) -> SocketAddr {
 }
 
 impl World {
-    pub(super) fn with(servers: u8, config: impl FnOnce(&mut ClientConfig)) -> Self {
+    pub(super) fn with_config(servers: u8, config: impl FnOnce(&mut ClientConfig)) -> Self {
         let mut client_config = ClientConfig::new((1..=servers).map(address).collect());
         config(&mut client_config);
         let layout = Layout {
             cluster: Some(ClusterId(1)),
             version: ConfigVersion(1),
-            servers: (1..=servers).map(listed).collect(),
+            servers: (1..=servers).map(layout_server).collect(),
             shards: vec![LayoutShard {
                 database: "demo".to_owned(),
                 id: DATABASE,
@@ -114,7 +114,7 @@ impl World {
             results: BTreeMap::new(),
             events: Vec::new(),
             sessions: BTreeSet::new(),
-            ran: BTreeMap::new(),
+            executed: BTreeMap::new(),
             keys: BTreeMap::new(),
             index: 0,
             open: None,
@@ -133,7 +133,7 @@ impl World {
     }
 
     pub(super) fn of(servers: u8) -> Self {
-        let mut world = Self::with(servers, |_| {});
+        let mut world = Self::with_config(servers, |_| {});
         world.run_until_idle();
         world
     }
@@ -179,8 +179,8 @@ impl World {
     }
 
     fn drop_connection(&mut self, id: ConnectionId) {
-        self.to_servers.retain(|(of, _)| *of != id);
-        self.to_client.retain(|(of, _)| *of != id);
+        self.to_servers.retain(|(conn, _)| *conn != id);
+        self.to_client.retain(|(conn, _)| *conn != id);
         self.conns.remove(&id);
     }
 
@@ -221,9 +221,9 @@ impl World {
 
     pub(super) fn crash(&mut self, server: u8) {
         self.servers.get_mut(&address(server)).expect("a server").up = false;
-        let gone: Vec<ConnectionId> =
+        let closed: Vec<ConnectionId> =
             self.conns.iter().filter(|(_, to)| **to == address(server)).map(|c| *c.0).collect();
-        gone.into_iter().for_each(|id| self.close(id));
+        closed.into_iter().for_each(|id| self.close(id));
     }
 
     pub(super) fn start(&mut self, server: u8) {
@@ -263,7 +263,7 @@ impl World {
         sql: Statement,
         ms: u64,
     ) -> TicketId {
-        self.request_as(Request {
+        self.submit_request(Request {
             database: name.to_owned(),
             shard: None,
             transaction: Transaction { statements: vec![sql] },
@@ -272,7 +272,7 @@ impl World {
         })
     }
 
-    pub(super) fn request_as(&mut self, request: Request) -> TicketId {
+    pub(super) fn submit_request(&mut self, request: Request) -> TicketId {
         self.tickets += 1;
         let ticket = TicketId(self.tickets);
         self.handle(Input::Request(ticket, request));
@@ -297,7 +297,7 @@ impl World {
         self.request_ok(RequestKind::Write, key)
     }
 
-    pub(super) fn is_done(&self, ticket: TicketId) -> bool {
+    pub(super) fn succeeded(&self, ticket: TicketId) -> bool {
         matches!(self.results.get(&ticket), Some(Ok(_)))
     }
 
@@ -308,7 +308,7 @@ impl World {
         response
     }
 
-    pub(super) fn forget(&mut self, ticket: TicketId) {
+    pub(super) fn cancel(&mut self, ticket: TicketId) {
         self.handle(Input::Cancel(ticket));
     }
 
@@ -324,7 +324,7 @@ impl World {
         if behavior == Behavior::Frozen {
             return true;
         }
-        let ToServer::Sql { id: number, transaction, kind, .. } = message else {
+        let ToServer::Sql { id: wire_id, transaction, kind, .. } = message else {
             if let ToServer::Ping(n) = message {
                 self.to_client.push_back((id, ToClient::Pong(n)));
             }
@@ -334,7 +334,7 @@ impl World {
         let writes = !matches!(kind, SqlKind::Read(_));
         if self.read_only && writes {
             let reason = "this statement requires the writer role".to_owned();
-            self.to_client.push_back((id, ToClient::Denied { id: number, reason }));
+            self.to_client.push_back((id, ToClient::Denied { id: wire_id, reason }));
             return true;
         }
         let key = match transaction.statements.first().and_then(|s| s.args.first()) {
@@ -362,10 +362,10 @@ impl World {
             }
             _ => self.run(to, kind, key),
         };
-        let of = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
+        let shard_id = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
         let no_shard = matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
-        let shard = (!no_shard).then_some(of);
-        self.to_client.push_back((id, ToClient::Reply { id: number, reply, shard }));
+        let shard = (!no_shard).then_some(shard_id);
+        self.to_client.push_back((id, ToClient::Reply { id: wire_id, reply, shard }));
         true
     }
 
@@ -378,7 +378,7 @@ impl World {
                 self.sessions.insert(session);
                 Reply::Session { session }
             }
-            SqlKind::IdempotentWrite(once) => self.apply_once(once, Some(vec![key])),
+            SqlKind::IdempotentWrite(dedup) => self.apply_once(dedup, Some(vec![key])),
             SqlKind::Begin if self.open.is_some() => Reply::Failed(ShardError::TimedOut),
             SqlKind::Begin => {
                 self.begun += 1;
@@ -387,9 +387,9 @@ impl World {
                 self.open = Some((transaction, Vec::new()));
                 Reply::Began { transaction }
             }
-            SqlKind::Step(of) => match &mut self.open {
+            SqlKind::Step(txn) => match &mut self.open {
                 // A negative key simulates a constraint violation.
-                Some((id, _)) if *id == of && key < 0 => {
+                Some((id, _)) if *id == txn && key < 0 => {
                     let error = Some(SqlError {
                         statement: 0,
                         kind: SqlErrorKind::Constraint,
@@ -398,19 +398,19 @@ impl World {
                     });
                     Reply::Stepped { rows: Vec::new(), error }
                 }
-                Some((id, keys)) if *id == of => {
+                Some((id, keys)) if *id == txn => {
                     keys.push(key);
                     let rows = vec![Rows { affected: 1, ..Rows::default() }];
                     Reply::Stepped { rows, error: None }
                 }
                 _ => lost(),
             },
-            SqlKind::Finish(of, Some(once)) => {
-                let keys = self.open.take_if(|(id, _)| *id == of).map(|(_, keys)| keys);
-                self.apply_once(once, keys)
+            SqlKind::Finish(txn, Some(dedup)) => {
+                let keys = self.open.take_if(|(id, _)| *id == txn).map(|(_, keys)| keys);
+                self.apply_once(dedup, keys)
             }
-            SqlKind::Rollback(of) => {
-                self.open.take_if(|(id, _)| *id == of);
+            SqlKind::Rollback(txn) => {
+                self.open.take_if(|(id, _)| *id == txn);
                 Reply::Done { at: at(self.index), rows: Vec::new() }
             }
             SqlKind::Read(consistency) => {
@@ -430,22 +430,22 @@ impl World {
 
     /// Applies a write unless it is a duplicate. `keys` is `None` if its transaction is no longer
     /// open.
-    fn apply_once(&mut self, once: IdempotencyKey, keys: Option<Vec<i64>>) -> Reply {
-        if !self.sessions.contains(&once.session) || once.log != self.log {
+    fn apply_once(&mut self, dedup: IdempotencyKey, keys: Option<Vec<i64>>) -> Reply {
+        if !self.sessions.contains(&dedup.session) || dedup.log != self.log {
             return Reply::Failed(ShardError::SessionExpired);
         }
-        let name = (once.session, once.sequence);
-        if !self.ran.contains_key(&name) {
-            if once.sequence <= once.acknowledged {
+        let request = (dedup.session, dedup.sequence);
+        if !self.executed.contains_key(&request) {
+            if dedup.sequence <= dedup.acknowledged {
                 return Reply::Failed(ShardError::Superseded);
             }
             let Some(keys) = keys else { return lost() };
             self.index += 1;
-            self.ran.insert(name, (self.index, keys.first().copied().unwrap_or_default()));
+            self.executed.insert(request, (self.index, keys.first().copied().unwrap_or_default()));
             keys.into_iter().for_each(|key| *self.keys.entry(key).or_default() += 1);
         }
         let rows = vec![Rows { affected: 1, ..Rows::default() }];
-        let at = Position { index: Index(self.ran[&name].0), term: Term(1) };
+        let at = Position { index: Index(self.executed[&request].0), term: Term(1) };
         Reply::Done { at, rows }
     }
 
@@ -524,7 +524,7 @@ fn lost() -> Reply {
     Reply::Failed(ShardError::TransactionLost { reason })
 }
 
-fn listed(number: u8) -> LayoutServer {
+fn layout_server(number: u8) -> LayoutServer {
     LayoutServer {
         node: NodeId(number.into()),
         name: format!("n{number}"),

@@ -47,11 +47,12 @@ fn every_voter_writes_the_same_first_entry() {
 /// could rewrite the first entry, they would be two of its three voters and elect a second leader.
 #[test]
 fn voters_placed_again_cannot_form_a_second_quorum() {
-    let there = after(&cluster(&["a", "b", "c", "d", "e"]), &create(&rules(&[("notes", "a b c")])));
-    let first = shard(&there, "notes").shard.bootstrap.clone().unwrap().first;
+    let initial =
+        after(&cluster(&["a", "b", "c", "d", "e"]), &create(&rules(&[("notes", "a b c")])));
+    let first = shard(&initial, "notes").shard.bootstrap.clone().unwrap().first;
     // The leader reports only itself, although b and c hold the log too.
-    let there = after(&there, &log_initialized(&there, "notes", &[1]));
-    let moved = after(&there, &configure(&rules(&[("notes", "a d e")])));
+    let initial = after(&initial, &log_initialized(&initial, "notes", &[1]));
+    let moved = after(&initial, &configure(&rules(&[("notes", "a d e")])));
     let placed_again = after(&moved, &configure(&rules(&[("notes", "a b c")])));
     let pending = pending_voters(&placed_again, "notes");
     let can_elect = Quorum::of(&first).is_met(|id| pending.contains(&id));
@@ -62,11 +63,11 @@ fn voters_placed_again_cannot_form_a_second_quorum() {
 #[test]
 fn removed_or_replaced_voter_never_initializes_the_log_again() {
     let config = with_new_shard(&["a", "b", "c"]);
-    let gone = after(&config, &remove(2, RemoveReason::Unreachable));
-    let again = after(&gone, &join(2, "b"));
-    assert_eq!(pending_voters(&again, "notes"), nodes(&[1, 3]));
-    let by_wipe = after(&after(&config, &away(3)), &join(9, "c"));
-    assert_eq!(pending_voters(&by_wipe, "notes"), nodes(&[1, 2]));
+    let removed = after(&config, &remove(2, RemoveReason::Unreachable));
+    let rejoined = after(&removed, &join(2, "b"));
+    assert_eq!(pending_voters(&rejoined, "notes"), nodes(&[1, 3]));
+    let wiped = after(&after(&config, &away(3)), &join(9, "c"));
+    assert_eq!(pending_voters(&wiped, "notes"), nodes(&[1, 2]));
 }
 
 #[test]
@@ -88,13 +89,13 @@ fn replaying_old_versions_initializes_nothing_twice() {
 fn removed_voter_stays_pending_if_the_log_cannot_start_without_it() {
     // a is the tie-breaker of {a, b}. It crashes before writing anything and is removed.
     let config = with_new_shard(&["a", "b"]);
-    let gone = after(&config, &remove(1, RemoveReason::Unreachable));
-    assert_eq!(pending_voters(&gone, "notes"), nodes(&[1, 2]), "b alone is no quorum");
-    let back = after(&gone, &join(1, "a"));
-    assert_eq!(pending_voters(&back, "notes"), nodes(&[1, 2]));
+    let removed = after(&config, &remove(1, RemoveReason::Unreachable));
+    assert_eq!(pending_voters(&removed, "notes"), nodes(&[1, 2]), "b alone is no quorum");
+    let rejoined = after(&removed, &join(1, "a"));
+    assert_eq!(pending_voters(&rejoined, "notes"), nodes(&[1, 2]));
     // Once the log has had a leader, a is no longer needed.
-    let led = after(&gone, &log_initialized(&gone, "notes", &[2]));
-    assert_eq!(pending_voters(&led, "notes"), nodes(&[]));
+    let with_leader = after(&removed, &log_initialized(&removed, "notes", &[2]));
+    assert_eq!(pending_voters(&with_leader, "notes"), nodes(&[]));
 }
 
 #[test]

@@ -18,12 +18,12 @@ pub(super) fn servers(count: u128) -> Configuration {
 }
 
 fn database(number: u128, shards: usize, servers: &str) -> ConfigCommand {
-    let mut given = DatabaseRules::default();
+    let mut db_rules = DatabaseRules::default();
     for shard in 1..shards {
-        given.shards.insert(format!("shard-{shard}"), on(servers));
+        db_rules.shards.insert(format!("shard-{shard}"), on(servers));
     }
     let id = DatabaseId(u128::MAX - number);
-    ConfigCommand::CreateDatabase { name: format!("db{number}"), id, rules: Box::new(given) }
+    ConfigCommand::CreateDatabase { name: format!("db{number}"), id, rules: Box::new(db_rules) }
 }
 
 #[test]
@@ -94,11 +94,11 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     let mut config = state.unwrap();
     let full = config.encoded_bytes();
     assert!(full > Configuration::BYTES_MAX - 8192, "{full}");
-    let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
+    let addr: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535".parse().unwrap();
     let longest =
         Incarnation { protocol: Protocol(u16::MAX), ..Incarnation::new(u64::MAX, u64::MAX) };
     for id in config.servers.clone().into_keys() {
-        let addresses = Some(Addresses { node: far, client: Some(far), http: Some(far) });
+        let addresses = Some(Addresses { node: addr, client: Some(addr), http: Some(addr) });
         let status = ServerStatus::Away;
         let command =
             ConfigCommand::SetStatus { node: id, status, addresses, incarnation: Some(longest) };
@@ -109,10 +109,10 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
         config = after(&config, &ConfigCommand::Absorb { cluster });
     }
     config.expelled.extend((0..64).map(|n| (node(u128::MAX - n), config.version)));
-    let gone = (config.version, longest);
-    config.departed.extend((0..256).map(|n| (node(u128::MAX - n), gone)));
-    let longer = config.encoded_bytes() - full;
-    println!("largest configuration: {full} bytes, plus {longer} unchecked");
+    let departure = (config.version, longest);
+    config.departed.extend((0..256).map(|n| (node(u128::MAX - n), departure)));
+    let growth = config.encoded_bytes() - full;
+    println!("largest configuration: {full} bytes, plus {growth} unchecked");
     let data = postcard::to_allocvec(&Some(&config)).unwrap().into();
     let members: Vec<u128> = config.servers.keys().map(|id| id.0).collect();
     let mut membership = Membership::single_voter(node(1), config.version);

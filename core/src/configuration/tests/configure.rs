@@ -5,17 +5,17 @@ use super::*;
 #[test]
 fn changing_settings_leaves_shards_unchanged() {
     let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b +")])));
-    let mut given = rules(&[("notes", "b +")]);
-    given.settings.write_quorum = QuorumRule::All;
-    given.settings.execution_mode = ExecutionMode::Asynchronous;
-    given.settings.auto_deploy = false;
-    let changed = after(&config, &configure(&given));
+    let mut db_rules = rules(&[("notes", "b +")]);
+    db_rules.settings.write_quorum = QuorumRule::All;
+    db_rules.settings.execution_mode = ExecutionMode::Asynchronous;
+    db_rules.settings.auto_deploy = false;
+    let changed = after(&config, &configure(&db_rules));
     assert_eq!(shard(&changed, "notes").write_quorum(), QuorumRule::All);
     assert_eq!(placement_changes(&config, &changed), []);
     for (old, new) in config.shards().zip(changed.shards()) {
         assert_eq!(old.shard, new.shard);
     }
-    assert_unchanged(&changed, &configure(&given));
+    assert_unchanged(&changed, &configure(&db_rules));
 }
 
 #[test]
@@ -70,13 +70,13 @@ fn new_node_marker_expands_to_all_servers_in_stable_order() {
 #[test]
 fn rules_add_shards_and_unnamed_shards_follow_the_wildcard() {
     let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a")])));
-    let mut given = rules(&[("mail", "b")]);
-    given.settings.placements = places("b a");
-    let moves = preview(&config, &configure(&given)).unwrap();
+    let mut db_rules = rules(&[("mail", "b")]);
+    db_rules.settings.placements = places("b a");
+    let moves = preview(&config, &configure(&db_rules)).unwrap();
     let shown: Vec<(&str, ShardPresence)> =
         moves.iter().map(|moves| (moves.shard.as_str(), moves.presence)).collect();
     assert_eq!(shown[0], ("mail", ShardPresence::Added));
-    let config = after(&config, &configure(&given));
+    let config = after(&config, &configure(&db_rules));
     assert_eq!(placed(&config, "notes"), "b a");
     assert_eq!(shard(&config, "mail").shard.log, config.last_log);
     let config = after(&config, &add_shard("late", &Default::default()));
@@ -93,11 +93,11 @@ fn invalid_rules_change_nothing_and_name_the_shard() {
     let (database, shard) = ("demo".to_owned(), "notes".to_owned());
     let no_place = configure(&rules(&[("notes", "")]));
     assert_eq!(refused(&config, &no_place), Rejection::EmptyPlacement { database, shard });
-    let mut given = DatabaseRules::default();
-    given.settings.owner = Some("c".to_owned());
+    let mut db_rules = DatabaseRules::default();
+    db_rules.settings.owner = Some("c".to_owned());
     let (database, shard, owner) = ("demo".to_owned(), "main".to_owned(), "c".to_owned());
     let expected = Rejection::OwnerNotListed { database, shard, owner };
-    assert_eq!(refused(&config, &configure(&given)), expected);
+    assert_eq!(refused(&config, &configure(&db_rules)), expected);
     let other = ConfigCommand::Configure {
         name: "demo".to_owned(),
         id: DatabaseId(5),
@@ -119,16 +119,18 @@ fn preview_shows_drops_and_owner_changes() {
     assert!(moves.iter().all(|change| is_dropped(change) && !change.loses.is_empty()));
     assert_eq!(moves.len(), 2);
     // Recreated under the same name: the old shards are dropped and new ones are added.
-    let again = after(&after(&config, &drop), &create(&rules(&[("notes", "a b")])));
+    let recreated = after(&after(&config, &drop), &create(&rules(&[("notes", "a b")])));
     let presence: Vec<ShardPresence> =
-        placement_changes(&config, &again).iter().map(|moves| moves.presence).collect();
+        placement_changes(&config, &recreated).iter().map(|moves| moves.presence).collect();
     assert_eq!(presence, [ShardPresence::Dropped, ShardPresence::Added].repeat(2));
     let unused = on("a");
     assert_eq!(unused.placements, Some(places("a")));
 }
 
-fn dropping(given: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
-    let ConfigCommand::Configure { name, id, rules, .. } = configure(given) else { unreachable!() };
+fn dropping(db_rules: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
+    let ConfigCommand::Configure { name, id, rules, .. } = configure(db_rules) else {
+        unreachable!()
+    };
     let drop = shards.iter().map(|shard| (*shard).to_owned()).collect();
     ConfigCommand::Configure { name, id, rules, drop }
 }
@@ -144,8 +146,8 @@ fn shard_is_dropped_only_when_listed_explicitly() {
     assert_eq!((moves[0].shard.as_str(), moves[0].presence), ("notes", ShardPresence::Dropped));
     let dropped = after(&config, &command);
     assert!(dropped.shard("demo", "notes").is_none());
-    let again = after(&dropped, &configure(&rules(&[("notes", "a b"), ("mail", "b")])));
-    assert_ne!(shard(&again, "notes").shard.log, shard(&config, "notes").shard.log);
+    let recreated = after(&dropped, &configure(&rules(&[("notes", "a b"), ("mail", "b")])));
+    assert_ne!(shard(&recreated, "notes").shard.log, shard(&config, "notes").shard.log);
     let named = dropping(&rules(&[("notes", "a")]), &["notes"]);
     let (database, shard_name) = ("demo".to_owned(), "notes".to_owned());
     let expected = Rejection::DroppedAndNamed { database, shard: shard_name };
@@ -159,28 +161,28 @@ fn shard_is_dropped_only_when_listed_explicitly() {
 #[test]
 fn problems_reports_every_invalid_shard() {
     let config = after(&cluster(&["a", "b"]), &create(&rules(&[])));
-    let mut given = rules(&[("mail", "x"), ("notes", ""), ("fine", "a b"), ("own", "a")]);
-    given.shards.get_mut("own").unwrap().owner = Some("b".to_owned());
-    given.shards.get_mut("fine").unwrap().write_quorum = Some(QuorumRule::Count(3));
+    let mut db_rules = rules(&[("mail", "x"), ("notes", ""), ("fine", "a b"), ("own", "a")]);
+    db_rules.shards.get_mut("own").unwrap().owner = Some("b".to_owned());
+    db_rules.shards.get_mut("fine").unwrap().write_quorum = Some(QuorumRule::Count(3));
     let reported: Vec<String> =
-        problems(&config, &configure(&given)).iter().map(ToString::to_string).collect();
+        problems(&config, &configure(&db_rules)).iter().map(ToString::to_string).collect();
     assert_eq!(reported.len(), 4, "{reported:?}");
     for (message, named) in reported.iter().zip(["'fine'", "'mail'", "'notes'", "'own'"]) {
         assert!(message.contains(named), "{message}");
     }
     assert_eq!(problems(&config, &configure(&rules(&[("notes", "a")]))), []);
     let dropped = after(&config, &ConfigCommand::DropDatabase { name: "demo".to_owned() });
-    let gone = problems(&dropped, &configure(&given));
-    assert_eq!(gone, [Rejection::UnknownDatabase { name: "demo".to_owned() }]);
+    let errors = problems(&dropped, &configure(&db_rules));
+    assert_eq!(errors, [Rejection::UnknownDatabase { name: "demo".to_owned() }]);
 }
 
 #[test]
 fn rules_derived_from_a_database_reproduce_it() {
-    let mut given = rules(&[("notes", "b +"), ("mail", "a")]);
-    given.shards.get_mut("mail").unwrap().write_quorum = Some(QuorumRule::All);
-    given.settings.execution_mode = ExecutionMode::Synchronous;
-    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
-    let mut expected = given.clone();
+    let mut db_rules = rules(&[("notes", "b +"), ("mail", "a")]);
+    db_rules.shards.get_mut("mail").unwrap().write_quorum = Some(QuorumRule::All);
+    db_rules.settings.execution_mode = ExecutionMode::Synchronous;
+    let config = after(&cluster(&["a", "b", "c"]), &create(&db_rules));
+    let mut expected = db_rules.clone();
     expected.shards.insert(MAIN.to_owned(), Default::default());
     let reported = |config: &Configuration| DatabaseRules::of(&config.databases["demo"]);
     assert_eq!(reported(&config), expected);

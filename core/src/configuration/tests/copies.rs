@@ -93,9 +93,9 @@ fn only_an_operator_changes_offline_and_it_survives_restarts() {
     }
     let returned = after(&after(&config, &away(2)), &online(2));
     assert_eq!(status(&returned, 2), Offline);
-    let taken_back = after(&returned, &offline(&returned, 2, false));
-    assert_eq!(status(&taken_back, 2), NotAvailable);
-    assert_unchanged(&taken_back, &offline(&taken_back, 2, false));
+    let reenabled = after(&returned, &offline(&returned, 2, false));
+    assert_eq!(status(&reenabled, 2), NotAvailable);
+    assert_unchanged(&reenabled, &offline(&reenabled, 2, false));
     let to_offline = set_copy(&demo(), "main", 1, Offline);
     assert!(matches!(refused(&demo(), &to_offline), Rejection::InvalidCopyTransition { .. }));
 }
@@ -136,8 +136,8 @@ fn operator_cannot_remove_the_only_copy_with_data() {
     assert!(!is_rejected(&config, &remove(2)));
     assert!(!is_rejected(&config, &offline(&config, 1, false)));
     // A copy whose server is stopping or has just returned is not recorded as complete.
-    let taken_back = after(&config, &offline(&config, 1, false));
-    assert!(is_rejected(&after(&taken_back, &away(1)), &remove(1)));
+    let reenabled = after(&config, &offline(&config, 1, false));
+    assert!(is_rejected(&after(&reenabled, &away(1)), &remove(1)));
 }
 
 #[test]

@@ -22,13 +22,13 @@ fn default_database_has_one_online_shard_on_every_server() {
 
 #[test]
 fn wildcard_rules_apply_to_shards_without_their_own() {
-    let mut given = rules(&[("notes", "c b"), ("internal", "z"), ("index", "z"), ("*", "z")]);
-    given.settings.placements = places("b +");
-    given.settings.owner = Some("a".to_owned());
-    given.settings.write_quorum = QuorumRule::All;
+    let mut db_rules = rules(&[("notes", "c b"), ("internal", "z"), ("index", "z"), ("*", "z")]);
+    db_rules.settings.placements = places("b +");
+    db_rules.settings.owner = Some("a".to_owned());
+    db_rules.settings.write_quorum = QuorumRule::All;
     let mail = ShardRules { write_quorum: Some(QuorumRule::Count(2)), ..ShardRules::default() };
-    given.shards.insert("mail".to_owned(), mail);
-    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
+    db_rules.shards.insert("mail".to_owned(), mail);
+    let config = after(&cluster(&["a", "b", "c"]), &create(&db_rules));
     let all: Vec<&str> = config.shards().map(|shard| shard.name).collect();
     assert_eq!(all, ["mail", "main", "notes"], "internal and index are not shards");
     assert_eq!(placed(&config, "main"), "b a c +");
@@ -42,11 +42,11 @@ fn wildcard_rules_apply_to_shards_without_their_own() {
 
 #[test]
 fn recreated_database_gets_a_new_id_and_new_logs() {
-    let given = rules(&[("notes", "+")]);
-    let first = after(&cluster(&["a", "b"]), &create(&given));
+    let db_rules = rules(&[("notes", "+")]);
+    let first = after(&cluster(&["a", "b"]), &create(&db_rules));
     let dropped = after(&first, &ConfigCommand::DropDatabase { name: "demo".to_owned() });
     assert_eq!(dropped.last_log, first.last_log, "log ids stay used after a drop");
-    let rules = Box::new(given);
+    let rules = Box::new(db_rules);
     let id = DatabaseId(2);
     let again = ConfigCommand::CreateDatabase { name: "demo".to_owned(), id, rules };
     let second = after(&dropped, &again);
@@ -102,10 +102,10 @@ fn names_that_are_invalid_as_directories_are_rejected() {
 #[test]
 fn invalid_placements_are_rejected_and_name_the_shard() {
     let config = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
-    let refused_with = |own: ShardRules| {
-        let mut given = DatabaseRules::default();
-        given.shards.insert("notes".to_owned(), own);
-        refused(&config, &create(&given))
+    let refused_with = |notes: ShardRules| {
+        let mut db_rules = DatabaseRules::default();
+        db_rules.shards.insert("notes".to_owned(), notes);
+        refused(&config, &create(&db_rules))
     };
     let (database, shard) = names();
     assert_eq!(refused_with(on("")), Rejection::EmptyPlacement { database, shard });
@@ -147,9 +147,9 @@ fn invalid_placements_are_rejected_and_name_the_shard() {
 
 #[test]
 fn quorum_may_count_a_server_that_has_not_joined() {
-    let mut given = rules(&[("notes", "a x")]);
-    given.settings.write_quorum = QuorumRule::Count(2);
-    let config = after(&cluster(&["a"]), &create(&given));
+    let mut db_rules = rules(&[("notes", "a x")]);
+    db_rules.settings.write_quorum = QuorumRule::Count(2);
+    let config = after(&cluster(&["a"]), &create(&db_rules));
     assert_eq!(placed(&config, "notes"), "a [x]");
     assert_eq!(shard(&config, "notes").missing_servers().collect::<Vec<_>>(), ["x"]);
     assert_eq!(placed(&config, "main"), "a +", "the marker allows any quorum");
@@ -166,10 +166,11 @@ fn shard_without_an_online_master_is_not_created() {
 
 #[test]
 fn database_roles_can_demote_but_not_promote() {
-    let mut given = rules(&[("notes", "b a r")]);
-    given.settings.roles = [("b".to_owned(), Role::Replica), ("r".to_owned(), Role::Master)].into();
+    let mut db_rules = rules(&[("notes", "b a r")]);
+    db_rules.settings.roles =
+        [("b".to_owned(), Role::Replica), ("r".to_owned(), Role::Master)].into();
     let config = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
-    let config = after(&config, &create(&given));
+    let config = after(&config, &create(&db_rules));
     let masters: Vec<_> = shard(&config, "notes").masters().map(|(id, _)| id).collect();
     assert_eq!(masters, [node(1)]);
     // An operator's promotion overrides the database's roles.
@@ -205,28 +206,28 @@ fn last_complete_copy_cannot_be_removed() {
     assert_eq!(refused(&without, &remove(2, RemoveReason::Operator)), last);
     // With both away, neither is removed automatically, even though they are dynamic: either may
     // hold writes that the other lacks, and would return without data.
-    let gone = after(&config, &away(2));
+    let down = after(&config, &away(2));
     for number in [2, 3] {
         for reason in [RemoveReason::Unreachable, RemoveReason::Left] {
-            let rejection = refused(&gone, &remove(number, reason));
+            let rejection = refused(&down, &remove(number, reason));
             assert!(matches!(rejection, Rejection::LastCopy { .. }), "{rejection}");
-            assert!(!gone.is_auto_removable(node(number)));
+            assert!(!down.is_auto_removable(node(number)));
         }
     }
-    let there = after(&gone, &online(3));
-    let online = set_copy(&there, "notes", 3, CopyStatus::Synchronizing);
-    let there = after(&there, &online);
-    let online = set_copy(&there, "notes", 3, CopyStatus::Online);
-    let online = after(&there, &online);
-    let gone = after(&online, &remove(2, RemoveReason::Unreachable));
-    assert_eq!(placed(&gone, "notes"), "[b] c");
+    let returned = after(&down, &online(3));
+    let online = set_copy(&returned, "notes", 3, CopyStatus::Synchronizing);
+    let returned = after(&returned, &online);
+    let online = set_copy(&returned, "notes", 3, CopyStatus::Online);
+    let online = after(&returned, &online);
+    let down = after(&online, &remove(2, RemoveReason::Unreachable));
+    assert_eq!(placed(&down, "notes"), "[b] c");
 }
 
 #[test]
 fn master_needed_by_a_fixed_quorum_cannot_be_demoted() {
-    let mut given = rules(&[("notes", "a b")]);
-    given.settings.write_quorum = QuorumRule::Count(2);
-    let config = after(&cluster(&["a", "b", "c"]), &create(&given));
+    let mut db_rules = rules(&[("notes", "a b")]);
+    db_rules.settings.write_quorum = QuorumRule::Count(2);
+    let config = after(&cluster(&["a", "b", "c"]), &create(&db_rules));
     let (database, shard) = names();
     let key = "writeQuorum".to_owned();
     let expected = Rejection::QuorumTooLarge { database, shard, key, requested: 2, max_masters: 1 };
@@ -236,10 +237,10 @@ fn master_needed_by_a_fixed_quorum_cannot_be_demoted() {
 
 #[test]
 fn renamed_server_keeps_its_placements_ownership_and_role() {
-    let mut given = rules(&[("notes", "a b")]);
-    given.settings.roles.insert("b".to_owned(), Role::Replica);
-    given.settings.placements = places("b a + x");
-    let config = after(&cluster(&["a", "b"]), &create(&given));
+    let mut db_rules = rules(&[("notes", "a b")]);
+    db_rules.settings.roles.insert("b".to_owned(), Role::Replica);
+    db_rules.settings.placements = places("b a + x");
+    let config = after(&cluster(&["a", "b"]), &create(&db_rules));
     let config = after(&config, &set_owner("notes", Some("a")));
     let renamed = after(&after(&config, &join(1, "a2")), &join(2, "b2"));
     assert_eq!(placed(&renamed, "notes"), "a2 b2");
@@ -257,11 +258,11 @@ fn renamed_server_keeps_its_placements_ownership_and_role() {
 #[test]
 fn copies_become_unavailable_when_their_server_goes_away() {
     let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "+")])));
-    let gone = after(&config, &away(2));
-    for shard in gone.shards() {
+    let b_away = after(&config, &away(2));
+    for shard in b_away.shards() {
         assert_eq!(shard.shard.copies[&node(2)], CopyStatus::NotAvailable);
         assert_eq!(shard.shard.copies[&node(1)], CopyStatus::Online);
-        assert_eq!(shard.shard.revised, gone.version);
+        assert_eq!(shard.shard.revised, b_away.version);
     }
 }
 
@@ -278,8 +279,8 @@ fn static_owner_is_listed_by_name_and_can_be_cleared() {
     let config = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
     let owned = after(&config, &set_owner("main", Some("b")));
     assert_eq!(shard(&owned, "main").preferred_owner(), Some(node(2)));
-    let gone = after(&owned, &remove(2, RemoveReason::Unreachable));
-    assert_eq!(placed(&gone, "main"), "a [b] +", "a dynamic owner stays listed too");
+    let removed = after(&owned, &remove(2, RemoveReason::Unreachable));
+    assert_eq!(placed(&removed, "main"), "a [b] +", "a dynamic owner stays listed too");
     assert_unchanged(&owned, &set_owner("main", Some("b")));
     assert_eq!(shard(&after(&owned, &set_owner("main", None)), "main").shard.owner, None);
     let (database, shard) = ("demo".to_owned(), "main".to_owned());

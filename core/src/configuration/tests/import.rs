@@ -121,14 +121,14 @@ fn release_frees_the_names_and_allows_dissolving() {
 #[test]
 fn cluster_cannot_import_into_itself_or_after_being_absorbed() {
     let config = cluster(&["a"]);
-    let own = ConfigCommand::Reserve {
+    let from_self = ConfigCommand::Reserve {
         cluster: config.cluster,
         reservation: Box::new(reservation((1, 1), &["shop"])),
     };
-    assert_eq!(refused(&config, &own), Rejection::InvalidBootstrapState);
+    assert_eq!(refused(&config, &from_self), Rejection::InvalidBootstrapState);
     let config = after(&config, &ConfigCommand::Absorbed { cluster: SOURCE });
-    let before = Rejection::AlreadyMerged { cluster: SOURCE };
-    assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), before);
+    let merged = Rejection::AlreadyMerged { cluster: SOURCE };
+    assert_eq!(refused(&config, &reserve_names((1, 1), &["shop"])), merged);
 }
 
 #[test]
@@ -162,15 +162,15 @@ fn other_server_of_the_source_cluster_imports_nothing() {
     // The source now counts as absorbed, but its reservation still keeps this cluster from
     // dissolving.
     assert_eq!(config.absorbed.get(&SOURCE), Some(&Absorption::Done));
-    let end = ConfigCommand::Dissolve { into: ClusterId(5), addresses: Vec::new() };
-    assert_eq!(refused(&config, &end), Rejection::MergeInProgress);
-    after(&after(&config, &ConfigCommand::DropDatabase { name: "shop".into() }), &end);
+    let dissolve = ConfigCommand::Dissolve { into: ClusterId(5), addresses: Vec::new() };
+    assert_eq!(refused(&config, &dissolve), Rejection::MergeInProgress);
+    after(&after(&config, &ConfigCommand::DropDatabase { name: "shop".into() }), &dissolve);
 }
 
 #[test]
 fn importer_without_a_reservation_is_rejected() {
-    let not = Rejection::NotReserved { cluster: SOURCE };
-    assert_eq!(refused(&cluster(&["a"]), &importer_join("guest")), not);
+    let expected = Rejection::NotReserved { cluster: SOURCE };
+    assert_eq!(refused(&cluster(&["a"]), &importer_join("guest")), expected);
 }
 
 #[test]
@@ -213,9 +213,9 @@ fn reservation_is_rejected_if_the_server_name_is_taken() {
 #[test]
 fn two_importers_cannot_reserve_the_same_server_name() {
     let config = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
-    let kept = Rejection::ServerNameReserved { name: "guest".into(), cluster: SOURCE };
+    let expected = Rejection::ServerNameReserved { name: "guest".into(), cluster: SOURCE };
     let third = reserve_from_third("guest", &["x"]);
-    assert_eq!(refused(&config, &third), kept);
+    assert_eq!(refused(&config, &third), expected);
     let config = after(&config, &ConfigCommand::DropDatabase { name: "shop".into() });
     after(&config, &third);
 }
@@ -244,20 +244,20 @@ fn importer_becomes_a_master_of_its_databases() {
 /// dissolved.
 #[test]
 fn role_changes_after_the_reservation_do_not_block_the_import() {
-    let count = |most| {
+    let with_quorum = |quorum| {
         let mut request = reservation((1, 1), &["shop"]);
         let settings = &mut request.databases[0].rules.settings;
         settings.placements =
             ["guest", "b"].map(|name| PlacementRule::Server(name.into())).to_vec();
-        settings.write_quorum = QuorumRule::Count(most);
+        settings.write_quorum = QuorumRule::Count(quorum);
         request
     };
-    let rejection = refused(&cluster(&["a", "b"]), &reserve(&count(3)));
+    let rejection = refused(&cluster(&["a", "b"]), &reserve(&with_quorum(3)));
     assert!(
         matches!(rejection, Rejection::QuorumTooLarge { requested: 3, max_masters: 2, .. }),
         "{rejection:?}"
     );
-    let mut request = count(2);
+    let mut request = with_quorum(2);
     request.databases[0].rules.settings.owner = Some("b".into());
     let config = after(&cluster(&["a", "b"]), &reserve(&request));
     let b = config.by_name("b").unwrap().0;
@@ -287,10 +287,10 @@ fn dissolution_requires_exactly_the_reserved_databases() {
     assert_eq!(refused(&config, &plain), Rejection::HoldsDatabases);
 
     // The new ids are ignored in the comparison.
-    let mut there = agreed.clone();
-    there[0].id = DatabaseId(12345);
+    let mut renumbered = agreed.clone();
+    renumbered[0].id = DatabaseId(12345);
     let ended =
-        after(&config, &dissolve_with(there)).dissolved_into.expect("the cluster dissolves");
+        after(&config, &dissolve_with(renumbered)).dissolved_into.expect("the cluster dissolves");
     assert!(ended.into == SOURCE && ended.imports_databases);
 
     let more = after(&config, &create_named("more", 5));
@@ -343,9 +343,9 @@ fn reserved_shards_count_toward_the_limits() {
     assert!(matches!(rejection, Rejection::TooManyLogs { .. }), "{rejection}");
 }
 
-/// A cluster of `count` servers. One is away, which still counts toward the limit.
-fn cluster_with_servers(count: usize) -> Configuration {
-    after(&bootstrapped(count as u128, Defaults::default()), &away(2))
+/// A cluster of `size` servers. One is away, which still counts toward the limit.
+fn cluster_with_servers(size: usize) -> Configuration {
+    after(&bootstrapped(size as u128, Defaults::default()), &away(2))
 }
 
 const FULL: Rejection = Rejection::ClusterFull { max: Configuration::SERVERS_MAX };
@@ -369,9 +369,9 @@ fn last_server_slot_is_kept_for_the_importer() {
     let arrived = after(&config, &importer_join("guest"));
     assert_eq!(arrived.servers.len(), Configuration::SERVERS_MAX);
     assert_eq!(arrived.databases.len(), 2);
-    let given_up = after(&last, &reserve_names((1, 1), &["shop"]));
-    let given_up = after(&given_up, &ConfigCommand::DropDatabase { name: "shop".into() });
-    after(&given_up, &join(800, "late"));
+    let released = after(&last, &reserve_names((1, 1), &["shop"]));
+    let released = after(&released, &ConfigCommand::DropDatabase { name: "shop".into() });
+    after(&released, &join(800, "late"));
 }
 
 /// A reservation for databases with the maximum number of shards, each placed on every server.
@@ -379,10 +379,10 @@ fn large(databases: u128) -> ImportReservation {
     let shard = |n: usize| if n == 0 { MAIN.to_owned() } else { format!("s{n}") };
     let names: Vec<String> = (0..Configuration::SHARDS_MAX).map(shard).collect();
     let databases = (1..=databases).map(|number| {
-        let mut given = imported(&format!("large{number}"), (u128::MAX >> 64) - number);
-        given.rules.shards = names[1..].iter().map(|name| (name.clone(), on("+"))).collect();
-        given.logs = names.iter().cloned().zip((1..).map(LogId)).collect();
-        given
+        let mut db = imported(&format!("large{number}"), (u128::MAX >> 64) - number);
+        db.rules.shards = names[1..].iter().map(|name| (name.clone(), on("+"))).collect();
+        db.logs = names.iter().cloned().zip((1..).map(LogId)).collect();
+        db
     });
     ImportReservation { databases: databases.collect(), ..reservation((1, 1), &[]) }
 }
@@ -395,14 +395,14 @@ fn import_that_would_exceed_the_size_limit_is_rejected() {
 
 #[test]
 fn config_space_is_kept_for_a_reserved_import() {
-    let awaited = large(9);
-    let config = after(&servers(60), &reserve(&awaited));
+    let request = large(9);
+    let config = after(&servers(60), &reserve(&request));
     let create = |name: &str, rules: &DatabaseRules| {
         let (name, id, rules) = (name.to_owned(), DatabaseId(5), Box::new(rules.clone()));
         ConfigCommand::CreateDatabase { name, id, rules }
     };
     let config = after(&config, &create("small", &DatabaseRules::default()));
-    let rejection = refused(&config, &create("much", &awaited.databases[0].rules));
+    let rejection = refused(&config, &create("much", &request.databases[0].rules));
     assert!(matches!(rejection, Rejection::ConfigTooLarge { .. }), "{rejection}");
     assert_eq!(after(&config, &importer_join("guest")).databases.len(), 10);
 }

@@ -51,13 +51,15 @@ fn any_user_action() -> impl Strategy<Value = UserAction> {
 }
 
 fn user_change(action: &UserAction) -> UserChange {
-    let password = |known: bool| known.then(|| PasswordHash("$argon2id$v=19$x".to_owned()));
+    let password = |is_set: bool| is_set.then(|| PasswordHash("$argon2id$v=19$x".to_owned()));
     let name = |number: &u8| format!("t{number}");
     match action {
-        UserAction::Add(role, known) => UserChange::Add { role: *role, password: password(*known) },
+        UserAction::Add(role, is_set) => {
+            UserChange::Add { role: *role, password: password(*is_set) }
+        }
         UserAction::Drop => UserChange::Drop,
         UserAction::Role(role) => UserChange::Role(*role),
-        UserAction::Password(known) => UserChange::Password(password(*known)),
+        UserAction::Password(is_set) => UserChange::Password(password(*is_set)),
         UserAction::AddToken(n) => {
             let token = AccessToken { hash: TokenHash([*n; 32]), created: 1, expires: None };
             UserChange::AddToken { name: name(n), token }
@@ -85,9 +87,9 @@ fn any_shard_rules() -> impl Strategy<Value = ShardRules> {
 fn any_rules() -> impl Strategy<Value = DatabaseRules> {
     let shards = proptest::collection::btree_map(shard_name(), any_shard_rules(), 0..3);
     let replica = proptest::option::weighted(0.2, 1_u8..8);
-    (shards, any_shard_rules(), replica).prop_map(|(shards, every, replica)| {
+    (shards, any_shard_rules(), replica).prop_map(|(shards, wildcard, replica)| {
         let mut rules = DatabaseRules { shards, ..DatabaseRules::default() };
-        if let Some(places) = every.placements.filter(|places| !places.is_empty()) {
+        if let Some(places) = wildcard.placements.filter(|places| !places.is_empty()) {
             rules.settings.placements = places;
         }
         let replica = replica.map(|n| (format!("n{n}"), Role::Replica));
@@ -102,7 +104,7 @@ fn shard_name() -> impl Strategy<Value = String> {
 
 fn any_action() -> impl Strategy<Value = Action> {
     let number = 1_u128..8;
-    let of_server = prop_oneof![
+    let server_change = prop_oneof![
         4 => (number.clone(), 1_u8..8).prop_map(|(n, name)| join(n, &format!("n{name}"))),
         4 => number.clone().prop_map(|n| join(n, &format!("n{n}"))),
         2 => number.clone().prop_map(away),
@@ -124,7 +126,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     ];
     let db = 0_u8..2;
     prop_oneof![
-        12 => of_server.prop_map(Action::Plain),
+        12 => server_change.prop_map(Action::Plain),
         3 => (db.clone(), any::<u128>(), any_rules())
             .prop_map(|(db, id, rules)| Action::Create(db, DatabaseId(id), rules)),
         3 => (db.clone(), any_rules(), proptest::option::weighted(0.3, 0_u8..4))
@@ -214,9 +216,9 @@ fn check(config: &Configuration) {
         let set: BTreeSet<NodeId> = servers.iter().copied().collect();
         assert_eq!(servers.len(), set.len(), "a server is listed twice: {:?}", shard.placements);
         assert!(shard.copies.keys().eq(set.iter()), "{:?} {:?}", shard.copies, shard.placements);
-        let marks =
+        let markers =
             shard.placements.iter().filter(|place| **place == PlacementEntry::NewNode).count();
-        assert!(marks <= 1 && !shard.placements.is_empty() || !set.is_empty() || marks == 1);
+        assert!(markers <= 1 && !shard.placements.is_empty() || !set.is_empty() || markers == 1);
         for (id, status) in &shard.copies {
             let online = config.servers[id].status == ServerStatus::Online;
             let idle = matches!(status, CopyStatus::NotAvailable | CopyStatus::Offline);
@@ -236,9 +238,9 @@ fn check(config: &Configuration) {
             assert!(view.may_own(owner) && Some(owner) == view.preferred_leader());
         }
     }
-    let turns: BTreeSet<NodeId> = config.owner_slots.iter().copied().collect();
-    assert_eq!(turns.len(), config.owner_slots.len(), "a server has two owner slots");
-    assert!(config.servers.keys().all(|id| turns.contains(id)), "a server has no owner slot");
+    let slots: BTreeSet<NodeId> = config.owner_slots.iter().copied().collect();
+    assert_eq!(slots.len(), config.owner_slots.len(), "a server has two owner slots");
+    assert!(config.servers.keys().all(|id| slots.contains(id)), "a server has no owner slot");
     check_users(config);
 }
 
@@ -262,11 +264,11 @@ fn check_rules_round_trip(config: &Configuration) {
         };
         // The rules are rejected if none of the listed servers is left.
         let Ok(moves) = preview(config, &command) else { continue };
-        let still = |m: &ShardChange| {
+        let unmoved = |m: &ShardChange| {
             let lists = [&m.gains, &m.loses, &m.awaited];
             m.presence == ShardPresence::Kept && lists.iter().all(|list| list.is_empty())
         };
-        assert!(moves.iter().all(still), "{moves:?}");
+        assert!(moves.iter().all(unmoved), "{moves:?}");
     }
 }
 
@@ -276,8 +278,11 @@ fn check_bootstrap(bootstrap: &ShardBootstrap) {
         bootstrap.pending_voters.is_subset(&first.voters) && !bootstrap.pending_voters.is_empty()
     );
     assert!(first.tie_breaker.is_some_and(|tie| first.voters.contains(&tie)));
-    let able = |id: NodeId| bootstrap.pending_voters.contains(&id);
-    assert!(bootstrap.led || Quorum::of(&bootstrap.first).is_met(able), "the log can never start");
+    let is_pending = |id: NodeId| bootstrap.pending_voters.contains(&id);
+    assert!(
+        bootstrap.led || Quorum::of(&bootstrap.first).is_met(is_pending),
+        "the log can never start"
+    );
 }
 
 /// Checks the invariants between two consecutive versions.
@@ -287,7 +292,7 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
         before.shards().map(|s| (s.shard.log, (s.database.id, s.name, s.shard))).collect();
     for shard in after.shards() {
         let (view, shard) = (shard, shard.shard);
-        let Some((database, name, was)) = old.get(&shard.log) else {
+        let Some((database, name, prev)) = old.get(&shard.log) else {
             assert!(shard.log > before.last_log, "{:?} is reused", shard.log);
             let bootstrap = shard.bootstrap.as_ref().expect("a new shard has bootstrap state");
             assert_eq!(bootstrap.pending_voters, bootstrap.first.incoming.voters);
@@ -302,15 +307,15 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
             continue;
         };
         assert_eq!((*database, *name), (view.database.id, view.name));
-        if let Some(now) = shard.bootstrap.as_ref().filter(|_| !recovered) {
-            let was =
-                was.bootstrap.as_ref().expect("an existing shard must not be bootstrapped again");
-            assert_eq!(now.first, was.first, "constant");
+        if let Some(next) = shard.bootstrap.as_ref().filter(|_| !recovered) {
+            let prev =
+                prev.bootstrap.as_ref().expect("an existing shard must not be bootstrapped again");
+            assert_eq!(next.first, prev.first, "constant");
             assert!(
-                now.pending_voters.is_subset(&was.pending_voters),
+                next.pending_voters.is_subset(&prev.pending_voters),
                 "the pending voters only shrink"
             );
-            assert!(now.led >= was.led);
+            assert!(next.led >= prev.led);
         }
     }
 }

@@ -12,12 +12,12 @@ fn membership(voters: &[u128], tie_breaker: u128, learners: &[u128]) -> Membersh
 fn planned(
     config: &Configuration,
     membership: &Membership,
-    gone: &[u128],
+    down: &[u128],
     lagging: &[u128],
 ) -> Option<MembershipChange> {
-    let (gone, lagging) = (nodes(gone), nodes(lagging));
+    let (down, lagging) = (nodes(down), nodes(lagging));
     let health =
-        PeerHealth { reachable: &|n| !gone.contains(&n), caught_up: &|n| !lagging.contains(&n) };
+        PeerHealth { reachable: &|n| !down.contains(&n), caught_up: &|n| !lagging.contains(&n) };
     plan(config, membership, &health)
 }
 

@@ -9,10 +9,10 @@ fn planned(
     config: &Configuration,
     name: &str,
     membership: &Membership,
-    gone: &[u128],
+    down: &[u128],
 ) -> Option<MembershipChange> {
-    let gone = nodes(gone);
-    let health = PeerHealth { reachable: &|n| !gone.contains(&n), caught_up: &|_| true };
+    let down = nodes(down);
+    let health = PeerHealth { reachable: &|n| !down.contains(&n), caught_up: &|_| true };
     plan_shard(shard(config, name), membership, &health)
 }
 
@@ -36,15 +36,15 @@ fn check(membership: &Membership, change: &MembershipChange) {
     let joint = Membership { incoming, outgoing, ..Membership::default() };
     let all: Vec<NodeId> = joint.voters().into_iter().collect();
     for votes in 0..1_u32 << all.len() {
-        let says = |aye: bool| {
+        let voted = |yes: bool| {
             let all = &all;
             move |id: NodeId| {
-                all.iter().position(|v| *v == id).is_some_and(|at| (votes >> at & 1 == 1) == aye)
+                all.iter().position(|v| *v == id).is_some_and(|at| (votes >> at & 1 == 1) == yes)
             }
         };
-        if Quorum::of(&joint).is_met(says(true)) {
-            assert!(!Quorum::of(membership).is_met(says(false)), "{joint:?}");
-            assert!(!Quorum::of_voter_set(set).is_met(says(false)), "{joint:?}");
+        if Quorum::of(&joint).is_met(voted(true)) {
+            assert!(!Quorum::of(membership).is_met(voted(false)), "{joint:?}");
+            assert!(!Quorum::of_voter_set(set).is_met(voted(false)), "{joint:?}");
         }
     }
 }
@@ -92,9 +92,9 @@ fn initial_membership_needs_no_change() {
 fn no_voter_is_removed_before_the_log_has_had_a_leader() {
     let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a +")])));
     let first = first(&config, "notes");
-    let gone = after(&config, &remove(3, RemoveReason::Unreachable));
-    assert_eq!(planned(&gone, "notes", &first, &[3]), None);
-    let with_leader = after(&gone, &log_initialized(&gone, "notes", &[1]));
+    let removed = after(&config, &remove(3, RemoveReason::Unreachable));
+    assert_eq!(planned(&removed, "notes", &first, &[3]), None);
+    let with_leader = after(&removed, &log_initialized(&removed, "notes", &[1]));
     assert!(planned(&with_leader, "notes", &first, &[3]).is_some());
 }
 
@@ -112,9 +112,9 @@ fn copy_is_a_learner_until_it_is_online() {
 #[test]
 fn voter_keeps_its_vote_whatever_its_copy_status() {
     let (config, first) = demo(&["a", "b", "c"], "+");
-    let gone = after(&config, &away(3));
-    assert_eq!(planned(&gone, "notes", &first, &[3]), None, "an away server keeps its vote");
-    let returned = after(&gone, &online(3));
+    let c_away = after(&config, &away(3));
+    assert_eq!(planned(&c_away, "notes", &first, &[3]), None, "an away server keeps its vote");
+    let returned = after(&c_away, &online(3));
     assert_eq!(planned(&returned, "notes", &first, &[]), None);
     for status in [CopyStatus::Backup, CopyStatus::Synchronizing] {
         let changed = after(&config, &set_copy(&config, "notes", 3, status));
@@ -126,10 +126,12 @@ fn voter_keeps_its_vote_whatever_its_copy_status() {
 fn removed_dynamic_server_loses_its_vote() {
     let (config, first) = demo(&["a", "b", "c"], "a b +");
     for number in [2, 3] {
-        let gone = after(&config, &remove(number, RemoveReason::Unreachable));
-        let left = planned(&gone, "notes", &first, &[number]).unwrap();
-        assert!(!left.voter_set.voters.contains(&node(number)) && left.voter_set.voters.len() == 2);
-        assert_eq!(left.version, gone.version);
+        let removed = after(&config, &remove(number, RemoveReason::Unreachable));
+        let change = planned(&removed, "notes", &first, &[number]).unwrap();
+        assert!(
+            !change.voter_set.voters.contains(&node(number)) && change.voter_set.voters.len() == 2
+        );
+        assert_eq!(change.version, removed.version);
     }
 }
 
@@ -161,34 +163,34 @@ fn tie_breaker_moves_on_failure_but_not_on_owner_change() {
 #[test]
 fn no_change_is_planned_without_a_reachable_quorum() {
     let (config, first) = demo(&["a", "b", "c"], "+");
-    let gone = after(&config, &remove(3, RemoveReason::Unreachable));
+    let removed = after(&config, &remove(3, RemoveReason::Unreachable));
     let alone = Membership {
         incoming: VoterSet { tie_breaker: Some(node(3)), ..first.incoming.clone() },
         ..first
     };
     // Of a and b, only a is reachable. Moving the tie-breaker to it makes that a quorum.
-    let change = planned(&gone, "notes", &alone, &[2, 3]).unwrap();
+    let change = planned(&removed, "notes", &alone, &[2, 3]).unwrap();
     assert_eq!(change.voter_set.tie_breaker, Some(node(1)));
-    assert_eq!(planned(&gone, "notes", &alone, &[1, 2, 3]), None);
+    assert_eq!(planned(&removed, "notes", &alone, &[1, 2, 3]), None);
 }
 
 #[test]
 fn nothing_is_planned_while_joint_or_from_an_older_version() {
     let (config, first) = demo(&["a", "b", "c"], "+");
-    let gone = after(&config, &remove(3, RemoveReason::Unreachable));
+    let removed = after(&config, &remove(3, RemoveReason::Unreachable));
     let mut joint = first.clone();
     joint.outgoing = Some(joint.incoming.clone());
-    assert_eq!(planned(&gone, "notes", &joint, &[3]), None);
+    assert_eq!(planned(&removed, "notes", &joint, &[3]), None);
     let mut newer = first;
-    newer.version = ConfigVersion(gone.version.0 + 1);
-    assert_eq!(planned(&gone, "notes", &newer, &[3]), None);
+    newer.version = ConfigVersion(removed.version.0 + 1);
+    assert_eq!(planned(&removed, "notes", &newer, &[3]), None);
 }
 
 #[test]
 fn without_auto_deploy_a_copy_is_no_member_until_requested() {
-    let mut given = rules(&[("notes", "+")]);
-    given.settings.auto_deploy = false;
-    let (config, first) = with_leader(&after(&cluster(&["a", "b"]), &create(&given)), "notes");
+    let mut db_rules = rules(&[("notes", "+")]);
+    db_rules.settings.auto_deploy = false;
+    let (config, first) = with_leader(&after(&cluster(&["a", "b"]), &create(&db_rules)), "notes");
     let joined = after(&config, &join(3, "c"));
     assert_eq!(planned(&joined, "notes", &first, &[]), None);
     let requested = after(&joined, &set_copy(&joined, "notes", 3, CopyStatus::Synchronizing));
@@ -215,8 +217,8 @@ fn moving_shard_keeps_old_voters_until_new_ones_catch_up() {
     let members = converged(&both, "notes", &members);
     assert_members(&members, &[3, 4], &[]);
     // The move does not wait for a server that is away.
-    let gone = after(&one, &away(4));
-    let members = converged(&gone, "notes", &converged(&moved, "notes", &first));
+    let d_away = after(&one, &away(4));
+    let members = converged(&d_away, "notes", &converged(&moved, "notes", &first));
     assert_members(&members, &[3], &[4]);
 }
 
@@ -253,9 +255,9 @@ fn wiped_server_takes_its_predecessors_vote_in_one_change() {
 #[test]
 fn shard_keeps_its_voters_when_all_its_servers_are_wiped() {
     let (config, first) = demo(&["a", "b"], "b");
-    let gone = after(&config, &away(2));
-    assert_eq!(planned(&gone, "notes", &first, &[2]), None);
-    let wiped = after(&gone, &join(9, "b"));
+    let b_away = after(&config, &away(2));
+    assert_eq!(planned(&b_away, "notes", &first, &[2]), None);
+    let wiped = after(&b_away, &join(9, "b"));
     let change = planned(&wiped, "notes", &first, &[2]).unwrap();
     assert_eq!(change.voter_set, first.incoming, "an empty copy must not take over");
 }

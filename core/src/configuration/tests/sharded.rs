@@ -60,13 +60,13 @@ fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
 #[test]
 fn shard_has_no_owner_while_its_only_server_is_away() {
     let config = after(&cluster(&["usa", "europe", "china"]), &create(&example()));
-    let gone = after(&config, &away(2));
-    let europe = shard(&gone, "client_europe");
+    let down = after(&config, &away(2));
+    let europe = shard(&down, "client_europe");
     assert_eq!((europe.preferred_owner(), europe.preferred_leader()), (None, None));
-    assert_eq!(shard(&gone, "client_usa").preferred_owner(), Some(node(1)));
-    assert!(!gone.is_auto_removable(node(2)), "the only holder must not be removed");
+    assert_eq!(shard(&down, "client_usa").preferred_owner(), Some(node(1)));
+    assert!(!down.is_auto_removable(node(2)), "the only holder must not be removed");
     // A wiped server takes over the name and placement, but must not initialize the log.
-    let wiped = after(&gone, &join(9, "europe"));
+    let wiped = after(&down, &join(9, "europe"));
     let europe = shard(&wiped, "client_europe");
     assert_eq!(europe.shard.copies[&node(9)], CopyStatus::NotAvailable);
     assert_eq!(europe.shard.first_entry(node(9), crate::ConfigVersion::ZERO), None);

@@ -94,26 +94,26 @@ fn operator_removal_is_remembered_until_the_server_rejoins() {
 
 #[test]
 fn removed_servers_incarnation_is_remembered_until_it_rejoins() {
-    let start = |number| Some(Incarnation::new(number, number));
+    let inc = |number| Some(Incarnation::new(number, number));
     let known = |config: &Configuration| config.last_incarnation(node(2));
     let joins = |number| {
         let mut command = join(2, "n2");
         if let ConfigCommand::Join { incarnation, .. } = &mut command {
-            *incarnation = start(number);
+            *incarnation = inc(number);
         }
         command
     };
     let config = after(&bootstrapped(1, Defaults::default()), &joins(5));
     for reason in [RemoveReason::Operator, RemoveReason::Unreachable, RemoveReason::Left] {
         let without = after(&config, &remove(2, reason));
-        assert_eq!(known(&without), start(5));
+        assert_eq!(known(&without), inc(5));
         let again = after(&without, &joins(7));
-        assert_eq!((known(&again), again.departed.len()), (start(7), 0));
-        assert_eq!(known(&after(&without, &joins(3))), start(5), "the incarnation only increases");
+        assert_eq!((known(&again), again.departed.len()), (inc(7), 0));
+        assert_eq!(known(&after(&without, &joins(3))), inc(5), "the incarnation only increases");
     }
     let wiped = after(&after(&config, &away(2)), &join(3, "n2"));
     assert!(!wiped.servers.contains_key(&node(2)), "another server took its name");
-    assert_eq!(known(&wiped), start(5));
+    assert_eq!(known(&wiped), inc(5));
 }
 
 #[test]
@@ -139,10 +139,10 @@ fn cluster_with_databases_or_an_open_offer_cannot_dissolve() {
     let offering = after(&config, &ConfigCommand::Absorb { cluster: ClusterId(8) });
     assert_eq!(refused(&offering, &dissolve), Rejection::MergeInProgress);
     let withdrawn = after(&offering, &ConfigCommand::WithdrawAbsorb { cluster: ClusterId(8) });
-    let gone = after(&withdrawn, &dissolve);
+    let dissolved = after(&withdrawn, &dissolve);
     let ended = Rejection::Dissolved { into: ClusterId(9) };
-    assert_eq!(refused(&gone, &create), ended, "a dissolved cluster creates no database");
-    assert_eq!(refused(&gone, &join(5, "n5")), ended);
+    assert_eq!(refused(&dissolved, &create), ended, "a dissolved cluster creates no database");
+    assert_eq!(refused(&dissolved, &join(5, "n5")), ended);
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn drop_token(name: &str, token_name: &str) -> ConfigCommand {
 }
 
 /// An admin `ada`, a writer `bob`, a reader `eve`.
-fn three() -> Configuration {
+fn three_users() -> Configuration {
     let mut config = cluster(&["n1"]);
     for (name, role) in [("ada", Admin), ("bob", Writer), ("eve", Reader)] {
         config = after(&config, &add(name, role));
@@ -54,7 +54,7 @@ fn the_first_user_is_an_admin() {
 
 #[test]
 fn user_names_are_unique_and_validated() {
-    let config = three();
+    let config = three_users();
     let expected = Rejection::UserExists { name: "bob".to_owned() };
     assert_eq!(refused(&config, &add("bob", Writer)), expected);
     for name in ["a", "ada.l@example.com", "0-_", &"x".repeat(64)] {
@@ -70,22 +70,22 @@ fn user_names_are_unique_and_validated() {
 
 #[test]
 fn last_admin_cannot_be_removed_while_other_users_exist() {
-    let config = three();
+    let config = three_users();
     let expected = Rejection::LastAdmin { name: "ada".to_owned() };
     assert_eq!(refused(&config, &user("ada", UserChange::Drop)), expected);
     for role in [Reader, Writer] {
         assert_eq!(refused(&config, &user("ada", UserChange::Role(role))), expected);
     }
     let two = after(&config, &user("eve", UserChange::Role(Admin)));
-    let gone = after(&two, &user("ada", UserChange::Drop));
-    assert_eq!(gone.users.keys().collect::<Vec<_>>(), ["bob", "eve"]);
+    let dropped = after(&two, &user("ada", UserChange::Drop));
+    assert_eq!(dropped.users.keys().collect::<Vec<_>>(), ["bob", "eve"]);
     let expected = Rejection::LastAdmin { name: "eve".to_owned() };
-    assert_eq!(refused(&gone, &user("eve", UserChange::Role(Writer))), expected);
+    assert_eq!(refused(&dropped, &user("eve", UserChange::Role(Writer))), expected);
 }
 
 #[test]
 fn only_remaining_user_can_be_dropped() {
-    let mut config = three();
+    let mut config = three_users();
     for name in ["bob", "eve", "ada"] {
         config = after(&config, &user(name, UserChange::Drop));
     }
@@ -97,7 +97,7 @@ fn only_remaining_user_can_be_dropped() {
 
 #[test]
 fn changes_to_an_unknown_user_are_rejected() {
-    let config = three();
+    let config = three_users();
     let changes = [
         UserChange::Drop,
         UserChange::Role(Reader),
@@ -113,7 +113,7 @@ fn changes_to_an_unknown_user_are_rejected() {
 
 #[test]
 fn password_must_be_an_argon2id_hash() {
-    let config = three();
+    let config = three_users();
     let set = |text: Option<PasswordHash>| user("bob", UserChange::Password(text));
     let with = after(&config, &set(hash("one")));
     assert_eq!(with.users["bob"].password, hash("one"));
@@ -121,17 +121,17 @@ fn password_must_be_an_argon2id_hash() {
     let wrong = ["secret", "$2b$12$abc", "$argon2i$v=19$x", "$argon2id$ x", "$argon2id$\n"];
     let long = format!("$argon2id${}", "x".repeat(PasswordHash::BYTES_MAX));
     for text in wrong.into_iter().chain([long.as_str()]) {
-        let given = Some(PasswordHash(text.to_owned()));
+        let malformed = Some(PasswordHash(text.to_owned()));
         let expected = Rejection::BadPasswordHash { name: "bob".to_owned() };
-        assert_eq!(refused(&config, &set(given.clone())), expected);
-        let add = UserChange::Add { role: Reader, password: given };
+        assert_eq!(refused(&config, &set(malformed.clone())), expected);
+        let add = UserChange::Add { role: Reader, password: malformed };
         assert!(matches!(refused(&config, &user("zoe", add)), Rejection::BadPasswordHash { .. }));
     }
 }
 
 #[test]
 fn tokens_are_added_and_dropped_by_name() {
-    let config = after(&three(), &add_token("bob", "ci", 1));
+    let config = after(&three_users(), &add_token("bob", "ci", 1));
     assert_eq!(config.users["bob"].tokens["ci"], token(1));
     let names = || ("bob".to_owned(), "ci".to_owned());
     let (user, token) = names();
@@ -146,7 +146,7 @@ fn tokens_are_added_and_dropped_by_name() {
 
 #[test]
 fn changing_a_user_leaves_the_others_unchanged() {
-    let before = three();
+    let before = three_users();
     let changed = after(&before, &user("bob", UserChange::Role(Reader)));
     let changed = after(&changed, &add_token("bob", "ci", 1));
     for name in ["ada", "eve"] {
@@ -208,7 +208,7 @@ fn no_hash_is_ever_printed() {
 
 #[test]
 fn users_survive_recovery_and_serialization() {
-    let config = after(&three(), &add_token("bob", "ci", 1));
+    let config = after(&three_users(), &add_token("bob", "ci", 1));
     let (cluster, survivor) = (ClusterId(9), NodeId(1));
     let recovered = after(&config, &ConfigCommand::Recover { cluster, survivor });
     assert_eq!(recovered.users, config.users);

@@ -1,8 +1,8 @@
 //! Engine conformance cases for interactive transactions.
 
 use super::{
-    Case, EngineHarness, add, all, assert_misuse, at, content, create, execute, expect_ok, filled,
-    insert, large, one, rows, write,
+    Case, EngineHarness, add, assert_misuse, at, content, create, execute, expect_ok, filled,
+    insert, large, rows, select_all, single, write,
 };
 use crate::engine::{
     Effect, Engine, ExecuteResult, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
@@ -73,7 +73,7 @@ fn steps_are_isolated<B: EngineHarness>(harness: &mut B) {
     assert_eq!(stepped.rows.len(), 2);
     assert_eq!(stepped.rows[0].last_insert_rowid, Some(3));
     assert_eq!((stepped.rows[1].affected, stepped.rows[1].last_insert_rowid), (1, None));
-    let stepped = step(&mut copy, &all());
+    let stepped = step(&mut copy, &select_all());
     assert_eq!(values(&stepped), [10, 20, 31].map(Value::Integer));
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
     assert_eq!(expect_ok(copy.content_hash()), hash);
@@ -93,7 +93,7 @@ fn only_failed_statement_rolls_back<B: EngineHarness>(harness: &mut B) {
     clash.statements.extend(insert(9, 0).statements);
     let (error, lost) = failing_step(&mut copy, &clash, 1);
     assert_eq!((error.kind, lost), (SqlErrorKind::Constraint, false));
-    let (error, lost) = failing_step(&mut copy, &one("SELECT v FROM nowhere", &[]), 0);
+    let (error, lost) = failing_step(&mut copy, &single("SELECT v FROM nowhere", &[]), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::Statement, false));
     let changed = step(&mut copy, &add(1, 5));
     assert_eq!(changed.rows[0].last_insert_rowid, None, "failed inserts must not set the rowid");
@@ -110,7 +110,7 @@ fn apply_matches_execute<B: EngineHarness>(harness: &mut B) {
     step(&mut copy, &insert(3, 30));
     step(&mut copy, &add(1, 5));
     failing_step(&mut copy, &insert(2, 0), 0);
-    step(&mut copy, &one("DELETE FROM t WHERE k = ?", &[Value::Integer(2)]));
+    step(&mut copy, &single("DELETE FROM t WHERE k = ?", &[Value::Integer(2)]));
     step(&mut copy, &insert(2, 22));
     log.push(finish(&mut copy, 4));
     log.push(write(&mut copy, 5, add(2, 2)));
@@ -125,10 +125,10 @@ fn rollback_leaves_no_trace<B: EngineHarness>(harness: &mut B) {
     let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     step(&mut copy, &add(1, 5));
-    step(&mut copy, &one("DROP TABLE t", &[]));
+    step(&mut copy, &single("DROP TABLE t", &[]));
     expect_ok(copy.rollback());
     assert_eq!(expect_ok(copy.content_hash()), hash);
-    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.step(&select_all()));
     assert_misuse(copy.finish());
     assert_misuse(copy.commit(at(4), &[]));
     // A finished but uncommitted transaction can also be rolled back.
@@ -144,7 +144,7 @@ fn rollback_leaves_no_trace<B: EngineHarness>(harness: &mut B) {
 fn no_changes_leave_nothing_open<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     begin(&mut copy);
-    step(&mut copy, &all());
+    step(&mut copy, &select_all());
     step(&mut copy, &add(7, 1));
     failing_step(&mut copy, &insert(1, 1), 0);
     let executed = expect_ok(copy.finish());
@@ -161,12 +161,12 @@ fn statement_can_abort_transaction<B: EngineHarness>(harness: &mut B) {
     step(&mut copy, &insert(3, 30));
     let row = [Value::Integer(1), Value::Integer(0)];
     let mut all_or_nothing = add(1, 1);
-    let clash = one("INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)", &row);
+    let clash = single("INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)", &row);
     all_or_nothing.statements.extend(clash.statements);
     let (error, lost) = failing_step(&mut copy, &all_or_nothing, 1);
     assert_eq!((error.kind, lost), (SqlErrorKind::Constraint, true));
     assert_eq!(expect_ok(copy.content_hash()), hash);
-    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.step(&select_all()));
     assert_misuse(copy.finish());
     expect_ok(copy.rollback());
     begin(&mut copy);
@@ -177,7 +177,7 @@ fn statement_can_abort_transaction<B: EngineHarness>(harness: &mut B) {
 
 fn other_calls_are_rejected<B: EngineHarness>(harness: &mut B) {
     let (mut copy, log) = filled(harness);
-    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.step(&select_all()));
     assert_misuse(copy.finish());
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
@@ -189,7 +189,7 @@ fn other_calls_are_rejected<B: EngineHarness>(harness: &mut B) {
     finish(&mut copy, 4);
     execute(&mut copy, &[insert(6, 60)]);
     assert_misuse(copy.begin(&SqlLimits::default()));
-    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.step(&select_all()));
     expect_ok(copy.commit(at(5), &[]));
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20), (3, 30), (5, 50), (6, 60)]);
 }
@@ -203,16 +203,18 @@ fn limits_cover_whole_transaction<B: EngineHarness>(harness: &mut B) {
     let (error, lost) = failing_step(&mut copy, &large(5), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
     // The result limit applies per step, so a rejected result does not count against the next step.
-    let thrice =
-        Transaction { statements: [all().statements, all().statements, all().statements].concat() };
+    let thrice = Transaction {
+        statements: [select_all().statements, select_all().statements, select_all().statements]
+            .concat(),
+    };
     let (error, lost) = failing_step(&mut copy, &thrice, 2);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
-    step(&mut copy, &all());
-    step(&mut copy, &all());
-    step(&mut copy, &all());
+    step(&mut copy, &select_all());
+    step(&mut copy, &select_all());
+    step(&mut copy, &select_all());
     step(&mut copy, &add(1, 1));
     finish(&mut copy, 4);
-    let (_, keys) = harness.query(&mut copy, &all());
+    let (_, keys) = harness.query(&mut copy, &select_all());
     let keys = rows(&keys)[0].rows.iter().map(|row| row[0].clone());
     assert!(keys.eq([1, 2, 3, 4].map(Value::Integer)));
 }
@@ -234,7 +236,7 @@ fn restart_discards_transaction<B: EngineHarness>(harness: &mut B) {
     step(&mut copy, &insert(3, 30));
     let mut copy = harness.restart(copy);
     assert_eq!(expect_ok(copy.content_hash()), hash);
-    assert_misuse(copy.step(&all()));
+    assert_misuse(copy.step(&select_all()));
     begin(&mut copy);
     step(&mut copy, &insert(3, 31));
     finish(&mut copy, 4);
@@ -246,12 +248,12 @@ fn tables_can_be_created_and_dropped<B: EngineHarness>(harness: &mut B) {
     let (mut copy, mut log) = filled(harness);
     begin(&mut copy);
     step(&mut copy, &insert(3, 30));
-    step(&mut copy, &one("DROP TABLE t", &[]));
+    step(&mut copy, &single("DROP TABLE t", &[]));
     failing_step(&mut copy, &insert(3, 30), 0);
     step(&mut copy, &create());
     failing_step(&mut copy, &create(), 0);
     step(&mut copy, &insert(1, 1));
-    step(&mut copy, &one("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]));
+    step(&mut copy, &single("CREATE TABLE u (k INTEGER PRIMARY KEY, v)", &[]));
     log.push(finish(&mut copy, 4));
     assert_eq!(content(harness, &mut copy), [(1, 1)]);
     let mut other = harness.fresh();

@@ -169,13 +169,12 @@ impl MemoryEngine {
     /// Returns a durable copy of the committed data, with its position and metadata replaced.
     #[must_use]
     pub fn with_position(&self, at: Position, metadata: &[MetadataRecord]) -> Self {
-        let mut placed = self.clone();
-        placed.kill();
-        placed.unsynced.clear();
-        placed.metadata =
-            metadata.iter().map(|record| (record.key, record.value.clone())).collect();
-        placed.at = at;
-        placed
+        let mut copy = self.clone();
+        copy.kill();
+        copy.unsynced.clear();
+        copy.metadata = metadata.iter().map(|record| (record.key, record.value.clone())).collect();
+        copy.at = at;
+        copy
     }
 
     /// Whether any table has a committed row.
@@ -280,14 +279,14 @@ impl MemoryEngine {
     fn apply_each(
         &mut self,
         entries: &[Effect],
-        done: &mut Vec<Change>,
+        applied: &mut Vec<Change>,
     ) -> Result<Position, Fault> {
         let mut reached = self.at;
         for Effect { at, effects } in entries.iter().filter(|entry| entry.at.index > self.at.index)
         {
             for change in decode(*at, effects)? {
                 apply_change(&mut self.tables, *at, &change)?;
-                done.push(change);
+                applied.push(change);
             }
             reached = *at;
         }
@@ -313,7 +312,7 @@ impl Engine for MemoryEngine {
     ) -> Result<ExecuteResult, Fault> {
         self.take_fault()?;
         self.require_no_transaction("execute")?;
-        let (mut all, mut bytes, mut outcomes) = (Vec::new(), 0, Vec::new());
+        let (mut batch_changes, mut bytes, mut outcomes) = (Vec::new(), 0, Vec::new());
         for transaction in batch {
             // Execution takes no time here, so only a zero time budget cuts the batch short.
             if limits.batch_ms == 0 && !outcomes.is_empty() {
@@ -322,7 +321,8 @@ impl Engine for MemoryEngine {
             let mut changes = Vec::new();
             let mut outcome = sql::run(&mut self.tables, transaction, limits.rights, &mut changes);
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
-            let deferred = outcome.is_ok() && !all.is_empty() && bytes + size > limits.effect_bytes;
+            let deferred =
+                outcome.is_ok() && !batch_changes.is_empty() && bytes + size > limits.effect_bytes;
             if size > limits.effect_bytes {
                 let error = too_large("the effects exceed the size limit of a log entry");
                 outcome = Err(SqlError { statement: transaction.statements.len(), ..error });
@@ -334,11 +334,11 @@ impl Engine for MemoryEngine {
                 break;
             }
             bytes += size;
-            all.extend(changes);
+            batch_changes.extend(changes);
             outcomes.push(outcome);
         }
-        let effects = if all.is_empty() { Bytes::new() } else { encode(&all) };
-        self.open = (!all.is_empty()).then_some(all);
+        let effects = if batch_changes.is_empty() { Bytes::new() } else { encode(&batch_changes) };
+        self.open = (!batch_changes.is_empty()).then_some(batch_changes);
         Ok(ExecuteResult { outcomes, effects })
     }
 
@@ -380,15 +380,15 @@ impl Engine for MemoryEngine {
     fn apply(&mut self, entries: &[Effect], metadata: &[MetadataRecord]) -> Result<(), Fault> {
         self.take_fault()?;
         self.require_no_transaction("apply")?;
-        let mut done = Vec::new();
-        match self.apply_each(entries, &mut done) {
+        let mut applied = Vec::new();
+        match self.apply_each(entries, &mut applied) {
             Ok(at) => {
                 let metadata = if at == self.at { &[] } else { metadata };
-                self.record_commit(at, done, metadata);
+                self.record_commit(at, applied, metadata);
                 Ok(())
             }
             Err(fault) => {
-                done.iter().rev().for_each(|change| revert(&mut self.tables, change));
+                applied.iter().rev().for_each(|change| revert(&mut self.tables, change));
                 Err(fault)
             }
         }
@@ -419,8 +419,8 @@ impl Reader for MemoryEngine {
         let outcome = sql::run(&mut self.tables, transaction, WriteRights::Owner, &mut changes);
         changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
         for change in open.iter().flatten() {
-            let again = apply_change(&mut self.tables, self.at, change);
-            assert_eq!(again, Ok(()), "reapplying uncommitted changes cannot conflict");
+            let reapplied = apply_change(&mut self.tables, self.at, change);
+            assert_eq!(reapplied, Ok(()), "reapplying uncommitted changes cannot conflict");
         }
         self.open = open;
         let outcome = match outcome {
@@ -495,20 +495,20 @@ fn checksum_delta(change: &Change) -> u128 {
         Change::Create(table) => digest(table, None),
         Change::Drop(table) => digest(table, None).wrapping_neg(),
         Change::Row { table, key, before, after } => {
-            let of = |value: &Option<Value>| {
+            let row_digest = |value: &Option<Value>| {
                 value.as_ref().map_or(0, |value| digest(table, Some((*key, value))))
             };
-            of(after).wrapping_sub(of(before))
+            row_digest(after).wrapping_sub(row_digest(before))
         }
     }
 }
 
 /// The 128-bit FNV-1a hash of one row, or of a table's existence.
 fn digest(table: &str, row: Option<(i64, &Value)>) -> u128 {
-    let mut word: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    let mut hash: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     let mut add = |bytes: &[u8]| {
         for byte in bytes.iter().chain(&[0xff]) {
-            word = (word ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b);
+            hash = (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b);
         }
     };
     add(table.as_bytes());
@@ -522,7 +522,7 @@ fn digest(table: &str, row: Option<(i64, &Value)>) -> u128 {
             Value::Blob(bytes) => add(&[&[4], bytes.as_slice()].concat()),
         }
     }
-    word
+    hash
 }
 
 #[cfg(test)]

@@ -100,11 +100,11 @@ fn execute_statement(
             update(tables, changes, name, key(1)?, |_| arg(0))
         }
         ["update", name, "set", "v", "=", "v", "+", "?", "where", "k", "=", "?"] => {
-            let more = |current: &Value| match (current, arg(0)) {
+            let add = |current: &Value| match (current, arg(0)) {
                 (Value::Integer(a), Value::Integer(b)) => Value::Integer(a.wrapping_add(b)),
                 _ => Value::Null,
             };
-            update(tables, changes, name, key(1)?, more)
+            update(tables, changes, name, key(1)?, add)
         }
         ["delete", "from", name, "where", "k", "=", "?"] => {
             let (rows, key) = (tables.get_mut(*name).ok_or_else(|| no_table(name))?, key(0)?);
@@ -185,16 +185,16 @@ fn columns(names: &[&str]) -> Vec<Column> {
 fn words(sql: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
-    for letter in sql.chars() {
-        if letter.is_alphanumeric() || letter == '_' {
-            word.push(letter.to_ascii_lowercase());
+    for ch in sql.chars() {
+        if ch.is_alphanumeric() || ch == '_' {
+            word.push(ch.to_ascii_lowercase());
             continue;
         }
         if !word.is_empty() {
             words.push(std::mem::take(&mut word));
         }
-        if !letter.is_whitespace() {
-            words.push(letter.to_string());
+        if !ch.is_whitespace() {
+            words.push(ch.to_string());
         }
     }
     words.extend((!word.is_empty()).then_some(word));

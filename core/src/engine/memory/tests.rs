@@ -15,10 +15,10 @@ fn at(index: u64) -> Position {
 }
 
 fn write(copy: &mut MemoryEngine, index: u64, transaction: Transaction) -> Bytes {
-    let done = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
-    assert!(done.outcomes[0].is_ok(), "{done:?}");
+    let result = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
+    assert!(result.outcomes[0].is_ok(), "{result:?}");
     copy.commit(at(index), &[]).unwrap();
-    done.effects
+    result.effects
 }
 
 fn insert(key: i64) -> Transaction {
@@ -54,9 +54,10 @@ fn power_failure_keeps_synced_data_and_a_prefix_of_later_commits() {
 fn readers_see_neither_open_nor_failed_transactions() {
     let mut copy = with_table();
     let hash = copy.content_hash().unwrap();
-    let twice = Transaction { statements: [insert(1).statements, insert(1).statements].concat() };
-    let done = copy.execute(&[insert(7), twice, insert(8)], &SqlLimits::default()).unwrap();
-    assert_eq!(done.outcomes.iter().filter(|o| o.is_ok()).count(), 2);
+    let duplicate =
+        Transaction { statements: [insert(1).statements, insert(1).statements].concat() };
+    let result = copy.execute(&[insert(7), duplicate, insert(8)], &SqlLimits::default()).unwrap();
+    assert_eq!(result.outcomes.iter().filter(|o| o.is_ok()).count(), 2);
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let (_, rows) = copy.query(&all, &SqlLimits::default()).unwrap();
     assert_eq!(rows.unwrap()[0].rows.len(), 0);
@@ -95,8 +96,8 @@ fn conflicting_effects_are_rejected() {
     let hash = other.content_hash();
     let both = [Effect { at: at(3), effects: first }, Effect { at: at(4), effects }];
     assert_eq!(other.apply(&both[..1], &[]), Ok(()));
-    let clash = other.clone().apply(&both[..1], &[]);
-    assert_eq!(clash, Ok(()), "an entry at or before the position is skipped");
+    let reapplied = other.clone().apply(&both[..1], &[]);
+    assert_eq!(reapplied, Ok(()), "an entry at or before the position is skipped");
     let mut third = with_table();
     assert!(matches!(third.apply(&both[1..], &[]), Err(Fault::Conflict { .. })));
     assert_ne!(other.content_hash(), hash);
@@ -107,9 +108,9 @@ fn failed_compare_and_swap_changes_nothing() {
     let mut copy = with_table();
     write(&mut copy, 2, insert(1));
     let swap = sql("UPDATE t SET v = ? WHERE k = ? AND v = ?", &[3, 1, 2]);
-    let done = copy.execute(&[swap], &SqlLimits::default()).unwrap();
-    assert_eq!(done.outcomes[0].as_ref().unwrap()[0].affected, 0);
-    assert!(done.effects.is_empty() && !copy.is_open());
+    let result = copy.execute(&[swap], &SqlLimits::default()).unwrap();
+    assert_eq!(result.outcomes[0].as_ref().unwrap()[0].affected, 0);
+    assert!(result.effects.is_empty() && !copy.is_open());
 }
 
 #[test]
@@ -118,10 +119,10 @@ fn file_round_trip_preserves_committed_content() {
     write(&mut copy, 2, insert(1));
     let hash = copy.content_hash();
     copy.execute(&[insert(2)], &SqlLimits::default()).unwrap();
-    let mut made = MemoryEngine::from_file(&copy.to_file()).expect("the file is valid");
-    assert_eq!(made.content_hash(), hash);
-    made.lose_power();
-    assert_eq!(made.content_hash(), hash, "a loaded copy is durable");
+    let mut loaded = MemoryEngine::from_file(&copy.to_file()).expect("the file is valid");
+    assert_eq!(loaded.content_hash(), hash);
+    loaded.lose_power();
+    assert_eq!(loaded.content_hash(), hash, "a loaded copy is durable");
     let mut file = copy.to_file();
     file.push(0);
     assert!(MemoryEngine::from_file(&file).is_none());

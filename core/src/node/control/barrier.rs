@@ -134,7 +134,9 @@ impl Node {
     }
 
     fn barrier_holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
-        let Some(config) = self.cluster_config.as_ref().filter(|own| own.version >= version) else {
+        let Some(config) =
+            self.cluster_config.as_ref().filter(|applied| applied.version >= version)
+        else {
             return false;
         };
         match scope {
@@ -157,7 +159,7 @@ impl Node {
 
     /// On the shard's leader: whether no membership change or handover is outstanding.
     fn roles_are_settled(&self, shard: ShardRef<'_>) -> bool {
-        let raft = self.shard(shard.shard.log).map(|own| own.log());
+        let raft = self.shard(shard.shard.log).map(|local| local.log());
         let Some(raft) = raft.filter(|raft| raft.is_leader()) else { return true };
         membership_is_committed(raft)
             && self.planned_shard_change(shard).is_none()
@@ -173,14 +175,14 @@ impl Node {
     /// Whether requests at this node succeed and, if given, observe `entry`.
     fn shard_is_usable(&self, shard: ShardRef<'_>, entry: Option<Index>) -> bool {
         let (log, copies) = (shard.shard.log, &shard.shard.copies);
-        let own = self.shard(log);
+        let local = self.shard(log);
         let mut served = false;
         let cx = view!(self);
         for (node, status) in
             copies.iter().filter(|(node, _)| self.detector.is_responsive(cx, **node))
         {
             let deployed = shard.database.settings.auto_deploy
-                || own.is_some_and(|own| own.log().membership().contains(*node));
+                || local.is_some_and(|local| local.log().membership().contains(*node));
             let report = self.copies.report_of(cx, &self.shards, log, *node);
             match (status, report.map(|report| report.state)) {
                 // A full transfer may take hours, during which the other copies serve.
@@ -194,12 +196,12 @@ impl Node {
         }
         // The copies of a new shard are ONLINE before their logs exist.
         let serves_here = copies.get(&self.id()) == Some(&CopyStatus::Online);
-        let is_ready = |own: &Shard| {
-            own.is_open()
-                && entry.is_none_or(|index| own.applied() >= index)
-                && own.log().leader().is_some_and(|node| self.is_expected_leader(shard, node))
+        let is_ready = |local: &Shard| {
+            local.is_open()
+                && entry.is_none_or(|index| local.applied() >= index)
+                && local.log().leader().is_some_and(|node| self.is_expected_leader(shard, node))
         };
-        let own_is_ready = !serves_here || own.is_some_and(is_ready);
-        served && own_is_ready && self.roles_are_settled(shard) && self.stuck_shard(log).is_none()
+        let local_ready = !serves_here || local.is_some_and(is_ready);
+        served && local_ready && self.roles_are_settled(shard) && self.stuck_shard(log).is_none()
     }
 }

@@ -171,9 +171,9 @@ impl Node {
             return;
         };
         let me = self.identity.node;
-        let known = config.version >= self.joining.joined_version;
+        let is_current = config.version >= self.joining.joined_version;
         let running = matches!(self.state, State::Member | State::Returning);
-        if !running || !known || config.servers.contains_key(&me) {
+        if !running || !is_current || config.servers.contains_key(&me) {
             return;
         }
         if raft.is_leader() && (self.state == State::Member || !self.is_coordinator()) {
@@ -193,14 +193,14 @@ impl Node {
         }
         let me = self.id();
         // A node that was removed right after joining may have no configuration yet.
-        let known = self.cluster_config.as_ref().is_some_and(|config| {
+        let expelled_here = self.cluster_config.as_ref().is_some_and(|config| {
             config.version >= self.joining.joined_version
                 && !config.servers.contains_key(&me)
                 && config.expelled.contains_key(&me)
         });
         let infos = self.links.all.values().filter(|link| link.usable());
         let mut infos = infos.filter_map(|link| link.info.as_ref());
-        known
+        expelled_here
             || infos.any(|info| {
                 info.you_were_removed && self.joining.peer_reports_removal(view!(self), info)
             })

@@ -69,8 +69,8 @@ impl CoordinatorState {
             return None;
         }
         if node == cx.id() {
-            let own = (cx.state != State::Leaving).then(|| cx.hello())?;
-            return self.update_server_entry(cx, node, server, &own);
+            let local_hello = (cx.state != State::Leaving).then(|| cx.hello())?;
+            return self.update_server_entry(cx, node, server, &local_hello);
         }
         let config = cx.cluster_config?;
         let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
@@ -85,13 +85,13 @@ impl CoordinatorState {
             let active = cx.raft?.is_active(now, node);
             return active.then(|| self.update_server_entry(cx, node, server, hello))?;
         }
-        let gone_since = *self.away_since.entry(node).or_insert(now);
+        let away_at = *self.away_since.entry(node).or_insert(now);
         let remove = ConfigCommand::Remove { node, reason: RemoveReason::Unreachable };
         let online = server.status == ServerStatus::Online;
         let due = match (server.registration, config.defaults.auto_remove) {
             (Registration::Dynamic, AutoRemove::Immediately) => true,
             (Registration::Dynamic, AutoRemove::AfterMs(ms)) => {
-                now.since(gone_since).as_millis() >= u128::from(ms) && !online
+                now.since(away_at).as_millis() >= u128::from(ms) && !online
             }
             _ => false,
         };
@@ -154,26 +154,27 @@ impl Node {
     /// leadership.
     pub(crate) fn track_leadership(&mut self) {
         let Some(raft) = &self.raft else { return };
-        let (leader, term, settled) = (raft.leader(), raft.term(), raft.is_established_leader());
+        let (leader, term, established) =
+            (raft.leader(), raft.term(), raft.is_established_leader());
         if self.coordinator.last_reported != Some((leader, term)) {
-            let silent =
+            let still_unknown =
                 leader.is_none() && self.coordinator.last_reported.is_none_or(|t| t.0.is_none());
             self.coordinator.last_reported = Some((leader, term));
-            if !silent {
+            if !still_unknown {
                 self.out.push_back(Output::Event(Event::Coordinator { node: leader, term }));
             }
             self.requests.retry(self.now);
         }
         let was_leader =
-            self.coordinator.leader_since.is_some_and(|(since, _)| since == term) && settled;
-        if settled && !was_leader {
+            self.coordinator.leader_since.is_some_and(|(since, _)| since == term) && established;
+        if established && !was_leader {
             self.abort_waiters();
             self.coordinator.leader_since = Some((term, self.now));
             self.coordinator.next = self.now;
             self.coordinator.proposed.clear();
             self.coordinator.away_since.clear();
             self.coordinator.rejected_renames.clear();
-        } else if !settled && self.coordinator.leader_since.is_some() {
+        } else if !established && self.coordinator.leader_since.is_some() {
             self.coordinator.leader_since = None;
             self.abort_waiters();
         }
@@ -187,8 +188,8 @@ impl Node {
     }
 
     fn coordinator_is_due(&mut self) -> bool {
-        let Some(at) = coordinator_inputs(view!(self)) else { return false };
-        let changed = std::mem::replace(&mut self.coordinator.last_inputs, at) != at;
+        let Some(inputs) = coordinator_inputs(view!(self)) else { return false };
+        let changed = std::mem::replace(&mut self.coordinator.last_inputs, inputs) != inputs;
         changed || self.schedule.is_due(self.coordinator.next)
     }
 
@@ -201,8 +202,8 @@ impl Node {
         }
         for (node, server) in &config.servers {
             let heard = self.detector.last_heard(*node).unwrap_or(Time::ZERO);
-            let gone = self.now.since(heard) > limit;
-            if gone && *node != me && server.registration == Registration::Dynamic {
+            let silent = self.now.since(heard) > limit;
+            if silent && *node != me && server.registration == Registration::Dynamic {
                 let reason = RemoveReason::Unreachable;
                 let _ = self.apply_command(&ConfigCommand::Remove { node: *node, reason });
             }

@@ -12,7 +12,7 @@ use crate::raft;
 use crate::wire::Request;
 
 /// Rejects a command that does not fit in a log entry. Imported databases can have very many rules.
-pub(crate) fn too_large(encoded: &Bytes) -> Option<Rejection> {
+pub(crate) fn reject_too_large(encoded: &Bytes) -> Option<Rejection> {
     let (bytes, max) = (encoded.len(), raft::ENTRY_BYTES_MAX);
     (bytes > max).then_some(Rejection::ConfigTooLarge { bytes, max })
 }
@@ -54,11 +54,11 @@ pub(crate) fn reject_name_in_use(cx: &View, command: &ConfigCommand) -> Option<R
 /// Protects the last copy of a shard, unless its server is unreachable: then only the operator
 /// knows whether it will return.
 pub(crate) fn reject_last_copy(cx: &View, command: &ConfigCommand) -> Option<Rejection> {
-    let gone = match command {
+    let unreachable = match command {
         ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
         _ => false,
     };
-    cx.cluster_config.filter(|_| !gone)?.check_last_copy(command).err()
+    cx.cluster_config.filter(|_| !unreachable)?.check_last_copy(command).err()
 }
 
 /// Rejects the first database until `--expect` servers have durably recorded their membership. A
@@ -69,10 +69,10 @@ pub(crate) fn reject_below_expected(cx: &View, command: &ConfigCommand) -> Optio
         return None;
     }
     // A voter has acknowledged the log, which a node does only after its membership is durable.
-    let bound = |id: &NodeId| {
+    let has_durable_membership = |id: &NodeId| {
         raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
     };
-    let present = config.servers.keys().filter(|id| bound(id)).count();
+    let present = config.servers.keys().filter(|id| has_durable_membership(id)).count();
     let (expected, present) = (config.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
     (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
 }
@@ -100,8 +100,8 @@ pub(crate) fn reject_quorum_loss(
         return None;
     }
     // A master that neither votes nor has caught up cannot take over.
-    let able = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
-    let reachable = |id: NodeId| raft.is_active(now, id) && able(id);
+    let eligible = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
+    let reachable = |id: NodeId| raft.is_active(now, id) && eligible(id);
     // Servers that are shutting down do not count, except this node, which still commits the
     // change.
     let stays = |id: NodeId| id == cx.id() || reachable(id) && !is_leaving(id);

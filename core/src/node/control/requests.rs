@@ -10,7 +10,7 @@ use super::config_log::encode_command;
 use super::coordinator::mark_away;
 use super::request_checks::{
     is_authorized, reject_below_expected, reject_last_copy, reject_name_in_use, reject_quorum_loss,
-    too_large,
+    reject_too_large,
 };
 use crate::configuration;
 use crate::configuration::{
@@ -84,7 +84,7 @@ enum Purpose {
 
 #[derive(Default, Debug)]
 pub(crate) struct Requests {
-    last: u64,
+    last_id: u64,
     pending: BTreeMap<u64, PendingRequest>,
     waiters: BTreeMap<Index, (Term, Vec<PendingReply>)>,
     /// Unapplied proposals from shard leaders, keyed by encoded command for deduplication.
@@ -138,9 +138,9 @@ impl Requests {
 }
 
 impl Node {
-    pub(crate) fn next_request(&mut self) -> u64 {
-        self.requests.last += 1;
-        self.requests.last
+    pub(crate) fn next_request_id(&mut self) -> u64 {
+        self.requests.last_id += 1;
+        self.requests.last_id
     }
 
     pub(crate) fn on_command(&mut self, id: CommandId, command: Command) {
@@ -164,9 +164,9 @@ impl Node {
             _ if self.state == State::Leaving => return Err(CommandError::Stopping),
             Command::Stop => self.leave(id),
             _ if self.cluster_config.is_none() || self.state != State::Member => {
-                let lost = self.no_quorum().filter(|_| self.state == State::Returning);
-                let other = CommandError::NotMember { state: self.state };
-                return Err(lost.map_or(other, CommandError::NoQuorum));
+                let no_quorum = self.no_quorum().filter(|_| self.state == State::Returning);
+                let not_member = CommandError::NotMember { state: self.state };
+                return Err(no_quorum.map_or(not_member, CommandError::NoQuorum));
             }
             _ if self.requests.pending.len() >= PENDING_MAX => return Err(CommandError::Busy),
             Command::Sync { database, shard, full, force } => {
@@ -200,7 +200,7 @@ impl Node {
     }
 
     fn submit_request(&mut self, request: Request, purpose: Purpose) {
-        let id = self.next_request();
+        let id = self.next_request_id();
         let timings = &self.config.timings;
         let wait = if purpose == Purpose::Leave { timings.leave } else { timings.retry * 10 };
         let deadline = self.now + wait;
@@ -237,8 +237,9 @@ impl Node {
             if pending.sent.is_some_and(|(_, at)| now.since(at) < retry * 6) {
                 continue;
             }
-            let once = matches!(&pending.request, Request::Change(command) if command.is_unsafe_to_retry());
-            if (once && pending.may_be_applied()) || self.is_stale_online_request(&pending.request)
+            let no_retry = matches!(&pending.request, Request::Change(command) if command.is_unsafe_to_retry());
+            if (no_retry && pending.may_be_applied())
+                || self.is_stale_online_request(&pending.request)
             {
                 self.fail_request(id);
                 continue;
@@ -302,7 +303,7 @@ impl Node {
         self.merge.link_down(link);
         self.import.link_down(link);
         for pending in self.requests.pending.values_mut() {
-            if pending.sent.is_some_and(|(over, _)| over == Some(link)) {
+            if pending.sent.is_some_and(|(via, _)| via == Some(link)) {
                 pending.mark_unresolved();
                 self.requests.next = Some(self.now);
             }
@@ -426,7 +427,7 @@ impl Node {
             .or_else(|| self.reject_join_during_merge(command))
             .or_else(|| reject_name_in_use(cx, command))
             .or_else(|| reject_last_copy(cx, command))
-            .or_else(|| too_large(&encoded))
+            .or_else(|| reject_too_large(&encoded))
             .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_leaving))
             .map_or(Ok(()), Err)?;
         if self.requests.waiters.len() >= WAITERS_MAX {
@@ -485,14 +486,14 @@ impl Node {
             ConfigCommand::LogInitialized { .. } => encoded.clone(),
             _ => return self.propose_encoded(encoded),
         };
-        let mut open = std::mem::take(&mut self.requests.proposed);
-        open.retain(|_, entry| self.is_entry_pending(*entry));
-        let entry = match open.get(&key) {
+        let mut unapplied = std::mem::take(&mut self.requests.proposed);
+        unapplied.retain(|_, entry| self.is_entry_pending(*entry));
+        let entry = match unapplied.get(&key) {
             Some(entry) => Some(*entry),
             None => self.propose_encoded(encoded),
         };
-        open.extend(entry.map(|entry| (key, entry)));
-        self.requests.proposed = open;
+        unapplied.extend(entry.map(|entry| (key, entry)));
+        self.requests.proposed = unapplied;
         entry
     }
 
@@ -564,13 +565,13 @@ impl Node {
         self.on_local_response(Some(link), id, response);
     }
 
-    fn on_local_response(&mut self, over: Option<LinkId>, id: u64, response: Response) {
+    fn on_local_response(&mut self, link: Option<LinkId>, id: u64, response: Response) {
         let Some(pending) = self.requests.pending.get_mut(&id) else { return };
         let reply = match response {
             Response::Done { version, .. } => Reply::Done { version },
             Response::Refused(rejection) => Reply::Failed(rejection.into()),
             Response::NotCoordinator { .. } | Response::Unknown
-                if pending.sent.is_none_or(|(now_over, _)| now_over != over) =>
+                if pending.sent.is_none_or(|(current, _)| current != link) =>
             {
                 return; // A late response to an earlier attempt says nothing about the current one.
             }

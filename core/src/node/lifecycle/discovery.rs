@@ -56,8 +56,8 @@ impl Discovery {
         cluster: Option<ClusterId>,
     ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         // A member does not dial nodes without a cluster; they dial the member.
-        let worth = move |s: &Sighting| cluster.is_none() || s.cluster.is_some();
-        self.sightings.iter().filter(move |(_, s)| worth(s)).map(|(id, s)| (*id, s.address))
+        let wanted = move |s: &Sighting| cluster.is_none() || s.cluster.is_some();
+        self.sightings.iter().filter(move |(_, s)| wanted(s)).map(|(id, s)| (*id, s.address))
     }
 
     pub(crate) fn begin(&mut self, now: Time) {
@@ -92,9 +92,9 @@ impl Discovery {
     pub(crate) fn announce(&mut self, cx: &mut Context) {
         let seeking = cx.is_seeking();
         let timings = &cx.config.timings;
-        let every = if seeking { timings.announce_seeking } else { timings.announce_member };
-        let spread = cx.random_duration(every / 4);
-        self.next_announce = cx.now + every + spread;
+        let interval = if seeking { timings.announce_seeking } else { timings.announce_member };
+        let jitter = cx.random_duration(interval / 4);
+        self.next_announce = cx.now + interval + jitter;
         send_announce(cx);
     }
 
@@ -139,7 +139,7 @@ impl Discovery {
             self.last_answer = Some(cx.now);
             send_announce(cx);
         }
-        !cx.links.any(announce.node)
+        !cx.links.has_link(announce.node)
     }
 
     /// Whether the search has ended without finding a cluster or a better node to bootstrap one.
@@ -184,11 +184,11 @@ impl Discovery {
         });
         // A link may be open but not usable yet, because a disk at one end is slow.
         let mut links = cx.links.all.values();
-        let silent =
+        let handshaking =
             links.any(|l| !peers.contains_key(&l.peer) && now.since(l.opened_at) <= max_wait);
         // The seed list may have more addresses than are dialled at once.
         let untried = dialer.has_untried_seeds(cx);
-        if (awaits_link || silent || untried) && waited < max_wait * 2 {
+        if (awaits_link || handshaking || untried) && waited < max_wait * 2 {
             return false;
         }
         // No peer has a cluster yet, as checked above. The smallest id bootstraps first.

@@ -73,7 +73,7 @@ pub(crate) struct ImportSource {
     /// The plan being carried out, if this is more than a plain import.
     plan: Option<MergePlan>,
     /// A request id drawn once all shards were sealed. Only a later summary confirms the plan.
-    sealed_at: Option<u64>,
+    seal_request_id: Option<u64>,
 }
 
 impl ImportSource {
@@ -82,7 +82,7 @@ impl ImportSource {
     }
 
     pub(crate) fn link_down(&mut self, link: LinkId) {
-        if self.in_flight.is_some_and(|(_, over, _)| over == link) {
+        if self.in_flight.is_some_and(|(_, via, _)| via == link) {
             self.in_flight = None;
         }
     }
@@ -115,15 +115,15 @@ impl ImportSource {
 /// A shard that this node must import from its former data directory.
 #[derive(Debug)]
 pub(crate) struct PendingImport {
-    first: Entry,
+    first_entry: Entry,
     origin: ImportOrigin,
     /// When to start the file import; `None` while it is in flight.
     due: Option<Time>,
 }
 
 impl PendingImport {
-    pub(crate) fn new(first: Entry, origin: ImportOrigin, now: Time) -> Self {
-        Self { first, origin, due: Some(now) }
+    pub(crate) fn new(first_entry: Entry, origin: ImportOrigin, now: Time) -> Self {
+        Self { first_entry, origin, due: Some(now) }
     }
 }
 
@@ -133,7 +133,7 @@ impl Node {
     /// Advances the import into another cluster. Runs on the coordinator.
     pub(crate) fn drive_import_source(&mut self) {
         let Some(config) = self.cluster_config.clone() else { return };
-        if self.merge.dissolved.is_some() {
+        if self.merge.stop_deadline.is_some() {
             return;
         }
         if let Some(entry) = self.import.dissolve_entry {
@@ -185,7 +185,7 @@ impl Node {
         if config.database_count_with_reserved() == 0 || self.state != State::Member {
             return None;
         }
-        let fits = |other: &&RemoteCluster| {
+        let eligible = |other: &&RemoteCluster| {
             other.databases > 0
                 && other.coordinator.is_some()
                 && self.survives(other) == Some(false)
@@ -195,7 +195,7 @@ impl Node {
             let refused_at = self.import.rejections.get(&other.cluster).map(|(_, at)| *at);
             (refused_at, Some(other.cluster) != self.import.target)
         };
-        others.values().filter(fits).min_by_key(rank).copied()
+        others.values().filter(eligible).min_by_key(rank).copied()
     }
 
     /// Whether this node is the only member of every log and holds a copy of every shard.
@@ -226,21 +226,21 @@ impl Node {
         if !self.is_sole_member(config) {
             return Some(Rejection::NotAlone);
         }
-        if let Some((cluster, awaited)) = config.reservations.iter().next() {
-            let (server, cluster) = (awaited.name.clone(), *cluster);
+        if let Some((cluster, reserved)) = config.reservations.iter().next() {
+            let (server, cluster) = (reserved.name.clone(), *cluster);
             return Some(Rejection::ImportPending { server, cluster });
         }
         let (addresses, databases) = (Vec::new(), config.databases_for_import());
-        let end = ConfigCommand::DissolveImporting { into, addresses, databases };
-        let refused = configuration::apply(&mut Some(config.clone()), &end).err();
+        let command = ConfigCommand::DissolveImporting { into, addresses, databases };
+        let refused = configuration::apply(&mut Some(config.clone()), &command).err();
         refused.or_else(|| self.first_unusable(config))
     }
 
     fn request_reservation(&mut self, other: RemoteCluster, config: &Configuration) {
         self.unseal();
         let (now, retry) = (self.now, self.config.timings.retry);
-        let waits = self.import.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
-        if waits
+        let pending = self.import.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
+        if pending
             || now < self.import.next_attempt
             || self.merge.resolver.is_comparing(now, other.cluster)
         {
@@ -272,15 +272,15 @@ impl Node {
         let Some(link) = other.coordinator.and_then(|c| self.link_or_dial(c)) else { return };
         // Repeat the same request: on a slow disk, the response to it may still be in flight.
         let source = &self.import;
-        let again = source.in_flight.filter(|_| config.matches_import(&source.databases));
-        let (id, databases) = match again {
+        let repeat = source.in_flight.filter(|_| config.matches_import(&source.databases));
+        let (id, databases) = match repeat {
             Some((id, ..)) => (id, self.import.databases.clone()),
             None => {
                 let mut databases = config.databases_for_import();
                 for database in &mut databases {
                     database.id = DatabaseId(self.random_id());
                 }
-                (self.next_request(), databases)
+                (self.next_request_id(), databases)
             }
         };
         let (importer, name, attempt) = (self.id(), view!(self).name(), self.attempt(id));
@@ -308,11 +308,11 @@ impl Node {
         if config.databases.is_empty() {
             return Some(true);
         }
-        let holds = |at: Time| self.now.since(at) < SPACE_CHECK_TTL;
+        let fresh = |at: Time| self.now.since(at) < SPACE_CHECK_TTL;
         match self.import.disk_space {
-            DiskSpaceCheck::Sufficient(at) if holds(at) => return Some(true),
-            DiskSpaceCheck::Insufficient(at) if holds(at) => return Some(false),
-            DiskSpaceCheck::Pending(at) if holds(at) => return None,
+            DiskSpaceCheck::Sufficient(at) if fresh(at) => return Some(true),
+            DiskSpaceCheck::Insufficient(at) if fresh(at) => return Some(false),
+            DiskSpaceCheck::Pending(at) if fresh(at) => return None,
             _ => {}
         }
         let live = |log: LogId| Some((log, self.shards.all.get(&log)?.generation()?));
@@ -340,7 +340,7 @@ impl Node {
 
     /// Handles the response to a reservation request. Returns false if `id` is not that request.
     pub(crate) fn on_reservation_response(&mut self, id: u64, response: &Response) -> bool {
-        if self.import.in_flight.take_if(|(sent, ..)| *sent == id).is_none() {
+        if self.import.in_flight.take_if(|(req, ..)| *req == id).is_none() {
             return false;
         }
         let (now, retry) = (self.now, self.config.timings.retry);
@@ -393,9 +393,9 @@ impl Node {
             return;
         }
         if self.import.plan.is_some() {
-            let next = self.next_request();
-            let sealed_at = *self.import.sealed_at.get_or_insert(next);
-            if !self.merge.resolver.is_confirmed(now, sealed_at) {
+            let next = self.next_request_id();
+            let seal_id = *self.import.seal_request_id.get_or_insert(next);
+            if !self.merge.resolver.is_confirmed(now, seal_id) {
                 return;
             }
         }
@@ -421,7 +421,7 @@ impl Node {
         self.import.in_flight = None;
         self.import.reserved_at = None;
         self.import.dissolve_entry = None;
-        self.import.sealed_at = None;
+        self.import.seal_request_id = None;
     }
 
     fn unseal(&mut self) {
@@ -461,13 +461,13 @@ impl Node {
         let (now, retry) = (self.now, self.config.timings.retry);
         for other in others.values().filter(|other| other.our_status == Some(Absorption::Offered)) {
             let last = self.import.last_release.get(&other.cluster);
-            let soon = last.is_some_and(|at| now.since(*at) < retry * 2);
-            if self.import.needs_reservation(other.cluster) || soon {
+            let throttled = last.is_some_and(|at| now.since(*at) < retry * 2);
+            if self.import.needs_reservation(other.cluster) || throttled {
                 continue;
             }
             let Some(link) = other.coordinator.and_then(|c| self.link_or_dial(c)) else { continue };
             self.import.last_release.insert(other.cluster, now);
-            let id = self.next_request();
+            let id = self.next_request_id();
             let request =
                 Request::CancelImport { cluster: config.cluster, attempt: self.attempt(id) };
             self.send_packet(link, &Packet::Request { id, request });
@@ -520,9 +520,9 @@ impl Node {
         let due = self.shards.importing.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now));
         for (log, import) in due {
             import.due = None;
-            let at = Position { index: import.first.index, term: import.first.term };
-            let name = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
-            let metadata = name.into_iter().collect();
+            let at = Position { index: import.first_entry.index, term: import.first_entry.term };
+            let identity = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
+            let metadata = identity.into_iter().collect();
             let (origin, generation) = (import.origin, IMPORTED_GENERATION);
             let call = CopyCall::Import { origin, at, metadata, generation };
             self.out.push_back(Output::Copy { log: *log, call });
@@ -544,8 +544,10 @@ impl Node {
             self.out.push_back(Output::Event(Event::ImportFailed { database, shard, reason }));
             return;
         }
-        let Some(PendingImport { first, .. }) = self.shards.importing.remove(&log) else { return };
-        self.init_log_from_import(log, first);
+        let Some(PendingImport { first_entry, .. }) = self.shards.importing.remove(&log) else {
+            return;
+        };
+        self.init_log_from_import(log, first_entry);
         self.out.push_back(Output::Event(Event::ShardImported { database, shard }));
     }
 
@@ -559,8 +561,8 @@ impl Node {
         let hard_state = HardState { term, vote: None, commit: Index::ZERO };
         self.persist.push(StorageOp::HardState { log, state: hard_state }, None);
         self.persist.push(StorageOp::Copy { log, generation: IMPORTED_GENERATION }, None);
-        let begins = StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true };
-        self.persist.push(begins, Some(AfterPersist::ShardLogInitialized(log)));
+        let op = StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true };
+        self.persist.push(op, Some(AfterPersist::ShardLogInitialized(log)));
         let copy = Some(IMPORTED_GENERATION);
         let recovered = RecoveredLog { hard_state, snapshot, copy, ..RecoveredLog::default() };
         self.shards.initializing.insert(log, recovered);

@@ -48,7 +48,7 @@ impl JoinState {
     }
 
     pub(crate) fn link_down(&mut self, now: Time, link: LinkId) {
-        if self.in_flight.is_some_and(|(_, over, _)| over == link) {
+        if self.in_flight.is_some_and(|(_, via, _)| via == link) {
             self.in_flight = None;
             self.next = now;
         }
@@ -102,8 +102,9 @@ impl JoinState {
     fn record_join_rejection(&mut self, cx: &View) {
         self.refused_by.extend(self.last_cluster);
         let peers = cx.links.peers();
-        let mut open = peers.values().filter_map(|(_, info)| info.cluster.zip(info.coordinator));
-        if open.all(|(cluster, _)| self.refused_by.contains(&cluster)) {
+        let mut candidates =
+            peers.values().filter_map(|(_, info)| info.cluster.zip(info.coordinator));
+        if candidates.all(|(cluster, _)| self.refused_by.contains(&cluster)) {
             self.refused_by.clear();
         }
     }
@@ -219,7 +220,7 @@ impl Node {
             }
             return;
         };
-        let id = self.next_request();
+        let id = self.next_request_id();
         let request = Request::Join {
             name: view!(self).name(),
             addresses: self.config.addresses,
@@ -233,7 +234,7 @@ impl Node {
 
     /// Handles the response to a join request. Returns false if `id` is not that request.
     pub(crate) fn on_join_response(&mut self, from: NodeId, id: u64, response: &Response) -> bool {
-        if self.joining.in_flight.is_none_or(|(sent, _, _)| sent != id) {
+        if self.joining.in_flight.is_none_or(|(req, _, _)| req != id) {
             return false;
         }
         self.joining.in_flight = None;
@@ -247,11 +248,11 @@ impl Node {
             Response::Done { .. } => {}
             Response::NotCoordinator { coordinator } => {
                 // A new leader is ready within a few disk writes, so retry soon and then back off.
-                let soon = retry / 10 * (1 << leaderless_responses.min(4));
-                self.joining.next = self.now + soon.min(retry);
+                let backoff = retry / 10 * (1 << leaderless_responses.min(4));
+                self.joining.next = self.now + backoff.min(retry);
                 self.joining.leaderless_responses = leaderless_responses.saturating_add(1);
-                let named = coordinator.filter(|(node, _)| *node != from);
-                if named.and_then(|named| self.link_or_dial(named)).is_some() {
+                let hint = coordinator.filter(|(node, _)| *node != from);
+                if hint.and_then(|hint| self.link_or_dial(hint)).is_some() {
                     self.joining.next = self.now;
                 }
             }
@@ -288,8 +289,8 @@ impl Node {
 }
 
 fn wants_to_join(cx: &View, cluster: Option<ClusterId>) -> bool {
-    let awaited = cx.config.import_target.filter(|_| cx.identity.imports_from.is_some());
-    match cx.identity.cluster.or(awaited) {
+    let target = cx.config.import_target.filter(|_| cx.identity.imports_from.is_some());
+    match cx.identity.cluster.or(target) {
         Some(only) => cluster == Some(only),
         None => cluster.is_some(),
     }

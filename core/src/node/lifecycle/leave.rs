@@ -109,10 +109,10 @@ impl Node {
     /// removed itself first, it would leave the cluster to servers that are about to stop.
     pub(crate) fn must_leave_last(&self) -> bool {
         let (Some(raft), Some(config)) = (&self.raft, &self.cluster_config) else { return false };
-        let mine = config.servers.get(&self.id()).map(|server| server.registration);
+        let registered_as = config.servers.get(&self.id()).map(|server| server.registration);
         let mut others = raft.membership().voters().into_iter().filter(|v| *v != self.id());
         raft.is_leader()
-            && mine == Some(Registration::Dynamic)
+            && registered_as == Some(Registration::Dynamic)
             && others.any(|v| self.peer_is_leaving(v) && raft.is_active(self.now, v))
     }
 
@@ -126,13 +126,13 @@ impl Node {
     /// Handles the coordinator's response to the leave request.
     pub(crate) fn on_left(&mut self, reply: &Reply) {
         // The last master cannot be removed; the cluster stops with it.
-        let last = CommandError::Refused(Rejection::LastMaster { name: view!(self).name() });
+        let last_master = CommandError::Refused(Rejection::LastMaster { name: view!(self).name() });
         let reason = match reply {
             Reply::Done { version } => {
                 self.leaving.left_version = *version;
                 StopReason::Left
             }
-            Reply::Failed(error) if *error == last => StopReason::Left,
+            Reply::Failed(error) if *error == last_master => StopReason::Left,
             _ => StopReason::LeftUnacknowledged,
         };
         self.leaving.outcome = Some(reason);
@@ -149,12 +149,12 @@ impl Node {
         if !self.was_expelled() {
             return Vec::new();
         }
-        let keeps = |log, raft: &Raft| {
+        let needs_vote = |log, raft: &Raft| {
             raft.membership().is_voter(self.id())
                 && !view!(self).is_dropped(log)
                 && !self.is_released_from(log)
         };
-        self.logs().filter(|(log, raft)| keeps(*log, raft)).map(|(log, _)| log).collect()
+        self.logs().filter(|(log, raft)| needs_vote(*log, raft)).map(|(log, _)| log).collect()
     }
 
     pub(crate) fn is_released_from(&self, log: LogId) -> bool {
@@ -177,18 +177,18 @@ impl Node {
             !view!(self).is_dropped(*log)
                 && (self.is_vote_needed(*log, raft) || self.is_last_source(*log))
         });
-        let followed = |log, raft: &Raft| {
+        let progressing = |log, raft: &Raft| {
             raft.leader().is_some_and(|leader| leader != me)
                 || self.copies.exports.is_donor_for(log)
         };
-        let followed: Vec<bool> = needing.map(|(log, raft)| followed(log, raft)).collect();
-        if followed.is_empty() || followed.contains(&true) {
+        let progressing: Vec<bool> = needing.map(|(log, raft)| progressing(log, raft)).collect();
+        if progressing.is_empty() || progressing.contains(&true) {
             self.leaving.leaderless_since = None;
-            return if followed.is_empty() { VoteNeed::NotNeeded } else { VoteNeed::Needed };
+            return if progressing.is_empty() { VoteNeed::NotNeeded } else { VoteNeed::Needed };
         }
         let since = *self.leaving.leaderless_since.get_or_insert(self.now);
-        let lately = self.now.since(since) < self.config.timings.leave;
-        if lately { VoteNeed::Needed } else { VoteNeed::TimedOut }
+        let in_time = self.now.since(since) < self.config.timings.leave;
+        if in_time { VoteNeed::Needed } else { VoteNeed::TimedOut }
     }
 
     /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
@@ -242,39 +242,42 @@ impl Node {
             return true; // Leadership transfer is still in progress.
         }
         if self.is_removed() {
-            let awaited = |node: NodeId| node != me && view!(self).is_server(node);
+            let is_other_server = |node: NodeId| node != me && view!(self).is_server(node);
             // The servers on which the shard is now placed may not be members of the log yet.
             let shard = self.latest_config().and_then(|config| config.shard_of(log));
-            let heirs = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
-            let mut others = membership.members().into_iter().chain(heirs);
-            let has_heir = others.any(|node| is_staying_peer(node) || awaited(node));
-            return has_heir && raft.may_vote() && !self.is_released_from(log);
+            let placed = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
+            let mut others = membership.members().into_iter().chain(placed);
+            let has_successor = others.any(|node| is_staying_peer(node) || is_other_server(node));
+            return has_successor && raft.may_vote() && !self.is_released_from(log);
         }
-        let settled = membership_is_committed(raft);
-        let out =
+        let committed = membership_is_committed(raft);
+        let is_removed_peer =
             |node: &NodeId| !view!(self).is_server(*node) && self.links.usable(*node).is_some();
-        let is_leaving = |node: &NodeId| out(node) && self.peer_is_leaving(*node);
-        if membership.voters().iter().any(out) || self.links.peers().keys().any(is_leaving) {
+        let is_leaving = |node: &NodeId| is_removed_peer(node) && self.peer_is_leaving(*node);
+        if membership.voters().iter().any(is_removed_peer)
+            || self.links.peers().keys().any(is_leaving)
+        {
             return true;
         }
         let voters = &membership.incoming.voters;
         let staying = voters.iter().filter(|voter| is_staying_peer(**voter)).count();
-        let could = staying > 0 && staying * 2 >= voters.len();
-        could
+        let quorum_possible = staying > 0 && staying * 2 >= voters.len();
+        quorum_possible
             && voters.contains(&me)
-            && !(settled && Quorum::of(membership).is_met(is_staying_peer))
+            && !(committed && Quorum::of(membership).is_met(is_staying_peer))
     }
 
     /// Whether this node is no longer in the configuration, according to its own version, to peers'
     /// reports, or to the response to its leave request (after which it may receive neither).
     pub(crate) fn is_removed(&self) -> bool {
         let config = self.cluster_config.as_ref();
-        let own = config.and_then(|config| Some((config, config.servers.get(&self.id())?)));
-        let removed_by_leave = |(config, own): (&Arc<Configuration>, &Server)| {
-            own.registration == Registration::Dynamic && config.version < self.leaving.left_version
+        let entry = config.and_then(|config| Some((config, config.servers.get(&self.id())?)));
+        let removed_by_leave = |(config, entry): (&Arc<Configuration>, &Server)| {
+            entry.registration == Registration::Dynamic
+                && config.version < self.leaving.left_version
         };
         let mut infos = self.links.all.values().filter_map(|link| link.info.as_ref());
-        own.is_none_or(removed_by_leave)
+        entry.is_none_or(removed_by_leave)
             || self.joining.is_known_removed(view!(self))
             || infos.any(|info| self.joining.peer_reports_removal(view!(self), info))
     }

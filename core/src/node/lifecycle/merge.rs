@@ -45,7 +45,7 @@ pub(crate) struct MergeState {
     offers: BTreeMap<ClusterId, AbsorbOffer>,
     pub split_with: BTreeMap<ClusterId, Option<Rejection>>,
     /// Set once the cluster has dissolved: the deadline for this node to stop.
-    pub dissolved: Option<Time>,
+    pub stop_deadline: Option<Time>,
     pub resolver: Resolver,
     pub inspections: Inspections,
 }
@@ -61,7 +61,7 @@ impl MergeState {
 
     pub(crate) fn link_down(&mut self, link: LinkId) {
         for offer in self.offers.values_mut() {
-            if offer.in_flight.is_some_and(|(_, over)| over == link) {
+            if offer.in_flight.is_some_and(|(_, via)| via == link) {
                 offer.in_flight = None;
             }
         }
@@ -170,8 +170,8 @@ impl Node {
             None => {
                 // An offer to a cluster without a coordinator would only keep this one from
                 // dissolving.
-                let able = other.coordinator.is_some();
-                if able
+                let has_leader = other.coordinator.is_some();
+                if has_leader
                     && !self.expects_to_dissolve(others)
                     && !self.merge.offers.contains_key(&other.cluster)
                 {
@@ -195,7 +195,7 @@ impl Node {
             return;
         }
         let Some(link) = self.link_or_dial(coordinator) else { return };
-        let id = self.next_request();
+        let id = self.next_request_id();
         let addresses = config.servers.values().map(|s| s.addresses.node).take(16).collect();
         let request = Request::Dissolve { into: config.cluster, addresses };
         if let Some(offer) = self.merge.offers.get_mut(&other.cluster) {
@@ -229,8 +229,10 @@ impl Node {
 
     /// Handles the response to a dissolve request. Returns false if `id` is not such a request.
     pub(crate) fn on_merge_response(&mut self, id: u64, response: &Response) -> bool {
-        let sent = |offer: &AbsorbOffer| offer.in_flight.is_some_and(|(sent, _)| sent == id);
-        let Some((&cluster, offer)) = self.merge.offers.iter_mut().find(|(_, offer)| sent(offer))
+        let awaited =
+            |offer: &AbsorbOffer| offer.in_flight.is_some_and(|(awaited, _)| awaited == id);
+        let Some((&cluster, offer)) =
+            self.merge.offers.iter_mut().find(|(_, offer)| awaited(offer))
         else {
             return false;
         };
@@ -268,9 +270,9 @@ impl Node {
 
     /// Releases the reservation of a cluster that will import nothing.
     fn release_reservation(&mut self, cluster: ClusterId) {
-        let awaited =
+        let reserved =
             self.cluster_config.as_ref().and_then(|config| config.reservations.get(&cluster));
-        if let Some(attempt) = awaited.map(|reservation| reservation.attempt) {
+        if let Some(attempt) = reserved.map(|reservation| reservation.attempt) {
             let _ = self.propose(&ConfigCommand::Release { cluster, attempt });
         }
     }
@@ -296,13 +298,16 @@ impl Node {
     fn withdraw_stale_offers(&mut self, now: Time, others: &BTreeMap<ClusterId, RemoteCluster>) {
         let Some(config) = self.cluster_config.clone() else { return };
         let limit = self.config.timings.max_no_heartbeat;
-        let to_go = self.expects_to_dissolve(others);
+        let dissolving = self.expects_to_dissolve(others);
         for (cluster, state) in &config.absorbed {
             if *state != Absorption::Offered {
                 self.merge.offers.remove(cluster);
                 continue;
             }
-            if config.reservations.get(cluster).is_some_and(|awaited| awaited.databases.is_empty())
+            if config
+                .reservations
+                .get(cluster)
+                .is_some_and(|reserved| reserved.databases.is_empty())
             {
                 self.expire_empty_reservation(*cluster, others);
             }
@@ -310,19 +315,19 @@ impl Node {
                 continue; // Only the importing cluster or an operator releases a reservation.
             }
             let offer = *self.merge.offer(*cluster, now);
-            let gone = now.since(offer.last_seen) > limit;
-            let lost = others.get(cluster).is_some_and(|o| self.survives(o) == Some(false));
+            let vanished = now.since(offer.last_seen) > limit;
+            let outranked = others.get(cluster).is_some_and(|o| self.survives(o) == Some(false));
             // Keep the offer while the other cluster may be dissolving, or each could dissolve into
             // the other.
-            let open = offer.dissolve_requested_at.is_some_and(|at| now.since(at) <= limit);
-            if (gone || lost || to_go) && !open {
+            let pending = offer.dissolve_requested_at.is_some_and(|at| now.since(at) <= limit);
+            if (vanished || outranked || dissolving) && !pending {
                 self.withdraw(*cluster);
             }
         }
         let absorbed = |cluster: &ClusterId| config.absorbed.contains_key(cluster);
         // Forget offers whose entry was rejected or lost, so that they are made again.
-        let open = |o: &AbsorbOffer| o.withdrawal.is_none() && now.since(o.last_seen) < limit;
-        self.merge.offers.retain(|c, offer| absorbed(c) || open(offer));
+        let pending = |o: &AbsorbOffer| o.withdrawal.is_none() && now.since(o.last_seen) < limit;
+        self.merge.offers.retain(|c, offer| absorbed(c) || pending(offer));
     }
 
     /// Releases a reservation without databases once its server has disappeared. No data depends on
@@ -347,7 +352,8 @@ impl Node {
     pub(crate) fn follow_dissolutions(&mut self) {
         let peers = self.links.peers();
         let reported = peers.iter().map(|(peer, (_, info))| (*peer, info.your_cluster));
-        let ended = reported.filter(|(_, it)| !matches!(it, None | Some(Absorption::Offered)));
+        let ended =
+            reported.filter(|(_, status)| !matches!(status, None | Some(Absorption::Offered)));
         for peer in ended.map(|(peer, _)| peer).collect::<Vec<_>>() {
             if !self.stopped {
                 self.follow_dissolution(peer);
@@ -382,28 +388,28 @@ impl Node {
     /// dissolved.
     fn contradicts_dissolution(&self, other: &RemoteCluster) -> Option<Rejection> {
         let ended = Some(Absorption::Done);
-        let this = other.our_status == ended && self.is_live_with_databases();
-        let goes_on = other.coordinator.is_some() && other.servers > 1 && other.databases > 0;
-        let that = self.absorption_of(other.cluster) == ended && goes_on;
-        (this || that).then_some(Rejection::RecordedAsDissolved)
+        let local_alive = other.our_status == ended && self.is_live_with_databases();
+        let is_running = other.coordinator.is_some() && other.servers > 1 && other.databases > 0;
+        let remote_alive = self.absorption_of(other.cluster) == ended && is_running;
+        (local_alive || remote_alive).then_some(Rejection::RecordedAsDissolved)
     }
 
     /// Schedules this node's stop after the dissolution was applied.
     pub(crate) fn on_dissolved(&mut self) {
-        if self.merge.dissolved.is_none() {
+        if self.merge.stop_deadline.is_none() {
             let leads = self.raft.as_ref().is_some_and(|raft| raft.is_leader());
             let linger = if leads { LINGER } else { Duration::ZERO };
-            self.merge.dissolved = Some(self.now + linger);
+            self.merge.stop_deadline = Some(self.now + linger);
         }
     }
 
     /// Stops the node of a dissolved cluster, once the members have disconnected or the linger time
     /// is over.
     pub(crate) fn stop_if_dissolved(&mut self) {
-        let Some(until) = self.merge.dissolved else { return };
+        let Some(until) = self.merge.stop_deadline else { return };
         let members_gone = self.raft.as_ref().is_some_and(|raft| {
             let others = raft.membership().members().into_iter().filter(|n| *n != self.id());
-            raft.is_leader() && others.into_iter().all(|n| !self.links.any(n))
+            raft.is_leader() && others.into_iter().all(|n| !self.links.has_link(n))
         });
         if self.now < until && !members_gone {
             return;
@@ -451,8 +457,9 @@ impl Node {
     /// its quorum and steps down. A sole voter cannot tell itself from such a clone, so it does not
     /// count as running.
     fn is_live_with_databases(&self) -> bool {
-        let several = self.raft.as_ref().is_some_and(|raft| raft.membership().voters().len() > 1);
-        several && self.had_recent_quorum() && self.may_hold_databases()
+        let multi_voter =
+            self.raft.as_ref().is_some_and(|raft| raft.membership().voters().len() > 1);
+        multi_voter && self.had_recent_quorum() && self.may_hold_databases()
     }
 
     /// Whether `cluster` may be dissolving into this one.
@@ -497,11 +504,11 @@ impl Node {
             }
             _ => return,
         };
-        let still = !matches!(self.state, State::Leaving | State::Left | State::Founding);
+        let can_follow = !matches!(self.state, State::Leaving | State::Left | State::Founding);
         if self.may_discover_own_import() {
             return; // If this node holds the databases, its own log will report the dissolution.
         }
-        if from != into && still {
+        if from != into && can_follow {
             sometimes!(StragglerFollows);
             self.follow_into(from, into, self.links.address(peer), committed);
         }

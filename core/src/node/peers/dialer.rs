@@ -107,10 +107,10 @@ impl Dialer {
     }
 
     /// Whether a dial to `addr` has finished, or has been in flight for at least `grace`.
-    fn was_tried(&self, now: Time, addr: SocketAddr, moment: Duration) -> bool {
+    fn was_tried(&self, now: Time, addr: SocketAddr, grace: Duration) -> bool {
         self.targets.get(&addr).is_some_and(|target| {
-            let long_ago = |first: Time| target.dialing.is_none() || now.since(first) >= moment;
-            target.first_attempt.is_some_and(long_ago)
+            let is_tried = |first: Time| target.dialing.is_none() || now.since(first) >= grace;
+            target.first_attempt.is_some_and(is_tried)
         })
     }
 
@@ -123,25 +123,31 @@ impl Dialer {
 
     /// Records that a process with this node's id runs at `addr`. The address is redialled slowly,
     /// because another server may replace that process.
-    pub(crate) fn on_duplicate_id(&mut self, now: Time, addr: SocketAddr, first: Duration) {
+    pub(crate) fn on_duplicate_id(&mut self, now: Time, addr: SocketAddr, base: Duration) {
         let target = self.finish_dial(addr);
         target.refused_at = None;
         target.is_self = false;
-        target.backoff = first * 8;
+        target.backoff = base * 8;
         target.next_attempt = now + target.backoff;
     }
 
     /// Schedules a redial after an outbound link closed. A long-lived link is redialled
     /// immediately; a short-lived one counts as a failure and doubles the backoff, starting from
     /// `base`.
-    pub(crate) fn on_link_lost(&mut self, now: Time, addr: SocketAddr, up: Time, first: Duration) {
+    pub(crate) fn on_link_lost(
+        &mut self,
+        now: Time,
+        addr: SocketAddr,
+        opened: Time,
+        base: Duration,
+    ) {
         let target = self.target(addr);
-        target.backoff = if now.since(up) >= first * 8 {
+        target.backoff = if now.since(opened) >= base * 8 {
             Duration::ZERO
         } else if target.backoff.is_zero() {
-            first
+            base
         } else {
-            (target.backoff * 2).min(first * 8)
+            (target.backoff * 2).min(base * 8)
         };
         target.next_attempt = now + target.backoff;
     }
@@ -191,7 +197,7 @@ impl Dialer {
         if addr == cx.config.addresses.node || addr.port() == 0 {
             return false;
         }
-        let linked = |peer: NodeId| cx.links.any(peer);
+        let linked = |peer: NodeId| cx.links.has_link(peer);
         let known = self.targets.get(&addr);
         let expected_peer = node.or(known.and_then(|t| t.node));
         if expected_peer.is_some_and(linked) || expected_peer == Some(cx.id()) {
@@ -203,22 +209,22 @@ impl Dialer {
     }
 
     pub(crate) fn has_untried_seeds(&self, cx: &View) -> bool {
-        let moment = cx.config.timings.redial;
+        let grace = cx.config.timings.redial;
         let mut seeds = cx.config.seeds.iter();
-        seeds.any(|seed| !self.was_tried(cx.now, *seed, moment) && self.lacks_link(cx, *seed, None))
+        seeds.any(|seed| !self.was_tried(cx.now, *seed, grace) && self.lacks_link(cx, *seed, None))
     }
 
     pub(crate) fn on_dial_failed(&mut self, cx: &mut Context, addr: SocketAddr, error: DialError) {
-        let (now, first) = (cx.now, cx.config.timings.redial);
-        let slow = cx.state == State::Member;
-        let spread = cx.random_duration(first / 2);
-        let listed = u32::try_from(cx.config.seeds.len()).unwrap_or(u32::MAX);
-        let known = self.target(addr).dialing == Some(AddressSource::Member);
+        let (now, base) = (cx.now, cx.config.timings.redial);
+        let is_member = cx.state == State::Member;
+        let jitter = cx.random_duration(base / 2);
+        let seed_count = u32::try_from(cx.config.seeds.len()).unwrap_or(u32::MAX);
+        let to_member = self.target(addr).dialing == Some(AddressSource::Member);
         let target = self.finish_dial(addr);
-        let wait = if target.backoff.is_zero() { first } else { target.backoff * 2 };
-        let mut backoff_max = if slow { first * 8 } else { first * 4 };
-        if !known && target.node.is_none() {
-            backoff_max = backoff_max.max(BACKOFF_PER_SEED.saturating_mul(listed));
+        let wait = if target.backoff.is_zero() { base } else { target.backoff * 2 };
+        let mut backoff_max = if is_member { base * 8 } else { base * 4 };
+        if !to_member && target.node.is_none() {
+            backoff_max = backoff_max.max(BACKOFF_PER_SEED.saturating_mul(seed_count));
         }
         target.backoff = wait.min(backoff_max);
         match error {
@@ -229,12 +235,12 @@ impl Dialer {
             }
             DialError::Refused => {
                 target.refused_at = Some(now);
-                target.backoff = first * 8;
+                target.backoff = base * 8;
                 cx.counters.refused += 1;
                 cx.emit(Event::Refused { peer: addr });
             }
         }
-        target.next_attempt = now + target.backoff + spread;
+        target.next_attempt = now + target.backoff + jitter;
     }
 
     pub(crate) fn on_peer_refused(&mut self, cx: &mut Context, from: SocketAddr) {

@@ -117,8 +117,8 @@ fn hello_to_duplicate(cx: &View) -> Hello {
 }
 
 fn is_active_member(cx: &View) -> bool {
-    let led = cx.raft.is_some_and(|raft| raft.leader().is_some());
-    led && cx.state == State::Member
+    let has_leader = cx.raft.is_some_and(|raft| raft.leader().is_some());
+    has_leader && cx.state == State::Member
 }
 
 fn is_quorum_alone(cx: &View) -> bool {

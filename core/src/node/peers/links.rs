@@ -86,8 +86,8 @@ impl Links {
     }
 
     fn newest_usable(&self, peer: NodeId) -> Option<LinkId> {
-        let mut of_peer = self.all.iter().rev().filter(|(_, l)| l.peer == peer && l.usable());
-        of_peer.next().map(|(id, _)| *id)
+        let mut links = self.all.iter().rev().filter(|(_, l)| l.peer == peer && l.usable());
+        links.next().map(|(id, _)| *id)
     }
 
     /// Must be called whenever a link to `peer` closes or its usability changes.
@@ -122,7 +122,7 @@ impl Links {
         self.peers().into_values().map(|(_, info)| info)
     }
 
-    pub(crate) fn any(&self, peer: NodeId) -> bool {
+    pub(crate) fn has_link(&self, peer: NodeId) -> bool {
         self.all.values().any(|link| link.peer == peer)
     }
 
@@ -131,8 +131,8 @@ impl Links {
         let primary_link = self.primary_link(peer)?;
         // The primary link may not have received a `PeerInfo` yet.
         primary_link.info.as_ref().or_else(|| {
-            let of_peer = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
-            of_peer.filter_map(|l| l.info.as_ref()).next()
+            let links = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
+            links.filter_map(|l| l.info.as_ref()).next()
         })
     }
 
@@ -175,8 +175,8 @@ impl Node {
                 let stays = other.dialed.is_some() || self.id() > peer;
                 other.peer == peer && other.usable() && stays
             });
-        let of_peer = self.links.all.values().filter(|l| l.peer == peer).count();
-        let full = self.links.all.len() >= LINKS_MAX || of_peer >= LINKS_PER_PEER_MAX;
+        let peer_links = self.links.all.values().filter(|l| l.peer == peer).count();
+        let full = self.links.all.len() >= LINKS_MAX || peer_links >= LINKS_PER_PEER_MAX;
         if redundant || full {
             self.out.push_back(Output::Close { link });
             return;
@@ -433,8 +433,8 @@ impl Node {
 /// configuration.
 fn known_incarnations(cx: &View, peer: NodeId) -> impl Iterator<Item = Incarnation> {
     let recorded = cx.cluster_config.and_then(|config| config.last_incarnation(peer));
-    let own = [cx.links.persisting.get(&peer), cx.links.peer_incarnations.get(&peer)];
-    own.into_iter().flatten().copied().chain(recorded)
+    let local = [cx.links.persisting.get(&peer), cx.links.peer_incarnations.get(&peer)];
+    local.into_iter().flatten().copied().chain(recorded)
 }
 
 /// The latest known incarnation of `peer` that cannot be in the history its `hello` claims.

@@ -39,8 +39,8 @@ pub struct LocalPeers {
 }
 
 impl LocalPeers {
-    pub(crate) fn new(me: NodeId, start: u64, own: Option<LocalAccess>) -> Self {
-        Self { entries: own.map(|access| (me, (start, access))).into_iter().collect() }
+    pub(crate) fn new(me: NodeId, incarnation: u64, own: Option<LocalAccess>) -> Self {
+        Self { entries: own.map(|access| (me, (incarnation, access))).into_iter().collect() }
     }
 
     /// The loopback client address of `node`.
@@ -53,9 +53,9 @@ impl LocalPeers {
     /// still counts; one that an operator removed or replaced does not.
     #[must_use]
     pub fn accepts(&self, token: TokenHash, config: &Configuration) -> bool {
-        self.entries.iter().any(|(node, (start, access))| {
+        self.entries.iter().any(|(node, (issued_in, access))| {
             access.admin_token == token
-                && config.last_incarnation(*node).is_some_and(|last| last.number <= *start)
+                && config.last_incarnation(*node).is_some_and(|last| last.number <= *issued_in)
                 && !config.expelled.contains_key(node)
                 && config.servers.values().all(|server| server.replaces != Some(*node))
         })

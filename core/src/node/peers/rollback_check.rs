@@ -61,14 +61,14 @@ pub(crate) fn log_end(
     log: LogId,
 ) -> Option<(Term, Index)> {
     let empty = (Term::ZERO, Index::ZERO);
-    let Some(own) = cx.identity.known_cluster() else {
+    let Some(local) = cx.identity.known_cluster() else {
         // A node acknowledges nothing before its cluster id is durable, and never loses that id
         // legitimately.
         return Some(empty);
     };
     let end = |raft: &Raft| (!raft.abstains()).then(|| (raft.term(), raft.last_index()));
     // A corrupt configuration log may be too outdated to show which shards were dropped.
-    let configuration = cx.raft.filter(|_| own == cluster).and_then(end)?;
+    let configuration = cx.raft.filter(|_| local == cluster).and_then(end)?;
     if log == LogId::CONFIGURATION {
         return Some(configuration);
     }
@@ -80,6 +80,6 @@ pub(crate) fn log_end(
         return (!recovered.damaged).then(|| (term.max(recovered.hard_state.term), last));
     }
     // The log of a dropped shard is deleted only after the drop is durable.
-    let is_dropped = cx.cluster_config.is_some_and(|own| own.is_dropped(log));
+    let is_dropped = cx.cluster_config.is_some_and(|local| local.is_dropped(log));
     (!is_dropped).then_some(empty)
 }

@@ -59,7 +59,7 @@ impl SqliteVersions {
         reports: &[VersionReport],
     ) -> bool {
         if self.reports.len() > VERSIONS_MAX {
-            self.reports.retain(|node, _| cx.is_server(*node) || cx.links.any(*node));
+            self.reports.retain(|node, _| cx.is_server(*node) || cx.links.has_link(*node));
         }
         let mut changed = false;
         for report in reports.iter().filter(|report| report.node != cx.id()) {
@@ -75,14 +75,14 @@ impl SqliteVersions {
 
     /// The error message for DDL if the shard's servers run different SQLite versions.
     pub(crate) fn ddl_refusal(&self, cx: &View, shard: ShardRef<'_>) -> Option<String> {
-        let (me, own) = (cx.id(), cx.config.sqlite_version);
+        let (me, local) = (cx.id(), cx.config.sqlite_version);
         let version_of = |node: NodeId| match node == me {
-            true => Some(own),
+            true => Some(local),
             false => self.get(node, shard.config.last_incarnation(node)),
         };
         let nodes = shard.shard.copies.keys().copied().chain([me]);
         let versions = nodes.filter_map(|node| Some((node, version_of(node)?)));
-        if versions.clone().all(|(_, version)| version == own) {
+        if versions.clone().all(|(_, version)| version == local) {
             return None;
         }
         let describe = |(node, version)| format!("{}: {version}", shard.config.name_of(node));

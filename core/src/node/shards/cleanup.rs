@@ -76,22 +76,23 @@ impl DroppedLogs {
     }
 
     pub(crate) fn next_archive_retry(&self) -> Option<Time> {
-        let again = self.logs.values().filter_map(|dropped| match dropped.files {
+        let retries = self.logs.values().filter_map(|dropped| match dropped.files {
             ArchiveState::RetryAt(at) => Some(at),
             ArchiveState::AwaitingDurableDrop | ArchiveState::InFlight | ArchiveState::Done => None,
         });
-        again.min()
+        retries.min()
     }
 
     /// Starts the next step of each drop. Returns whether any waits for a durable commit index.
     fn advance_drops(&mut self, cx: &mut Context, persist: &mut PersistQueue) -> bool {
         let durable = persist.commit;
-        let is = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
-        let early = self.logs.iter().filter(is(ArchiveState::AwaitingDurableDrop));
-        let (known, early): (Vec<_>, Vec<_>) = early.partition(|(_, d)| d.drop_index <= durable);
-        let waiting = !early.is_empty();
-        let known: Vec<LogId> = known.into_iter().map(|(log, _)| *log).collect();
-        known.into_iter().for_each(|log| self.archive_dropped(cx, log));
+        let in_state = |files| move |(_, dropped): &(&LogId, &DroppedShard)| dropped.files == files;
+        let pending = self.logs.iter().filter(in_state(ArchiveState::AwaitingDurableDrop));
+        let (ready, pending): (Vec<_>, Vec<_>) =
+            pending.partition(|(_, d)| d.drop_index <= durable);
+        let waiting = !pending.is_empty();
+        let ready: Vec<LogId> = ready.into_iter().map(|(log, _)| *log).collect();
+        ready.into_iter().for_each(|log| self.archive_dropped(cx, log));
         for (log, _) in self.logs.extract_if(.., |_, dropped| dropped.files == ArchiveState::Done) {
             persist.push(StorageOp::DropLog { log }, None);
         }
@@ -106,8 +107,8 @@ impl Node {
         self.copies.drop_copies(context!(self), log);
         self.sql.restores.forget(log);
         self.shards.names.remove(&log);
-        let known = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
-        self.copies.dropped.insert(log, known, name);
+        let drop_index = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
+        self.copies.dropped.insert(log, drop_index, name);
         self.advance_dropped_shards();
     }
 
@@ -118,14 +119,14 @@ impl Node {
         live: Option<Generation>,
         result: Result<(), Fault>,
     ) {
-        let again = self.now + ARCHIVE_BACKOFF;
+        let retry_at = self.now + ARCHIVE_BACKOFF;
         if let Some(live) = live {
             if result.is_err() {
-                self.copies.receiver.retry_cleanup(log, live, again);
+                self.copies.receiver.retry_cleanup(log, live, retry_at);
             }
             return;
         }
-        if self.copies.dropped.on_archived(log, result, again) {
+        if self.copies.dropped.on_archived(log, result, retry_at) {
             self.advance_dropped_shards();
         }
     }

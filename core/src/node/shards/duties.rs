@@ -49,10 +49,10 @@ impl ShardDuties {
         // An imported shard exists only here. Its server cannot be removed while it is a pending
         // voter, nor once its copy is online. Wait for the latter, so that the protection has no
         // gap.
-        let idle = |status: &CopyStatus| {
+        let not_online = |status: &CopyStatus| {
             matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
         };
-        if bootstrap.origin.is_some() && shard.shard.copies.get(&me).is_some_and(idle) {
+        if bootstrap.origin.is_some() && shard.shard.copies.get(&me).is_some_and(not_online) {
             return None;
         }
         let holds = |node: &NodeId| {
@@ -81,31 +81,31 @@ impl ShardDuties {
             let online = online.is_some_and(|s| s.status == ServerStatus::Online);
             let local = cx.shards.all.get(&log)?;
             let caught_up = local.log().is_caught_up(now, *node);
-            let all = local.log().has_all_committed(now, *node)
+            let has_committed = local.log().has_all_committed(now, *node)
                 || faults::active(Fault::OnlineBeforeCaughtUp);
             let (copy, committed) = ((log, *node), (local.log().term(), local.log().commit()));
             let report = copies.report_of(cx, cx.shards, log, *node);
-            let worse =
+            let downgrade =
                 report.as_ref().and_then(|report| downgraded_status(&report.state, *status));
             let finished = caught_up && copies.rounds.has_finished(cx.now, copy, committed, report);
             let finished = finished || faults::active(Fault::OnlineBeforeCaughtUp);
             copies.rounds.start(cx.now, copy, committed, *status);
-            if let Some(worse) = worse {
-                wanted.push((*node, worse));
+            if let Some(downgrade) = downgrade {
+                wanted.push((*node, downgrade));
                 continue;
             }
-            let due = online
+            let eligible = online
                 && finished
                 && status.may_become(CopyStatus::Online)
                 && *status != CopyStatus::Backup;
-            if due && all {
+            if eligible && has_committed {
                 wanted.push((*node, CopyStatus::Online));
                 if local.are_writes_paused(now)
                     && let Some(local) = cx.shards.touch(log)
                 {
                     local.resume_writes(now);
                 }
-            } else if due {
+            } else if eligible {
                 pause_writes_for_copy(cx, log);
             }
         }
@@ -113,7 +113,7 @@ impl ShardDuties {
         // based on the previous revision, so sending them all would fill the log with rejected
         // entries, faster than a slow log applies them.
         let revised = shard.shard.revised;
-        if self.last_copy_request.get(&log).is_some_and(|(_, by)| *by == revised) {
+        if self.last_copy_request.get(&log).is_some_and(|(_, rev)| *rev == revised) {
             return None;
         }
         let requested_at = |node: NodeId| self.last_requested.get(&(log, Some(node)));

@@ -177,19 +177,21 @@ impl Node {
         self.open_placed_shards(config);
         // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
         // shards.
-        let is_gone = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
-        let gone: Vec<LogId> = self.shards.all.keys().filter(is_gone).copied().collect();
-        for log in gone {
+        let was_dropped = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
+        let dropped: Vec<LogId> = self.shards.all.keys().filter(was_dropped).copied().collect();
+        for log in dropped {
             self.forget_shard(log);
         }
-        let gone: Vec<LogId> = self.shards.importing.keys().filter(is_gone).copied().collect();
-        for log in gone {
+        let dropped: Vec<LogId> =
+            self.shards.importing.keys().filter(was_dropped).copied().collect();
+        for log in dropped {
             self.shards.importing.remove(&log);
             self.drop_log(log);
         }
         // These shards were dropped while this node was down.
-        let gone: Vec<LogId> = self.shards.recovered.keys().filter(is_gone).copied().collect();
-        for log in gone {
+        let dropped: Vec<LogId> =
+            self.shards.recovered.keys().filter(was_dropped).copied().collect();
+        for log in dropped {
             self.shards.recovered.remove(&log);
             self.drop_log(log);
         }
@@ -218,8 +220,8 @@ impl Node {
         let first = shard.shard.first_entry(me, ConfigVersion::ZERO);
         // A server that lost its placement keeps voting until the shard's log has committed its
         // exclusion.
-        let kept = self.shards.recovered.contains_key(&log);
-        if !shard.shard.copies.contains_key(&me) && first.is_none() && !kept {
+        let on_disk = self.shards.recovered.contains_key(&log);
+        if !shard.shard.copies.contains_key(&me) && first.is_none() && !on_disk {
             return;
         }
         let name = (shard.database_name.to_owned(), shard.name.to_owned());
@@ -287,7 +289,7 @@ impl Node {
         if let Some(shard) = config.shard_of(log) {
             self.open_shard(log, recovered);
             self.refresh_policy(shard);
-        } else if self.cluster_config.as_ref().is_some_and(|own| own.is_dropped(log)) {
+        } else if self.cluster_config.as_ref().is_some_and(|c| c.is_dropped(log)) {
             // The shard was dropped while its first entry was being written. A drop known only from
             // a relayed configuration is ignored: see `open_placed_shards`.
             self.drop_log(log);
@@ -318,12 +320,13 @@ impl Node {
     }
 
     fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
-        let mut stay = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        let mut eligible =
+            shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         ShardPolicy {
             shard: Some(ShardId::of(shard)),
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
-            preferred: stay.next(),
+            preferred: eligible.next(),
             hash_scope: verify::hash_scope(shard),
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
@@ -359,7 +362,7 @@ impl Node {
         let Some(limits) = self.config.shards else { return };
         let copy = recovered.copy;
         let raft = self.new_raft(log, recovered);
-        let mut shard = Shard::new(raft, (copy, view!(self).shard_name(log)), limits, self.now);
+        let mut shard = Shard::new(raft, (copy, view!(self).copy_identity(log)), limits, self.now);
         if self.has_pending_dissolution() {
             shard.seal(self.now, true);
         }
@@ -407,36 +410,36 @@ impl Node {
         let (now, raft) = (self.now, self.shards.all.get(&shard.shard.log)?.log());
         let is_available = |node: NodeId| self.is_available_member(raft, shard.config, node);
         let caught_up = |node: NodeId| raft.is_caught_up(now, node);
-        let reach = PeerHealth { reachable: &is_available, caught_up: &caught_up };
-        plan_shard(shard, raft.membership(), &reach)
+        let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+        plan_shard(shard, raft.membership(), &health)
     }
 
     /// Chooses the next leader for a log before this node stops, preferring a server that is not
     /// shutting down. A removed node picks only servers in the configuration, even one that is
     /// shutting down, because another removed node would hand the log back.
     pub(crate) fn shard_successor(&self, raft: &Raft) -> Option<NodeId> {
-        let out = self.is_removed();
-        let may_lead = |node: NodeId| !out || view!(self).is_server(node);
+        let removed = self.is_removed();
+        let may_lead = |node: NodeId| !removed || view!(self).is_server(node);
         let stays = |node: NodeId| may_lead(node) && !self.peer_is_leaving(node);
         let shard_successor = raft.best_successor(self.now, stays);
-        shard_successor.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| out))
+        shard_successor.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| removed))
     }
 
     /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
     /// outstanding.
     pub(crate) fn hand_over_shards(&mut self) -> bool {
-        let mut left = false;
+        let mut pending = false;
         for log in self.shards.matching(|shard| shard.log().is_leader()) {
             let Some(local) = self.shards.all.get(&log) else { continue };
             let Some(successor) = self.shard_successor(local.log()) else { continue };
-            left = true;
+            pending = true;
             if !local.log().is_transferring()
                 && let Some(local) = self.shards.touch(log)
             {
                 local.transfer_ownership(self.now, successor);
             }
         }
-        left
+        pending
     }
 
     /// Emits the messages, engine calls and replies of the affected shards.
@@ -468,28 +471,28 @@ impl Node {
             if let Some(index) = shard.log().committed_conflict() {
                 stop_reason = Some(StopReason::CommittedEntryLost { log, index });
             }
-            let led = shard.log().leader().map(|leader| (leader, shard.log().term()));
-            let mut owned_by = None;
-            if let Some((node, term)) = led
-                && self.shards.owners.insert(log, (node, term)) != led
+            let leadership = shard.log().leader().map(|leader| (leader, shard.log().term()));
+            let mut new_owner = None;
+            if let Some((node, term)) = leadership
+                && self.shards.owners.insert(log, (node, term)) != leadership
             {
                 self.out.push_back(Output::Event(Event::Owner { log, node, term }));
-                owned_by = Some(node);
+                new_owner = Some(node);
             }
             if let Some(index) = shard.take_unreadable() {
                 self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
             let install = shard.next_restore_install();
-            let used = shard.take_used_stage();
+            let used_stage = shard.take_used_stage();
             // Collect all replies first, because handling one may make the shard produce more.
             let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
             let hashes: Vec<_> = iter::from_fn(|| shard.next_hash()).collect();
-            let at = shard.next_timeout();
-            self.shards.set_due(log, at);
+            let deadline = shard.next_timeout();
+            self.shards.set_due(log, deadline);
             for (id, reply) in replies {
                 self.sql.on_shard_reply(sql_context!(self), id, reply);
             }
-            if let Some(owner) = owned_by {
+            if let Some(owner) = new_owner {
                 self.sql.on_owner_changed(view!(self), log, owner);
             }
             if let Some(install) = install {
@@ -497,7 +500,7 @@ impl Node {
                 self.copies.receiver.stop_transfer(context!(self), log);
                 restore::install_staged(context!(self), log, install);
             }
-            if let Some(stage) = used {
+            if let Some(stage) = used_stage {
                 self.sql.restores.unstage_locally(context!(self), log, stage);
             }
             for (mark, hashed) in hashes {

@@ -82,7 +82,7 @@ enum SqlLocation {
 
 #[derive(Default, Debug)]
 pub(crate) struct SqlRouter {
-    last: u64,
+    last_id: u64,
     pending: BTreeMap<RequestId, PendingSql>,
     /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
@@ -134,9 +134,10 @@ impl SqlRouter {
     pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: SqlRequest) {
         let SqlRequest { database, shard, transaction, kind, timeout } = request;
         let as_configured = kind == SqlKind::Read(Consistency::AsConfigured);
-        let of = shard_named(cx, &database, shard.as_deref());
-        let resolved = of.and_then(|of| Ok((of, self.resolve_kind(cx, &database, of, kind)?)));
-        let (of, kind) = match resolved {
+        let target = shard_named(cx, &database, shard.as_deref());
+        let resolved =
+            target.and_then(|target| Ok((target, self.resolve_kind(cx, &database, target, kind)?)));
+        let (target, kind) = match resolved {
             Ok(resolved) => resolved,
             Err(error) => {
                 let reply = match (kind, error) {
@@ -150,8 +151,8 @@ impl SqlRouter {
                 return;
             }
         };
-        let requester = SqlRequester::Local { id, shard: of, as_configured };
-        self.enqueue(cx, requester, (of.log, transaction, kind, timeout));
+        let requester = SqlRequester::Local { id, shard: target, as_configured };
+        self.enqueue(cx, requester, (target.log, transaction, kind, timeout));
     }
 
     /// Resolves the consistency level of a read, and validates tokens, sessions and transaction ids
@@ -160,26 +161,26 @@ impl SqlRouter {
         &self,
         cx: &View,
         database: &str,
-        of: ShardId,
+        target: ShardId,
         kind: SqlKind,
     ) -> Result<SqlKind, ShardError> {
         // Look the shard up lazily: writes, which are the majority, do not need it.
-        let shard = || cx.listed_shard(of.log);
+        let shard = || cx.listed_shard(target.log);
         let linearizable = || shard().is_some_and(ShardRef::reads_are_linearizable);
         let consistency = match kind {
             SqlKind::Read(Consistency::AsConfigured) => {
-                let own = || {
+                let read_own_writes = || {
                     shard().is_some_and(ShardRef::read_your_writes)
                         && !faults::active(Fault::ReadWatermarkIgnored)
                 };
-                match self.watermarks.get(of).filter(|_| own()) {
+                match self.watermarks.get(target).filter(|_| read_own_writes()) {
                     _ if linearizable() => Consistency::Linearizable,
                     Some(at) => Consistency::AtLeast(at),
                     None => Consistency::Local,
                 }
             }
             SqlKind::Read(Consistency::Since(token)) => {
-                if (token.database, token.log) != (of.database, of.log) {
+                if (token.database, token.log) != (target.database, target.log) {
                     let database = database.chars().take(80).collect();
                     return Err(ShardError::StaleToken { database });
                 }
@@ -195,13 +196,13 @@ impl SqlRouter {
                 return Ok(SqlKind::Restore(Upload { node: cx.id(), ..upload }));
             }
             // The session belongs to a dropped database of the same name, or to another cluster.
-            SqlKind::IdempotentWrite(once) | SqlKind::Finish(_, Some(once))
-                if once.log != of.log || is_other_cluster(cx, once.cluster) =>
+            SqlKind::IdempotentWrite(key) | SqlKind::Finish(_, Some(key))
+                if key.log != target.log || is_other_cluster(cx, key.cluster) =>
             {
                 return Err(ShardError::SessionExpired);
             }
-            SqlKind::Step(begun) | SqlKind::Finish(begun, _) | SqlKind::Rollback(begun)
-                if begun.shard != of =>
+            SqlKind::Step(txn) | SqlKind::Finish(txn, _) | SqlKind::Rollback(txn)
+                if txn.shard != target =>
             {
                 let reason = "its database was dropped or belongs to another cluster".to_owned();
                 return Err(ShardError::TransactionLost { reason });
@@ -231,9 +232,9 @@ impl SqlRouter {
         if self.pending.len() >= PENDING_MAX {
             return self.send_reply(cx, requester, Reply::Failed(ShardError::Busy));
         }
-        self.last += 1;
+        self.last_id += 1;
         let (log, transaction, kind, timeout) = request;
-        let (id, deadline) = (RequestId(self.last), cx.now + timeout);
+        let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
         let pending = PendingSql {
             requester,
             log,
@@ -290,21 +291,21 @@ impl SqlRouter {
                 return self.fail(cx, id, ShardError::NotOwner { owner: None });
             };
             let write = |kind, transaction| Write { id, transaction, kind, deadline };
-            let nothing = Transaction::default();
+            let empty = Transaction::default();
             match kind {
                 SqlKind::Write => shard.write(now, write(WriteKind::Plain, transaction)),
-                SqlKind::IdempotentWrite(once) => {
-                    shard.write(now, write(WriteKind::Idempotent(once), transaction))
+                SqlKind::IdempotentWrite(key) => {
+                    shard.write(now, write(WriteKind::Idempotent(key), transaction))
                 }
-                SqlKind::OpenSession => shard.write(now, write(WriteKind::OpenSession, nothing)),
-                SqlKind::Begin => shard.write(now, write(WriteKind::Begin, nothing)),
+                SqlKind::OpenSession => shard.write(now, write(WriteKind::OpenSession, empty)),
+                SqlKind::Begin => shard.write(now, write(WriteKind::Begin, empty)),
                 SqlKind::Step(transaction_id) => {
                     shard.step(now, TransactionStep { id, transaction_id, transaction, deadline })
                 }
-                SqlKind::Finish(of, once) => {
-                    shard.write(now, write(WriteKind::Finish(of, once), nothing));
+                SqlKind::Finish(txn, key) => {
+                    shard.write(now, write(WriteKind::Finish(txn, key), empty));
                 }
-                SqlKind::Rollback(of) => shard.rollback_interactive(now, id, of),
+                SqlKind::Rollback(txn) => shard.rollback_interactive(now, id, txn),
                 SqlKind::Read(consistency) => {
                     let read = Read { id, transaction, consistency, snapshot: None, deadline };
                     shard.read(now, read);
@@ -335,9 +336,9 @@ impl SqlRouter {
             return;
         };
         self.set_location(id, SqlLocation::Remote(link));
-        let left = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX);
+        let left_ms = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
-        let timeout_ms = left.saturating_sub(left / 16).max(1);
+        let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
         let packet = Packet::Sql { id: id.0, log, transaction, kind, timeout_ms };
         let bytes = wire::encode_packet(&packet);
         if bytes.len() > PACKET_BYTES_MAX {
@@ -353,9 +354,9 @@ impl SqlRouter {
         self.pending.iter().filter(|(_, p)| filter(p)).map(|(id, p)| (*id, p.kind)).collect()
     }
 
-    fn set_location(&mut self, id: RequestId, at: SqlLocation) {
+    fn set_location(&mut self, id: RequestId, place: SqlLocation) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.location = Some(at);
+            pending.location = Some(place);
         }
     }
 
@@ -372,9 +373,9 @@ impl SqlRouter {
     fn forward_target(&self, cx: &Context, id: RequestId) -> Option<NodeId> {
         let pending = self.pending.get(&id)?;
         let leader = cx.shards.leader(pending.log);
-        let known = pending.owner_hint.or(leader).filter(|node| *node != cx.id());
+        let owner = pending.owner_hint.or(leader).filter(|node| *node != cx.id());
         let shard = cx.listed_shard(pending.log)?;
-        let reached = |node: &NodeId| *node != cx.id() && cx.links.usable(*node).is_some();
+        let connected = |node: &NodeId| *node != cx.id() && cx.links.usable(*node).is_some();
         if pending.kind.can_use_any_copy() {
             let needs_snapshot = pending.snapshot_request().is_some();
             let too_old = |node: &NodeId| {
@@ -383,13 +384,13 @@ impl SqlRouter {
                     && !link.is_some_and(|link| cx.links.supports(link, Protocol::SNAPSHOT_READS))
             };
             let servers = shard.servers().map(|(node, _)| node);
-            let serving = servers.filter(|node| is_online(shard, *node) && reached(node));
+            let serving = servers.filter(|node| is_online(shard, *node) && connected(node));
             return serving.min_by_key(too_old);
         }
-        let fit = || shard.candidates().into_iter().find(reached);
+        let candidate = || shard.candidates().into_iter().find(connected);
         // A master with an unusable copy may still be the leader, and can report the problem.
-        let any = || shard.masters().map(|(node, _)| node).find(reached);
-        known.filter(reached).or_else(fit).or_else(any)
+        let any_master = || shard.masters().map(|(node, _)| node).find(connected);
+        owner.filter(connected).or_else(candidate).or_else(any_master)
     }
 
     /// Fails a request that needs the owner once the shard's quorum has been unreachable for longer
@@ -399,13 +400,13 @@ impl SqlRouter {
         let (log, kind) = (pending.log, pending.kind);
         let lost =
             !kind.can_use_any_copy() && availability::is_quorum_unreachable(cx, cx.shards, log);
-        let (now, patience) = (cx.now, cx.config.timings.election_max * 2);
+        let (now, grace) = (cx.now, cx.config.timings.election_max * 2);
         if !lost {
             pending.quorum_lost_since = None;
             return None;
         }
         let since = *pending.quorum_lost_since.get_or_insert(now);
-        (now.since(since) >= patience).then(|| {
+        (now.since(since) >= grace).then(|| {
             sometimes!(QuorumUnreachable);
             availability::unavailability_error(cx, cx.shards, log)
         })
@@ -464,10 +465,12 @@ impl SqlRouter {
             pending.kind = SqlKind::Read(consistency);
             return self.dispatch(cx, id);
         }
-        let own = matches!(pending.requester, SqlRequester::Local { .. });
+        let is_local = matches!(pending.requester, SqlRequester::Local { .. });
         match reply {
             // Nothing was executed, and there is time left to find the owner.
-            Reply::Failed(ShardError::NotOwner { owner }) if own && cx.now < pending.deadline => {
+            Reply::Failed(ShardError::NotOwner { owner })
+                if is_local && cx.now < pending.deadline =>
+            {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
                 match new_owner {
@@ -477,7 +480,9 @@ impl SqlRouter {
             }
             // Retrying is safe, because the session deduplicates the write.
             Reply::Failed(ShardError::OutcomeUnknown)
-                if own && pending.kind.idempotency_key().is_some() && cx.now < pending.deadline =>
+                if is_local
+                    && pending.kind.idempotency_key().is_some()
+                    && cx.now < pending.deadline =>
             {
                 pending.maybe_applied = true;
                 self.retry_later(cx.now, id);
@@ -505,7 +510,7 @@ impl SqlRouter {
             SqlRequester::Local { id, shard, .. } => {
                 self.watermarks.record(shard, &reply);
                 // Log and database ids are meaningless in another cluster.
-                let shard = Some(shard).filter(|of| serves_cluster(cx, of.cluster));
+                let shard = Some(shard).filter(|s| serves_cluster(cx, s.cluster));
                 cx.out.push_back(Output::SqlReply { id, reply, shard });
             }
             SqlRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
@@ -514,9 +519,13 @@ impl SqlRouter {
             SqlRequester::Peer { .. } => {
                 if let Reply::Began { transaction } = reply {
                     // The requester is gone, and the open transaction would block all other writes.
-                    self.last += 1;
+                    self.last_id += 1;
                     if let Some(shard) = cx.shards.touch(transaction.shard.log) {
-                        shard.rollback_interactive(cx.view.now, RequestId(self.last), transaction);
+                        shard.rollback_interactive(
+                            cx.view.now,
+                            RequestId(self.last_id),
+                            transaction,
+                        );
                     }
                 }
             }
@@ -555,8 +564,8 @@ impl SqlRouter {
             (Some(SqlLocation::Remote(link)), SqlKind::Step(transaction)) => {
                 // Roll back without waiting for a reply. If the packet is lost, the idle timeout
                 // ends the transaction.
-                self.last += 1;
-                let (id, log, kind) = (self.last, pending.log, SqlKind::Rollback(transaction));
+                self.last_id += 1;
+                let (id, log, kind) = (self.last_id, pending.log, SqlKind::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
                 let transaction = Transaction::default();
                 cx.send_packet(link, &Packet::Sql { id, log, transaction, kind, timeout_ms });
@@ -744,13 +753,13 @@ fn serve_snapshot_request(
 /// The reply for an interactive transaction that is known to be closed. A commit with an
 /// idempotency key is excluded, because only the owner knows its outcome.
 fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, kind: SqlKind) -> Option<Reply> {
-    let (SqlKind::Step(of) | SqlKind::Finish(of, None) | SqlKind::Rollback(of)) = kind else {
+    let (SqlKind::Step(txn) | SqlKind::Finish(txn, None) | SqlKind::Rollback(txn)) = kind else {
         return None;
     };
-    let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(of))?;
+    let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(txn))?;
     Some(match kind {
         SqlKind::Rollback(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
-        _ => Reply::Failed(shard.ended_transaction_error(of)),
+        _ => Reply::Failed(shard.ended_transaction_error(txn)),
     })
 }
 

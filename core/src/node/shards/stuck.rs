@@ -73,10 +73,12 @@ impl Node {
     /// the shard is stuck; otherwise another server has a better one.
     #[must_use]
     pub fn backup_source(&self, log: LogId) -> Option<Generation> {
-        let own = self.shard(log)?;
+        let local = self.shard(log)?;
         let intact =
-            matches!(own.broken(), Some(Fault::Conflict { .. } | Fault::Unreadable { .. }));
-        own.generation().filter(|_| own.is_open() || (intact && self.stuck_shard(log).is_some()))
+            matches!(local.broken(), Some(Fault::Conflict { .. } | Fault::Unreadable { .. }));
+        local
+            .generation()
+            .filter(|_| local.is_open() || (intact && self.stuck_shard(log).is_some()))
     }
 
     pub(crate) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
@@ -92,8 +94,11 @@ pub(super) fn stuck_shard(
     log: LogId,
 ) -> Option<StuckShard> {
     // Runs for every request, so rule out healthy shards before searching the configuration.
-    let suspect = match shards.shard(log).filter(|own| own.broken().is_some() || own.is_online()) {
-        Some(own) => own.broken().is_some(),
+    let suspect = match shards
+        .shard(log)
+        .filter(|local| local.broken().is_some() || local.is_online())
+    {
+        Some(local) => local.broken().is_some(),
         None => copies.reports.reports_for(log).any(|(_, report)| entry_failure(report).is_some()),
     };
     let shard = cx.cluster_config.filter(|_| suspect)?.shard_of(log)?;
@@ -116,14 +121,14 @@ pub(super) fn stuck_shard(
     if reports.iter().any(may_advance) {
         return None;
     }
-    let own = shards.shard(log).filter(|_| node == me);
+    let local = shards.shard(log).filter(|_| node == me);
     Some(StuckShard {
         database: shard.database_name.to_owned(),
         shard: shard.name.to_owned(),
         server: shard.config.name_of(node),
         applied,
         reason: reason.to_owned(),
-        unapplied_write_entries: own.and_then(Shard::unapplied_write_entries),
+        unapplied_write_entries: local.and_then(Shard::unapplied_write_entries),
         unreachable: unreachable.into_iter().map(|node| shard.config.name_of(node)).collect(),
     })
 }

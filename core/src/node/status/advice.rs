@@ -127,7 +127,7 @@ pub(crate) fn join_advice(cx: &View, joining: &JoinState) -> Option<RecoveryAdvi
     let mut members: Vec<_> = members.collect();
     members.sort();
     let (_, _, cluster, _) = *members.first()?;
-    members.retain(|(_, _, of, _)| *of == cluster);
+    members.retain(|(_, _, id, _)| *id == cluster);
     let survivors = members.into_iter().map(|(.., name)| name.clone()).collect();
     Some(RecoveryAdvice { cluster: cluster.short(), survivors, ..RecoveryAdvice::default() })
 }

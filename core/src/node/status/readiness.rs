@@ -196,10 +196,10 @@ impl Node {
             return Err(NotReady::NoQuorum(reason));
         }
         let is_current = |config: &&Configuration| {
-            let own = config.servers.get(&self.id());
-            own.is_some_and(|own| {
-                own.status == ServerStatus::Online
-                    && own.incarnation == Some(self.identity.incarnation())
+            let entry = config.servers.get(&self.id());
+            entry.is_some_and(|entry| {
+                entry.status == ServerStatus::Online
+                    && entry.incarnation == Some(self.identity.incarnation())
             })
         };
         let config = self.cluster_config.as_deref().filter(is_current);

@@ -71,15 +71,15 @@ impl Node {
     /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
     /// may be waiting for that before it stops.
     fn logs_excluding(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> BTreeSet<LogId> {
-        let own = self.identity.known_cluster();
-        let same_cluster = own.is_some() && peer_info.is_some_and(|info| info.cluster == own);
+        let local = self.identity.known_cluster();
+        let same_cluster = local.is_some() && peer_info.is_some_and(|info| info.cluster == local);
         if !same_cluster || self.cluster_config.is_none() || view!(self).is_server(peer) {
             return BTreeSet::new();
         }
-        let without = |raft: &Raft| {
+        let excludes_peer = |raft: &Raft| {
             committed_membership_index(raft).is_some() && !raft.membership().contains(peer)
         };
-        self.logs().filter(|(_, raft)| without(raft)).map(|(log, _)| log).collect()
+        self.logs().filter(|(_, raft)| excludes_peer(raft)).map(|(log, _)| log).collect()
     }
 
     /// Tells removed servers which logs no longer need them.

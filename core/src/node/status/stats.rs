@@ -35,7 +35,7 @@ enum StatsRequester {
 
 #[derive(Default, Debug)]
 pub(crate) struct StatsCollector {
-    last: u64,
+    last_id: u64,
     collections: BTreeMap<u64, StatsCollection>,
     /// Requesters that all get a response when the adapter delivers the traffic counters.
     waiters: Vec<StatsRequester>,
@@ -53,8 +53,8 @@ impl StatsCollector {
             cx.reply(id, Reply::Failed(CommandError::Busy));
             return;
         }
-        self.last += 1;
-        let (number, me) = (self.last, cx.id());
+        self.last_id += 1;
+        let (number, me) = (self.last_id, cx.id());
         let waiting = BTreeMap::from([(me, None)]);
         let deadline = cx.now + timeout;
         let mut collection = StatsCollection { id, deadline, waiting, responses: BTreeMap::new() };
@@ -111,13 +111,13 @@ impl StatsCollector {
     pub(crate) fn on_response(
         &mut self,
         cx: &mut Context,
-        over: Option<LinkId>,
+        via: Option<LinkId>,
         peer: NodeId,
         number: u64,
         stats: NodeStats,
     ) {
         let Some(collection) = self.collections.get_mut(&number) else { return };
-        if collection.waiting.get(&peer) == Some(&over) {
+        if collection.waiting.get(&peer) == Some(&via) {
             collection.waiting.remove(&peer);
             collection.responses.insert(peer, Ok(stats));
         }
@@ -127,7 +127,7 @@ impl StatsCollector {
     /// Marks the servers that were queried over a closed link as unreachable.
     pub(crate) fn link_down(&mut self, link: LinkId) {
         for collection in self.collections.values_mut() {
-            let lost = collection.waiting.extract_if(.., |_, over| *over == Some(link));
+            let lost = collection.waiting.extract_if(.., |_, via| *via == Some(link));
             collection
                 .responses
                 .extend(lost.map(|(node, _)| (node, Err(StatsUnavailable::OutOfReach))));
@@ -137,8 +137,7 @@ impl StatsCollector {
     /// Replies for each collection that is complete or has timed out.
     pub(crate) fn drive(&mut self, cx: &mut Context) {
         let now = cx.now;
-        let is_due =
-            |_: &u64, of: &mut StatsCollection| of.waiting.is_empty() || now >= of.deadline;
+        let is_due = |_: &u64, c: &mut StatsCollection| c.waiting.is_empty() || now >= c.deadline;
         for (_, collection) in self.collections.extract_if(.., is_due) {
             let StatsCollection { id, waiting, mut responses, .. } = collection;
             responses
@@ -153,22 +152,22 @@ impl Node {
     #[must_use]
     pub fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
         let peers_max = NodeStats::PEERS_MAX;
-        let of_servers = traffic.into_iter().filter(|(node, _)| view!(self).is_server(*node));
+        let server_traffic = traffic.into_iter().filter(|(node, _)| view!(self).is_server(*node));
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let mut owned = Vec::new();
         for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
             let (term, write_error) = (shard.log().term(), shard.write_rejection());
             owned.push(OwnedShard { log, term, write_error });
             for (node, latency) in shard.log().followers(now) {
-                let all = followers.entry(node).or_default();
-                *all = all.combine(latency);
+                let total = followers.entry(node).or_default();
+                *total = total.combine(latency);
             }
         }
         let followers = followers.into_iter().filter(|(node, _)| view!(self).is_server(*node));
         NodeStats {
             owned,
             followers: followers.take(peers_max).collect(),
-            traffic: of_servers.take(peers_max).collect(),
+            traffic: server_traffic.take(peers_max).collect(),
         }
     }
 }

@@ -36,7 +36,7 @@ impl CatchUpRounds {
     }
 
     pub(super) fn forget(&mut self, log: LogId) {
-        self.rounds.retain(|(of, _), _| *of != log);
+        self.rounds.retain(|(id, _), _| *id != log);
     }
 
     /// Whether a copy is healthy and completed its catch-up round quickly.
@@ -58,8 +58,9 @@ impl CatchUpRounds {
         if round.term != term || report.applied < round.commit {
             return false;
         }
-        let soon = now.since(round.since) <= CATCH_UP_ROUND || round.previous_rounds >= ROUNDS_MAX;
-        if !soon {
+        let finished =
+            now.since(round.since) <= CATCH_UP_ROUND || round.previous_rounds >= ROUNDS_MAX;
+        if !finished {
             *round = CatchUpRound {
                 term,
                 commit,
@@ -67,7 +68,7 @@ impl CatchUpRounds {
                 previous_rounds: round.previous_rounds + 1,
             };
         }
-        soon
+        finished
     }
 
     /// Starts the first catch-up round of a copy that is not online, or clears the round of one

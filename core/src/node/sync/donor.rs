@@ -18,12 +18,12 @@ const OUTGOING_MAX: usize = 4;
 #[derive(Default, Debug)]
 pub(crate) struct Exports {
     outgoing: BTreeMap<u64, (LogId, SnapshotDonor)>,
-    exports: u64,
+    last_export: u64,
 }
 
 impl Exports {
     pub(super) fn next(&self) -> Option<Time> {
-        self.outgoing.values().map(|(_, machine)| machine.next_timeout()).min()
+        self.outgoing.values().map(|(_, donor)| donor.next_timeout()).min()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -39,26 +39,26 @@ impl Exports {
         message: &CopyMessage,
     ) {
         let now = cx.now;
-        let mut donors = self.outgoing.values_mut().map(|(_, machine)| machine);
+        let mut donors = self.outgoing.values_mut().map(|(_, donor)| donor);
         match *message {
             CopyMessage::Request { transfer, at_least } => {
                 self.serve_copy(cx, log, (from, transfer), at_least)
             }
             CopyMessage::RequestUpload { transfer, upload } => {
-                let suits = |_, machine: &SnapshotDonor| machine.serves_upload(upload);
-                let of_upload =
+                let reusable = |_, donor: &SnapshotDonor| donor.serves_upload(upload);
+                let new_donor =
                     |export, chunk| SnapshotDonor::for_upload(export, upload, chunk, now);
-                self.serve_transfer(cx, log, (from, transfer), suits, of_upload);
+                self.serve_transfer(cx, log, (from, transfer), reusable, new_donor);
             }
             CopyMessage::Fetch { transfer, chunk, known, compress } => {
-                match donors.find(|machine| machine.serves((from, transfer))) {
-                    Some(machine) => machine.fetch(now, (from, transfer), (chunk, known, compress)),
+                match donors.find(|donor| donor.serves((from, transfer))) {
+                    Some(donor) => donor.fetch(now, (from, transfer), (chunk, known, compress)),
                     None => refuse_copy(cx, log, (from, transfer), CopyRefusal::Unknown),
                 }
             }
             CopyMessage::End { transfer } => {
-                let serving = donors.filter(|machine| machine.serves((from, transfer)));
-                serving.for_each(|machine| machine.remove_receiver((from, transfer)));
+                let serving = donors.filter(|donor| donor.serves((from, transfer)));
+                serving.for_each(|donor| donor.remove_receiver((from, transfer)));
             }
             CopyMessage::RetainLog { after } => self.on_hold(cx, from, log, after),
             _ => {}
@@ -67,8 +67,8 @@ impl Exports {
 
     pub(super) fn run_exports(&mut self, cx: &mut Context) {
         for export in Vec::from_iter(self.outgoing.keys().copied()) {
-            if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                machine.tick(cx.now);
+            if let Some((_, donor)) = self.outgoing.get_mut(&export) {
+                donor.tick(cx.now);
             }
             self.drain_outgoing(cx, export);
         }
@@ -77,7 +77,7 @@ impl Exports {
     fn serve_copy(&mut self, cx: &mut Context, log: LogId, to: (NodeId, u64), at_least: Index) {
         let now = cx.now;
         let local = cx.shards.all.get(&log);
-        let Some((local, position)) = local.and_then(|h| Some((h, h.servable_index()?))) else {
+        let Some((local, position)) = local.and_then(|s| Some((s, s.servable_index()?))) else {
             refuse_copy(cx, log, to, CopyRefusal::NoCopy);
             return;
         };
@@ -90,9 +90,9 @@ impl Exports {
             }
             return;
         };
-        let suits = |of: LogId, machine: &SnapshotDonor| of == log && machine.satisfies(at_least);
-        let of_copy = |export, chunk| SnapshotDonor::new(export, (live, position), chunk, now);
-        self.serve_transfer(cx, log, to, suits, of_copy);
+        let reusable = |id: LogId, donor: &SnapshotDonor| id == log && donor.satisfies(at_least);
+        let new_donor = |export, chunk| SnapshotDonor::new(export, (live, position), chunk, now);
+        self.serve_transfer(cx, log, to, reusable, new_donor);
     }
 
     /// Serves a transfer from a suitable existing export, or creates a new export.
@@ -101,23 +101,23 @@ impl Exports {
         cx: &mut Context,
         log: LogId,
         to: (NodeId, u64),
-        suits: impl Fn(LogId, &SnapshotDonor) -> bool,
+        reusable: impl Fn(LogId, &SnapshotDonor) -> bool,
         new: impl FnOnce(u64, u32) -> SnapshotDonor,
     ) {
         let mut exports = self.outgoing.values_mut();
-        if let Some((_, machine)) = exports.find(|(of, machine)| suits(*of, machine)) {
-            machine.add_receiver(cx.now, to);
+        if let Some((_, donor)) = exports.find(|(id, donor)| reusable(*id, donor)) {
+            donor.add_receiver(cx.now, to);
             return;
         }
         if self.outgoing.len() >= OUTGOING_MAX {
             refuse_copy(cx, log, to, CopyRefusal::Busy);
             return;
         }
-        self.exports += 1;
+        self.last_export += 1;
         let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
-        let mut machine = new(self.exports, chunk);
-        machine.add_receiver(cx.now, to);
-        self.outgoing.insert(self.exports, (log, machine));
+        let mut donor = new(self.last_export, chunk);
+        donor.add_receiver(cx.now, to);
+        self.outgoing.insert(self.last_export, (log, donor));
     }
 
     /// Retains the log after `after`, and the export that `from` is fetching. The peer renews the
@@ -125,9 +125,9 @@ impl Exports {
     /// transfer.
     pub(super) fn on_hold(&mut self, cx: &mut Context, from: NodeId, log: LogId, after: Index) {
         let now = cx.now;
-        for (of, machine) in self.outgoing.values_mut() {
-            if *of == log {
-                machine.keep_alive(now, from, after);
+        for (id, donor) in self.outgoing.values_mut() {
+            if *id == log {
+                donor.keep_alive(now, from, after);
             }
         }
         if let Some(shard) = cx.shards.touch(log) {
@@ -136,28 +136,28 @@ impl Exports {
     }
 
     pub(crate) fn is_donor_for(&self, log: LogId) -> bool {
-        self.outgoing.values().any(|(of, machine)| *of == log && !machine.is_finished())
+        self.outgoing.values().any(|(id, donor)| *id == log && !donor.is_finished())
     }
 
     pub(super) fn on_export_answer(&mut self, cx: &mut Context, log: LogId, answer: CopyResult) {
         match answer {
             CopyResult::Exporting { export } => {
-                if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                    machine.on_progress(cx.now);
+                if let Some((_, donor)) = self.outgoing.get_mut(&export) {
+                    donor.on_progress(cx.now);
                 }
             }
             CopyResult::Exported { export, at, bytes } => {
                 let base = cx.shards.all.get(&log).and_then(|local| local.snapshot_at(at));
-                if let Some((_, machine)) = self.outgoing.get_mut(&export) {
+                if let Some((_, donor)) = self.outgoing.get_mut(&export) {
                     // An uploaded file has no log position yet.
-                    let base = if machine.is_upload() { Some(Snapshot::default()) } else { base };
-                    machine.on_snapshot_ready(base, at, bytes);
+                    let base = if donor.is_upload() { Some(Snapshot::default()) } else { base };
+                    donor.on_snapshot_ready(base, at, bytes);
                 }
             }
             CopyResult::Read { export, .. } | CopyResult::ExportFailed { export, .. } => {
                 if let CopyResult::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer {
                     // Mark the copy now, or it looks healthy until a query hits the bad page.
-                    let live = self.outgoing.get(&export).and_then(|(_, machine)| machine.live());
+                    let live = self.outgoing.get(&export).and_then(|(_, donor)| donor.live());
                     if live.is_some()
                         && let Some(local) = cx.shards.touch(log)
                         && local.generation() == live
@@ -165,8 +165,8 @@ impl Exports {
                         local.record_corruption(fault.clone());
                     }
                 }
-                if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                    machine.on_answer(answer);
+                if let Some((_, donor)) = self.outgoing.get_mut(&export) {
+                    donor.on_answer(answer);
                 }
             }
             _ => unreachable!("not the result of an export"),
@@ -175,18 +175,17 @@ impl Exports {
 
     pub(super) fn close_exports(&mut self, cx: &mut Context, log: LogId) {
         for export in Vec::from_iter(self.outgoing.keys().copied()) {
-            if let Some((_, machine)) = self.outgoing.get_mut(&export).filter(|(of, _)| *of == log)
-            {
-                machine.close();
+            if let Some((_, donor)) = self.outgoing.get_mut(&export).filter(|(id, _)| *id == log) {
+                donor.close();
                 self.drain_outgoing(cx, export);
             }
         }
     }
 
     fn drain_outgoing(&mut self, cx: &mut Context, export: u64) {
-        while let Some((log, machine)) = self.outgoing.get_mut(&export) {
+        while let Some((log, donor)) = self.outgoing.get_mut(&export) {
             let log = *log;
-            match machine.next_action() {
+            match donor.next_action() {
                 Some(DonorAction::Send(to, message)) => cx.send_copy_message(log, to, message),
                 Some(DonorAction::Call(call)) => cx.out.push_back(Output::Copy { log, call }),
                 Some(DonorAction::RetainLog(after)) => {
@@ -196,7 +195,7 @@ impl Exports {
                     }
                 }
                 None => {
-                    if machine.is_finished() {
+                    if donor.is_finished() {
                         self.outgoing.remove(&export);
                     }
                     return;

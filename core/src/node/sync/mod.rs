@@ -155,7 +155,7 @@ impl Node {
     pub(super) fn sync_copies(
         &mut self,
         database: &str,
-        only: Option<&str>,
+        only_shard: Option<&str>,
         full: bool,
         force: bool,
     ) -> Result<Vec<(String, SyncMethod)>, Rejection> {
@@ -163,28 +163,28 @@ impl Node {
         if !config.databases.contains_key(database) {
             return Err(Rejection::UnknownDatabase { name: database.chars().take(80).collect() });
         }
-        let of = |shard: &ShardRef<'_>| {
-            shard.database_name == database && only.is_none_or(|name| name == shard.name)
+        let selected = |shard: &ShardRef<'_>| {
+            shard.database_name == database && only_shard.is_none_or(|name| name == shard.name)
         };
-        let shards: Vec<ShardRef<'_>> = config.shards().filter(of).collect();
+        let shards: Vec<ShardRef<'_>> = config.shards().filter(selected).collect();
         if shards.is_empty() {
-            let shard = only.unwrap_or_default().chars().take(80).collect();
+            let shard = only_shard.unwrap_or_default().chars().take(80).collect();
             return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
         }
-        let started = shards.into_iter().map(|shard| {
+        let methods = shards.into_iter().map(|shard| {
             let Copies { receiver, reports, .. } = &mut self.copies;
-            let start = receiver.sync_copy(context!(self), reports, shard, full, force);
-            if start == SyncMethod::Asked {
+            let method = receiver.sync_copy(context!(self), reports, shard, full, force);
+            if method == SyncMethod::Asked {
                 let (status, observed_version) = (CopyStatus::Synchronizing, config.version);
                 let (log, node) = (shard.shard.log, self.id());
-                let ask = ConfigCommand::SetCopy { log, node, status, observed_version };
-                self.submit_shard_request(Request::Change(ask));
+                let command = ConfigCommand::SetCopy { log, node, status, observed_version };
+                self.submit_shard_request(Request::Change(command));
             }
-            (shard.name.to_owned(), start)
+            (shard.name.to_owned(), method)
         });
-        let started = started.collect();
+        let methods = methods.collect();
         self.copies.receiver.check_at(self.now);
-        Ok(started)
+        Ok(methods)
     }
 
     pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyResult) {
@@ -262,7 +262,7 @@ impl Node {
         let entry_of = |log: LogId| config.shard_of(log).map(|shard| (log, status_of(shard)));
         let all = || config.shards().map(|shard| (shard.shard.log, status_of(shard)));
         // Usually there is a single report, which needs no index of all shards.
-        let known: BTreeMap<LogId, Option<CopyStatus>> = match copies.as_slice() {
+        let statuses: BTreeMap<LogId, Option<CopyStatus>> = match copies.as_slice() {
             [(log, _)] => entry_of(*log).into_iter().collect(),
             _ => all().collect(),
         };
@@ -273,7 +273,7 @@ impl Node {
                 self.copies.reports.remove(log, from);
                 continue;
             }
-            if let Some(status) = known.get(&log) {
+            if let Some(status) = statuses.get(&log) {
                 if report.state == CopyState::Healthy && *status != Some(CopyStatus::Online) {
                     // The leader may be waiting for this report to mark the copy online.
                     self.shards.schedule_leader_tasks(self.now);

@@ -160,11 +160,11 @@ impl Receiver {
         &self,
         shards: &ShardRegistry,
     ) -> BTreeMap<LogId, LocalCopyStatus> {
-        let own = shards.all.iter().map(|(log, local)| {
+        let statuses = shards.all.iter().map(|(log, local)| {
             let order = self.resyncs.status(*log);
             (*log, LocalCopyStatus { generation: local.generation(), order })
         });
-        own.collect()
+        statuses.collect()
     }
 
     /// Marks a newly placed, empty copy as waiting for a snapshot.
@@ -229,9 +229,9 @@ impl Receiver {
             if !local.is_open() {
                 return true;
             }
-            let updates = goal.is_none();
+            let just_opened = goal.is_none();
             let ready = local.applied() >= *goal.get_or_insert(local.log().commit());
-            if updates || ready {
+            if just_opened || ready {
                 *next = now;
             }
             !ready
@@ -257,8 +257,8 @@ impl Receiver {
             let index = self.required_snapshot_index(cx, shard);
             needing.extend(index.map(|_| log));
             match index {
-                Some(full) if !self.incoming.contains_key(&log) => {
-                    self.begin_transfer(cx, reports, shard, full);
+                Some(min_index) if !self.incoming.contains_key(&log) => {
+                    self.begin_transfer(cx, reports, shard, min_index);
                 }
                 None => self.stop_transfer(cx, log),
                 Some(_) => {}
@@ -280,10 +280,10 @@ impl Receiver {
         };
         let donors = self.donors(cx, reports, shard);
         let healthy: Vec<NodeId> = donors.iter().filter(|d| d.usable).map(|d| d.node).collect();
-        let before = healthy.iter().filter(|node| **node < me).count();
-        let turn = DISCARD_STAGGER * u32::try_from(before).unwrap_or(u32::MAX);
+        let rank = healthy.iter().filter(|node| **node < me).count();
+        let delay = DISCARD_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX);
         if !healthy.is_empty()
-            && cx.now.since(since) >= turn
+            && cx.now.since(since) >= delay
             && let Some(local) = cx.shards.touch(log)
         {
             local.mark_untrusted(fault);
@@ -296,18 +296,18 @@ impl Receiver {
         let Some(EmptyCopy { since, failed_donors }) = self.empty_copies.get(&log) else { return };
         let Some(local) = cx.shards.all.get(&log) else { return };
         let donors = self.donors(cx, reports, shard);
-        let known =
+        let viable =
             donors.iter().filter(|d| d.usable && !d.in_backoff && !failed_donors.contains(&d.node));
-        let most = known.filter_map(|donor| donor.applied).max();
-        let fetched = self.incoming.contains_key(&log);
-        let worth = match most {
+        let max_applied = viable.filter_map(|donor| donor.applied).max();
+        let fetching = self.incoming.contains_key(&log);
+        let keep_waiting = match max_applied {
             Some(index) => {
                 cx.config.shards.is_some_and(|limits| index.0 >= limits.full_sync_threshold)
             }
             None => cx.now.since(*since) < REPORT_WAIT,
         };
-        if !(fetched || worth) || !local.awaits_full_sync() {
-            sometimes!(!fetched, EmptyCopyReplaysLog);
+        if !(fetching || keep_waiting) || !local.awaits_full_sync() {
+            sometimes!(!fetching, EmptyCopyReplaysLog);
             self.empty_copies.remove(&log);
             if let Some(local) = cx.shards.touch(log) {
                 local.set_awaits_full_sync(false);
@@ -370,7 +370,7 @@ impl Receiver {
         cx: &mut Context,
         reports: &Reports,
         shard: ShardRef<'_>,
-        full: Index,
+        min_index: Index,
     ) {
         let (now, log) = (cx.now, shard.shard.log);
         if self.is_transfer_blocked(log) {
@@ -378,7 +378,7 @@ impl Receiver {
         }
         let Some(local) = cx.shards.all.get(&log) else { return };
         let commit = local.log().commit();
-        let need = SyncNeed { applied: local.applied(), commit, full: Some(full) };
+        let need = SyncNeed { applied: local.applied(), commit, full: Some(min_index) };
         let generation = local.next_generation();
         let reason = local.blocked_reason().unwrap_or_else(|| match local.awaits_full_sync() {
             true => {
@@ -411,7 +411,7 @@ impl Receiver {
         let donors = others.map(|(node, status)| {
             let report = reports.report(log, node);
             let healthy = report.map(|report| report.state == CopyState::Healthy);
-            let from = |r: &&InboundTransfer| r.machine.donor() == node;
+            let from_node = |r: &&InboundTransfer| r.machine.donor() == node;
             let backoff_until = self.donor_backoffs.get(&(log, node)).copied();
             // A copy contains only committed data, so it can be a donor whatever its recorded
             // status. The shard may have no leader to update that status until this transfer
@@ -427,7 +427,7 @@ impl Receiver {
                 is_owner: owner == Some(node),
                 in_backoff: backoff_until.is_some_and(|until| until > cx.now),
                 backoff_until,
-                active_transfers: self.incoming.values().filter(from).count(),
+                active_transfers: self.incoming.values().filter(from_node).count(),
             }
         });
         donors.collect()
@@ -488,8 +488,8 @@ impl Receiver {
                 ReceiverAction::Send(message) => cx.send_copy_message(log, donor, message),
                 ReceiverAction::Call(call) => cx.out.push_back(Output::Copy { log, call }),
                 ReceiverAction::DonorFailed { reason, refused } => {
-                    let rest = if refused { DONOR_BUSY_BACKOFF } else { DONOR_BACKOFF };
-                    self.donor_backoffs.insert((log, donor), now + rest);
+                    let backoff = if refused { DONOR_BUSY_BACKOFF } else { DONOR_BACKOFF };
+                    self.donor_backoffs.insert((log, donor), now + backoff);
                     self.resyncs.record_donor_error(log, &reason);
                     if receiving.machine.progress().done > 0 {
                         self.resyncs.renew(log, now);
@@ -559,10 +559,10 @@ impl Receiver {
     }
 
     pub(crate) fn retry_cleanup(&mut self, log: LogId, live: Generation, at: Time) {
-        if let Some((of, again)) = self.cleanups.get_mut(&log)
-            && *of == live
+        if let Some((cleaned, retry_at)) = self.cleanups.get_mut(&log)
+            && *cleaned == live
         {
-            *again = Some(at);
+            *retry_at = Some(at);
         }
     }
 
@@ -574,17 +574,17 @@ impl Receiver {
         let open = open.filter(|(log, _)| !self.incoming.contains_key(*log));
         let due = open.filter_map(|(log, local)| {
             let live = local.generation()?;
-            let done = |(of, again): &(Generation, Option<Time>)| {
-                *of == live && again.is_none_or(|again| cx.now < again)
+            let done = |(cleaned, retry): &(Generation, Option<Time>)| {
+                *cleaned == live && retry.is_none_or(|retry| cx.now < retry)
             };
             (!self.cleanups.get(log).is_some_and(done)).then_some((*log, live))
         });
         let due: Vec<(LogId, Generation)> = due.collect();
         for (log, live) in due {
-            let before = self.cleanups.get(&log).is_some_and(|(of, _)| *of == live);
+            let is_repeat = self.cleanups.get(&log).is_some_and(|(cleaned, _)| *cleaned == live);
             // After a restart, it takes a while to learn whether the peers' logs allow a delta
             // sync.
-            let receiving = !before || may_need_snapshot(cx, log);
+            let receiving = !is_repeat || may_need_snapshot(cx, log);
             self.cleanups.insert(log, (live, receiving.then_some(cx.now + PARTIAL_FILE_GRACE)));
             let name = cx.shards.name_of(log);
             let call = CopyCall::Cleanup { live: Some(live), receiving, name };
@@ -604,7 +604,7 @@ fn may_need_snapshot(cx: &Context, log: LogId) -> bool {
     let status = shard.and_then(|shard| shard.shard.copies.get(&cx.id()).copied());
     let behind = matches!(status, Some(CopyStatus::NotAvailable | CopyStatus::Synchronizing));
     let local = cx.shards.all.get(&log);
-    behind || local.is_some_and(|h| h.needs_full_sync().is_some() || h.log().leader().is_none())
+    behind || local.is_some_and(|s| s.needs_full_sync().is_some() || s.log().leader().is_none())
 }
 
 #[cfg(test)]

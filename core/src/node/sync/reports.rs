@@ -49,7 +49,7 @@ impl Reports {
     }
 
     pub(super) fn forget(&mut self, log: LogId) {
-        self.reports.retain(|(of, _), _| *of != log);
+        self.reports.retain(|(id, _), _| *id != log);
         self.sent_reports.remove(&log);
     }
 
@@ -71,13 +71,13 @@ impl Reports {
         now: Time,
         own: impl Iterator<Item = (LogId, CopyReport)>,
     ) -> (Vec<(LogId, CopyReport)>, Vec<LogId>) {
-        let again = now >= self.next_full_report;
-        if again {
+        let resend_all = now >= self.next_full_report;
+        if resend_all {
             self.next_full_report = now + FULL_REPORT_INTERVAL;
         }
         let (mut updates, mut busy_flips) = (Vec::new(), Vec::new());
         for (log, report) in own {
-            if again || self.sent_reports.get(&log) != Some(&report) {
+            if resend_all || self.sent_reports.get(&log) != Some(&report) {
                 let before = self.sent_reports.insert(log, report.clone());
                 busy_flips.extend(busy_changed(before.as_ref(), &report).then_some(log));
                 updates.push((log, report));
@@ -113,9 +113,9 @@ impl Reports {
 }
 
 /// Whether a copy entered or left the `Opening` state.
-fn busy_changed(before: Option<&CopyReport>, now: &CopyReport) -> bool {
+fn busy_changed(before: Option<&CopyReport>, after: &CopyReport) -> bool {
     let is_busy = |report: &CopyReport| report.state == CopyState::Opening;
-    before.is_some_and(is_busy) != is_busy(now)
+    before.is_some_and(is_busy) != is_busy(after)
 }
 
 pub(super) fn send_reports(
@@ -129,17 +129,18 @@ pub(super) fn send_reports(
     }
     let Some(config) = cx.latest_config() else { return };
     // A removed server that still leads a shard needs the reports to know when it can hand over.
-    let led = cx.shards.all.values().filter_map(|local| local.log().leader());
-    let outside: BTreeSet<NodeId> =
-        led.filter(|leader| !config.servers.contains_key(leader)).collect();
-    let peers = config.servers.keys().chain(&outside);
+    let leaders = cx.shards.all.values().filter_map(|local| local.log().leader());
+    let removed: BTreeSet<NodeId> =
+        leaders.filter(|leader| !config.servers.contains_key(leader)).collect();
+    let peers = config.servers.keys().chain(&removed);
     let peers = peers.filter(|n| **n != cx.id() && only.is_none_or(|o| o == **n));
     let links: Vec<LinkId> = peers.filter_map(|peer| cx.links.usable(*peer)).collect();
     if links.is_empty() {
         return;
     }
-    let packet = |some: &[_]| Packet::Copies { cluster, copies: some.to_vec() };
-    let packets = updates.chunks(COPIES_MAX).map(|some| wire::encode_packet(&packet(some)).into());
+    let packet = |chunk: &[_]| Packet::Copies { cluster, copies: chunk.to_vec() };
+    let packets =
+        updates.chunks(COPIES_MAX).map(|chunk| wire::encode_packet(&packet(chunk)).into());
     let packets: Vec<Bytes> = packets.collect();
     for link in links {
         for bytes in &packets {

@@ -81,7 +81,7 @@ struct StagingTransfer {
 /// The restores that this node leads and the files that it stages.
 #[derive(Default, Debug)]
 pub(crate) struct Restores {
-    last: u64,
+    last_stage: u64,
     running: BTreeMap<LogId, ActiveRestore>,
     staging: BTreeMap<LogId, StagingTransfer>,
     /// The files that this process knows to be staged locally.
@@ -119,26 +119,26 @@ impl Restores {
         let local = cx.shards.shard(log).filter(|local| leads(local.log()));
         let local = local.ok_or(ShardError::NotOwner { owner: None })?;
         let (now, voters) = (cx.now, local.log().membership().voters());
-        let reached =
+        let active =
             voters.iter().copied().filter(|node| local.log().is_active(now, *node)).collect();
         if self.running.contains_key(&log) {
             return Err(ShardError::Restoring);
         } else if local.is_ahead_of_log() {
             local.blocked_reason().map(ShardError::Unavailable).map_or(Ok(()), Err)?;
-        } else if !local.is_restore_quorum(&reached) {
-            let (missing, voters) = (voters.difference(&reached).copied().collect(), voters.len());
+        } else if !local.is_restore_quorum(&active) {
+            let (missing, voters) = (voters.difference(&active).copied().collect(), voters.len());
             return Err(ShardError::NoQuorum { missing, needed: voters / 2 + 1, voters });
         }
         let term = local.log().term();
-        self.last += 1;
-        let stage = StageId { term, number: self.last };
-        let left = deadline.since(now);
+        self.last_stage += 1;
+        let stage = StageId { term, number: self.last_stage };
+        let remaining = deadline.since(now);
         let running = ActiveRestore {
             id,
             stage,
             upload,
             deadline,
-            staging_deadline: now + left.saturating_sub(left / 4),
+            staging_deadline: now + remaining.saturating_sub(remaining / 4),
             staged: BTreeSet::new(),
             failed: BTreeMap::new(),
             proposing: false,
@@ -207,27 +207,27 @@ impl Restores {
                 && !running.failed.contains_key(node)
         });
         let enough = running.staged.contains(&me) && local.is_restore_quorum(&running.staged);
-        let lost =
+        let source_lost =
             running.source_lost_since.is_some_and(|since| now.since(since) >= SOURCE_TIMEOUT);
-        let over = waiting.is_empty() || lost || now >= running.staging_deadline;
-        if over && enough {
+        let ended = waiting.is_empty() || source_lost || now >= running.staging_deadline;
+        if ended && enough {
             running.proposing = true;
             if let Some(local) = cx.shards.touch(log) {
                 local.request_restore(now, stage, running.staged.clone());
             }
             return None;
         }
-        if over {
-            let reason = running.staging_failure_reason(cx, lost);
+        if ended {
+            let reason = running.staging_failure_reason(cx, source_lost);
             return self.abort_restore(cx, log, ShardError::NotStaged(reason));
         }
-        let again = now >= running.next_resend;
+        let resend = now >= running.next_resend;
         running.source_lost_since =
             running.source_lost_since.or(Some(now)).filter(|_| !source_reachable);
-        if again {
+        if resend {
             running.next_resend = now + RESEND_INTERVAL;
         }
-        for node in waiting.into_iter().filter(|_| again) {
+        for node in waiting.into_iter().filter(|_| resend) {
             if node == me {
                 self.on_stage(cx, me, log, stage, upload);
             } else {
@@ -276,8 +276,8 @@ impl Restores {
     /// Cancels a restore whose entry is not in the log, and deletes its staged files.
     fn abort_restore(&mut self, cx: &mut Context, log: LogId, error: ShardError) -> Option<Reply> {
         let stage = self.running.get(&log)?.stage;
-        let in_time = cx.shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
-        if !in_time {
+        let cancelled = cx.shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
+        if !cancelled {
             return None;
         }
         for node in cx.placed_on(log) {
@@ -429,7 +429,7 @@ impl Restores {
         if self.staging.get(&log).is_some_and(|staging| staging.stage == stage) {
             self.stop_staging(cx, log);
         }
-        self.staged.retain(|of, local| *of != log || *local != stage);
+        self.staged.retain(|id, local| *id != log || *local != stage);
         let call = CopyCall::Unstage(StageSelector::One(stage));
         cx.out.push_back(Output::Copy { log, call });
     }
@@ -442,7 +442,7 @@ impl Restores {
         let due: Vec<(LogId, Term)> = terms.filter(due).collect();
         for (log, term) in due {
             self.swept.insert(log, term);
-            self.staged.retain(|of, stage| *of != log || stage.term >= term);
+            self.staged.retain(|id, stage| *id != log || stage.term >= term);
             if self.staging.get(&log).is_some_and(|s| s.stage.term < term) {
                 self.stop_staging(cx, log);
             }
@@ -517,7 +517,7 @@ fn restore_reached_quorum(cx: &Context, copies: &Copies, log: LogId, index: Inde
 /// Installs a staged file once the local copy reaches the entry that refers to it.
 pub(crate) fn install_staged(cx: &mut Context, log: LogId, install: RestoreInstall) {
     let RestoreInstall { stage, at, generation } = install;
-    let metadata = cx.shard_name(log).iter().map(CopyIdentity::to_record).collect();
+    let metadata = cx.copy_identity(log).iter().map(CopyIdentity::to_record).collect();
     let call = CopyCall::InstallStaged { stage, at, metadata, generation };
     cx.out.push_back(Output::Copy { log, call });
 }
@@ -526,7 +526,7 @@ pub(crate) fn install_staged(cx: &mut Context, log: LogId, install: RestoreInsta
 impl crate::node::Node {
     /// `Some` while this node leads a restore of the shard, with the entry's position once it is
     /// proposed.
-    pub(crate) fn is_restoring(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
+    pub(crate) fn restore_progress(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
         let running = self.sql.restores.running.get(&log)?;
         let local = self.shards.all.get(&log)?;
         Some(match local.restore_state(running.stage) {

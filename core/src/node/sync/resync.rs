@@ -75,21 +75,21 @@ impl ResyncRequests {
     }
 
     pub(crate) fn record_donor_error(&mut self, log: LogId, reason: &str) {
-        if let Some(order) = self.pending.get_mut(&log) {
-            order.last_error = Some(reason.to_owned());
+        if let Some(resync) = self.pending.get_mut(&log) {
+            resync.last_error = Some(reason.to_owned());
         }
     }
 
     pub(crate) fn renew(&mut self, log: LogId, now: Time) {
-        if let Some(order) = self.pending.get_mut(&log) {
-            order.deadline = now + RESYNC_TIMEOUT;
+        if let Some(resync) = self.pending.get_mut(&log) {
+            resync.deadline = now + RESYNC_TIMEOUT;
         }
     }
 
     pub(crate) fn expiry_reason(&self, log: LogId, now: Time) -> Option<String> {
-        let order = self.pending.get(&log).filter(|order| order.deadline <= now)?;
-        let none = "no other server's copy is as up to date as this one".to_owned();
-        Some(order.last_error.clone().unwrap_or(none) + "; the resync request expired")
+        let resync = self.pending.get(&log).filter(|resync| resync.deadline <= now)?;
+        let no_donor = "no other server's copy is as up to date as this one".to_owned();
+        Some(resync.last_error.clone().unwrap_or(no_donor) + "; the resync request expired")
     }
 
     pub(crate) fn status(&self, log: LogId) -> Option<ResyncStatus> {

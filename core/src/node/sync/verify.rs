@@ -32,7 +32,7 @@ pub(crate) type Completion = (RequestId, Reply);
 /// The comparisons that this node leads, and the hash requests from peers.
 #[derive(Default, Debug)]
 pub(crate) struct Verifications {
-    last: u64,
+    last_mark: u64,
     running: BTreeMap<(LogId, VerifyMark), ActiveComparison>,
     peer_requests: BTreeMap<(LogId, VerifyMark), (LinkId, Time)>,
 }
@@ -57,9 +57,9 @@ impl Verifications {
         if !cx.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
             return Err(ShardError::NotOwner { owner: None });
         }
-        let in_progress = self.running.keys().any(|(of, _)| *of == log);
-        self.last += 1;
-        let number = self.last;
+        let in_progress = self.running.keys().any(|(key, _)| *key == log);
+        self.last_mark += 1;
+        let number = self.last_mark;
         let shard = cx.shards.touch(log).filter(|_| !in_progress).ok_or(ShardError::Busy)?;
         let mark = VerifyMark { term: shard.log().term(), number };
         // Append the marker first, so that no peer waits for one that failed. The entry is sent at
@@ -68,14 +68,14 @@ impl Verifications {
         shard.propose_mark(now, mark)?;
         let mut running =
             ActiveComparison { id, deadline, waiting: BTreeMap::new(), responses: BTreeMap::new() };
-        let left = deadline.since(now);
+        let remaining = deadline.since(now);
         // Use a slightly shorter timeout on the copies, so that their responses arrive in time.
-        let left = left.saturating_sub(left / 16);
+        let remaining = remaining.saturating_sub(remaining / 16);
         if nodes.contains(&me) {
-            shard.expect_mark(now, mark, now + left);
+            shard.expect_mark(now, mark, now + remaining);
             running.waiting.insert(me, None);
         }
-        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
         for node in nodes.into_iter().filter(|node| *node != me) {
             match cx.links.usable(node) {
                 Some(link) => {
@@ -129,32 +129,32 @@ impl Verifications {
         self.on_hash(cx.id(), None, (log, mark), hashed)
     }
 
-    /// Records the hash of `node`'s copy at a marker. `over` is the link that it arrived on.
+    /// Records the hash of `node`'s copy at a marker. `via` is the link that it arrived on.
     pub(crate) fn on_hash(
         &mut self,
         node: NodeId,
-        over: Option<LinkId>,
-        of: (LogId, VerifyMark),
+        via: Option<LinkId>,
+        key: (LogId, VerifyMark),
         hashed: HashResult,
     ) -> Option<Completion> {
-        let running = self.running.get_mut(&of)?;
-        if running.waiting.get(&node) == Some(&over) {
+        let running = self.running.get_mut(&key)?;
+        if running.waiting.get(&node) == Some(&via) {
             running.waiting.remove(&node);
             running.responses.insert(node, hashed);
         }
-        if running.waiting.is_empty() { self.finish_comparison(of) } else { None }
+        if running.waiting.is_empty() { self.finish_comparison(key) } else { None }
     }
 
     /// Marks the servers that were queried over a closed link as unreachable.
     pub(crate) fn link_down(&mut self, link: LinkId) -> Vec<Completion> {
-        self.peer_requests.retain(|_, (of, _)| *of != link);
+        self.peer_requests.retain(|_, (key, _)| *key != link);
         let mut lost = Vec::new();
-        for (of, running) in &self.running {
-            let waiting = running.waiting.iter().filter(|(_, over)| **over == Some(link));
-            lost.extend(waiting.map(|(node, over)| (*node, *over, *of)));
+        for (key, running) in &self.running {
+            let waiting = running.waiting.iter().filter(|(_, via)| **via == Some(link));
+            lost.extend(waiting.map(|(node, via)| (*node, *via, *key)));
         }
         let fail =
-            |(node, over, of)| self.on_hash(node, over, of, Err(HashUnavailable::Unreachable));
+            |(node, via, key)| self.on_hash(node, via, key, Err(HashUnavailable::Unreachable));
         lost.into_iter().filter_map(fail).collect()
     }
 
@@ -163,16 +163,18 @@ impl Verifications {
     pub(crate) fn drive(&mut self, cx: &Context) -> Vec<Completion> {
         self.peer_requests.retain(|_, (_, deadline)| cx.now < *deadline);
         let running = self.running.iter();
-        let late: Vec<(LogId, VerifyMark)> =
-            running.filter(|(_, running)| cx.now >= running.deadline).map(|(of, _)| *of).collect();
+        let late: Vec<(LogId, VerifyMark)> = running
+            .filter(|(_, running)| cx.now >= running.deadline)
+            .map(|(key, _)| *key)
+            .collect();
         let mut done: Vec<_> =
-            late.into_iter().filter_map(|of| self.finish_comparison(of)).collect();
+            late.into_iter().filter_map(|key| self.finish_comparison(key)).collect();
         let leads = |(log, mark): &(LogId, VerifyMark)| {
             let log = cx.shards.all.get(log).map(|shard| shard.log());
             log.is_some_and(|raft| raft.is_leader() && raft.term() == mark.term)
         };
         for ((log, _), ActiveComparison { id, .. }) in
-            self.running.extract_if(.., |of, _| !leads(of))
+            self.running.extract_if(.., |key, _| !leads(key))
         {
             let owner = cx.shards.leader(log).filter(|leader| *leader != cx.id());
             done.push((id, Reply::Failed(ShardError::NotOwner { owner })));
@@ -180,8 +182,8 @@ impl Verifications {
         done
     }
 
-    fn finish_comparison(&mut self, of: (LogId, VerifyMark)) -> Option<Completion> {
-        let ActiveComparison { id, waiting, mut responses, .. } = self.running.remove(&of)?;
+    fn finish_comparison(&mut self, key: (LogId, VerifyMark)) -> Option<Completion> {
+        let ActiveComparison { id, waiting, mut responses, .. } = self.running.remove(&key)?;
         responses.extend(waiting.into_keys().map(|node| (node, Err(HashUnavailable::TimedOut))));
         let copies =
             responses.into_iter().map(|(node, hashed)| CopyHash { node, hashed }).collect();
@@ -192,9 +194,9 @@ impl Verifications {
 /// The widest scope that every copy of `shard` supports, so that equal copies have equal hashes
 /// during a rolling upgrade.
 pub(crate) fn hash_scope(shard: ShardRef<'_>) -> HashScope {
-    let mut starts =
+    let mut incarnations =
         shard.shard.copies.keys().filter_map(|node| shard.config.servers.get(node)?.incarnation);
-    if starts.all(|start| start.protocol >= Protocol::STORED_HASH) {
+    if incarnations.all(|inc| inc.protocol >= Protocol::STORED_HASH) {
         HashScope::Full
     } else {
         HashScope::WithoutGenerated

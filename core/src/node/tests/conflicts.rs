@@ -7,7 +7,7 @@ const JOINER: usize = 2;
 
 /// Two separated clusters, each with a database `demo`: rows 0..3 in the first, 10..13 in the
 /// second.
-fn conflict(first: usize, second: usize) -> World {
+fn conflicting_clusters(first: usize, second: usize) -> World {
     let (mut world, _) = partitioned_clusters(&[first, second]);
     fill(&mut world, 0, "demo", 0..3);
     fill(&mut world, first, "demo", 10..13);
@@ -15,7 +15,7 @@ fn conflict(first: usize, second: usize) -> World {
     world
 }
 
-fn point(world: &mut World, at: usize, target: usize) {
+fn set_join_target(world: &mut World, at: usize, target: usize) {
     world[at].config.join.targets = vec![world[target].config.addresses.node];
 }
 
@@ -58,8 +58,8 @@ fn await_reservation(world: &mut World) {
 #[test]
 fn a_starting_server_is_not_ready_while_it_may_archive_its_database() {
     for reachable in [true, false] {
-        let mut world = conflict(2, 1);
-        point(&mut world, JOINER, 0);
+        let mut world = conflicting_clusters(2, 1);
+        set_join_target(&mut world, JOINER, 0);
         world.restart(JOINER);
         if reachable {
             world.heal();
@@ -72,7 +72,7 @@ fn a_starting_server_is_not_ready_while_it_may_archive_its_database() {
 
 #[test]
 fn a_starting_server_archives_conflicts_and_imports_the_rest() {
-    let mut world = conflict(2, 1);
+    let mut world = conflicting_clusters(2, 1);
     fill(&mut world, JOINER, "solo", 20..22);
     world.restart(JOINER);
     world.heal();
@@ -85,8 +85,8 @@ fn a_starting_server_archives_conflicts_and_imports_the_rest() {
 
 #[test]
 fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
-    let mut world = conflict(2, 1);
-    point(&mut world, JOINER, 0);
+    let mut world = conflicting_clusters(2, 1);
+    set_join_target(&mut world, JOINER, 0);
     world.restart(JOINER);
     world.run(SECOND * 11);
     assert_stays_split(&mut world, JOINER);
@@ -95,7 +95,7 @@ fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
 #[test]
 fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
     for recovered in [false, true] {
-        let mut world = conflict(2, 2);
+        let mut world = conflicting_clusters(2, 2);
         if !recovered {
             world.command(JOINER, remove("n3"));
             world.run(SECOND * 3);
@@ -105,7 +105,7 @@ fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
         if recovered {
             recover(&mut world, JOINER);
         }
-        point(&mut world, JOINER, 0);
+        set_join_target(&mut world, JOINER, 0);
         world.start(JOINER);
         assert_stays_split(&mut world, JOINER);
         assert_eq!(world.config(JOINER).servers.len(), 1);
@@ -114,7 +114,7 @@ fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
 
 #[test]
 fn opting_out_or_an_older_cluster_prevents_archiving() {
-    let mut world = conflict(2, 1);
+    let mut world = conflicting_clusters(2, 1);
     world[JOINER].config.join.auto_archive = false;
     world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
@@ -147,7 +147,7 @@ fn a_written_database_without_tables_does_not_replace_data() {
     let reply = world.query(0, "demo", SqlKind::OpenSession, no_statements);
     assert_matches!(reply, SqlReply::Session { .. });
     fill(&mut world, 1, "demo", 10..13);
-    point(&mut world, 1, 0);
+    set_join_target(&mut world, 1, 0);
     world.restart(1);
     assert_stays_split(&mut world, 1);
 }
@@ -155,13 +155,13 @@ fn a_written_database_without_tables_does_not_replace_data() {
 #[test]
 fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
     for (joiner, target, archived, kept) in [(0, 1, 0..3, 10..13), (1, 0, 10..13, 0..3)] {
-        let mut world = conflict(1, 1);
+        let mut world = conflicting_clusters(1, 1);
         world[joiner].config.join.targets = vec![([127, 0, 0, 9], 1).into()];
         world.restart(joiner);
         world.heal();
         world.run(SECOND * 5);
         assert_eq!(world[joiner].stopped, None);
-        point(&mut world, joiner, target);
+        set_join_target(&mut world, joiner, target);
         world.restart(joiner);
         assert_eq!(archived_rows(&mut world, joiner), rows(archived));
         await_keys_everywhere(&mut world, "demo", "main", &rows(kept));
@@ -170,9 +170,9 @@ fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
 
 #[test]
 fn two_servers_that_point_at_each_other_stay_split() {
-    let mut world = conflict(1, 1);
+    let mut world = conflicting_clusters(1, 1);
     for at in [0, 1] {
-        point(&mut world, at, 1 - at);
+        set_join_target(&mut world, at, 1 - at);
         world.restart(at);
     }
     assert_stays_split(&mut world, 1);
@@ -185,7 +185,7 @@ fn a_never_written_database_gives_way_on_either_side() {
         fill(&mut world, 0, "demo", 0..3);
         create_database(&mut world, written, "DEMO", 7, DatabaseRules::default());
         world.run(SECOND * 11);
-        point(&mut world, 0, written);
+        set_join_target(&mut world, 0, written);
         world.restart(0);
         world.heal();
         await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
@@ -208,7 +208,7 @@ fn a_first_write_that_commits_during_sealing_cancels_the_merge() {
 
 #[test]
 fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
-    let mut world = conflict(2, 1);
+    let mut world = conflicting_clusters(2, 1);
     assert_stays_split(&mut world, JOINER);
     request_merge(&mut world, JOINER, 0);
     await_reservation(&mut world);
@@ -223,7 +223,7 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
 #[test]
 fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive() {
     for operations in 0..8 {
-        let mut world = conflict(2, 1);
+        let mut world = conflicting_clusters(2, 1);
         world.restart(JOINER);
         world.heal();
         await_reservation(&mut world);
@@ -243,7 +243,7 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
         world.start(JOINER);
         writes.push((999, world.sql(JOINER, "demo", SqlKind::Write, insert(999))));
         let archived = BTreeSet::from_iter(archived_rows(&mut world, JOINER));
-        writes.retain(|(_, id)| world[JOINER].sql_replies.get(id).is_some_and(is_done));
+        writes.retain(|(_, id)| world[JOINER].sql_replies.get(id).is_some_and(is_success));
         let mut acknowledged = writes.iter().map(|(key, _)| *key).chain(10..13);
         assert!(acknowledged.all(|key| archived.contains(&key)));
         await_keys_everywhere(&mut world, "demo", "main", &rows(0..3));
@@ -252,7 +252,7 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
 
 #[test]
 fn a_reservation_without_databases_expires_when_its_server_disappears() {
-    let mut world = conflict(2, 1);
+    let mut world = conflicting_clusters(2, 1);
     world.restart(JOINER);
     world.heal();
     await_reservation(&mut world);
@@ -264,7 +264,7 @@ fn a_reservation_without_databases_expires_when_its_server_disappears() {
 #[test]
 fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
     for target_size in [1, 2] {
-        let mut world = conflict(target_size, 3);
+        let mut world = conflicting_clusters(target_size, 3);
         let leader = coordinator(&world, target_size);
         let follower = (target_size..).find(|at| *at != leader).unwrap();
         let owner = format!("n{leader}");
@@ -287,7 +287,7 @@ fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
 
 #[test]
 fn removed_servers_rejoin_when_a_merge_is_interrupted() {
-    let mut world = conflict(2, 3);
+    let mut world = conflicting_clusters(2, 3);
     assert_stays_split(&mut world, JOINER);
     request_merge(&mut world, JOINER, 0);
     await_reservation(&mut world);
@@ -298,7 +298,7 @@ fn removed_servers_rejoin_when_a_merge_is_interrupted() {
 
 #[test]
 fn opposite_requests_and_duplicate_server_names_are_refused() {
-    let mut world = conflict(2, 2);
+    let mut world = conflicting_clusters(2, 2);
     assert_stays_split(&mut world, JOINER);
     request_merge(&mut world, JOINER, 0);
     request_merge(&mut world, 0, JOINER);

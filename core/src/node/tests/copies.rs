@@ -24,27 +24,29 @@ fn send_local_read(world: &mut World, at: usize) {
 }
 
 fn transfer_counts(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) {
-    let (mut began, mut failed, mut kept) = (0, 0, Vec::new());
+    let (mut started, mut failed, mut completed) = (0, 0, Vec::new());
     for event in &world[at].events {
         match event {
-            Event::TransferStarted { .. } => began += 1,
+            Event::TransferStarted { .. } => started += 1,
             Event::TransferFailed { .. } => failed += 1,
-            Event::TransferCompleted { resumed_bytes: k, bytes, .. } => kept.push((*k, *bytes)),
+            Event::TransferCompleted { resumed_bytes: resumed, bytes, .. } => {
+                completed.push((*resumed, *bytes))
+            }
             _ => {}
         }
     }
-    (began, failed, kept)
+    (started, failed, completed)
 }
 
 #[test]
 fn missing_copy_is_fetched_and_then_comes_online() {
     let (mut world, log) = with_rows(60, 2);
     world.start_without_files(2);
-    world.wait(SECOND * 5, |w| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| has_open_copy(w, 2, log) && online_count(w, 0, "demo") == 3);
     assert_eq!(world.generation(2, log), Some(Generation(2)));
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
-    let (began, failed, done_copies) = transfer_counts(&world, 2);
-    assert_eq!((began, failed, done_copies.len()), (1, 0, 1));
+    let (began, failed, completed) = transfer_counts(&world, 2);
+    assert_eq!((began, failed, completed.len()), (1, 0, 1));
     // The donor has deleted its export.
     world.run(SECOND);
     assert!(world.machines.iter().all(|m| m.files[&log].exports.is_empty()));
@@ -68,9 +70,9 @@ fn incomplete_copy_is_not_recorded_as_online() {
             seen.push(status);
         }
         // The initial `Online` is outdated until the leader receives the copy's report.
-        let lacks = !has_open_copy(&world, 2, log);
+        let incomplete = !has_open_copy(&world, 2, log);
         if status == CopyStatus::Online && seen.len() > 1 {
-            assert!(!lacks);
+            assert!(!incomplete);
         }
     }
     assert_eq!(seen.last(), Some(&CopyStatus::Online), "{seen:?}");
@@ -81,7 +83,7 @@ fn incomplete_copy_is_not_recorded_as_online() {
 fn resync_runs_with_a_donor_and_expires_without_one() {
     let (mut world, log) = with_rows(60, 2);
     world.start(2);
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     let owner = (0..3).find(|at| world.leads(*at, log)).unwrap();
     let before = world.generation(owner, log);
     world.command(owner, force_resync());
@@ -101,7 +103,7 @@ fn resync_runs_with_a_donor_and_expires_without_one() {
     assert_eq!(world[owner].events.iter().filter(expired).count(), 1);
     let live = world.generation(owner, log);
     (0..3).filter(|at| *at != owner).for_each(|other| world.start(other));
-    world.wait(SECOND * 10, |w| online(w, owner, "demo") == 3);
+    world.wait(SECOND * 10, |w| online_count(w, owner, "demo") == 3);
     world.run(SECOND * 10);
     assert_eq!(world.generation(owner, log), live, "an expired request must not run later");
 }
@@ -118,10 +120,10 @@ fn queued_resync_requests_do_not_expire() {
     let all_online = |w: &World| {
         let shards = &w.config(2).databases["demo"].shards;
         let online = |status: &CopyStatus| *status == CopyStatus::Online;
-        let has_open_copy = |shard: &Arc<crate::configuration::Shard>| {
+        let is_online = |shard: &Arc<crate::configuration::Shard>| {
             shard.copies.len() == 3 && shard.copies.values().all(online)
         };
-        shards.len() == 6 && shards.values().all(has_open_copy)
+        shards.len() == 6 && shards.values().all(is_online)
     };
     world.wait(SECOND * 10, all_online);
     world.run(SECOND);
@@ -141,24 +143,24 @@ fn queued_resync_requests_do_not_expire() {
 #[test]
 fn resync_fails_and_is_reported_when_the_disk_is_full() {
     let (mut world, log) = online_with_rows(&Settings::default());
-    let own = |w: &World| w.status(2).own_copies[&log].clone();
-    let live = own(&world).generation;
+    let local_copy = |w: &World| w.status(2).own_copies[&log].clone();
+    let live = local_copy(&world).generation;
     world[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".into()));
     let request_id = world.command(2, force_resync());
     let expected = vec![("main".to_owned(), SyncMethod::Full { replaces: live })];
     assert_eq!(world[2].replies[&request_id], Reply::Syncing { shards: expected });
-    assert_eq!(own(&world).order, Some(ResyncStatus::Stands));
+    assert_eq!(local_copy(&world).order, Some(ResyncStatus::Stands));
     world.run(SECOND * 20);
-    let LocalCopyStatus { generation, order } = own(&world);
+    let LocalCopyStatus { generation, order } = local_copy(&world);
     assert_matches!(order, Some(ResyncStatus::Failed(reason)) if reason.contains("no space"));
     assert_eq!(generation, live);
     assert_eq!(transfer_counts(&world, 2).0, 1, "a failed request must not be retried");
     assert_eq!(world[2].files[&log].incoming, None, "the partly received file is deleted");
     // A new request starts afresh.
     world.command(2, force_resync());
-    assert_eq!(own(&world).order, Some(ResyncStatus::Stands));
-    world.wait(SECOND * 10, |w| own(w).generation > live);
-    assert_eq!(own(&world).order, None);
+    assert_eq!(local_copy(&world).order, Some(ResyncStatus::Stands));
+    world.wait(SECOND * 10, |w| local_copy(w).generation > live);
+    assert_eq!(local_copy(&world).order, None);
 }
 
 /// The request waited for a coordinator, and the shard has a new owner by now.
@@ -171,9 +173,9 @@ fn deposed_owner_does_not_mark_a_copy_online() {
     world[2].files.entry(log).or_default().fail = Some(Fault::Full("no space".into()));
     let id = world.id(2);
     let status = |w: &World, at: usize| w.config(at).databases["demo"].shards["main"].copies[&id];
-    let online = |w: &World| w.config(deposed).servers[&id].status;
+    let server_status = |w: &World| w.config(deposed).servers[&id].status;
     world.run(SECOND);
-    assert_eq!(online(&world), ServerStatus::Online);
+    assert_eq!(server_status(&world), ServerStatus::Online);
     assert_ne!(status(&world, deposed), CopyStatus::Online);
     let node = world[deposed].node.as_mut().unwrap();
     let observed_version = node.configuration().unwrap().version;
@@ -190,8 +192,8 @@ fn deposed_owner_does_not_mark_a_copy_online() {
 
 /// Whether more than half of a snapshot has been received.
 fn has_received_half(world: &World, at: usize, log: LogId) -> bool {
-    let report = world.status(at).copies.into_iter();
-    let mut own = report.filter(|(of, node, _)| *of == log && *node == world.id(at));
+    let reports = world.status(at).copies.into_iter();
+    let mut own = reports.filter(|(id, node, _)| *id == log && *node == world.id(at));
     own.any(|(_, _, r)| match r.state {
         CopyState::Receiving(p) => p.total > 0 && p.done * 2 > p.total,
         _ => false,
@@ -214,8 +216,8 @@ fn transfer_resumes_even_if_rereading_the_partial_file_is_slow() {
     world.wait(SECOND * 15, |w| has_open_copy(w, 2, log));
     let (began, failed, copies) = transfer_counts(&world, 2);
     assert_eq!((began, failed), (2, 0));
-    let (kept, bytes) = copies[0];
-    assert!(kept * 3 > bytes, "{kept} of {bytes}");
+    let (resumed, bytes) = copies[0];
+    assert!(resumed * 3 > bytes, "{resumed} of {bytes}");
     // The export is deleted once it is no longer needed.
     world.run(SECOND * 40);
     assert!(world.machines.iter().all(|m| m.files[&log].exports.is_empty()));
@@ -238,8 +240,8 @@ fn transfer_resumes_from_another_donor_after_a_crash() {
     world.wait(SECOND * 8, |w| has_open_copy(w, 2, log));
     let (began, failed, copies) = transfer_counts(&world, 2);
     assert!(began >= 2 && failed >= 1, "{began} {failed}");
-    let (kept, bytes) = copies[0];
-    assert!(kept * 3 > bytes, "{kept} of {bytes}");
+    let (resumed, bytes) = copies[0];
+    assert!(resumed * 3 > bytes, "{resumed} of {bytes}");
     assert_eq!(keys(&world, 2, log).len(), 200);
 }
 
@@ -267,7 +269,7 @@ fn slow_export_completes_although_the_log_advances() {
         machine.export_latency = SECOND * 8;
     }
     (0..2).for_each(|machine| world.restart(machine));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") >= 2);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") >= 2);
     world.run(SECOND * 2);
     world.start_without_files(2);
     let end = world.now + SECOND * 20;
@@ -297,15 +299,15 @@ fn slow_export_completes_although_the_log_advances() {
 fn unusable_export_is_refused_and_deleted() {
     let now = Time::from_millis(1000);
     let fault = Fault::Full("no space".into());
-    let useless: [fn(&mut SnapshotDonor, Fault); 2] = [
+    let spoil: [fn(&mut SnapshotDonor, Fault); 2] = [
         |donor, _| donor.on_snapshot_ready(None, Position::default(), 100),
         |donor, fault| donor.on_answer(CopyResult::ExportFailed { export: 3, fault }),
     ];
-    for useless in useless {
+    for spoil in spoil {
         let mut donor = SnapshotDonor::new(3, (Generation(1), Index(5)), 64, now);
         donor.add_receiver(now, (NodeId(7), 1));
         while donor.next_action().is_some() {}
-        useless(&mut donor, fault.clone());
+        spoil(&mut donor, fault.clone());
         let steps: Vec<_> = std::iter::from_fn(|| donor.next_action()).collect();
         let refuses = |step: &_| matches!(step, DonorAction::Send(_, CopyMessage::Refused { .. }));
         assert!(steps.iter().any(refuses), "{steps:?}");
@@ -356,15 +358,15 @@ fn donor_with_a_hung_disk_refuses_its_receivers() {
 #[test]
 fn reports_of_a_removed_server_are_forgotten() {
     let (mut world, log) = online_with_rows(&Settings::default());
-    let gone = world.id(2);
+    let removed = world.id(2);
     let reported = |w: &World, at: usize| {
         let all = w.status(at).copies;
-        all.iter().any(|(of, node, _)| *of == log && *node == gone)
+        all.iter().any(|(id, node, _)| *id == log && *node == removed)
     };
     assert!(reported(&world, 0) && reported(&world, 1));
     let server = "n2".to_owned();
     world.command(0, Command::RemoveServer { server });
-    world.wait(SECOND * 5, |w| !w.config(0).servers.contains_key(&gone));
+    world.wait(SECOND * 5, |w| !w.config(0).servers.contains_key(&removed));
     world.run(SECOND);
     assert!(!reported(&world, 0) && !reported(&world, 1), "{world:?}");
 }
@@ -419,7 +421,7 @@ fn unopenable_copy_is_replaced_only_if_a_donor_exists() {
     let live = make_unopenable(&mut world, at, log);
     world.run(SECOND * 25);
     assert_eq!(world.generation(at, log), Some(live), "the copy may still recover");
-    world.wait(SECOND * 15, |w| has_open_copy(w, at, log) && online(w, at, "demo") == 3);
+    world.wait(SECOND * 15, |w| has_open_copy(w, at, log) && online_count(w, at, "demo") == 3);
     assert_eq!(world.generation(at, log), Some(live.next()));
     assert_done(&write(&mut world, at, insert(100)));
     world.run(SECOND);
@@ -466,7 +468,7 @@ fn copy_found_corrupt_by_a_read_is_replaced_only_if_a_donor_exists() {
     alone[0].corrupt_on_read.insert((log, live));
     send_local_read(&mut alone, 0);
     alone.run(SECOND);
-    assert!(is_done(&write(&mut alone, 0, insert(1))), "the rest of the copy stays usable");
+    assert!(is_success(&write(&mut alone, 0, insert(1))), "the rest of the copy stays usable");
 }
 
 #[test]
@@ -479,8 +481,8 @@ fn copies_found_corrupt_together_are_not_all_discarded() {
     (0..3).for_each(|at| send_local_read(&mut world, at));
     for _ in 0..10 {
         world.run(SECOND);
-        let given_up = |at: &usize| world.shard(*at, log).broken().is_some();
-        assert!((0..3).filter(given_up).count() < 3, "{world:?}");
+        let is_discarded = |at: &usize| world.shard(*at, log).broken().is_some();
+        assert!((0..3).filter(is_discarded).count() < 3, "{world:?}");
     }
 }
 
@@ -498,9 +500,9 @@ fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
         let finished = world.generation(2, log) != Some(live);
         world.crash(2, steps % 3);
         let machine = &world[2];
-        let named = machine.disk.logs[&log].copy.unwrap();
+        let recorded = machine.disk.logs[&log].copy.unwrap();
         let files = &machine.files[&log];
-        let local = files.generations.get(&named);
+        let local = files.generations.get(&recorded);
         let local = local.unwrap_or_else(|| panic!("step {steps}: the live generation is missing"));
         assert!(local.table("t").len() >= old.table("t").len(), "step {steps}");
         world.start(2);
@@ -543,7 +545,7 @@ fn partly_received_snapshot_survives_a_restart() {
         world[machine].compact_aggressively();
         world.restart(machine);
     }
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") >= 2);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") >= 2);
     insert_keys(&mut world, 0, 1000..1100);
     world.run(SECOND);
     world.start(2);
@@ -555,9 +557,9 @@ fn partly_received_snapshot_survives_a_restart() {
     world.run(SECOND);
     world.heal();
     world.wait(SECOND * 9, |w| !transfer_counts(w, 2).2.is_empty());
-    let (kept, bytes) = transfer_counts(&world, 2).2[0];
-    assert!(kept * 3 > bytes, "{kept} of {bytes}");
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    let (resumed, bytes) = transfer_counts(&world, 2).2[0];
+    assert!(resumed * 3 > bytes, "{resumed} of {bytes}");
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     world.run(SECOND * 20);
     assert_eq!(world[2].files[&log].incoming, None, "the partial file is deleted afterwards");
 }
@@ -566,19 +568,19 @@ fn partly_received_snapshot_survives_a_restart() {
 fn fully_received_snapshot_no_longer_needs_its_donor() {
     let now = Time::from_millis(1000);
     let goal = TransferGoal::Copy { generation: Generation(2), at_least: Index(1) };
-    let mut fetched = SnapshotReceiver::new((1, NodeId(7)), goal, None, now);
+    let mut receiver = SnapshotReceiver::new((1, NodeId(7)), goal, None, now);
     let base = Box::new(Snapshot { index: Index(3), ..Default::default() });
     let shape = ChunkLayout { bytes: 64, chunk: 64 };
-    fetched.on_message(now, CopyMessage::Offer { transfer: 1, base, shape });
-    fetched.on_answer(now, CopyResult::Receiving { transfer: 1, known: vec![[7; 32]] });
+    receiver.on_message(now, CopyMessage::Offer { transfer: 1, base, shape });
+    receiver.on_answer(now, CopyResult::Receiving { transfer: 1, known: vec![[7; 32]] });
     let (hash, data) = ([7; 32], ChunkData::Unchanged);
-    fetched.on_message(now, CopyMessage::Chunk { transfer: 1, chunk: 0, hash, data });
-    let steps: Vec<_> = std::iter::from_fn(|| fetched.next_action()).collect();
+    receiver.on_message(now, CopyMessage::Chunk { transfer: 1, chunk: 0, hash, data });
+    let steps: Vec<_> = std::iter::from_fn(|| receiver.next_action()).collect();
     let finishes = |step: &_| matches!(step, ReceiverAction::Call(CopyCall::Finish { .. }));
-    assert!(steps.iter().any(finishes) && !fetched.needs_donor(), "{steps:?}");
-    fetched.on_message(now, CopyMessage::Refused { transfer: 1, reason: CopyRefusal::NoCopy });
-    fetched.on_answer(now, CopyResult::Finished { transfer: 1 });
-    let steps: Vec<_> = std::iter::from_fn(|| fetched.next_action()).collect();
+    assert!(steps.iter().any(finishes) && !receiver.needs_donor(), "{steps:?}");
+    receiver.on_message(now, CopyMessage::Refused { transfer: 1, reason: CopyRefusal::NoCopy });
+    receiver.on_answer(now, CopyResult::Finished { transfer: 1 });
+    let steps: Vec<_> = std::iter::from_fn(|| receiver.next_action()).collect();
     assert!(matches!(steps.last(), Some(ReceiverAction::Ready { .. })), "{steps:?}");
 }
 
@@ -586,14 +588,14 @@ fn fully_received_snapshot_no_longer_needs_its_donor() {
 fn lagging_copy_comes_online_only_when_caught_up() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.kill(2);
-    world.wait(SECOND * 20, |w| online(w, 0, "demo") == 2);
+    world.wait(SECOND * 20, |w| online_count(w, 0, "demo") == 2);
     insert_keys(&mut world, 0, 1000..1300);
     // The copy applies twice as fast as the leader writes.
     world[2].config.shards.as_mut().unwrap().apply_max = 4;
     world[2].engine = Duration::from_millis(100);
     world.start(2);
     let mut key = 2000;
-    while online(&world, 0, "demo") < 3 {
+    while online_count(&world, 0, "demo") < 3 {
         assert_done(&write(&mut world, 0, insert(key)));
         world.run(Duration::from_millis(50));
         key += 1;
@@ -671,21 +673,21 @@ fn reads_are_forwarded_while_the_local_copy_is_being_fetched() {
 
 #[test]
 fn new_server_uses_a_snapshot_only_for_a_long_log() {
-    for (rows, whole_copies) in [(50, 0), (1100, 1)] {
+    for (rows, snapshots) in [(50, 0), (1100, 1)] {
         let (mut world, log) = demo(2);
         for key in 0..rows {
             world.sql(0, "demo", SqlKind::Write, insert(key));
         }
         world.run(SECOND * 2);
-        let local = world.shard(0, log).log().last_index().0;
-        assert_eq!(keys(&world, 0, log).len(), usize::try_from(rows).unwrap(), "{local}");
+        let last_index = world.shard(0, log).log().last_index().0;
+        assert_eq!(keys(&world, 0, log).len(), usize::try_from(rows).unwrap(), "{last_index}");
         while rows > 1000 && world.shard(0, log).applied().0 < 1000 {
             let key = 10_000 + i64::try_from(world.packets).unwrap();
             assert_done(&write(&mut world, 0, insert(key)));
         }
         let late = world.launch("late", Defaults::default());
-        assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{rows}: {world:?}");
-        assert_eq!(transfer_counts(&world, late).2.len(), whole_copies, "{rows}");
+        assert!(world.until(SECOND * 5, |w| online_count(w, 0, "demo") == 3), "{rows}: {world:?}");
+        assert_eq!(transfer_counts(&world, late).2.len(), snapshots, "{rows}");
         assert_eq!(keys(&world, late, log), keys(&world, 0, log));
         // The new copy accepts writes.
         assert_done(&write(&mut world, late, insert(1_000_000)));
@@ -705,7 +707,7 @@ fn new_server_replays_the_log_if_no_donor_can_export() {
         files.fail = Some(Fault::Full("no space for a snapshot".into()));
     }
     let late = world.launch("late", Defaults::default());
-    world.wait(SECOND * 10, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 10, |w| online_count(w, 0, "demo") == 3);
     assert_eq!(keys(&world, late, log), keys(&world, 0, log));
 }
 
@@ -747,7 +749,7 @@ fn empty_copy_stops_fetching_from_donors_without_data() {
     let limits = ShardLimits { full_sync_threshold: 1, ..ShardLimits::default() };
     world[late].config.shards = Some(limits);
     world.start(late);
-    world.wait(SECOND * 10, |w| online(w, 0, "demo") == 4);
+    world.wait(SECOND * 10, |w| online_count(w, 0, "demo") == 4);
     assert_done(&write(&mut world, late, insert(1)));
 }
 
@@ -756,7 +758,7 @@ fn offline_copy_that_votes_is_repaired() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let node = world.node(2).id();
     world.command(0, Command::Change(ConfigCommand::SetOffline { log, node, offline: true }));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 2);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 2);
     world.kill(2);
     world.start_without_files(2);
     world.wait(SECOND * 20, |w| has_open_copy(w, 2, log));
@@ -772,15 +774,16 @@ fn offline_copy_is_the_donor_when_no_other_has_the_data() {
     let node = world.node(0).id();
     let offline = ConfigCommand::SetOffline { log, node, offline: true };
     world.command(0, Command::Change(offline));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 2);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 2);
     // Every online copy is lost.
     for machine in 1..3 {
         world.kill(machine);
         world[machine].files.clear();
     }
     (1..3).for_each(|machine| world.start(machine));
-    let repaired =
-        |w: &World| online(w, 0, "demo") == 2 && [1, 2].iter().all(|m| has_open_copy(w, *m, log));
+    let repaired = |w: &World| {
+        online_count(w, 0, "demo") == 2 && [1, 2].iter().all(|m| has_open_copy(w, *m, log))
+    };
     world.wait(SECOND * 20, repaired);
     assert_eq!(keys(&world, 1, log), keys(&world, 0, log));
     assert_done(&write(&mut world, 1, insert(100)));
@@ -793,12 +796,12 @@ fn without_auto_deploy_members_are_repaired_but_no_copy_is_added() {
     world.run(SECOND);
     world.kill(2);
     world.start_without_files(2);
-    world.wait(SECOND * 10, |w| has_open_copy(w, 2, log) && online(w, 0, "demo") == 3);
+    world.wait(SECOND * 10, |w| has_open_copy(w, 2, log) && online_count(w, 0, "demo") == 3);
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
     let late = world.launch("late", Defaults::default());
     world.run(SECOND * 5);
     assert!(world[late].files.get(&log).is_none_or(|files| files.exports.is_empty()));
-    assert_eq!(online(&world, 0, "demo"), 3);
+    assert_eq!(online_count(&world, 0, "demo"), 3);
 }
 
 #[test]
@@ -810,11 +813,11 @@ fn shard_with_a_compacted_log_moves_to_an_empty_server() {
         machine.keep_short_log().chunk_bytes = 16;
     }
     (0..3).for_each(|machine| world.restart(machine));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     insert_keys(&mut world, 0, 100..110);
     world.run(SECOND);
-    let begins = world.shard(0, log).log().snapshot().index;
-    assert!(begins > Index(50), "{begins}");
+    let log_start = world.shard(0, log).log().snapshot().index;
+    assert!(log_start > Index(50), "{log_start}");
     let place = |world: &mut World, names: &[&str]| {
         send_configure(world, 0, places(names), BTreeMap::new());
         world.run(SECOND);
@@ -825,11 +828,11 @@ fn shard_with_a_compacted_log_moves_to_an_empty_server() {
     assert!(world.node(late).shard(log).is_none());
     // All current holders lose their placement at once.
     place(&mut world, &["late"]);
-    let only = |w: &World| {
+    let sole_owner = |w: &World| {
         let log = w[late].node.as_ref().and_then(|node| node.shard(log));
         log.is_some_and(|local| local.is_owner() && local.log().membership().voters().len() == 1)
     };
-    world.wait(SECOND * 15, only);
+    world.wait(SECOND * 15, sole_owner);
     assert_eq!(keys(&world, late, log).len(), 70);
     assert_done(&write(&mut world, 0, insert(1000)));
 }
@@ -843,7 +846,7 @@ fn removed_server_first_transfers_the_only_complete_copy() {
     }
     (0..3).for_each(|machine| world.kill(machine));
     (0..3).for_each(|machine| world.start(machine));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     insert_keys(&mut world, 0, 100..110);
     world.run(SECOND);
     assert!(world.shard(0, log).log().snapshot().index > Index(20));
@@ -874,7 +877,7 @@ fn cleanup_never_archives_a_generation_that_is_being_installed() {
             world.restart(machine);
         }
         world.run(SECOND * 4);
-        assert_eq!(online(&world, 0, "demo"), 3);
+        assert_eq!(online_count(&world, 0, "demo"), 3);
         insert_keys(&mut world, 0, 0..20);
         let late = world.add("late", Defaults::default());
         // The empty copy finishes opening while the snapshot is being installed.
@@ -886,8 +889,8 @@ fn cleanup_never_archives_a_generation_that_is_being_installed() {
             world.run(STEP * 20);
             let live = world[late].disk.logs.get(&log).and_then(|local| local.copy);
             let Some(live) = live else { continue };
-            let there = world[late].files[&log].generations.contains_key(&live);
-            assert!(there, "{live:?} is live but was archived; opening took {opening:?}");
+            let exists = world[late].files[&log].generations.contains_key(&live);
+            assert!(exists, "{live:?} is live but was archived; opening took {opening:?}");
         }
         let live = world.generation(late, log);
         swapped += usize::from(live == Some(Generation(2)));
@@ -904,17 +907,17 @@ fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
     let id = world.id(late);
     let votes = |w: &World| {
         let local = w.node(0).shard(log).map(|local| local.log().membership().clone());
-        online(w, 0, "demo") == 3 && local.is_some_and(|m| !m.is_joint() && m.is_voter(id))
+        online_count(w, 0, "demo") == 3 && local.is_some_and(|m| !m.is_joint() && m.is_voter(id))
     };
-    let mut written = Vec::new();
+    let mut writes = Vec::new();
     while !votes(&world) {
-        let key = i64::try_from(written.len()).unwrap();
-        written.push(world.sql(0, "demo", SqlKind::Write, insert(key)));
+        let key = i64::try_from(writes.len()).unwrap();
+        writes.push(world.sql(0, "demo", SqlKind::Write, insert(key)));
         world.run(Duration::from_millis(2));
-        assert!(written.len() < 5_000, "{world:?}");
+        assert!(writes.len() < 5_000, "{world:?}");
     }
     world.run(SECOND);
-    for id in written {
+    for id in writes {
         let reply = &world[0].sql_replies[&id];
         assert_done(reply);
     }
@@ -925,7 +928,7 @@ fn owner_with_a_full_disk_does_not_regain_the_shard() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.run(SECOND * 6);
     let first = owner(&world, log);
-    world[first].full = true;
+    world[first].disk_full = true;
     let other = (first + 1) % 3;
     let began = world.now;
     assert_done(&write(&mut world, other, insert(100)));
@@ -933,6 +936,6 @@ fn owner_with_a_full_disk_does_not_regain_the_shard() {
     assert!(took < SECOND * 2, "{took:?}");
     world.run(SECOND);
     assert_ne!(owner(&world, log), first);
-    world[first].full = false;
+    world[first].disk_full = false;
     world.wait(SECOND * 10, |w| keys(w, first, log).contains(&100));
 }

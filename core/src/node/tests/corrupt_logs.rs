@@ -23,7 +23,7 @@ fn corrupt_shard_log_is_reported_and_its_copy_is_not_online() {
     let (mut world, log) = with_rows(20, 2);
     corrupt_log(&mut world, 2, log, 5);
     world.start(2);
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 2);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 2);
     assert_eq!(reported_corrupt(&world, 2), [log]);
     assert!(world.status(2).damaged);
     let id = world.id(2);
@@ -41,8 +41,8 @@ fn copy_with_a_corrupt_log_is_not_replaced() {
     world[2].files.clear();
     world.start(2);
     world.run(SECOND * 5);
-    let began = |event: &Event| matches!(event, Event::TransferStarted { .. });
-    assert!(!world[2].events.iter().any(began), "{:?}", world[2].events);
+    let is_transfer = |event: &Event| matches!(event, Event::TransferStarted { .. });
+    assert!(!world[2].events.iter().any(is_transfer), "{:?}", world[2].events);
     let after = &world[2].disk.logs[&log];
     assert_eq!(after.snapshot.index, before.snapshot.index);
     assert_eq!(after.hard_state, before.hard_state, "the hard state is unchanged");
@@ -56,22 +56,22 @@ fn abstaining_node_reports_owners_with_the_correct_term() {
     world.start(2);
     world.run(SECOND * 2);
     let owner = world.node(0).shard(log).and_then(|shard| shard.log().leader()).expect("led");
-    let owner = (0..2).find(|at| world.id(*at) == owner).expect("the owner is a healthy server");
+    let owner = (0..2).find(|n| world.id(*n) == owner).expect("the owner is a healthy server");
     world.restart(owner);
     world.run(SECOND * 5);
     let mut terms = BTreeMap::new();
     for machine in &world.machines {
         for event in &machine.events {
-            if let Event::Owner { log: of, node, term } = event
-                && *of == log
+            if let Event::Owner { log: id, node, term } = event
+                && *id == log
             {
                 assert_eq!(*terms.entry(*term).or_insert(*node), *node, "{term:?}");
             }
         }
     }
-    let at = |at: usize| world.node(at).shard(log).expect("held").log();
-    assert_eq!((at(2).leader(), at(2).term()), (at(0).leader(), at(0).term()));
-    assert!(at(2).abstains() && at(0).term() > Term(1));
+    let n = |n: usize| world.node(n).shard(log).expect("held").log();
+    assert_eq!((n(2).leader(), n(2).term()), (n(0).leader(), n(0).term()));
+    assert!(n(2).abstains() && n(0).term() > Term(1));
 }
 
 #[test]
@@ -81,8 +81,8 @@ fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     let mut old_log = world[2].disk.logs[&LogId::CONFIGURATION].clone();
     old_log.hard_state.commit = old_log.entries.last().expect("entries").index;
     let id = world.command(0, Command::Change(drop_database("demo")));
-    let gone = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
-    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&id) && gone(w));
+    let closed = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
+    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&id) && closed(w));
     world.run(SECOND * 2);
     world.kill(2);
     // The readable part of the configuration log still lists the database, whose log is deleted.

@@ -72,8 +72,8 @@ fn servers_that_crash_together_after_any_write_form_a_cluster_again() {
             (0..3).for_each(|n| world.crash(n, 0));
             world[victim].crash_after = None;
             (0..3).for_each(|n| world.start(n));
-            let one = world.until(SECOND * 15, |w| w.has_converged(&[0, 1, 2]));
-            if !one {
+            let converged = world.until(SECOND * 15, |w| w.has_converged(&[0, 1, 2]));
+            if !converged {
                 // Two clusters may have been bootstrapped, in which case one dissolves.
                 let stopped = world.machines.iter().any(|m| m.stopped.is_some());
                 assert!(stopped, "n{victim} after {writes}: {world:?}");
@@ -112,8 +112,8 @@ fn seed_list_with_slow_disks_bootstraps_one_cluster() {
     (0..3).for_each(|n| world.start(n));
     world.run(Duration::from_millis(1_300));
     world.machines.iter_mut().for_each(|machine| machine.sync_latency = STEP);
-    let one = world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]));
-    assert!(one, "{world:?}");
+    let converged = world.until(SECOND * 5, |w| w.has_converged(&[0, 1, 2]));
+    assert!(converged, "{world:?}");
 }
 
 #[test]
@@ -131,12 +131,12 @@ fn coordinator_is_elected_with_disks_slower_than_the_election_timeout() {
     let mut world = cluster(3, &Defaults::default());
     world.run(SECOND);
     world.machines.iter_mut().for_each(|machine| machine.sync_latency = Duration::from_millis(700));
-    let gone = coordinator(&world, 0);
-    world.kill(gone);
-    let left = [(gone + 1) % 3, (gone + 2) % 3];
-    world.wait(SECOND * 30, |w| left.iter().any(|n| w.config_log(*n).is_established_leader()));
-    let (server, registration) = (format!("n{gone}"), Registration::Dynamic);
-    let id = world.command(left[0], Command::SetRegistration { server, registration });
+    let old_leader = coordinator(&world, 0);
+    world.kill(old_leader);
+    let survivors = [(old_leader + 1) % 3, (old_leader + 2) % 3];
+    world.wait(SECOND * 30, |w| survivors.iter().any(|n| w.config_log(*n).is_established_leader()));
+    let (server, registration) = (format!("n{old_leader}"), Registration::Dynamic);
+    let id = world.command(survivors[0], Command::SetRegistration { server, registration });
     world.run(SECOND * 10);
-    assert_matches!(world[left[0]].replies.get(&id), Some(Reply::Done { .. }));
+    assert_matches!(world[survivors[0]].replies.get(&id), Some(Reply::Done { .. }));
 }

@@ -15,8 +15,8 @@ fn read_watermark_is_kept_until_the_database_is_dropped() {
     let mut world = demo(1).0;
     assert_done(&write(&mut world, 0, insert(1)));
     let config = world.config(0).clone();
-    let of = ShardId::of(config.shard("demo", "main").unwrap());
-    let has_watermark = |world: &World| world.node(0).sql.watermarks.get(of).is_some();
+    let shard_id = ShardId::of(config.shard("demo", "main").unwrap());
+    let has_watermark = |world: &World| world.node(0).sql.watermarks.get(shard_id).is_some();
     world.command(0, Command::Change(ConfigCommand::create_database("other", DatabaseId(8))));
     world.run(SECOND);
     assert!(has_watermark(&world), "an unrelated change keeps the watermark");
@@ -31,7 +31,7 @@ fn database_is_writable_through_any_node_and_replicated_to_all() {
         let mut world = demo(count).0;
         for (at, key) in (0..count).zip(1..) {
             let reply = write(&mut world, at, insert(key));
-            assert!(is_done(&reply), "{at}: {reply:?}");
+            assert!(is_success(&reply), "{at}: {reply:?}");
         }
         world.run(SECOND);
         let log = log(&world, 0, "demo");
@@ -41,7 +41,7 @@ fn database_is_writable_through_any_node_and_replicated_to_all() {
             assert_eq!(read(&mut world, at, Consistency::Local).len(), count);
             assert_eq!(read(&mut world, at, Consistency::Linearizable).len(), count);
         }
-        assert_eq!(online(&world, 0, "demo"), count);
+        assert_eq!(online_count(&world, 0, "demo"), count);
     }
 }
 
@@ -52,11 +52,11 @@ fn late_joiner_gets_a_copy_and_a_vote() {
     let late = world.launch("late", Defaults::default());
     let log = log(&world, 0, "demo");
     let id = world.id(late);
-    let whole = |w: &World| {
-        online(w, 0, "demo") == 4
+    let joined = |w: &World| {
+        online_count(w, 0, "demo") == 4
             && w.node(late).shard(log).is_some_and(|s| s.log().membership().is_voter(id))
     };
-    world.wait(SECOND * 5, whole);
+    world.wait(SECOND * 5, joined);
     world.run(SECOND);
     assert_eq!(keys(&world, late, log).len(), 50);
     assert_done(&write(&mut world, late, insert(100)));
@@ -66,7 +66,7 @@ fn late_joiner_gets_a_copy_and_a_vote() {
 fn owner_failover_loses_no_acknowledged_write() {
     let (mut world, log) = demo(3);
     let owner = owner(&world, log);
-    let through = (owner + 1) % 3;
+    let via = (owner + 1) % 3;
     let mut acknowledged = Vec::new();
     for key in 0..200 {
         if key == 60 {
@@ -75,7 +75,7 @@ fn owner_failover_loses_no_acknowledged_write() {
         if key == 140 {
             world.start(owner);
         }
-        match write(&mut world, through, insert(key)) {
+        match write(&mut world, via, insert(key)) {
             Reply::Done { .. } => acknowledged.push(key),
             Reply::Failed(ShardError::OutcomeUnknown) => {}
             other => panic!("{key}: {other:?}"),
@@ -96,17 +96,17 @@ fn returning_owner_catches_up_and_regains_its_shard() {
     let first = owner(&world, log);
     world.kill(first);
     world.run(SECOND * 7);
-    let through = (first + 1) % 3;
+    let via = (first + 1) % 3;
     for key in 0..30 {
-        assert!(is_done(&write(&mut world, through, insert(key))), "{key}");
+        assert!(is_success(&write(&mut world, via, insert(key))), "{key}");
     }
     let before = world[first].engine(log).clone();
     world.start(first);
-    let back = |w: &World| {
+    let regained = |w: &World| {
         w.node(first).shard(log).is_some_and(crate::shard::Shard::is_owner)
-            && online(w, first, "demo") == 3
+            && online_count(w, first, "demo") == 3
     };
-    world.wait(SECOND * 15, back);
+    world.wait(SECOND * 15, regained);
     assert_eq!(keys(&world, first, log).len(), 30);
     assert!(before.table("t").is_empty());
 }
@@ -119,21 +119,21 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
         assert_done(&write(&mut world, 0, insert(1)));
         let log = log(&world, 0, "demo");
         let tie = world.shard(0, log).log().membership().incoming.tie_breaker;
-        let (stays, goes) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
-        world.kill(goes);
+        let (survivor, victim) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
+        world.kill(victim);
         world.run(SECOND * 3);
-        let reply = write(&mut world, stays, insert(2));
+        let reply = write(&mut world, survivor, insert(2));
         match reply {
             Reply::Done { .. } => assert!(works),
             Reply::Failed(ShardError::NoQuorum { missing, .. }) => {
                 assert!(!works);
-                assert_eq!(missing, [world.id(goes)]);
+                assert_eq!(missing, [world.id(victim)]);
             }
             other => panic!("{other:?}"),
         }
-        world.start(goes);
+        world.start(victim);
         world.run(SECOND * 3);
-        assert_done(&write(&mut world, goes, insert(3)));
+        assert_done(&write(&mut world, victim, insert(3)));
     }
 }
 
@@ -143,23 +143,23 @@ fn survivor_of_two_dynamic_servers_keeps_running() {
     let mut world = with_database(2, &dynamic(), &Settings::default());
     assert_done(&write(&mut world, 0, insert(1)));
     let tie = world.config_log(0).membership().incoming.tie_breaker;
-    let (stays, goes) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
-    world.kill(goes);
-    world.wait(SECOND * 12, |w| w.config(stays).servers.len() == 1);
+    let (survivor, victim) = if tie == Some(world.id(0)) { (0, 1) } else { (1, 0) };
+    world.kill(victim);
+    world.wait(SECOND * 12, |w| w.config(survivor).servers.len() == 1);
     world.run(SECOND * 3);
-    let reply = write(&mut world, stays, insert(2));
+    let reply = write(&mut world, survivor, insert(2));
     // If the failed server was the shard's tie-breaker, the shard has no quorum.
-    let log = log(&world, stays, "demo");
-    let shard_tie = world.shard(stays, log).log().membership().incoming.tie_breaker;
-    if shard_tie == Some(world.id(stays)) {
+    let log = log(&world, survivor, "demo");
+    let shard_tie = world.shard(survivor, log).log().membership().incoming.tie_breaker;
+    if shard_tie == Some(world.id(survivor)) {
         assert_done(&reply);
     } else {
-        let missing = vec![world.id(goes)];
+        let missing = vec![world.id(victim)];
         assert_matches!(reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing);
     }
-    world.start(goes);
+    world.start(victim);
     world.run(SECOND * 5);
-    assert_done(&write(&mut world, goes, insert(3)));
+    assert_done(&write(&mut world, victim, insert(3)));
 }
 
 #[test]
@@ -169,14 +169,14 @@ fn shards_follow_their_placement_and_fail_independently() {
         world.launch(name, Defaults::default());
     }
     world.converge(SECOND * 5, &[0, 1, 2]);
-    let on = |names: &[&str]| {
+    let placed_on = |names: &[&str]| {
         let places = names.iter().map(|n| PlacementRule::Server((*n).to_owned())).collect();
         ShardRules { placements: Some(places), ..ShardRules::default() }
     };
     let shards = [
-        ("client_usa".to_owned(), on(&["usa", "europe"])),
-        ("client_europe".to_owned(), on(&["europe"])),
-        ("client_china".to_owned(), on(&["china", "usa", "europe"])),
+        ("client_usa".to_owned(), placed_on(&["usa", "europe"])),
+        ("client_europe".to_owned(), placed_on(&["europe"])),
+        ("client_china".to_owned(), placed_on(&["china", "usa", "europe"])),
     ];
     let create =
         create_demo(DatabaseRules { settings: Settings::default(), shards: shards.into() });
@@ -202,14 +202,14 @@ fn shards_follow_their_placement_and_fail_independently() {
     let reply = create_in(&mut world, 2, "client_europe");
     let missing: Vec<NodeId> = vec![world.id(1)];
     assert_matches!(reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing);
-    assert!(is_done(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
+    assert!(is_success(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
 }
 
 #[test]
 fn replica_serves_reads_but_neither_votes_nor_owns() {
     let defaults = with_replica("n2");
     let mut world = with_database(3, &defaults, &Settings::default());
-    assert!(is_done(&write(&mut world, 2, insert(1))), "a replica forwards writes");
+    assert!(is_success(&write(&mut world, 2, insert(1))), "a replica forwards writes");
     world.run(SECOND);
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 1);
     let log = log(&world, 0, "demo");
@@ -271,26 +271,26 @@ fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
     let (mut world, log) = demo(3);
     insert_keys(&mut world, 0, 0..10);
     let id = world.command(0, Command::Change(drop_database("demo")));
-    let gone = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
-    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&id) && gone(w));
+    let closed = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
+    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&id) && closed(w));
     // No node has persisted a commit index that covers the drop yet.
     (0..3).for_each(|at| world.kill(at));
     for at in 0..3 {
-        let known = |w: &World| w[at].disk.logs.get(&log).map(|stored| stored.entries.len());
-        let before = known(&world);
+        let log_len = |w: &World| w[at].disk.logs.get(&log).map(|stored| stored.entries.len());
+        let before = log_len(&world);
         world.start(at);
         world.run(SECOND / 2);
-        let after = known(&world);
+        let after = log_len(&world);
         assert!(after.is_none() || after >= before.map(|len| len.max(2)), "{before:?} {after:?}");
         world.kill(at);
     }
     (0..3).for_each(|at| world.start(at));
-    world.wait(SECOND * 5, gone);
+    world.wait(SECOND * 5, closed);
     // The remaining logs are deleted once a restart recovers the drop.
     world.run(SECOND * 2);
-    let write =
+    let create_id =
         world.command(0, Command::Change(ConfigCommand::create_database("next", DatabaseId(9))));
-    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&write));
+    world.wait(SECOND * 3, |w| w[0].replies.contains_key(&create_id));
     world.run(SECOND * 2);
     (0..3).for_each(|at| world.kill(at));
     (0..3).for_each(|at| world.start(at));
@@ -339,15 +339,15 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
     let owner = owner(&world, log);
     world[owner].engine = SECOND * 8;
     // This also holds for a forwarded read.
-    for (asked, consistency) in
+    for (via, consistency) in
         [(owner, Consistency::Local), ((owner + 1) % 3, Consistency::Linearizable)]
     {
-        let id = world.sql(asked, "demo", SqlKind::Read(consistency), select_all());
+        let id = world.sql(via, "demo", SqlKind::Read(consistency), select_all());
         world.run(SECOND * 7);
-        assert_eq!(world[asked].sql_replies.get(&id), None, "{consistency:?}");
+        assert_eq!(world[via].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND * 2);
-        let result = world[asked].sql_replies.get(&id);
-        assert!(result.is_some_and(is_done), "{consistency:?}: {result:?}");
+        let result = world[via].sql_replies.get(&id);
+        assert!(result.is_some_and(is_success), "{consistency:?}: {result:?}");
     }
 }
 
@@ -356,12 +356,12 @@ fn database_dropped_during_log_initialization_leaves_no_log() {
     let mut world = cluster(3, &Defaults::default());
     let slow = (0..3).find(|at| !world.node(*at).is_coordinator()).unwrap();
     world[slow].sync_latency = SECOND;
-    let stored = |w: &World| w.config(slow).databases.contains_key("demo");
+    let has_db = |w: &World| w.config(slow).databases.contains_key("demo");
     world.command(slow, Command::Change(create_demo(DatabaseRules::default())));
-    world.wait(SECOND * 5, stored);
+    world.wait(SECOND * 5, has_db);
     let log = log(&world, slow, "demo");
     world.command((slow + 1) % 3, Command::Change(drop_database("demo")));
-    world.wait(SECOND * 5, |w| !stored(w));
+    world.wait(SECOND * 5, |w| !has_db(w));
     assert!(!world[slow].disk.logs.contains_key(&log), "the first entry is not durable yet");
     world.run(SECOND * 10);
     assert!(!world[slow].disk.logs.contains_key(&log));
@@ -371,34 +371,34 @@ fn database_dropped_during_log_initialization_leaves_no_log() {
 fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
     let (mut world, log) = demo(3);
     let first = owner(&world, log);
-    let fixed = (first + 1) % 3;
-    let through = (first + 2) % 3;
-    let name = world.config(0).name_of(world.id(fixed));
+    let pinned = (first + 1) % 3;
+    let via = (first + 2) % 3;
+    let name = world.config(0).name_of(world.id(pinned));
     let set = ConfigCommand::SetOwner {
         name: "demo".to_owned(),
         id: DatabaseId(7),
         shard: "main".to_owned(),
         owner: Some(name.clone()),
     };
-    world.call(through, SECOND * 3, Command::Change(set));
+    world.call(via, SECOND * 3, Command::Change(set));
     // The write is redirected until the static owner has taken over.
-    assert_done(&write(&mut world, through, insert(1)));
-    assert_eq!(owner(&world, log), fixed);
-    world.kill(fixed);
+    assert_done(&write(&mut world, via, insert(1)));
+    assert_eq!(owner(&world, log), pinned);
+    world.kill(pinned);
     world.run(SECOND);
     // Once before the owner is recorded as away, and once after.
     for key in [2, 3] {
         let away = Reply::Failed(ShardError::OwnerAway { owner: name.clone() });
-        assert_eq!(write(&mut world, through, insert(key)), away);
+        assert_eq!(write(&mut world, via, insert(key)), away);
         let update = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
-        assert!(is_done(&write(&mut world, through, update)), "{key}");
+        assert!(is_success(&write(&mut world, via, update)), "{key}");
         world.run(SECOND * 8);
     }
-    assert_eq!(read(&mut world, through, Consistency::Linearizable).len(), 1);
-    world.start(fixed);
-    world.wait(SECOND * 10, |w| online(w, through, "demo") == 3);
-    assert_done(&write(&mut world, through, insert(2)));
-    assert_eq!(owner(&world, log), fixed);
+    assert_eq!(read(&mut world, via, Consistency::Linearizable).len(), 1);
+    world.start(pinned);
+    world.wait(SECOND * 10, |w| online_count(w, via, "demo") == 3);
+    assert_done(&write(&mut world, via, insert(2)));
+    assert_eq!(owner(&world, log), pinned);
     world.run(SECOND);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1, 2], "{at}"));
 }
@@ -430,9 +430,9 @@ fn comparison_reports_diverged_and_unreachable_copies() {
     let others = result.iter().filter(|(node, _)| **node != world.id(bad)).map(|(_, h)| h.clone());
     let others: Vec<_> = others.map(Result::unwrap).collect();
     assert_eq!(others[0], others[1]);
-    let spoiled = result[&world.id(bad)].clone().unwrap();
-    assert_eq!(spoiled.at, others[0].at);
-    assert_ne!(spoiled.hash, others[0].hash);
+    let diverged = result[&world.id(bad)].clone().unwrap();
+    assert_eq!(diverged.at, others[0].at);
+    assert_ne!(diverged.hash, others[0].hash);
     world.kill(bad);
     world.run(SECOND);
     let result = compare(&mut world, (bad + 1) % 3);
@@ -444,11 +444,11 @@ fn comparison_reports_diverged_and_unreachable_copies() {
 fn unplaced_voter_keeps_its_vote_across_a_restart() {
     let (mut world, log) = demo(3);
     send_configure(&mut world, 0, places(&["n0", "n1"]), BTreeMap::new());
-    let out = |w: &World| {
+    let unplaced = |w: &World| {
         let config = w.config(2);
         !config.databases["demo"].shards["main"].copies.contains_key(&w.id(2))
     };
-    world.wait(SECOND * 2, out);
+    world.wait(SECOND * 2, unplaced);
     (0..3).for_each(|at| world.kill(at));
     world.start(2);
     world.run(SECOND / 2);
@@ -459,11 +459,11 @@ fn unplaced_voter_keeps_its_vote_across_a_restart() {
     world.start(0);
     world.run(SECOND * 3);
     world.start(1);
-    let gone = |w: &World| {
+    let excluded = |w: &World| {
         (0..2).any(|at| w.node(at).shard(log).is_some_and(|s| s.log().is_established_leader()))
             && (0..2).all(|at| !w.shard(at, log).log().membership().is_voter(me))
     };
-    world.wait(SECOND * 8, gone);
+    world.wait(SECOND * 8, excluded);
 }
 
 /// Three stopped servers with 20 rows each, and the shard's log id.
@@ -490,7 +490,7 @@ fn recovered_survivor_owns_its_shards_with_all_its_data() {
     assert_eq!(stored.membership().voters(), [world.id(2)].into());
     // A new server gets all data from the survivor.
     let new = world.launch("new", Defaults::default());
-    world.wait(SECOND * 8, |w| online(w, 2, "demo") == 2);
+    world.wait(SECOND * 8, |w| online_count(w, 2, "demo") == 2);
     assert_eq!(keys(&world, new, log).len(), 21);
 }
 
@@ -502,7 +502,7 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     let machine = &mut world[2];
     let at = Engine::position(machine.engine(log));
     let copy = machine.disk.logs[&log].copy;
-    let known = machine.disk.logs[&log].hard_state.term;
+    let old_term = machine.disk.logs[&log].hard_state.term;
     machine.disk.logs.insert(log, RecoveredLog { copy, ..Default::default() });
     let copies = [(log, at)].into();
     let recovery = crate::recover_unsafe(&machine.disk, &copies, ClusterId(42))
@@ -517,7 +517,7 @@ fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     // The term jumps far ahead, so no new entry shares an index and term with one on the lost
     // servers.
     let Reply::Done { at, .. } = reply else { unreachable!() };
-    assert!(at.term.0 > known.0 + 1_000_000, "{at:?}");
+    assert!(at.term.0 > old_term.0 + 1_000_000, "{at:?}");
 }
 
 /// A frame of the log is corrupt, and no other server has the database.
@@ -571,8 +571,8 @@ fn only_holder_of_a_failed_copy_reports_the_failure() {
     world.kill(2);
     world[2].files.get_mut(&log).unwrap().generations.clear();
     world.start(2);
-    let known = |w: &World| online(w, 0, "demo") == 0;
-    assert!(world.until(SECOND * 10, known), "the copy is no longer recorded as online");
+    let not_online = |w: &World| online_count(w, 0, "demo") == 0;
+    assert!(world.until(SECOND * 10, not_online), "the copy is no longer recorded as online");
     world.run(SECOND * 3);
     let reply = write(&mut world, 0, insert(1));
     assert_matches!(reply, Reply::Failed(ShardError::Unavailable(_)));
@@ -597,26 +597,26 @@ fn write_without_a_reachable_quorum_fails_early() {
     reaches!(QuorumUnreachable);
     let (mut world, log) = demo(3);
     let owner = owner(&world, log);
-    let (stays, other) = ((owner + 1) % 3, (owner + 2) % 3);
+    let (survivor, other) = ((owner + 1) % 3, (owner + 2) % 3);
     world.kill(owner);
     world.kill(other);
     world.run(SECOND);
-    let asked = world.now;
+    let started = world.now;
     let mut missing = [world.id(owner), world.id(other)];
     missing.sort_unstable();
-    match write(&mut world, stays, insert(1)) {
+    match write(&mut world, survivor, insert(1)) {
         Reply::Failed(ShardError::NoQuorum { missing: result, needed: 2, voters: 3 }) => {
             assert_eq!(result, missing);
         }
         result => panic!("{result:?}"),
     }
-    let took = world.now.since(asked);
+    let took = world.now.since(started);
     assert!(took < SECOND * 2, "took {took:?} of the 5 s timeout");
-    let id = world.sql(stays, "demo", SqlKind::Write, insert(1));
+    let id = world.sql(survivor, "demo", SqlKind::Write, insert(1));
     world.run(SECOND / 2);
     world.start(owner);
     // A write succeeds if a voter returns within the grace period.
-    assert_done(&await_reply(&mut world, stays, id));
+    assert_done(&await_reply(&mut world, survivor, id));
 }
 
 fn token(world: &World, at: usize, position: Position) -> ConsistencyToken {
@@ -628,21 +628,21 @@ fn token(world: &World, at: usize, position: Position) -> ConsistencyToken {
 fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     let (mut world, _, owner, other) = owner_and_follower();
     let Reply::Done { at, .. } = write(&mut world, owner, insert(1)) else { panic!("written") };
-    let seen = token(&world, owner, at);
-    let all = Consistency::Since(seen);
-    let rows = read(&mut world, other, all);
+    let valid = token(&world, owner, at);
+    let since = Consistency::Since(valid);
+    let rows = read(&mut world, other, since);
     assert_eq!(rows.len(), 1, "the write is visible on another node immediately");
 
     // A copy that never reaches the position forwards the read to the owner, which knows that the
     // entry does not exist.
-    let mut ahead = seen;
+    let mut ahead = valid;
     ahead.at.index = Index(10_000);
-    let mut elsewhere = seen;
-    elsewhere.at.term = Term(elsewhere.at.term.0 + 7);
-    for lost in [ahead, elsewhere] {
+    let mut other_term = valid;
+    other_term.at.term = Term(other_term.at.term.0 + 7);
+    for bad in [ahead, other_term] {
         let result =
-            world.query(other, "demo", SqlKind::Read(Consistency::Since(lost)), select_all());
-        assert_eq!(result, Reply::Failed(ShardError::TokenOfAnotherHistory { at: lost.at }));
+            world.query(other, "demo", SqlKind::Read(Consistency::Since(bad)), select_all());
+        assert_eq!(result, Reply::Failed(ShardError::TokenOfAnotherHistory { at: bad.at }));
     }
 
     let drop = drop_database("demo");
@@ -651,7 +651,7 @@ fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
         world.call(other, SECOND * 3, Command::Change(command));
     }
     world.run(SECOND);
-    let id = world.sql(other, "demo", SqlKind::Read(all), select_all());
+    let id = world.sql(other, "demo", SqlKind::Read(since), select_all());
     let stale = ShardError::StaleToken { database: "demo".to_owned() };
     assert_eq!(await_reply(&mut world, other, id), Reply::Failed(stale));
 }
@@ -679,15 +679,15 @@ fn session_of_another_cluster_is_rejected() {
     let session = open_session(&mut world, 0);
     let IdempotencyKey { cluster, log, .. } = session;
     let add = |world: &mut World, cluster| {
-        let once = IdempotencyKey { cluster, ..session };
+        let key = IdempotencyKey { cluster, ..session };
         let add = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
-        world.query(0, "demo", SqlKind::IdempotentWrite(once), add)
+        world.query(0, "demo", SqlKind::IdempotentWrite(key), add)
     };
-    let elsewhere = add(&mut world, ClusterId(cluster.0 ^ 1));
-    assert_eq!(elsewhere, Reply::Failed(ShardError::SessionExpired));
-    let mine = add(&mut world, cluster);
-    assert_done(&mine);
-    assert_eq!(add(&mut world, cluster), mine, "the retry is deduplicated");
+    let foreign = add(&mut world, ClusterId(cluster.0 ^ 1));
+    assert_eq!(foreign, Reply::Failed(ShardError::SessionExpired));
+    let accepted = add(&mut world, cluster);
+    assert_done(&accepted);
+    assert_eq!(add(&mut world, cluster), accepted, "the retry is deduplicated");
     world.run(SECOND / 10);
     let stored = world[0].engine(log).table("t");
     assert_eq!(stored[&1], Value::Integer(2));
@@ -774,13 +774,13 @@ fn comparison_is_restarted_by_the_next_owner() {
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     // The owner's messages are dropped, so the marker is lost with its term.
     others.into_iter().for_each(|other| world.block(owner, other));
-    let asked = world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
+    let id = world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
     let deposed = |w: &World| w.node(owner).shard(log).is_some_and(|s| !s.log().is_leader());
     assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
-    world.wait(SECOND * 2, |w| w[owner].sql_replies.contains_key(&asked));
-    let Reply::Compared { copies } = &world[owner].sql_replies[&asked] else {
-        panic!("{:?}", world[owner].sql_replies[&asked]);
+    world.wait(SECOND * 2, |w| w[owner].sql_replies.contains_key(&id));
+    let Reply::Compared { copies } = &world[owner].sql_replies[&id] else {
+        panic!("{:?}", world[owner].sql_replies[&id]);
     };
     assert!(copies.len() == 3 && copies.iter().all(|copy| copy.hashed.is_ok()), "{copies:?}");
 }
@@ -792,28 +792,28 @@ fn command_reply_waits_until_the_local_node_has_applied_it() {
         let name = format!("db{number}");
         let create = ConfigCommand::create_database(&name, DatabaseId(number));
         world.call(at, SECOND * 3, Command::Change(create));
-        let stored = world.config(at);
-        assert!(stored.databases.contains_key(&name), "{name} is not known at {at}");
+        let applied = world.config(at);
+        assert!(applied.databases.contains_key(&name), "{name} is not known at {at}");
     }
 }
 
 #[test]
 fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
     let (mut world, _, owner, other) = owner_and_follower();
-    let once = open_session(&mut world, other);
+    let key = open_session(&mut world, other);
     // The links stay open, but no packet passes in either direction.
     for peer in (0..3).filter(|peer| *peer != owner) {
         world.block(owner, peer);
         world.block(peer, owner);
     }
-    let (write, read) = (SqlKind::IdempotentWrite(once), SqlKind::Read(Consistency::Linearizable));
-    let asked =
+    let (write, read) = (SqlKind::IdempotentWrite(key), SqlKind::Read(Consistency::Linearizable));
+    let ids =
         [world.sql(other, "demo", write, insert(1)), world.sql(other, "demo", read, select_all())];
-    let all = |w: &World| asked.iter().all(|id| w[other].sql_replies.contains_key(id));
+    let answered = |w: &World| ids.iter().all(|id| w[other].sql_replies.contains_key(id));
     // Little more than an election, which is far less than the link timeout.
-    assert!(world.until(SECOND * 3 / 2, all), "{:?}", world[other].sql_replies);
-    for id in asked {
-        assert!(is_done(&world[other].sql_replies[&id]), "{:?}", world[other].sql_replies);
+    assert!(world.until(SECOND * 3 / 2, answered), "{:?}", world[other].sql_replies);
+    for id in ids {
+        assert!(is_success(&world[other].sql_replies[&id]), "{:?}", world[other].sql_replies);
     }
 }
 

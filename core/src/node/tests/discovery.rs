@@ -4,8 +4,8 @@ use super::*;
 
 /// The address at which a machine is actually reachable.
 fn real_address(number: usize) -> SocketAddr {
-    let last = u8::try_from(number + 1).unwrap();
-    SocketAddr::from(([192, 168, 56, last], 2434))
+    let octet = u8::try_from(number + 1).unwrap();
+    SocketAddr::from(([192, 168, 56, octet], 2434))
 }
 
 /// Machines that all advertise the same unreachable address.
@@ -80,16 +80,16 @@ fn address_that_once_led_to_this_node_is_retried() {
 
 /// Two machines near the end of a seed range that both list. Dials to all other addresses time out.
 fn in_seed_range() -> World {
-    let at = |last: u8, port: u16| SocketAddr::from(([192, 168, 1, last], port));
-    let all = (0..=255).flat_map(|last| (2434..2437).map(move |port| at(last, port)));
+    let addr = |octet: u8, port: u16| SocketAddr::from(([192, 168, 1, octet], port));
+    let all = (0..=255).flat_map(|octet| (2434..2437).map(move |port| addr(octet, port)));
     let mut world = World::new();
     world.dial_timeout = SECOND * 5;
-    for (number, last) in [(0, 240), (1, 250)] {
+    for (number, octet) in [(0, 240), (1, 250)] {
         world.add(&format!("n{number}"), Defaults::default());
         let config = &mut world[number].config;
         config.multicast = false;
         config.seeds = all.clone().collect();
-        config.addresses.node = at(last, 2434);
+        config.addresses.node = addr(octet, 2434);
     }
     world
 }
@@ -106,8 +106,8 @@ fn large_seed_range_does_not_delay_connecting() {
     world.run(SECOND * 10);
     world.heal();
     // A dial in flight must time out first.
-    let soon = world.dial_timeout + SECOND * 2;
-    world.wait(soon, |w| w.link_between(0, 1).is_some());
+    let limit = world.dial_timeout + SECOND * 2;
+    world.wait(limit, |w| w.link_between(0, 1).is_some());
     let before = world.dials;
     world.run(SECOND * 60);
     assert!(world.dials - before < 2 * 60 * 45, "{} dials in a minute", world.dials - before);

@@ -28,27 +28,27 @@ fn at_most_one_of_a_node_and_its_clone_keeps_running() {
 fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
     // Test with the leader still leading and after it has stepped down, and with the log truncated
     // or missing.
-    for (down, forgotten) in [(0, false), (0, true), (2, false)] {
+    for (down, log_lost) in [(0, false), (0, true), (2, false)] {
         let (mut world, log) = online_with_rows(&Settings::default());
-        let leads = owner(&world, log);
-        let lags = (0..3).find(|n| *n != leads && *n != coordinator(&world, 0)).unwrap();
-        let voter = 3 - leads - lags;
+        let leader = owner(&world, log);
+        let lagging = (0..3).find(|n| *n != leader && *n != coordinator(&world, 0)).unwrap();
+        let voter = 3 - leader - lagging;
         world.run(SECOND);
         let mut old = world[voter].disk.clone();
         let files = world[voter].files.clone();
-        [leads, voter].into_iter().for_each(|other| world.cut(other, lags));
-        insert_keys(&mut world, leads, 20..25);
+        [leader, voter].into_iter().for_each(|other| world.cut(other, lagging));
+        insert_keys(&mut world, leader, 20..25);
         world.kill(voter);
         let end = |disk: &Recovered| disk.logs[&LogId::CONFIGURATION].end();
         assert_eq!(end(&old), end(&world[voter].disk), "the configuration log is unchanged");
-        if forgotten {
+        if log_lost {
             old.logs.remove(&log);
         }
         (world[voter].disk, world[voter].files) = (old, files);
         world.run(SECOND * down);
         world.start(voter);
         let ended = world.until(SECOND * 2, |w| w[voter].stopped.is_some());
-        assert!(ended, "{down} {forgotten}: {world:?}");
+        assert!(ended, "{down} {log_lost}: {world:?}");
         let reason = world[voter].stopped.clone();
         let Some(StopReason::StaleDisk(StaleReason::LogShrank { acknowledged, last_index })) =
             reason
@@ -57,7 +57,7 @@ fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
         };
         assert!(last_index < acknowledged);
         world.heal();
-        world.wait(SECOND * 10, |w| [leads, lags].iter().all(|n| keys(w, *n, log).len() == 25));
+        world.wait(SECOND * 10, |w| [leader, lagging].iter().all(|n| keys(w, *n, log).len() == 25));
     }
 }
 
@@ -76,15 +76,15 @@ fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     for (n, (disk, files)) in old.into_iter().enumerate() {
         (world[n].disk, world[n].files) = (disk, files);
     }
-    let held = world[2].disk.clone();
+    let before = world[2].disk.clone();
     [0, 1].into_iter().for_each(|n| world.start(n));
     world.run(SECOND * 3);
     assert_done(&write(&mut world, 0, insert(100)));
     world.start(2);
     world.await_stop(SECOND * 5, 2);
     let reason = world[2].stopped.clone();
-    assert_matches!(reason, Some(StopReason::CommittedEntryLost { log: of, .. }) if *of == log);
-    assert_eq!(world[2].disk.logs[&log].end(), held.logs[&log].end());
+    assert_matches!(reason, Some(StopReason::CommittedEntryLost { log: id, .. }) if *id == log);
+    assert_eq!(world[2].disk.logs[&log].end(), before.logs[&log].end());
 }
 
 /// Otherwise a restored directory would write different entries with the same index and term as
@@ -109,24 +109,24 @@ fn single_server_never_reuses_a_term_after_a_restore() {
 #[test]
 fn deleted_log_of_a_dropped_database_is_not_a_rollback() {
     let (mut world, log) = online_with_rows(&Settings::default());
-    let leads = owner(&world, log);
-    let others: Vec<usize> = (0..3).filter(|n| *n != leads).collect();
-    others.iter().for_each(|other| world.cut(leads, *other));
-    let led = |w: &World| {
+    let isolated = owner(&world, log);
+    let others: Vec<usize> = (0..3).filter(|n| *n != isolated).collect();
+    others.iter().for_each(|other| world.cut(isolated, *other));
+    let new_leader = |w: &World| {
         let leader = w.config_log(others[0]).leader();
-        leader.is_some_and(|leader| leader != w.id(leads))
+        leader.is_some_and(|leader| leader != w.id(isolated))
     };
-    world.wait(SECOND * 5, led);
+    world.wait(SECOND * 5, new_leader);
     world.command(others[0], Command::Change(drop_database("demo")));
     world.wait(SECOND * 5, |w| others.iter().all(|n| !w[*n].disk.logs.contains_key(&log)));
     world.run(SECOND * 10);
     // After its restart, this node knows of the drop only from its disk.
     world.kill(others[1]);
     world.start(others[1]);
-    assert!(world.node(leads).shard(log).is_some());
+    assert!(world.node(isolated).shard(log).is_some());
     world.heal();
     world.converge(SECOND * 20, &[0, 1, 2]);
-    assert!(world.node(leads).shard(log).is_none());
+    assert!(world.node(isolated).shard(log).is_none());
 }
 
 #[test]
@@ -208,10 +208,10 @@ fn server_with_a_corrupt_log_counts_as_missing() {
 fn joining_server_that_dies_is_removed() {
     let mut world = cluster(2, &dynamic());
     world.launch("n2", dynamic());
-    let there = |w: &World| status_of(w, 0, 2).is_some();
-    world.wait(SECOND * 3, there);
+    let is_listed = |w: &World| status_of(w, 0, 2).is_some();
+    world.wait(SECOND * 3, is_listed);
     world.kill(2);
-    world.wait(SECOND * 10, |w| !there(w) && w.has_converged(&[0, 1]));
+    world.wait(SECOND * 10, |w| !is_listed(w) && w.has_converged(&[0, 1]));
     world.start(2);
     world.converge(SECOND * 5, &[0, 1, 2]);
 }
@@ -254,7 +254,7 @@ fn half_open_link_is_replaced_without_a_dial_storm() {
 
 #[test]
 fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
-    let mut led = 0;
+    let mut elections = 0;
     for (first, second) in (1..4).flat_map(|a| (1..6).map(move |b| (a, b))) {
         let mut world = cluster(3, &Defaults::default());
         let registration = Registration::Dynamic;
@@ -267,7 +267,7 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
         if !world.until(SECOND, leads) {
             continue;
         }
-        led += 1;
+        elections += 1;
         world.run(Duration::from_millis(second));
         world.kill(2);
         world.run(SECOND * 8);
@@ -277,7 +277,7 @@ fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
         // Within the first millisecond the request has not left the node.
         assert!(possible || first < 2, "{first} {second}: {reply:?}");
     }
-    assert!(led > 0);
+    assert!(elections > 0);
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
         }
     };
     handle(&mut node, None);
-    let own = node.status(Time::ZERO).start.expect("durable");
+    let local = node.status(Time::ZERO).start.expect("durable");
     let (first, second) = (LinkId(1), LinkId(2));
     let packet =
         |link, packet: &Packet| Some(Input::Packet { link, bytes: encode_packet(packet).into() });
@@ -335,7 +335,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             addresses: config.addresses,
         };
         handle(&mut node, packet(link, &Packet::Hello(hello)));
-        handle(&mut node, packet(link, &Packet::Welcome { incarnation: own }));
+        handle(&mut node, packet(link, &Packet::Welcome { incarnation: local }));
         handle(&mut node, packet(link, &info(None)));
     }
     // The peer bootstraps, reports that on the link it keeps, and closes the other.

@@ -147,7 +147,7 @@ pub(super) fn with_replica(name: &str) -> Defaults {
 
 #[track_caller]
 pub(super) fn assert_done(reply: &SqlReply) {
-    assert!(is_done(reply), "{reply:?}");
+    assert!(is_success(reply), "{reply:?}");
 }
 
 pub(super) fn recover_and_start(world: &mut World, at: usize) {
@@ -184,7 +184,7 @@ pub(super) fn send_configure(
 #[track_caller]
 pub(super) fn insert_keys(world: &mut World, at: usize, keys: Range<i64>) {
     for key in keys {
-        assert!(is_done(&write(world, at, insert(key))), "{key}");
+        assert!(is_success(&write(world, at, insert(key))), "{key}");
     }
 }
 
@@ -253,13 +253,13 @@ pub(super) fn cluster(count: usize, defaults: &Defaults) -> World {
     world
 }
 
-pub(super) fn coordinator(world: &World, of: usize) -> usize {
-    let leader = world.config_log(of).leader().unwrap();
+pub(super) fn coordinator(world: &World, at: usize) -> usize {
+    let leader = world.config_log(at).leader().unwrap();
     (0..world.machines.len()).find(|n| world.id(*n) == leader).unwrap()
 }
 
-pub(super) fn status_of(world: &World, at: usize, of: usize) -> Option<ServerStatus> {
-    let id = world.id(of);
+pub(super) fn status_of(world: &World, at: usize, server: usize) -> Option<ServerStatus> {
+    let id = world.id(server);
     world.config(at).servers.get(&id).map(|s| s.status)
 }
 
@@ -302,7 +302,7 @@ pub(super) fn keys(world: &World, at: usize, log: LogId) -> Vec<i64> {
     world[at].engine(log).table("t").into_keys().collect()
 }
 
-pub(super) fn online(world: &World, at: usize, database: &str) -> usize {
+pub(super) fn online_count(world: &World, at: usize, database: &str) -> usize {
     let config = world.config(at);
     let copies = &config.databases[database].shards["main"].copies;
     copies.values().filter(|status| **status == CopyStatus::Online).count()
@@ -317,12 +317,12 @@ pub(super) fn select_all() -> Transaction {
 }
 
 pub(super) fn await_reply(world: &mut World, at: usize, id: CommandId) -> SqlReply {
-    let result = world.until(SECOND * 8, |w| w[at].sql_replies.contains_key(&id));
-    assert!(result, "no reply: {world:?}");
+    let replied = world.until(SECOND * 8, |w| w[at].sql_replies.contains_key(&id));
+    assert!(replied, "no reply: {world:?}");
     world[at].sql_replies[&id].clone()
 }
 
-pub(super) fn is_done(reply: &SqlReply) -> bool {
+pub(super) fn is_success(reply: &SqlReply) -> bool {
     matches!(reply, SqlReply::Done { .. })
 }
 
@@ -376,8 +376,8 @@ pub(super) fn with_rows(rows: i64, at: usize) -> (World, LogId) {
     }
     (0..3).for_each(|machine| world.kill(machine));
     (0..3).filter(|m| *m != at).for_each(|machine| world.start(machine));
-    let others = (at + 1) % 3;
-    world.wait(SECOND * 5, |w| online(w, others, "demo") >= 2);
+    let other = (at + 1) % 3;
+    world.wait(SECOND * 5, |w| online_count(w, other, "demo") >= 2);
     world.run(SECOND * 2);
     (world, log)
 }
@@ -386,7 +386,7 @@ pub(super) fn with_rows(rows: i64, at: usize) -> (World, LogId) {
 pub(super) fn online_with_rows(settings: &Settings) -> (World, LogId) {
     let mut world = with_database(3, &Defaults::default(), settings);
     let log = log(&world, 0, "demo");
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     insert_keys(&mut world, 0, 0..20);
     (world, log)
 }
@@ -428,7 +428,7 @@ pub(super) fn restart_dissolved(world: &mut World) {
         };
         let id = NodeId(world.id(number).0 + 77 + (u128::try_from(number).unwrap() << 16));
         let fresh = Recovered::after_dissolve(id, from);
-        let fresh = importer_id.map_or(fresh.clone(), |was| fresh.importing_from(was));
+        let fresh = importer_id.map_or(fresh.clone(), |old_id| fresh.importing_from(old_id));
         world[number].archive_directory(fresh);
         world[number].config.import_target = importer_id.map(|_| into);
         world.start(number);

@@ -36,21 +36,21 @@ fn assert_imported(world: &mut World, at_least: &BTreeSet<i64>, at_most: &BTreeS
     // A transfer whose donor crashed restarts after a backoff.
     let online = |w: &World| online_keys(w, 0, "solo", "main").is_some();
     world.wait(SECOND * 10, online);
-    let found = online_keys(world, 0, "solo", "main").expect("the copy is online");
-    await_keys_everywhere(world, "solo", "main", &found);
-    let found: BTreeSet<i64> = found.into_iter().collect();
-    assert!(at_least.is_subset(&found), "lost: {:?}", at_least.difference(&found));
-    assert!(found.is_subset(at_most), "never written: {:?}", found.difference(at_most));
+    let stored = online_keys(world, 0, "solo", "main").expect("the copy is online");
+    await_keys_everywhere(world, "solo", "main", &stored);
+    let stored: BTreeSet<i64> = stored.into_iter().collect();
+    assert!(at_least.is_subset(&stored), "lost: {:?}", at_least.difference(&stored));
+    assert!(stored.is_subset(at_most), "never written: {:?}", stored.difference(at_most));
     // A write may fail while ownership is being transferred.
-    let mut more = (9_000..9_003).map(|key| insert_into(world, 1, "solo", key));
-    assert!(more.any(|reply| is_done(&reply)));
-    drop(more);
+    let mut replies = (9_000..9_003).map(|key| insert_into(world, 1, "solo", key));
+    assert!(replies.any(|reply| is_success(&reply)));
+    drop(replies);
     let config = world.config(0);
     assert!(config.reservations.is_empty(), "no reservation remains");
     let imported = |event: &&Event| matches!(event, Event::ShardImported { .. });
-    let times: usize =
+    let imports: usize =
         world.machines.iter().map(|m| m.events.iter().filter(imported).count()).sum();
-    assert!(times >= 1);
+    assert!(imports >= 1);
 }
 
 #[test]
@@ -94,13 +94,13 @@ fn import_succeeds_with_slow_disks_in_the_target() {
 fn source_keeps_serving_while_it_lacks_disk_space_for_the_import() {
     let mut world = demo_and_solo();
     let log = shard_log(&world, SOLO, "solo", "main").unwrap();
-    let lacking = Some(Fault::Full("no space for it".to_owned()));
-    world[SOLO].files.get_mut(&log).unwrap().fail = lacking;
+    let disk_full = Some(Fault::Full("no space for it".to_owned()));
+    world[SOLO].files.get_mut(&log).unwrap().fail = disk_full;
     world.heal();
     world.run(SECOND * 20);
     assert!(world[SOLO].stopped.is_none());
-    let message = |event: &Event| matches!(event, Event::ImportFailed { reason, .. } if reason.contains("no space"));
-    assert!(world[SOLO].events.iter().any(message));
+    let is_no_space = |event: &Event| matches!(event, Event::ImportFailed { reason, .. } if reason.contains("no space"));
+    assert!(world[SOLO].events.iter().any(is_no_space));
     assert!(!world.status(SOLO).clashes.is_empty());
     assert_done(&insert_into(&mut world, SOLO, "solo", 100));
     // The injected fault fires only once, so the next check succeeds.
@@ -129,13 +129,13 @@ fn three_single_servers_merge_all_their_databases() {
 fn sharded_database_is_imported_with_its_rules() {
     let (mut world, _) = partitioned_clusters(&[3, 1]);
     fill(&mut world, 0, "demo", 0..5);
-    let own = ShardRules {
+    let pinned = ShardRules {
         placements: Some(vec![PlacementRule::Server(format!("n{SOLO}"))]),
         owner: Some(format!("n{SOLO}")),
         ..ShardRules::default()
     };
     let shards =
-        BTreeMap::from([("local".to_owned(), own), ("more".to_owned(), ShardRules::default())]);
+        BTreeMap::from([("local".to_owned(), pinned), ("more".to_owned(), ShardRules::default())]);
     let settings = Settings { auto_deploy: true, ..Settings::default() };
     fill_with(&mut world, SOLO, "solo", DatabaseRules { settings, shards }, 0..7);
     world.heal();
@@ -184,21 +184,23 @@ fn crash_after(
         restart_dissolved(world);
         world.run(SECOND / 4);
     }
-    let answers = &world[SOLO].sql_replies;
-    let acked =
-        writes.iter().filter(|(id, _)| answers.get(id).is_some_and(is_done)).map(|(_, key)| *key);
+    let replies = &world[SOLO].sql_replies;
+    let acked = writes
+        .iter()
+        .filter(|(id, _)| replies.get(id).is_some_and(is_success))
+        .map(|(_, key)| *key);
     let acked = acked.chain(0..20).collect();
-    let tried = writes.iter().map(|(_, key)| *key).chain(0..20).collect();
-    (acked, tried)
+    let attempted = writes.iter().map(|(_, key)| *key).chain(0..20).collect();
+    (acked, attempted)
 }
 
-fn crash_at_every_step(victims: &[usize], every: usize) {
+fn crash_at_every_step(victims: &[usize], stride: usize) {
     for victim in victims {
         let mut last = false;
-        for steps in (0..).step_by(every) {
+        for steps in (0..).step_by(stride) {
             let mut world = with_reservation();
-            let (acked, tried) = crash_after(&mut world, steps, *victim, steps % 3);
-            assert_imported(&mut world, &acked, &tried);
+            let (acked, attempted) = crash_after(&mut world, steps, *victim, steps % 3);
+            assert_imported(&mut world, &acked, &attempted);
             if last {
                 break;
             }
@@ -249,7 +251,7 @@ fn restart_after_dissolution_accepts_no_writes() {
         world.start(SOLO);
         let id = send_write(&mut world, SOLO, "solo", "main", INSERT, 777);
         world.wait(SECOND * 5, ended);
-        assert!(!world[SOLO].sql_replies.get(&id).is_some_and(is_done));
+        assert!(!world[SOLO].sql_replies.get(&id).is_some_and(is_success));
         let reason = world[SOLO].stopped.clone();
         assert_matches!(reason, Some(StopReason::Dissolved { importer_id: Some(_), .. }));
     }
@@ -299,9 +301,9 @@ fn of_two_importers_with_the_same_database_name_one_is_rejected() {
     fill(&mut world, 4, "same", 10..20);
     world.cut.clear();
     world.cut(3, 4);
-    let one_is_in = |w: &World| w.has_converged(&[0, 1, 2, 3]) || w.has_converged(&[0, 1, 2, 4]);
+    let one_joined = |w: &World| w.has_converged(&[0, 1, 2, 3]) || w.has_converged(&[0, 1, 2, 4]);
     run_merging(&mut world, 80);
-    assert!(one_is_in(&world), "{world:?}");
+    assert!(one_joined(&world), "{world:?}");
     let other = if world.has_converged(&[0, 1, 2, 3]) { 4 } else { 3 };
     let keys = if other == 4 { rows(0..10) } else { rows(10..20) };
     world.wait(SECOND * 10, |w| online_keys(w, 0, "same", "main") == Some(keys.clone()));
@@ -323,7 +325,7 @@ fn importer_rejected_by_one_cluster_joins_another() {
     fill(&mut world, first, "demo", 0..5);
     fill(&mut world, first, "same", 0..5);
     fill(&mut world, dissolving, "same", 0..10);
-    meet(&mut world, &[first], &[dissolving]);
+    reconnect(&mut world, &[first], &[dissolving]);
     world.wait(SECOND * 10, |w| !w.status(dissolving).clashes.is_empty());
     world.heal();
     let converged = until_merged(&mut world, 120, |w| w.has_converged(&[0, 1, 2, dissolving]));
@@ -343,9 +345,9 @@ fn cluster_about_to_dissolve_admits_no_server() {
     (0..3).chain([other]).for_each(|at| world.cut(at, fresh));
     // It hears the large cluster's followers, but not its coordinator.
     world.block(coordinator(&world, 0), dissolving);
-    meet(&mut world, &[dissolving], &[0, 1, 2]);
+    reconnect(&mut world, &[dissolving], &[0, 1, 2]);
     world.run(SECOND * 5);
-    meet(&mut world, &[dissolving], &[other]);
+    reconnect(&mut world, &[dissolving], &[other]);
     world.start(fresh);
     world.run(SECOND * 10);
     assert_eq!(world.config(dissolving).servers.len(), 1, "{world:?}");
@@ -365,19 +367,19 @@ fn reservation_is_kept_until_the_importer_joins() {
     world.run(SECOND * 30);
     assert!(reserved(&world, 0, "solo"));
     let refused = create_database(&mut world, 1, "Solo", 5, DatabaseRules::default());
-    let message = Rejection::NameReserved {
+    let rejection = Rejection::NameReserved {
         name: "Solo".to_owned(),
         server: "n3".to_owned(),
         cluster: world.config(0).reservation_for("solo").unwrap().0,
     };
-    assert_eq!(refused, Reply::Failed(CommandError::Refused(message)));
+    assert_eq!(refused, Reply::Failed(CommandError::Refused(rejection)));
     // The offer stays open, so the target cannot dissolve meanwhile.
     assert!(world.config(0).absorbed.values().any(|a| *a == Absorption::Offered));
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
 /// Heals the partition between the groups `from` and `to`.
-fn meet(world: &mut World, from: &[usize], to: &[usize]) {
+fn reconnect(world: &mut World, from: &[usize], to: &[usize]) {
     let between = |(a, b): &(usize, usize)| {
         from.contains(a) && to.contains(b) || from.contains(b) && to.contains(a)
     };
@@ -387,7 +389,7 @@ fn meet(world: &mut World, from: &[usize], to: &[usize]) {
 /// Leaves `group` with only a reservation for an importer that never joins, then connects it to all
 /// other machines.
 fn await_absent_importer(world: &mut World, group: &[usize], importer: usize) {
-    meet(world, group, &[importer]);
+    reconnect(world, group, &[importer]);
     world.await_stop(SECOND * 10, importer);
     assert_dropped(world, group[0], "demo");
     assert!(reserved(world, group[0], "solo"));
@@ -503,16 +505,16 @@ fn importer_joins_its_last_target_and_not_an_outdated_reservation() {
     fill(&mut world, 0, "demo", 0..5);
     fill(&mut world, SOLO, "solo", 0..5);
     fill(&mut world, 4, "other", 0..5);
-    meet(&mut world, &[SOLO], &[0, 1, 2]);
+    reconnect(&mut world, &[SOLO], &[0, 1, 2]);
     world.wait(SECOND * 10, |w| reserved(w, 0, "solo"));
     (0..3).for_each(|at| world.cut(at, SOLO));
     world.run(SECOND * 12);
     fill(&mut world, SOLO, "late", 0..10);
-    meet(&mut world, &[SOLO], &[4, 5]);
+    reconnect(&mut world, &[SOLO], &[4, 5]);
     world.await_stop(SECOND * 10, SOLO);
     // After the restart, it first finds the cluster with the outdated reservation.
     [4, 5].into_iter().for_each(|at| world.cut(at, SOLO));
-    meet(&mut world, &[SOLO], &[0, 1, 2]);
+    reconnect(&mut world, &[SOLO], &[0, 1, 2]);
     restart_dissolved(&mut world);
     world.run(SECOND * 10);
     world.heal();
@@ -579,8 +581,8 @@ fn former_server_of_the_source_follows_without_importing() {
     world.kill(dissolving);
     let alone = |w: &World| w.config(stays).servers.len() == 1;
     world.wait(SECOND * 20, |w| alone(w) && w.has_converged(&[stays]));
-    let more = |w: &mut World, key| is_done(&insert_into(w, stays, "solo", key));
-    assert!((10..15).all(|key| more(&mut world, key)), "{world:?}");
+    let insert_ok = |w: &mut World, key| is_success(&insert_into(w, stays, "solo", key));
+    assert!((10..15).all(|key| insert_ok(&mut world, key)), "{world:?}");
     world.heal();
     run_merging(&mut world, 60);
     assert!(world.has_converged(&[0, 1, 2, stays]), "{world:?}");
@@ -610,7 +612,7 @@ fn importer_cannot_be_removed_before_its_import_finishes() {
     let reply = world.call(0, SECOND * 5, remove("n3"));
     assert_matches!(reply, Reply::Failed(CommandError::Refused(Rejection::LastCopy { .. })));
     let write = insert_into(&mut world, 0, "solo", 700);
-    assert!(!is_done(&write), "a shard must not accept writes before its import: {write:?}");
+    assert!(!is_success(&write), "a shard must not accept writes before its import: {write:?}");
     assert!(!matches!(write, SqlReply::Failed(ShardError::UnknownDatabase { .. })));
     world[SOLO].archived = archived;
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
@@ -647,11 +649,11 @@ fn assert_unusable_database_blocks_import(corrupt: impl Fn(&mut Machine, LogId))
     corrupt(&mut world[SOLO], log);
     world.start(SOLO);
     world.heal();
-    let reason = |e: &Event| {
+    let is_blocked = |e: &Event| {
         matches!(e, Event::Split { conflict: Some(Rejection::CopyUnusable { database, .. }), .. }
             if database == "solo")
     };
-    world.wait(SECOND * 10, |w| w[SOLO].events.iter().any(reason));
+    world.wait(SECOND * 10, |w| w[SOLO].events.iter().any(is_blocked));
     for key in 100..120 {
         assert_done(&insert_into(&mut world, SOLO, "sound", key));
         world.run(SECOND / 2);
@@ -765,9 +767,9 @@ fn offer_to_an_unreachable_coordinator_does_not_block_the_import() {
     fill(&mut world, SOLO, "solo", 0..20);
     // Only the empty cluster's follower is reachable.
     let other = if coordinator(&world, 4) == 4 { 5 } else { 4 };
-    meet(&mut world, &[SOLO], &[other]);
+    reconnect(&mut world, &[SOLO], &[other]);
     world.wait(SECOND * 5, |w| !w.config(SOLO).absorbed.is_empty());
-    meet(&mut world, &[SOLO], &[0, 1, 2]);
+    reconnect(&mut world, &[SOLO], &[0, 1, 2]);
     assert!(until_merged(&mut world, 80, |w| w.has_converged(&[0, 1, 2, SOLO])), "{world:?}");
     let complete =
         |w: &World| (0..4).all(|at| online_keys(w, at, "solo", "main") == Some(rows(0..20)));

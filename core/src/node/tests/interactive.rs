@@ -18,32 +18,32 @@ fn begin(world: &mut World, at: usize) -> TransactionId {
     }
 }
 
-fn step(world: &mut World, at: usize, of: TransactionId, statements: Transaction) -> Reply {
-    world.query(at, "demo", SqlKind::Step(of), statements)
+fn step(world: &mut World, at: usize, txn: TransactionId, statements: Transaction) -> Reply {
+    world.query(at, "demo", SqlKind::Step(txn), statements)
 }
 
-fn finish(world: &mut World, at: usize, of: TransactionId, once: Option<IdempotencyKey>) -> Reply {
-    call(world, at, SqlKind::Finish(of, once))
+fn finish(world: &mut World, at: usize, txn: TransactionId, key: Option<IdempotencyKey>) -> Reply {
+    call(world, at, SqlKind::Finish(txn, key))
 }
 
 #[test]
 fn any_node_forwards_each_call_to_the_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
     let third = (owner + 2) % 3;
-    let of = begin(&mut world, other);
-    let first = step(&mut world, other, of, insert(1));
+    let txn = begin(&mut world, other);
+    let first = step(&mut world, other, txn, insert(1));
     assert_matches!(first, Reply::Stepped { error: None, .. });
-    let Reply::Stepped { rows, error: None } = step(&mut world, third, of, select_all()) else {
+    let Reply::Stepped { rows, error: None } = step(&mut world, third, txn, select_all()) else {
         panic!("the step failed");
     };
     assert_eq!(rows[0].rows, [[Value::Integer(1), Value::Integer(1)]]);
-    assert_done(&finish(&mut world, owner, of, None));
+    assert_done(&finish(&mut world, owner, txn, None));
     world.run(SECOND / 10);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1]));
-    let of = begin(&mut world, third);
-    step(&mut world, third, of, insert(2));
-    assert_done(&call(&mut world, other, SqlKind::Rollback(of)));
-    assert_lost(&finish(&mut world, owner, of, None), "rolled it back");
+    let txn = begin(&mut world, third);
+    step(&mut world, third, txn, insert(2));
+    assert_done(&call(&mut world, other, SqlKind::Rollback(txn)));
+    assert_lost(&finish(&mut world, owner, txn, None), "rolled it back");
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1, 3]));
@@ -52,12 +52,12 @@ fn any_node_forwards_each_call_to_the_owner() {
 #[test]
 fn transaction_is_lost_with_its_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let of = begin(&mut world, other);
-    step(&mut world, other, of, insert(1));
+    let txn = begin(&mut world, other);
+    step(&mut world, other, txn, insert(1));
     world.kill(owner);
-    assert_lost(&step(&mut world, other, of, insert(2)), "");
-    assert_lost(&finish(&mut world, other, of, None), "changed");
-    assert_done(&call(&mut world, other, SqlKind::Rollback(of)));
+    assert_lost(&step(&mut world, other, txn, insert(2)), "");
+    assert_lost(&finish(&mut world, other, txn, None), "changed");
+    assert_done(&call(&mut world, other, SqlKind::Rollback(txn)));
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
     assert_eq!(keys(&world, other, log), [3]);
@@ -66,8 +66,8 @@ fn transaction_is_lost_with_its_owner() {
 #[test]
 fn step_in_flight_on_a_broken_link_loses_the_transaction() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let of = begin(&mut world, other);
-    let id = world.sql(other, "demo", SqlKind::Step(of), insert(1));
+    let txn = begin(&mut world, other);
+    let id = world.sql(other, "demo", SqlKind::Step(txn), insert(1));
     world.cut(owner, other);
     assert_lost(&await_reply(&mut world, other, id), "");
     // The owner rolls back after the idle timeout, and other writes continue.
@@ -79,10 +79,10 @@ fn step_in_flight_on_a_broken_link_loses_the_transaction() {
 #[test]
 fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let once = open_session(&mut world, other);
-    let of = begin(&mut world, other);
-    step(&mut world, other, of, insert(1));
-    let id = send(&mut world, other, SqlKind::Finish(of, Some(once)));
+    let key = open_session(&mut world, other);
+    let txn = begin(&mut world, other);
+    step(&mut world, other, txn, insert(1));
+    let id = send(&mut world, other, SqlKind::Finish(txn, Some(key)));
     world.run(SECOND / 500);
     world.kill(owner);
     let result = await_reply(&mut world, other, id);
@@ -92,23 +92,23 @@ fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
         Reply::Failed(ShardError::TransactionLost { .. } | ShardError::OutcomeUnknown) => {}
         other => panic!("{other:?}"),
     }
-    let again = finish(&mut world, other, of, Some(once));
+    let retry = finish(&mut world, other, txn, Some(key));
     match keys(&world, other, log).as_slice() {
-        [1] => assert!(is_done(&again), "{again:?}"),
-        [] => assert_lost(&again, "changed"),
+        [1] => assert!(is_success(&retry), "{retry:?}"),
+        [] => assert_lost(&retry, "changed"),
         other => panic!("{other:?}"),
     }
-    let elsewhere = IdempotencyKey { cluster: ClusterId(once.cluster.0 ^ 1), ..once };
-    let elsewhere = finish(&mut world, other, of, Some(elsewhere));
-    assert_eq!(elsewhere, Reply::Failed(ShardError::SessionExpired));
+    let foreign = IdempotencyKey { cluster: ClusterId(key.cluster.0 ^ 1), ..key };
+    let foreign = finish(&mut world, other, txn, Some(foreign));
+    assert_eq!(foreign, Reply::Failed(ShardError::SessionExpired));
 }
 
 #[test]
 fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
     let (mut world, log) = demo(1);
-    let of = begin(&mut world, 0);
+    let txn = begin(&mut world, 0);
     world.command(0, Command::Change(drop_database("demo")));
-    let step = world.sql(0, "demo", SqlKind::Step(of), insert(1));
+    let step = world.sql(0, "demo", SqlKind::Step(txn), insert(1));
     let begin = send(&mut world, 0, SqlKind::Begin);
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
     let result = |id| world[0].sql_replies.get(&id).cloned();
@@ -119,7 +119,7 @@ fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
     }
     let begin = result(begin);
     assert_matches!(begin, Some(Reply::Failed(ShardError::Unavailable(_))));
-    let reply = call(&mut world, 0, SqlKind::Step(of));
+    let reply = call(&mut world, 0, SqlKind::Step(txn));
     assert_matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
 }
 
@@ -130,16 +130,16 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
     world.command(0, Command::Change(drop_database("demo")));
     world.run(SECOND);
     create_demo_with_table(&mut world, 0, &Settings::default());
-    let of = begin(&mut world, 0);
-    assert_eq!((of.term, of.number), (former.term, former.number), "only the shard differs");
-    assert!(matches!(step(&mut world, 0, of, insert(1)), Reply::Stepped { error: None, .. }));
+    let txn = begin(&mut world, 0);
+    assert_eq!((txn.term, txn.number), (former.term, former.number), "only the shard differs");
+    assert!(matches!(step(&mut world, 0, txn, insert(1)), Reply::Stepped { error: None, .. }));
     assert_lost(&step(&mut world, 0, former, insert(2)), "dropped");
     assert_lost(&finish(&mut world, 0, former, None), "dropped");
     assert!(
-        is_done(&call(&mut world, 0, SqlKind::Rollback(former))),
+        is_success(&call(&mut world, 0, SqlKind::Rollback(former))),
         "rolling back a lost transaction succeeds"
     );
-    assert_done(&finish(&mut world, 0, of, None));
+    assert_done(&finish(&mut world, 0, txn, None));
     world.run(SECOND / 10);
     let log = log(&world, 0, "demo");
     assert_eq!(keys(&world, 0, log), [1]);

@@ -63,8 +63,8 @@ fn stopping_coordinator_transfers_leadership_first() {
     world.stop(leader);
     world.await_stop(SECOND * 3, leader);
     let other = (leader + 1) % 3;
-    let now = world.config_log(other).leader();
-    assert!(now.is_some_and(|node| node != world.id(leader)), "a successor already leads");
+    let successor = world.config_log(other).leader();
+    assert!(successor.is_some_and(|node| node != world.id(leader)), "a successor already leads");
 }
 
 #[test]
@@ -203,8 +203,8 @@ fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
     let Reply::Done { version } = world[leaver].replies[&created] else {
         panic!("{:?}", world[leaver].replies)
     };
-    let answered = configs(&world, third).find(|config| config.version == version);
-    assert!(answered.is_some_and(|d| d.databases.contains_key("brief")), "{version} {answered:?}");
+    let replied = configs(&world, third).find(|config| config.version == version);
+    assert!(replied.is_some_and(|d| d.databases.contains_key("brief")), "{version} {replied:?}");
 }
 
 /// Two servers with two databases. Each server is the tie-breaker of one.
@@ -217,7 +217,7 @@ fn two_with_databases(defaults: &Defaults) -> World {
     world.call(0, SECOND * 3, Command::Change(create));
     let table = sql(TABLE, &[]);
     assert_done(&world.query(0, "second", SqlKind::Write, table));
-    world.wait(SECOND * 3, |w| ["demo", "second"].iter().all(|name| online(w, 0, name) == 2));
+    world.wait(SECOND * 3, |w| ["demo", "second"].iter().all(|name| online_count(w, 0, name) == 2));
     world.run(SECOND);
     let tie = |name| {
         let local = world.node(0).shard(log(&world, 0, name)).unwrap();
@@ -231,7 +231,7 @@ fn two_with_databases(defaults: &Defaults) -> World {
 fn assert_both_writable(world: &mut World, at: usize, case: &str) {
     for name in ["demo", "second"] {
         let reply = world.query(at, name, SqlKind::Write, insert(1));
-        assert!(is_done(&reply), "{case}, {name}: {reply:?}");
+        assert!(is_success(&reply), "{case}, {name}: {reply:?}");
     }
 }
 
@@ -352,13 +352,13 @@ fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
 fn shards_stay_available_when_three_of_five_dynamic_servers_stop() {
     for first in 0..5 {
         let mut world = with_database(5, &dynamic(), &Settings::default());
-        world.wait(SECOND * 5, |w| online(w, 0, "demo") == 5);
+        world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 5);
         let leavers = [first, (first + 1) % 5, (first + 2) % 5];
         leavers.into_iter().for_each(|leaver| world.stop(leaver));
         let stopped = |w: &World| leavers.iter().all(|n| w[*n].stopped.is_some());
         assert!(world.until(SECOND * 5, stopped), "starting at n{first}: {world:?}");
         let reply = write(&mut world, (first + 3) % 5, insert(1));
-        assert!(is_done(&reply), "starting at n{first}: {reply:?}");
+        assert!(is_success(&reply), "starting at n{first}: {reply:?}");
     }
 }
 
@@ -376,14 +376,14 @@ fn shard_created_while_its_owner_leaves_gets_a_leader() {
         let at = coordinator(&world, 0);
         let names = [format!("n{at}"), format!("n{leaver}")];
         let reply = create_side(&mut world, &[&names[0], &names[1]], Some(&names[1]));
-        let gone = |w: &World| w[leaver].stopped.is_some();
-        assert!(world.until(SECOND * 12, gone), "{wait}: {world:?}");
+        let stopped = |w: &World| w[leaver].stopped.is_some();
+        assert!(world.until(SECOND * 12, stopped), "{wait}: {world:?}");
         assert_eq!(world[leaver].stopped, Some(StopReason::Left), "{wait}");
         if matches!(reply, Reply::Done { .. }) {
             created += 1;
             let log = log(&world, at, "side");
-            let led = |w: &World| w.leads(at, log);
-            assert!(world.until(SECOND * 5, led), "{wait}: {world:?}");
+            let has_leader = |w: &World| w.leads(at, log);
+            assert!(world.until(SECOND * 5, has_leader), "{wait}: {world:?}");
         }
     }
     assert!(created > 0, "the server always left before the shard was created");
@@ -410,7 +410,7 @@ fn five_with_a_database_on(servers: &[&str]) -> World {
     let mut world = cluster(5, &Defaults::default());
     create_side(&mut world, servers, None);
     world.run(SECOND);
-    assert_eq!(online(&world, 0, "side"), servers.len());
+    assert_eq!(online_count(&world, 0, "side"), servers.len());
     world
 }
 
@@ -433,11 +433,11 @@ fn create_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Repl
 fn replace_fifth_server(world: &mut World) -> usize {
     let successor = world.launch("n4", Defaults::default());
     let (old, new) = (world.id(4), world.id(successor));
-    let taken = |w: &World| {
+    let replaced = |w: &World| {
         let servers = &w.config(0).servers;
         servers.contains_key(&new) && !servers.contains_key(&old)
     };
-    world.wait(SECOND * 20, taken);
+    world.wait(SECOND * 20, replaced);
     world.start(4);
     successor
 }
@@ -485,7 +485,7 @@ fn assert_successor_gets_shard(compacted: bool) {
     if compacted {
         world[4].compact_aggressively();
         world.restart(4);
-        world.wait(SECOND * 5, |w| online(w, 0, "side") == 1);
+        world.wait(SECOND * 5, |w| online_count(w, 0, "side") == 1);
         world.run(SECOND * 2);
     }
     let table = sql(TABLE, &[]);
@@ -498,8 +498,8 @@ fn assert_successor_gets_shard(compacted: bool) {
     let (old, log) = (world.id(4), log(&world, 0, "side"));
     world.wait(SECOND * 20, |w| w.leads(successor, log));
     assert_eq!(keys(&world, successor, log), [1]);
-    let whole =
+    let is_snapshot =
         |event: &Event| matches!(event, Event::TransferCompleted { donor, .. } if *donor == old);
-    assert_eq!(world[successor].events.iter().any(whole), compacted, "{world:?}");
+    assert_eq!(world[successor].events.iter().any(is_snapshot), compacted, "{world:?}");
     assert_done(&world.query(0, "side", SqlKind::Write, insert(2)));
 }

@@ -371,14 +371,14 @@ fn frequent_pauses_do_not_prevent_failure_detection() {
 
 #[test]
 fn removed_server_of_two_stops_only_when_its_vote_is_not_needed() {
-    for gone in 0..2 {
+    for removed in 0..2 {
         let mut world = cluster(2, &Defaults::default());
-        let stays = 1 - gone;
-        world.command(stays, Command::RemoveServer { server: format!("n{gone}") });
-        let ended = world.until(SECOND * 5, |w| w[gone].stopped.is_some());
-        assert!(ended && world[gone].stopped == Some(StopReason::Removed), "{world:?}");
-        world.converge(SECOND * 3, &[stays]);
-        assert_eq!(world.config_log(stays).leader(), Some(world.id(stays)));
+        let survivor = 1 - removed;
+        world.command(survivor, Command::RemoveServer { server: format!("n{removed}") });
+        let ended = world.until(SECOND * 5, |w| w[removed].stopped.is_some());
+        assert!(ended && world[removed].stopped == Some(StopReason::Removed), "{world:?}");
+        world.converge(SECOND * 3, &[survivor]);
+        assert_eq!(world.config_log(survivor).leader(), Some(world.id(survivor)));
     }
 }
 

@@ -95,8 +95,9 @@ fn stop_command_during_a_dissolution_stops_the_node() {
         let (mut world, _) = partitioned_clusters(&[2, 2]);
         world.heal();
         world.run(wait);
-        let run: Vec<usize> = (0..4).filter(|n| world[*n].stopped.is_none()).collect();
-        let commands: Vec<_> = run.iter().map(|n| (*n, world.command(*n, Command::Stop))).collect();
+        let running: Vec<usize> = (0..4).filter(|n| world[*n].stopped.is_none()).collect();
+        let commands: Vec<_> =
+            running.iter().map(|n| (*n, world.command(*n, Command::Stop))).collect();
         world.run(SECOND * 20);
         for (number, id) in commands {
             let machine = &world[number];
@@ -137,13 +138,13 @@ fn an_offer_to_a_cluster_without_quorum_does_not_keep_this_one_from_dissolving()
     world.cut.remove(&(b, without_quorum[1]));
     world.run(SECOND * 8);
     world.cut.remove(&(a, b));
-    let mut one = false;
+    let mut merged = false;
     for _ in 0..80 {
         world.run(SECOND / 4);
         restart_dissolved(&mut world);
-        one |= world.has_converged(&[a, b]);
+        merged |= world.has_converged(&[a, b]);
     }
-    assert!(one, "{world:?}");
+    assert!(merged, "{world:?}");
 }
 
 #[test]
@@ -210,8 +211,8 @@ fn interrupted_recovery_commits_nothing_and_can_be_repeated() {
         world.start(2);
         world.run(SECOND * 3);
         let raft = world.config_log(2);
-        let decides = raft.is_established_leader();
-        assert!(!decides || world.node(2).cluster() == Some(ClusterId(42)), "{kept}");
+        let is_leader = raft.is_established_leader();
+        assert!(!is_leader || world.node(2).cluster() == Some(ClusterId(42)), "{kept}");
         world.kill(2);
         recover(&mut world, 2);
         world.start(2);
@@ -232,11 +233,11 @@ fn server_unaware_of_its_admission_does_not_count_for_expect() {
     // The fifth node is admitted here, but disconnects before it receives the response.
     two.iter().for_each(|n| world.cut(*n, 4));
     world.start(4);
-    let there = |w: &World, at: usize| {
+    let is_listed = |w: &World, at: usize| {
         let id = w.id(4);
         w.node(at).configuration().is_some_and(|d| d.servers.contains_key(&id))
     };
-    world.wait(SECOND * 5, |w| there(w, 0));
+    world.wait(SECOND * 5, |w| is_listed(w, 0));
     world.cut.clear();
     world.partition(&one, &[2, 3, 4]);
     assert_eq!(world.node(4).cluster(), None);
@@ -293,7 +294,7 @@ fn dissolved_cluster_confirms_again_if_its_response_was_lost() {
     let (mut world, groups) = partitioned_clusters(&[2, 2]);
     let first = usize::from(cluster_id(&world, 0) > cluster_id(&world, 2));
     let (survivors, dissolving) = (groups[first].clone(), groups[1 - first].clone());
-    let kept = cluster_id(&world, survivors[0]);
+    let survivor = cluster_id(&world, survivors[0]);
     for machine in &survivors {
         world[*machine].config.timings.retry = SECOND / 20;
         world.kill(*machine);
@@ -311,7 +312,7 @@ fn dissolved_cluster_confirms_again_if_its_response_was_lost() {
     world.run(SECOND / 5);
     world.blocked.clear();
     assert!(await_single_cluster(&mut world, 60), "{world:?}");
-    assert_eq!(cluster_id(&world, 0), kept);
+    assert_eq!(cluster_id(&world, 0), survivor);
 }
 
 #[test]
@@ -331,7 +332,7 @@ fn crossed_offers_are_resolved() {
     world.command(large, create("kept"));
     world.run(SECOND / 2);
     world.blocked.clear();
-    let kept = cluster_id(&world, large);
+    let survivor = cluster_id(&world, large);
     assert!(await_single_cluster(&mut world, 60), "{world:?}");
-    assert_eq!(cluster_id(&world, large), kept, "the cluster with the database survives");
+    assert_eq!(cluster_id(&world, large), survivor, "the cluster with the database survives");
 }

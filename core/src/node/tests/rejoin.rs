@@ -68,8 +68,8 @@ fn server_restarted_at_a_new_address_is_recorded_there() {
     world.kill(2);
     world[2].config.addresses.node.set_port(9_999);
     world.start(2);
-    let at = |w: &World| w.config(0).servers[&w.id(2)].addresses.node.port();
-    world.wait(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && at(w) == 9_999);
+    let port = |w: &World| w.config(0).servers[&w.id(2)].addresses.node.port();
+    world.wait(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && port(w) == 9_999);
 }
 
 #[test]
@@ -142,10 +142,10 @@ fn address_taken_over_by_another_server_is_not_redialled() {
     world.kill(2);
     // The disk is wiped and the name is new, so the old server stays listed as away at the same
     // address.
-    let taken = world[2].config.addresses;
+    let reused = world[2].config.addresses;
     world.add("fresh", Defaults::default());
     world[2].config.addresses.node.set_port(1);
-    world[3].config.addresses = taken;
+    world[3].config.addresses = reused;
     // Use a small id, so that the dead server is the last one listed for this address.
     world[3].disk = Recovered::fresh(NodeId(5));
     world.start(3);
@@ -163,12 +163,12 @@ fn address_taken_over_by_another_server_is_not_redialled() {
 fn restored_directory_is_detected_however_often_it_was_restarted() {
     let mut world = cluster(3, &Defaults::default());
     let old = world[2].disk.clone();
-    let start = |w: &World| w.config(0).servers[&w.id(2)].incarnation;
-    let first = start(&world);
+    let recorded = |w: &World| w.config(0).servers[&w.id(2)].incarnation;
+    let first = recorded(&world);
     world.kill(2);
     world.run(SECOND);
     world.start(2);
-    world.wait(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && start(w) != first);
+    world.wait(SECOND * 5, |w| w.has_converged(&[0, 1, 2]) && recorded(w) != first);
     world.kill(2);
     world[2].disk = old;
     [0, 1].into_iter().for_each(|n| world.cut(n, 2));

@@ -11,15 +11,15 @@ fn servers_of_an_older_release_are_sent_only_what_they_understand() {
         world[older].config.protocol = Protocol::FIRST;
         world.start(older);
     }
-    let back = |w: &World| {
+    let rejoined = |w: &World| {
         let config = w.config(0);
-        let known = |n: usize| config.servers.get(&w.id(n)).map(|s| (s.status, s.incarnation));
+        let entry = |n: usize| config.servers.get(&w.id(n)).map(|s| (s.status, s.incarnation));
         (2..4).all(|n| {
-            let start = known(n).filter(|(status, _)| *status == ServerStatus::Online);
-            start.and_then(|(_, start)| start).is_some_and(|s| s.protocol == Protocol::FIRST)
+            let inc = entry(n).filter(|(status, _)| *status == ServerStatus::Online);
+            inc.and_then(|(_, inc)| inc).is_some_and(|s| s.protocol == Protocol::FIRST)
         })
     };
-    world.wait(SECOND * 10, back);
+    world.wait(SECOND * 10, rejoined);
     // Remove the partitioned server. A newer release would then be sent the relayed configuration.
     world.cut(2, 3);
     (0..2).for_each(|n| world.cut(n, 3));

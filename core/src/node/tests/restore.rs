@@ -78,7 +78,7 @@ fn has_open_copy(world: &World, at: usize) -> bool {
 
 /// Whether all copies are open and online.
 fn all_online(world: &World, count: usize) -> bool {
-    (0..count).all(|at| has_open_copy(world, at)) && online(world, 0, "demo") == count
+    (0..count).all(|at| has_open_copy(world, at)) && online_count(world, 0, "demo") == count
 }
 
 fn owner(world: &World, log: LogId) -> Option<usize> {
@@ -149,10 +149,10 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
     let (mut world, log) = with_small_chunks(3);
     let mut key = 1000;
     let id = start_restore(&mut world, 1, file(FILE));
-    let mut done_at = Vec::new();
+    let mut acked = Vec::new();
     while !world[1].sql_replies.contains_key(&id) {
         match write(&mut world, 0, insert(key)) {
-            Reply::Done { at, .. } => done_at.push((at, key)),
+            Reply::Done { at, .. } => acked.push((at, key)),
             other => panic!("{other:?}"),
         }
         key += 1;
@@ -160,17 +160,17 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
     }
     for _ in 0..10 {
         let Reply::Done { at, .. } = write(&mut world, 2, insert(key)) else { panic!() };
-        done_at.push((at, key));
+        acked.push((at, key));
         key += 1;
     }
     let Reply::Done { at: entry, .. } = await_reply(&mut world, 1, id) else {
         panic!("the restore failed")
     };
     world.run(SECOND);
-    let later_keys = done_at.iter().filter(|(at, _)| at.index > entry.index).map(|(_, key)| *key);
+    let later_keys = acked.iter().filter(|(at, _)| at.index > entry.index).map(|(_, key)| *key);
     let expected: Vec<i64> = FILE.chain(later_keys).collect();
     assert_eq!(keys(&world, 0, log), expected);
-    let precedes = done_at.iter().any(|(at, _)| at.index < entry.index);
+    let precedes = acked.iter().any(|(at, _)| at.index < entry.index);
     assert!(precedes, "some writes precede the restore");
     assert_copies_equal(&world, log);
 }
@@ -178,7 +178,7 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
 #[test]
 fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
     for role in 0..3 {
-        let mut done_once = false;
+        let mut ever_restored = false;
         for steps in 0.. {
             let (mut world, log, owner) = three_servers();
             // The file is uploaded to a follower.
@@ -195,8 +195,8 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
                 (None, true) => None,
                 (None, false) => Some(await_reply(&mut world, at, id)),
             };
-            let restored = outcome.as_ref().is_some_and(is_done);
-            done_once |= restored;
+            let restored = outcome.as_ref().is_some_and(is_success);
+            ever_restored |= restored;
             assert_converged(&mut world, log, restored);
             let stored = keys(&world, 0, log);
             if let Some(Reply::Failed(error)) = &outcome
@@ -210,7 +210,7 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
             }
             assert!(steps < 600, "the restore never finishes");
         }
-        assert!(done_once);
+        assert!(ever_restored);
     }
 }
 
@@ -220,15 +220,15 @@ fn committed_restore_survives_the_loss_of_the_owner() {
     let at = (owner + 1) % 3;
     start_restore(&mut world, at, file(FILE));
     let committed = |w: &World| {
-        let entry = w.node(owner).is_restoring(log).flatten();
+        let entry = w.node(owner).restore_progress(log).flatten();
         entry.is_some_and(|e| w.shard(owner, log).log().commit() >= e.index)
     };
     world.wait(SECOND * 5, committed);
     world.kill(owner);
     world[owner].files.clear();
-    let others = |w: &World| (0..3).filter(|m| *m != owner).all(|m| has_open_copy(w, m));
+    let others_open = |w: &World| (0..3).filter(|m| *m != owner).all(|m| has_open_copy(w, m));
     world.run(SECOND * 3);
-    world.wait(SECOND * 5, others);
+    world.wait(SECOND * 5, others_open);
     for other in (0..3).filter(|m| *m != owner) {
         assert_eq!(keys(&world, other, log), FILE.collect::<Vec<i64>>());
     }
@@ -260,16 +260,19 @@ fn staged_file_survives_a_restart() {
     assert_eq!(world[late].files[&log].staged.len(), 1);
     world.start(late);
     assert_converged(&mut world, log, true);
-    let copies = |event: &Event| matches!(event, Event::TransferStarted { .. });
-    assert!(!world[late].events.iter().any(copies), "the staged file makes a snapshot unnecessary");
+    let is_transfer = |event: &Event| matches!(event, Event::TransferStarted { .. });
+    assert!(
+        !world[late].events.iter().any(is_transfer),
+        "the staged file makes a snapshot unnecessary"
+    );
     assert!(world[late].files[&log].staged.is_empty());
 }
 
 #[test]
 fn restore_needs_the_write_quorum_of_its_own_entry() {
     let (mut world, log) = with_small_chunks(3);
-    let all = |names: &[&str]| Settings { write_quorum: QuorumRule::All, ..places(names) };
-    configure(&mut world, 0, all(&["n0", "n1", "n2"]));
+    let all_of = |names: &[&str]| Settings { write_quorum: QuorumRule::All, ..places(names) };
+    configure(&mut world, 0, all_of(&["n0", "n1", "n2"]));
     world.run(SECOND * 2);
     let owner = owner(&world, log).unwrap();
     let late = (owner + 1) % 3;
@@ -277,14 +280,15 @@ fn restore_needs_the_write_quorum_of_its_own_entry() {
     world.wait(SECOND * 5, |w| !w[late].files[&log].staged.is_empty());
     // This copy has staged the file but is slow to install it.
     world[late].file_latency = SECOND * 600;
-    world.wait(SECOND * 5, |w| w.node(owner).is_restoring(log).flatten().is_some());
-    let stay: Vec<String> = (0..3).filter(|at| *at != late).map(|at| format!("n{at}")).collect();
-    configure(&mut world, owner, all(&stay.iter().map(String::as_str).collect::<Vec<_>>()));
-    let others = |w: &World| {
+    world.wait(SECOND * 5, |w| w.node(owner).restore_progress(log).flatten().is_some());
+    let remaining: Vec<String> =
+        (0..3).filter(|at| *at != late).map(|at| format!("n{at}")).collect();
+    configure(&mut world, owner, all_of(&remaining.iter().map(String::as_str).collect::<Vec<_>>()));
+    let shrunk = |w: &World| {
         let stored = w.shard(owner, log).log().membership();
         !stored.is_joint() && stored.incoming.voters.len() == 2
     };
-    world.wait(SECOND * 3, others);
+    world.wait(SECOND * 3, shrunk);
     let reply = await_reply(&mut world, owner, id);
     assert_matches!(reply, Reply::Failed(ShardError::CommittedBelowQuorum { .. }));
     assert_eq!(keys(&world, owner, log), FILE.collect::<Vec<i64>>());
@@ -314,11 +318,11 @@ fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
     assert_eq!(world[0].sql_replies[&id], Reply::Failed(ShardError::OutcomeUnknown));
     world.run(SECOND * 5);
-    let rests = (0..20).any(|_| {
+    let sleeps = (0..20).any(|_| {
         world.run(STEP * 7);
         world.node(0).next_timeout().is_some_and(|at| at > world.now + STEP * 5)
     });
-    assert!(rests, "the node wakes every millisecond");
+    assert!(sleeps, "the node wakes every millisecond");
 }
 
 #[test]
@@ -347,7 +351,7 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
         }
         let reply = restore(&mut world, owner, file(FILE));
         match full {
-            1 => assert!(is_done(&reply), "{reply:?}"),
+            1 => assert!(is_success(&reply), "{reply:?}"),
             _ => {
                 let refused = matches!(&reply, Reply::Failed(ShardError::NotStaged(reason))
                     if reason.contains("no space"));

@@ -7,7 +7,7 @@ use super::*;
 fn with_lagging_voter() -> (World, LogId, Index) {
     let mut world = with_database(5, &Defaults::default(), &places(&["n0", "n1", "n2"]));
     let log = log(&world, 0, "demo");
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     for at in 0..5 {
         world[at].keep_short_log();
         world.restart(at);
@@ -36,10 +36,10 @@ fn shard_is_not_left_to_a_lagging_voter() {
     assert_done(&write(&mut world, 0, insert(101)));
     world[2].file_latency = STEP;
     world.start(2);
-    let only = BTreeSet::from([world.id(2)]);
+    let sole_voter = BTreeSet::from([world.id(2)]);
     let moved = |w: &World| {
         let local = w.node(2).shard(log).filter(|local| local.applied() > snapshot_index);
-        local.is_some_and(|local| local.log().membership().voters() == only)
+        local.is_some_and(|local| local.log().membership().voters() == sole_voter)
     };
     world.wait(SECOND * 20, moved);
     assert_eq!(keys(&world, 2, log).len(), 22);
@@ -71,11 +71,11 @@ fn replaced_voter_is_repaired_while_its_vote_is_needed() {
     world[late].file_latency = SECOND * 600;
     world.start(late);
     let (old, new) = (world.id(2), world.id(late));
-    let taken = |w: &World| {
+    let replaced = |w: &World| {
         let config = w.config(0);
         config.servers.contains_key(&new) && !config.servers.contains_key(&old)
     };
-    world.wait(SECOND * 20, taken);
+    world.wait(SECOND * 20, replaced);
     world.kill(1);
     world.start(2);
     let repaired =
@@ -89,14 +89,14 @@ fn replaced_voter_is_repaired_while_its_vote_is_needed() {
 #[test]
 fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
     let (mut world, log) = demo(3);
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     world.run(SECOND);
-    let leads = coordinator(&world, 0);
-    let others = [(leads + 1) % 3, (leads + 2) % 3];
+    let leader = coordinator(&world, 0);
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
     for other in others {
         world[other].sync_latency = SECOND * 60;
     }
-    let last = |w: &World| w.status(leads).last_index;
+    let last = |w: &World| w.status(leader).last_index;
     let before = last(&world);
     // One copy fails and cannot be replaced, so the shard's leader keeps requesting a status
     // change.
@@ -106,13 +106,13 @@ fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
     world.mark_diverged(others[0], log);
     world.run(SECOND * 20);
     assert!((1..=3).contains(&(last(&world) - before)), "{} entries", last(&world) - before);
-    assert_eq!(coordinator(&world, leads), leads);
+    assert_eq!(coordinator(&world, leader), leader);
     for machine in &mut world.machines {
         machine.sync_latency = STEP;
         machine.files.get_mut(&log).unwrap().fail = None;
     }
     world.run(SECOND * 90);
-    assert_eq!(online(&world, leads, "demo"), 3, "{world:?}");
+    assert_eq!(online_count(&world, leader, "demo"), 3, "{world:?}");
 }
 
 /// Each status change invalidates the pending requests for the other copies.
@@ -123,7 +123,7 @@ fn copies_come_online_one_at_a_time_without_rejected_entries() {
     let before = last(&world);
     create_demo_with_table(&mut world, 0, &Settings::default());
     let began = world.now;
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 7);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 7);
     let (took, entries) = (world.now.since(began), last(&world) - before);
     // One entry per copy, plus the creation and the log initialization.
     assert!(entries <= 7 + 3, "{entries} entries");

@@ -9,7 +9,7 @@ const WITHOUT_COPY: usize = 3;
 
 fn cluster() -> World {
     let mut world = with_database(4, &Defaults::default(), &places(&["n0", "n1", "n2"]));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     world.run(SECOND);
     world
 }

@@ -65,10 +65,10 @@ fn refused_ddl_leaves_an_interactive_transaction_open() {
 fn a_duplicate_of_a_refused_request_is_refused_after_the_upgrade() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
-    let once = SqlKind::IdempotentWrite(open_session(&mut world, 0));
-    assert_refused(&world.query(0, "demo", once, ddl()));
+    let kind = SqlKind::IdempotentWrite(open_session(&mut world, 0));
+    assert_refused(&world.query(0, "demo", kind, ddl()));
     (1..3).for_each(|at| upgrade(&mut world, at));
-    assert_refused(&world.query(0, "demo", once, ddl()));
+    assert_refused(&world.query(0, "demo", kind, ddl()));
 }
 
 #[test]

@@ -12,18 +12,19 @@ fn collect(world: &mut World, at: usize) -> CollectedStats {
     }
 }
 
-fn of<'a>(
+fn stats_of<'a>(
     collected: &'a CollectedStats,
     world: &World,
     number: usize,
 ) -> &'a Result<NodeStats, StatsUnavailable> {
-    let of = |node: NodeId| collected.iter().find(|(of, _)| *of == node).map(|(_, stats)| stats);
-    of(world.id(number)).expect("every server is listed")
+    let entry =
+        |node: NodeId| collected.iter().find(|(entry, _)| *entry == node).map(|(_, stats)| stats);
+    entry(world.id(number)).expect("every server is listed")
 }
 
 fn three_servers() -> World {
     let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1", "n2"]));
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     world
 }
 
@@ -36,7 +37,7 @@ fn every_server_reports_its_owned_shards_and_follower_latency() {
         let collected = collect(&mut world, requester);
         assert_eq!(collected.len(), 3);
         let stats = |number: usize| {
-            of(&collected, &world, number).as_ref().expect("all servers are reachable")
+            stats_of(&collected, &world, number).as_ref().expect("all servers are reachable")
         };
         let owner = stats(0);
         let term = world.shard(0, log).log().term();
@@ -66,9 +67,9 @@ fn unreachable_and_silent_servers_are_reported_with_the_rest() {
     // Its link stays open, but its packets are dropped.
     world.block(1, 0);
     let collected = collect(&mut world, 0);
-    assert!(of(&collected, &world, 0).is_ok());
-    assert_eq!(*of(&collected, &world, 1), Err(StatsUnavailable::TooLate));
-    assert_eq!(*of(&collected, &world, 2), Err(StatsUnavailable::OutOfReach));
+    assert!(stats_of(&collected, &world, 0).is_ok());
+    assert_eq!(*stats_of(&collected, &world, 1), Err(StatsUnavailable::TooLate));
+    assert_eq!(*stats_of(&collected, &world, 2), Err(StatsUnavailable::OutOfReach));
 }
 
 #[test]
@@ -81,21 +82,22 @@ fn server_that_disconnects_during_collection_is_unreachable() {
     let Some(Reply::Stats { servers }) = world[0].replies.remove(&id) else {
         panic!("{world:?}");
     };
-    assert_eq!(*of(&servers, &world, 1), Err(StatsUnavailable::OutOfReach));
-    assert_eq!(*of(&servers, &world, 2), Err(StatsUnavailable::OutOfReach));
-    assert!(of(&servers, &world, 0).is_ok());
+    assert_eq!(*stats_of(&servers, &world, 1), Err(StatsUnavailable::OutOfReach));
+    assert_eq!(*stats_of(&servers, &world, 2), Err(StatsUnavailable::OutOfReach));
+    assert!(stats_of(&servers, &world, 0).is_ok());
 }
 
 #[test]
 fn owner_below_its_write_quorum_reports_the_missing_servers() {
     let settings = Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) };
     let mut world = with_database(3, &Defaults::default(), &settings);
-    world.wait(SECOND * 5, |w| online(w, 0, "demo") == 3);
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
     world.kill(1);
-    let waits = |w: &World| w.node(0).stats(w.now, Vec::new()).owned[0].write_error.is_some();
-    assert!(world.until(SECOND * 5, waits), "the owner keeps leading with a majority");
+    let lacks_quorum =
+        |w: &World| w.node(0).stats(w.now, Vec::new()).owned[0].write_error.is_some();
+    assert!(world.until(SECOND * 5, lacks_quorum), "the owner keeps leading with a majority");
     let collected = collect(&mut world, 2);
-    let owned = &of(&collected, &world, 0).as_ref().expect("the owner is reachable").owned;
+    let owned = &stats_of(&collected, &world, 0).as_ref().expect("the owner is reachable").owned;
     let missing = vec![world.id(1)];
     assert_eq!(owned[0].write_error, Some(ShardError::NoQuorum { missing, needed: 3, voters: 3 }));
 }

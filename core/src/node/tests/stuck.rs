@@ -45,7 +45,7 @@ fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
 fn assert_recovered(world: &mut World, log: LogId, kept: i64) {
     let servers = world.machines.len();
     world.run(SECOND * 3);
-    world.wait(SECOND * 30, |w| online(w, 0, "demo") == servers);
+    world.wait(SECOND * 30, |w| online_count(w, 0, "demo") == servers);
     assert_done(&write(world, 0, insert(100)));
     world.run(SECOND);
     for at in 0..servers {
@@ -100,7 +100,7 @@ fn a_committed_restore_completes_after_all_servers_restart() {
             let committed = |w: &World| {
                 (0..servers).map(|at| w.node(at)).any(|node| {
                     let commit = node.shard(log).unwrap().log().commit();
-                    node.is_restoring(log).flatten().is_some_and(|entry| entry.index <= commit)
+                    node.restore_progress(log).flatten().is_some_and(|entry| entry.index <= commit)
                 })
             };
             world.wait(SECOND * 10, committed);

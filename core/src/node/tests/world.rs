@@ -48,7 +48,7 @@ pub(super) struct Machine {
     /// How long an engine call takes.
     pub engine: Duration,
     /// Simulates a full disk: databases open, but every write fails.
-    pub full: bool,
+    pub disk_full: bool,
     /// Copies that fail to open with an I/O error.
     pub unopenable: BTreeSet<(LogId, Generation)>,
     /// Copies whose corruption only reads detect.
@@ -102,7 +102,7 @@ pub(super) struct World {
     pub machines: Vec<Machine>,
     /// Events by due time, then in the order they were scheduled.
     queue: BTreeMap<(Time, u64), ScheduledEvent>,
-    order: u64,
+    sequence: u64,
     links: BTreeMap<LinkId, (usize, usize)>,
     next_link: u64,
     pub next_command: u64,
@@ -153,7 +153,7 @@ impl Machine {
             EngineCallKind::Execute(..) | EngineCallKind::Commit(..) | EngineCallKind::Apply(..)
         );
         let answer = engine.and_then(|engine| match &call.kind {
-            _ if writes && self.full => Err(Fault::Full("injected fault".to_owned())),
+            _ if writes && self.disk_full => Err(Fault::Full("injected fault".to_owned())),
             EngineCallKind::Open { .. } => {
                 Ok(EngineResponse::Opened(engine.position(), engine.metadata()?))
             }
@@ -215,13 +215,13 @@ impl Machine {
 
     /// Archives the data directory, as a power failure would leave it, and replaces it with `disk`.
     pub(super) fn archive_directory(&mut self, disk: Recovered) {
-        let was = std::mem::replace(&mut self.disk, disk);
+        let old = std::mem::replace(&mut self.disk, disk);
         let mut files = std::mem::take(&mut self.files);
         let engines = files.values_mut().flat_map(|files| files.generations.values_mut());
         engines.for_each(MemoryEngine::lose_power);
         self.open.clear();
         self.failed.clear();
-        self.archived.insert(was.identity.node, (was, files));
+        self.archived.insert(old.identity.node, (old, files));
     }
 
     fn import(
@@ -289,7 +289,7 @@ impl World {
             password: "secret",
             sync_latency: STEP,
             engine: STEP,
-            full: false,
+            disk_full: false,
             unopenable: BTreeSet::new(),
             corrupt_on_read: BTreeSet::new(),
             poisoned: None,
@@ -334,8 +334,8 @@ impl World {
         machine.durable_at = Time::ZERO;
         machine.files.values_mut().for_each(MemoryFiles::kill);
         machine.node = None;
-        let gone = self.links.extract_if(.., |_, (a, b)| *a == number || *b == number);
-        for (link, (a, b)) in gone.collect::<Vec<_>>() {
+        let closed = self.links.extract_if(.., |_, (a, b)| *a == number || *b == number);
+        for (link, (a, b)) in closed.collect::<Vec<_>>() {
             let other = if a == number { b } else { a };
             self.post(other, WorldEvent::Down(link));
         }
@@ -513,8 +513,8 @@ impl World {
                     && !export_latency.is_zero()
                 {
                     for second in 1..export_latency.as_secs() {
-                        let grows = WorldEvent::Copied(log, CopyResult::Exporting { export });
-                        self.schedule(self.now + Duration::from_secs(second), due.to, grows);
+                        let progress = WorldEvent::Copied(log, CopyResult::Exporting { export });
+                        self.schedule(self.now + Duration::from_secs(second), due.to, progress);
                     }
                     let done = WorldEvent::Copied(log, answer);
                     self.schedule(self.now + export_latency, due.to, done);
@@ -537,9 +537,9 @@ impl World {
     }
 
     fn schedule(&mut self, at: Time, to: usize, event: WorldEvent) {
-        self.order += 1;
+        self.sequence += 1;
         let start = self.machines[to].starts;
-        self.queue.insert((at, self.order), ScheduledEvent { to, start, event });
+        self.queue.insert((at, self.sequence), ScheduledEvent { to, start, event });
     }
 
     pub(super) fn input(&mut self, number: usize, input: Input) {
@@ -575,10 +575,11 @@ impl World {
                 machine.durable_at = at;
                 match machine.crash_after.and_then(|limit| machine.written.checked_sub(limit)) {
                     Some(lost) => {
-                        let open: usize = machine.unsynced.iter().map(|(_, ops)| ops.len()).sum();
+                        let pending: usize =
+                            machine.unsynced.iter().map(|(_, ops)| ops.len()).sum();
                         machine.crash_after = None;
                         machine.written -= lost;
-                        self.crash(number, open - lost);
+                        self.crash(number, pending - lost);
                     }
                     None => self.schedule(at, number, WorldEvent::Durable(id)),
                 }
@@ -633,8 +634,8 @@ impl World {
 
     /// The address at which other machines see this one.
     fn address_of(&self, number: usize) -> SocketAddr {
-        let leads = self.routes.iter().find(|(_, to)| **to == number);
-        leads.map_or(self.machines[number].config.addresses.node, |(addr, _)| *addr)
+        let route = self.routes.iter().find(|(_, to)| **to == number);
+        route.map_or(self.machines[number].config.addresses.node, |(addr, _)| *addr)
     }
 
     fn dial(&mut self, number: usize, addr: SocketAddr) {
@@ -644,8 +645,8 @@ impl World {
             return self.post(number, WorldEvent::Failed(addr, DialError::Unreachable));
         }
         let advertised = || self.machines.iter().position(|m| m.config.addresses.node == addr);
-        let there = self.routes.get(&addr).copied().or_else(advertised);
-        let running = there.filter(|other| self.machines[*other].node.is_some());
+        let target = self.routes.get(&addr).copied().or_else(advertised);
+        let running = target.filter(|other| self.machines[*other].node.is_some());
         let reached = running
             .filter(|other| self.can_deliver(number, *other) && self.can_deliver(*other, number));
         let Some(other) = reached else {

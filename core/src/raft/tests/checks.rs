@@ -43,7 +43,7 @@ impl Checks {
     }
 
     /// Checks log matching: an index and term identify one entry and one history before it.
-    pub(super) fn written(&mut self, ops: &[StorageOp]) {
+    pub(super) fn check_written(&mut self, ops: &[StorageOp]) {
         for op in ops {
             let StorageOp::Append { entries, .. } = op else { continue };
             let mut before = None;
@@ -52,8 +52,8 @@ impl Checks {
                 let (known, known_before) =
                     self.entries.entry(key).or_insert_with(|| (entry.clone(), before));
                 assert_eq!(known, entry, "two different entries have the same index and term");
-                if let (Some(known), Some(now)) = (&known_before, before) {
-                    assert_eq!(*known, now, "two histories before {key:?}");
+                if let (Some(known), Some(current)) = (&known_before, before) {
+                    assert_eq!(*known, current, "two histories before {key:?}");
                 }
                 *known_before = known_before.or(before);
                 before = Some(entry.term);
@@ -62,7 +62,7 @@ impl Checks {
     }
 
     /// Checks state machine safety: all nodes have the same state at an index.
-    pub(super) fn applied(&mut self, index: Index, state: u64) {
+    pub(super) fn check_applied(&mut self, index: Index, state: u64) {
         let known = *self.states.entry(index).or_insert(state);
         assert_eq!(known, state, "two states at {index}: a committed entry was lost");
     }
@@ -79,7 +79,7 @@ impl Checks {
 
     /// Checks that term, vote and commit index never regress on disk, and that a commit index is
     /// not durable before its entries.
-    pub(super) fn durable(&self, host: &Host, op: &StorageOp) {
+    pub(super) fn check_durable(&self, host: &Host, op: &StorageOp) {
         let StorageOp::HardState { state, .. } = op else { return };
         let known = host.disk().hard_state;
         assert!(state.term >= known.term, "the term decreased on disk");
@@ -94,19 +94,19 @@ impl Checks {
 
     /// Checks that the log on disk has no gaps, no decreasing terms and no entry above the durable
     /// term.
-    pub(super) fn disk(&self, host: &Host) {
+    pub(super) fn check_disk(&self, host: &Host) {
         let log = host.disk();
-        let mut at = (log.snapshot.index, log.snapshot.term);
+        let mut prev = (log.snapshot.index, log.snapshot.term);
         for entry in &log.entries {
-            assert_eq!(entry.index, at.0.next(), "a gap on disk");
-            assert!(entry.term >= at.1, "entry terms decrease on disk");
-            at = (entry.index, entry.term);
+            assert_eq!(entry.index, prev.0.next(), "a gap on disk");
+            assert!(entry.term >= prev.1, "entry terms decrease on disk");
+            prev = (entry.index, entry.term);
         }
-        assert!(at.1 <= log.hard_state.term, "an entry is durable before its term");
+        assert!(prev.1 <= log.hard_state.term, "an entry is durable before its term");
     }
 
     /// Checks that the state that a message reports is durable before it is sent.
-    pub(super) fn sent(&self, host: &Host, from: NodeId, to: NodeId, message: &Message) {
+    pub(super) fn check_sent(&self, host: &Host, from: NodeId, to: NodeId, message: &Message) {
         let raft = host.raft.as_ref().expect("the node is running");
         let state = host.disk().hard_state;
         let Message { term, body } = message;
@@ -129,7 +129,7 @@ impl Checks {
 
     /// Checks that each term has one leader, and that a leader commits only up to an entry of its
     /// own term that is durable on a quorum.
-    pub(super) fn after(&mut self, hosts: &BTreeMap<NodeId, Host>, node: NodeId) {
+    pub(super) fn check_leader(&mut self, hosts: &BTreeMap<NodeId, Host>, node: NodeId) {
         let raft = hosts[&node].raft.as_ref().expect("the node is running");
         if !raft.is_leader() {
             return;
@@ -138,18 +138,18 @@ impl Checks {
         assert_eq!(leader, node, "two leaders in term {}", raft.term());
         let (term, commit) = (raft.term(), raft.commit());
         let before = self.commits.insert(node, (term, commit));
-        let opened = before.filter(|(t, _)| *t == term).map(|(_, commit)| commit);
-        let Some(opened) = opened.filter(|opened| commit > *opened) else { return };
-        let at = raft.term_at(commit).expect("a commit index is in the log");
-        assert_eq!(at, term, "a leader must commit up to an entry of its own term");
+        let previous = before.filter(|(t, _)| *t == term).map(|(_, commit)| commit);
+        let Some(previous) = previous.filter(|previous| commit > *previous) else { return };
+        let entry_term = raft.term_at(commit).expect("a commit index is in the log");
+        assert_eq!(entry_term, term, "a leader must commit up to an entry of its own term");
         let holds = |id: NodeId| {
             hosts.get(&id).is_some_and(|h| {
-                h.durable_term(commit) == Some(at) || h.disk().snapshot.index > commit
+                h.durable_term(commit) == Some(entry_term) || h.disk().snapshot.index > commit
             })
         };
         let governing = raft.membership_at(commit);
         let enough = [governing, raft.membership()].map(|m| Quorum::of(m).is_met(holds));
-        assert!(enough.contains(&true), "{opened}..={commit} committed, no quorum holds it");
+        assert!(enough.contains(&true), "{previous}..={commit} committed, no quorum holds it");
     }
 
     /// The number of terms that had a leader.

@@ -56,14 +56,14 @@ fn vote_does_not_count_as_a_pre_vote() {
     let deliver = |net: &mut Net, from, term, body| {
         net.inject(from, A, Message { term: Term(term), body });
     };
-    let yes = |next| Body::PreVoteReply { next: Term(next), granted: true };
+    let grant = |next| Body::PreVoteReply { next: Term(next), granted: true };
     net.campaign(A);
-    deliver(&mut net, B, 1, yes(2));
-    deliver(&mut net, C, 1, yes(2));
+    deliver(&mut net, B, 1, grant(2));
+    deliver(&mut net, C, 1, grant(2));
     net.persist(A);
     assert_eq!((net.raft(A).role(), net.raft(A).term()), (Role::Candidate, Term(2)));
     net.timeout(A);
-    deliver(&mut net, B, 2, yes(3));
+    deliver(&mut net, B, 2, grant(3));
     assert_eq!(net.raft(A).role(), Role::PreCandidate);
     // Now a has two pre-votes for term 3 and two votes in term 2, which must not be combined.
     deliver(&mut net, C, 2, Body::VoteReply { granted: true });
@@ -234,15 +234,15 @@ fn leader_that_cannot_receive_is_replaced() {
 fn vote_is_repeated_only_for_the_same_candidate() {
     let mut net = Net::of(&[A, B, C]);
     net.advance_clock(1000);
-    let yes = |net: &Net, to| net.wire(B, to).last().cloned();
+    let last_reply = |net: &Net, to| net.wire(B, to).last().cloned();
     let request = vote(5, 1, false);
     net.inject(A, B, request.clone());
     net.persist(B);
     for round in 0..3 {
         net.inject(C, B, request.clone());
-        assert_eq!(yes(&net, C), Some(Body::VoteReply { granted: false }), "round {round}");
+        assert_eq!(last_reply(&net, C), Some(Body::VoteReply { granted: false }), "round {round}");
         net.inject(A, B, request.clone());
-        assert_eq!(yes(&net, A), Some(Body::VoteReply { granted: true }), "round {round}");
+        assert_eq!(last_reply(&net, A), Some(Body::VoteReply { granted: true }), "round {round}");
         net.lose_everything();
         if round == 1 {
             // The vote also survives a restart.

@@ -72,7 +72,7 @@ impl Explorer {
         self.rng.next_u64().is_multiple_of(one_in)
     }
 
-    fn node(&mut self) -> NodeId {
+    fn random_node(&mut self) -> NodeId {
         NodeId(1 + u128::from(self.rng.next_u64()) % NODES)
     }
 
@@ -85,13 +85,13 @@ impl Explorer {
             0..48 => self.deliver(),
             48..55 => self.complete_read(),
             55..78 => {
-                let node = self.node();
+                let node = self.random_node();
                 self.net.persist(node);
             }
-            78..86 => self.time(),
-            86..92 => self.client(),
+            78..86 => self.advance_time(),
+            86..92 => self.send_request(),
             92..96 => self.change(),
-            96 if self.chance(2) => self.links(),
+            96 if self.chance(2) => self.change_links(),
             97 => self.crash_or_restart(),
             98 => self.admin_action(),
             // A fault-free phase, because most interesting cases need a leader.
@@ -103,9 +103,9 @@ impl Explorer {
 
     fn deliver(&mut self) {
         let busy = self.net.wires.iter().filter(|(_, wire)| !wire.is_empty());
-        let busy: Vec<_> = busy.map(|(ends, _)| *ends).collect();
+        let busy: Vec<_> = busy.map(|(link, _)| *link).collect();
         if busy.is_empty() {
-            return self.time();
+            return self.advance_time();
         }
         let (from, to) = busy[self.below(busy.len())];
         if !self.chaos {
@@ -115,10 +115,10 @@ impl Explorer {
             return;
         }
         let at = self.below(self.net.wires[&(from, to)].len());
-        let twice = self.chance(4);
+        let duplicate = self.chance(4);
         let wire = self.net.wires.get_mut(&(from, to)).unwrap();
         let message = wire[at].clone();
-        if !twice {
+        if !duplicate {
             wire.remove(at);
         }
         if !self.chance(8) {
@@ -128,7 +128,7 @@ impl Explorer {
 
     /// Completes or fails a pending disk read, or delivers a snapshot.
     fn complete_read(&mut self) {
-        let node = self.node();
+        let node = self.random_node();
         let Some(read) = self.net.host(node).pending_reads.front().copied() else {
             if self.chance(2) && self.net.is_up(node) && self.net.transfer_snapshot(node) {
                 self.mark("copy");
@@ -147,7 +147,7 @@ impl Explorer {
         }
     }
 
-    fn time(&mut self) {
+    fn advance_time(&mut self) {
         let ms = 1 + self.rng.next_u64() % 150;
         self.net.advance_clock(ms);
         let now = self.net.now;
@@ -167,7 +167,7 @@ impl Explorer {
         (!leaders.is_empty()).then(|| leaders[self.below(leaders.len())])
     }
 
-    fn client(&mut self) {
+    fn send_request(&mut self) {
         let Some(leader) = self.leader() else { return };
         self.requests += 1;
         if self.chance(3) {
@@ -204,8 +204,8 @@ impl Explorer {
             let tie = voters[self.below(voters.len())];
             voter_set.tie_breaker = (!self.chance(5)).then_some(tie);
         }
-        let out: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
-        let learners = out.into_iter().filter(|id| !voter_set.voters.contains(id));
+        let nodes: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
+        let learners = nodes.into_iter().filter(|id| !voter_set.voters.contains(id));
         let learners = learners.filter(|_| !self.chance(4)).collect();
         self.version += 1;
         let version = ConfigVersion(self.version);
@@ -219,8 +219,8 @@ impl Explorer {
         }
     }
 
-    fn links(&mut self) {
-        let (one, other) = (self.node(), self.node());
+    fn change_links(&mut self) {
+        let (one, other) = (self.random_node(), self.random_node());
         if one == other {
             self.net.heal();
         } else if self.chance(2) {
@@ -236,7 +236,7 @@ impl Explorer {
     }
 
     fn crash_or_restart(&mut self) {
-        let node = self.node();
+        let node = self.random_node();
         if self.net.is_up(node) {
             let survive = self.below(self.net.unwritten(node) + 1);
             self.net.crash(node, survive);
@@ -258,7 +258,7 @@ impl Explorer {
     }
 
     fn admin_action(&mut self) {
-        let (node, other) = (self.node(), self.node());
+        let (node, other) = (self.random_node(), self.random_node());
         if !self.net.is_up(node) {
             return;
         }
@@ -338,8 +338,8 @@ fn explore(seeds: std::ops::Range<u64>) {
             (explorer.marks, explorer.net.checks.terms_with_leader())
         });
         match std::panic::catch_unwind(run) {
-            Ok((reached, led)) => {
-                led_terms += led;
+            Ok((reached, terms)) => {
+                led_terms += terms;
                 for (mark, count) in reached {
                     *marks.entry(mark).or_default() += count;
                 }

@@ -105,8 +105,9 @@ fn take_steps(net: &mut Net, mut steps: usize) -> bool {
         let mut quiet = true;
         for node in net.nodes() {
             for other in net.nodes() {
-                let did = if node == other { net.persist(node) } else { net.deliver(node, other) };
-                if did {
+                let progressed =
+                    if node == other { net.persist(node) } else { net.deliver(node, other) };
+                if progressed {
                     quiet = false;
                     if steps == 0 {
                         return true;

@@ -70,9 +70,9 @@ fn new_leader_finishes_an_inherited_joint_change() {
     net.run(3000);
     let leader = net.leader().expect("b or d leads");
     assert_ne!(leader, C);
-    let done = Membership { version: ConfigVersion(2), ..membership(&[B, C, D], &[]) };
+    let expected = Membership { version: ConfigVersion(2), ..membership(&[B, C, D], &[]) };
     for node in [B, C, D] {
-        assert_eq!(*net.raft(node).membership(), done);
+        assert_eq!(*net.raft(node).membership(), expected);
         assert!(net.raft(node).commit() >= net.raft(node).membership_index());
     }
 }
@@ -225,17 +225,17 @@ fn leader_commits_its_own_removal_without_counting_itself() {
 #[test]
 fn transfer_to_a_removed_node_or_learner_is_rejected() {
     let mut net = Net::with_leader(&[A, B, C, D], &[E]);
-    let to = |net: &mut Net, node| net.with(A, |raft, now| raft.transfer(now, node));
-    assert_eq!(to(&mut net, E), Err(TransferError::NotVoter));
-    assert_eq!(to(&mut net, A), Err(TransferError::NotVoter));
+    let transfer = |net: &mut Net, node| net.with(A, |raft, now| raft.transfer(now, node));
+    assert_eq!(transfer(&mut net, E), Err(TransferError::NotVoter));
+    assert_eq!(transfer(&mut net, A), Err(TransferError::NotVoter));
     net.change(A, change(&[A, B, C], &[E], 2)).unwrap();
     assert!(net.raft(A).membership().is_joint());
-    let result = to(&mut net, D);
+    let result = transfer(&mut net, D);
     assert_eq!(result, Err(TransferError::NotVoter), "d is only in the outgoing voter set");
     net.run_until_idle();
-    assert_eq!(to(&mut net, D), Err(TransferError::NotVoter));
+    assert_eq!(transfer(&mut net, D), Err(TransferError::NotVoter));
     assert!(!net.raft(A).is_transferring());
-    assert_eq!(to(&mut net, B), Ok(()));
+    assert_eq!(transfer(&mut net, B), Ok(()));
 }
 
 #[test]
@@ -309,8 +309,8 @@ fn malformed_change_is_rejected() {
     assert_eq!(net.change(A, invalid.clone()), Err(ChangeError::Malformed));
     invalid.voter_set = VoterSet { tie_breaker: Some(D), ..voter_set(&[A, B, C]) };
     assert_eq!(net.change(A, invalid), Err(ChangeError::Malformed));
-    let twice = change(&[A, B, C], &[C, D], 2);
-    assert_eq!(net.change(A, twice), Err(ChangeError::Malformed));
+    let overlapping = change(&[A, B, C], &[C, D], 2);
+    assert_eq!(net.change(A, overlapping), Err(ChangeError::Malformed));
     assert_eq!(net.change(B, change(&[A, B], &[], 2)), Err(ChangeError::NotLeader));
 }
 

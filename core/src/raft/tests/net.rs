@@ -129,8 +129,8 @@ fn committed(raft: &mut Raft, disk: &Recovered) -> Vec<Entry> {
     }
     let Some((first, last)) = raft.skip_committed() else { return Vec::new() };
     let on_disk = |index: u64| {
-        let held = disk.logs[&LOG].entries.iter().find(|e| e.index.0 == index);
-        held.expect("an entry that is not in memory must be on disk").clone()
+        let stored = disk.logs[&LOG].entries.iter().find(|e| e.index.0 == index);
+        stored.expect("an entry that is not in memory must be on disk").clone()
     };
     let entry = |index| raft.entry(Index(index)).cloned().unwrap_or_else(|| on_disk(index));
     let entries: Vec<Entry> = (first.0..=last.0).map(entry).collect();
@@ -161,7 +161,7 @@ impl Net {
             let state = HardState { term: Term(1), vote: None, commit: Index(1) };
             disk.apply(&StorageOp::HardState { log: LOG, state });
             disk.apply(&StorageOp::Append { log: LOG, entries: vec![entry.clone()] });
-            net.place(node, disk);
+            net.add_host(node, disk);
         }
         net
     }
@@ -180,10 +180,10 @@ impl Net {
 
     /// Adds a node with an empty disk.
     pub(super) fn add(&mut self, node: NodeId) {
-        self.place(node, Recovered::fresh(node));
+        self.add_host(node, Recovered::fresh(node));
     }
 
-    fn place(&mut self, node: NodeId, mut disk: Recovered) {
+    fn add_host(&mut self, node: NodeId, mut disk: Recovered) {
         disk.logs.entry(LOG).or_default();
         let host = Host {
             raft: None,
@@ -251,20 +251,20 @@ impl Net {
         host.unreadable.extend(raft.take_unreadable());
         host.reads.extend(std::iter::from_fn(|| raft.take_read()));
         if let Some(batch) = batch {
-            self.checks.written(&batch.1);
+            self.checks.check_written(&batch.1);
             host.writes.push_back(batch);
         }
         for (to, message) in messages {
             if before.is_some() {
                 lines.push(show::sent(node, to, &message, self.cut.contains(&(node, to))));
             }
-            self.checks.sent(&self.hosts[&node], node, to, &message);
+            self.checks.check_sent(&self.hosts[&node], node, to, &message);
             if !self.cut.contains(&(node, to)) {
                 self.wires.entry((node, to)).or_default().push_back(message);
             }
         }
         self.apply(node, restored, committed, before.is_some().then_some(&mut lines));
-        self.checks.after(&self.hosts, node);
+        self.checks.check_leader(&self.hosts, node);
         if let Some(transcript) = &mut self.transcript {
             transcript.extend(lines);
         }
@@ -284,7 +284,7 @@ impl Net {
                 SnapshotData::Inline => Checks::state_of(&snapshot),
                 SnapshotData::External => self.checks.state_at(snapshot.index),
             };
-            self.checks.applied(snapshot.index, host.state);
+            self.checks.check_applied(snapshot.index, host.state);
             if let Some(lines) = &mut lines {
                 let (name, index) = (show::name(node), snapshot.index);
                 lines.push(format!("{name} restores the snapshot at {index}"));
@@ -292,7 +292,7 @@ impl Net {
         }
         for entry in committed {
             host.state = Checks::fold(host.state, &entry);
-            self.checks.applied(entry.index, host.state);
+            self.checks.check_applied(entry.index, host.state);
             if let Some(lines) = &mut lines {
                 lines.push(format!("{} commits {}", show::name(node), show::entry(&entry)));
             }
@@ -384,10 +384,10 @@ impl Net {
         }
         let Some((ticket, ops)) = host.writes.pop_front() else { return false };
         for op in &ops {
-            self.checks.durable(host, op);
+            self.checks.check_durable(host, op);
             host.disk.apply(op);
         }
-        self.checks.disk(host);
+        self.checks.check_disk(host);
         self.with(node, |raft, now| raft.persisted(now, ticket));
         true
     }
@@ -541,10 +541,10 @@ impl Net {
         host.raft = None;
         let ops = std::mem::take(&mut host.writes).into_iter().flat_map(|(_, ops)| ops);
         for op in ops.take(survive) {
-            self.checks.durable(host, &op);
+            self.checks.check_durable(host, &op);
             host.disk.apply(&op);
         }
-        self.checks.disk(host);
+        self.checks.check_disk(host);
         self.wires.retain(|(from, to), _| *from != node && *to != node);
     }
 

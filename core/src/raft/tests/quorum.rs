@@ -22,8 +22,8 @@ fn voter_sets(universe: u8) -> Vec<VoterSet> {
     for bits in (1..=u8::MAX >> 1).filter(|bits| bits & !universe == 0) {
         let voters = nodes(bits);
         all.push(VoterSet { voters: voters.clone(), tie_breaker: None });
-        let with = |tie: &NodeId| VoterSet { voters: voters.clone(), tie_breaker: Some(*tie) };
-        all.extend(voters.iter().map(with));
+        let with_tie = |tie: &NodeId| VoterSet { voters: voters.clone(), tie_breaker: Some(*tie) };
+        all.extend(voters.iter().map(with_tie));
     }
     all
 }
@@ -53,8 +53,8 @@ fn quorum_is_a_majority_or_half_with_the_tie_breaker() {
         for bits in 0..128 {
             let agree = nodes(bits).intersection(&set.voters).count();
             let tie = set.tie_breaker.is_some_and(|tie| bits & bit(tie) != 0);
-            let enough = agree * 2 > size || (agree * 2 == size && tie);
-            assert_eq!(met(&set, bits), enough, "{set:?} with {:?}", nodes(bits));
+            let is_quorum = agree * 2 > size || (agree * 2 == size && tie);
+            assert_eq!(met(&set, bits), is_quorum, "{set:?} with {:?}", nodes(bits));
         }
     }
 }
@@ -124,7 +124,7 @@ fn single_step_change_would_be_unsafe() {
 
 #[test]
 fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
-    let mut found = 0;
+    let mut cases = 0;
     for old in voter_sets(0x3f).iter().filter(|h| h.voters.len() % 2 == 0) {
         let Some(tie) = old.tie_breaker else { continue };
         let newcomer = NodeId(7);
@@ -134,7 +134,7 @@ fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
         let everyone = nodes(0x7f).iter().map(|n| bit(*n)).sum::<u8>();
         let disjoint = (0..128).find(|s| met(old, *s) && met(&new, everyone & !s));
         assert!(disjoint.is_some(), "{old:?} -> {new:?}");
-        found += 1;
+        cases += 1;
     }
     // Without a tie-breaker this never happens, which is why Raft normally allows single-server
     // changes.
@@ -145,7 +145,7 @@ fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
         assert!((0..128).all(|s| !met(old, s) || !met(&new, 0x7f & !s)), "{old:?} -> {new:?}");
     }
     // All sets of two, four and six out of six nodes, with each tie-breaker.
-    assert_eq!(found, 15 * 2 + 15 * 4 + 6);
+    assert_eq!(cases, 15 * 2 + 15 * 4 + 6);
 }
 
 #[test]
@@ -187,25 +187,29 @@ fn vote_is_lost_exactly_when_the_remaining_voters_are_no_quorum() {
 }
 
 /// Finds the highest index stored on a quorum by trying each one.
-fn brute_force(enough: impl Fn(u8) -> bool, held: &[u64]) -> Index {
+fn brute_force(is_quorum: impl Fn(u8) -> bool, matched: &[u64]) -> Index {
     let holders = |index: u64| {
-        (0..held.len()).filter(|i| held[*i] >= index).fold(0_u8, |bits, i| bits | 1 << i)
+        (0..matched.len()).filter(|i| matched[*i] >= index).fold(0_u8, |bits, i| bits | 1 << i)
     };
-    let highest = held.iter().copied().max().unwrap_or(0);
-    Index((0..=highest).rev().find(|index| enough(holders(*index))).unwrap_or(0))
+    let highest = matched.iter().copied().max().unwrap_or(0);
+    Index((0..=highest).rev().find(|index| is_quorum(holders(*index))).unwrap_or(0))
 }
 
-fn index_of(quorum: Quorum<'_>, held: &[u64]) -> Index {
-    quorum.index(|node| Index(held[usize::try_from(node.0).unwrap() - 1]))
+fn index_of(quorum: Quorum<'_>, matched: &[u64]) -> Index {
+    quorum.index(|node| Index(matched[usize::try_from(node.0).unwrap() - 1]))
 }
 
 #[test]
 fn quorum_index_matches_brute_force() {
     for set in voter_sets(0x1f) {
         for number in 0..4_u64.pow(5) {
-            let held: Vec<u64> = (0..5).map(|i| number / 4_u64.pow(i) % 4).collect();
-            let expected = brute_force(|bits| met(&set, bits), &held);
-            assert_eq!(index_of(Quorum::of_voter_set(&set), &held), expected, "{set:?} {held:?}");
+            let matched: Vec<u64> = (0..5).map(|i| number / 4_u64.pow(i) % 4).collect();
+            let expected = brute_force(|bits| met(&set, bits), &matched);
+            assert_eq!(
+                index_of(Quorum::of_voter_set(&set), &matched),
+                expected,
+                "{set:?} {matched:?}"
+            );
         }
     }
 }
@@ -223,14 +227,14 @@ proptest! {
     fn joint_index_is_the_minimum_of_both_sets(
         old in any_voter_set(),
         new in any_voter_set(),
-        held in prop::collection::vec(0_u64..12, 7),
+        matched in prop::collection::vec(0_u64..12, 7),
     ) {
         let membership = joint(&old, &new);
-        let index = index_of(Quorum::of(&membership), &held);
-        let lower = index_of(Quorum::of_voter_set(&old), &held)
-            .min(index_of(Quorum::of_voter_set(&new), &held));
+        let index = index_of(Quorum::of(&membership), &matched);
+        let lower = index_of(Quorum::of_voter_set(&old), &matched)
+            .min(index_of(Quorum::of_voter_set(&new), &matched));
         prop_assert_eq!(index, lower);
-        prop_assert_eq!(index, brute_force(|bits| joint_met(&membership, bits), &held));
+        prop_assert_eq!(index, brute_force(|bits| joint_met(&membership, bits), &matched));
     }
 
     #[test]

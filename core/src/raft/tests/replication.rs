@@ -116,14 +116,14 @@ fn lost_snapshot_is_resent() {
     let last = net.raft(A).last_index();
     assert_eq!(net.raft(A).snapshot().index, last, "nothing is left to probe with");
     net.heal();
-    let install = |net: &Net| net.wire(A, C).iter().any(|b| matches!(b, Body::Install { .. }));
+    let has_install = |net: &Net| net.wire(A, C).iter().any(|b| matches!(b, Body::Install { .. }));
     for _ in 0..5 {
-        if install(&net) {
+        if has_install(&net) {
             break;
         }
         net.persisted_round_trip(A, C);
     }
-    assert!(install(&net));
+    assert!(has_install(&net));
     net.lose(A, C);
     net.run(5000);
     assert_eq!(net.raft(C).commit(), net.raft(A).commit());
@@ -172,9 +172,9 @@ fn probe_is_not_repeated_too_early() {
             net.persist(node);
         }
         for (from, to) in [(A, B), (B, A)] {
-            let full =
+            let has_entries =
                 |body: &Body| matches!(body, Body::Append { entries, .. } if !entries.is_empty());
-            probes += net.wire(from, to).iter().filter(|body| full(body)).count();
+            probes += net.wire(from, to).iter().filter(|body| has_entries(body)).count();
             net.deliver_all(from, to);
         }
     }

@@ -70,7 +70,7 @@ impl Player {
             "propose" | "change" | "transfer" | "read" => {
                 self.request(verb, node(rest[0]), &rest[1..])
             }
-            _ => self.world(verb, rest),
+            _ => self.net_command(verb, rest),
         }
         let lines = self.net.transcript.replace(Vec::new()).unwrap_or_default();
         self.out.extend(lines);
@@ -129,7 +129,7 @@ impl Player {
     }
 
     fn request(&mut self, verb: &str, id: NodeId, words: &[&str]) {
-        let answer = match verb {
+        let error = match verb {
             "propose" => self.net.propose(id, &words.join(" ")).err().map(|e| e.to_string()),
             "transfer" => {
                 let to = node(words[0]);
@@ -153,12 +153,12 @@ impl Player {
                 }
             }
         };
-        if let Some(reason) = answer {
+        if let Some(reason) = error {
             self.print(format!("{} rejects the request: {reason}", show::name(id)));
         }
     }
 
-    fn world(&mut self, verb: &str, words: &[&str]) {
+    fn net_command(&mut self, verb: &str, words: &[&str]) {
         let number = |at: usize| words.get(at).and_then(|w| w.parse::<usize>().ok());
         let at = |at: usize| node(words[at]);
         let net = &mut self.net;
@@ -188,10 +188,10 @@ impl Player {
             "compact" => net.compact(at(0)),
             _ => panic!("no such command: {verb} {words:?}"),
         }
-        self.reads();
+        self.print_reads();
     }
 
-    fn reads(&mut self) {
+    fn print_reads(&mut self) {
         for id in self.net.nodes() {
             let host = self.net.hosts.get_mut(&id).expect("the node exists");
             for (token, index) in std::mem::take(&mut host.reads) {
@@ -234,8 +234,8 @@ fn check(name: &str, text: &str) {
         return;
     }
     let lines = played.lines().zip(text.lines()).enumerate();
-    let (at, (now, written)) = lines.into_iter().find(|(_, (a, b))| a != b).unwrap_or_default();
-    panic!("{name}.txt, line {}:\nexpected: {written}\nactual:   {now}\n\n{played}", at + 1);
+    let (at, (actual, expected)) = lines.into_iter().find(|(_, (a, b))| a != b).unwrap_or_default();
+    panic!("{name}.txt, line {}:\nexpected: {expected}\nactual:   {actual}\n\n{played}", at + 1);
 }
 
 macro_rules! scenarios {

@@ -46,7 +46,7 @@ fn entries(entries: &[Entry]) -> String {
     entries.iter().map(entry).collect::<Vec<_>>().join(", ")
 }
 
-fn yes(granted: bool) -> &'static str {
+fn yes_no(granted: bool) -> &'static str {
     if granted { "yes" } else { "no" }
 }
 
@@ -56,13 +56,13 @@ fn body(body: &Body) -> String {
             format!("PreVote for term {next}, last entry {last_index}/{last_term}")
         }
         Body::PreVoteReply { next, granted } => {
-            format!("PreVoteReply for term {next}: {}", yes(*granted))
+            format!("PreVoteReply for term {next}: {}", yes_no(*granted))
         }
         Body::Vote { last_index, last_term, transfer } => {
             let cause = if *transfer { ", leadership transfer" } else { "" };
             format!("Vote, last entry {last_index}/{last_term}{cause}")
         }
-        Body::VoteReply { granted } => format!("VoteReply: {}", yes(*granted)),
+        Body::VoteReply { granted } => format!("VoteReply: {}", yes_no(*granted)),
         Body::Append { prev_index, prev_term, entries: list, commit } => {
             let list = if list.is_empty() { "no entries".to_owned() } else { entries(list) };
             format!("Append after {prev_index}/{prev_term}: {list}; commit {commit}")
@@ -98,8 +98,8 @@ pub(super) fn batch(node: NodeId, ticket: Ticket, ops: &[StorageOp]) -> String {
             format!("term {} vote {vote} commit {}", state.term, state.commit)
         }
         StorageOp::Append { entries: list, .. } => entries(list),
-        StorageOp::Snapshot { snapshot: taken, reset, .. } => {
-            format!("{}{}", snapshot(taken), if *reset { ", log reset" } else { "" })
+        StorageOp::Snapshot { snapshot: base, reset, .. } => {
+            format!("{}{}", snapshot(base), if *reset { ", log reset" } else { "" })
         }
         other => format!("{other:?}"),
     });

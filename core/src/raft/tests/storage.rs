@@ -198,19 +198,19 @@ fn node_recovers_from_every_prefix_of_its_pending_writes() {
         net.isolate(C);
         net.campaign(B);
         net.run_until_idle_stalling(&[C]);
-        let reach = |net: &mut Net| {
-            net.cut.retain(|ends| [ends.0, ends.1].contains(&A));
+        let reconnect = |net: &mut Net| {
+            net.cut.retain(|link| [link.0, link.1].contains(&A));
             net.with(B, |raft, now| raft.link_open(now, C));
             net.run_stalling(300, &[C]);
         };
-        reach(&mut net);
+        reconnect(&mut net);
         net.propose(B, "one").unwrap();
         net.run_stalling(300, &[C]);
         net.isolate(C);
         net.propose(B, "two").unwrap();
         net.run_until_idle_stalling(&[C]);
         net.compact(B);
-        reach(&mut net);
+        reconnect(&mut net);
         net.propose(B, "three").unwrap();
         net.change(B, change(&[B, C, D, E], &[A], 2)).unwrap();
         net.run_stalling(300, &[C]);
@@ -281,8 +281,8 @@ fn acks_from_before_a_restart_count_only_when_repeated() {
     assert_eq!(net.raft(A).matched(B), Some(last));
     // Roll back b's disk to before the acknowledged entry.
     net.crash(B, 0);
-    let held = net.hosts.get_mut(&B).unwrap().disk.logs.get_mut(&LogId::CONFIGURATION).unwrap();
-    assert_eq!(held.entries.pop().map(|entry| entry.index), Some(last));
+    let log = net.hosts.get_mut(&B).unwrap().disk.logs.get_mut(&LogId::CONFIGURATION).unwrap();
+    assert_eq!(log.entries.pop().map(|entry| entry.index), Some(last));
     net.with(A, |raft, _| raft.restarted(B));
     while net.persist(A) {}
     assert!(net.raft(A).commit() < last, "only the leader has the entry");

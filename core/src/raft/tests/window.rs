@@ -6,7 +6,7 @@ use crate::marks::reaches;
 use crate::storage::Window;
 
 /// A network led by `A` in which nodes keep two entries in memory and send two at a time.
-fn narrow(voters: &[NodeId]) -> Net {
+fn with_small_window(voters: &[NodeId]) -> Net {
     let mut net = Net::of(voters);
     net.snapshot_data = SnapshotData::External;
     net.limits.window = Window { entries_max: 2, bytes_max: usize::MAX };
@@ -23,9 +23,9 @@ fn propose(net: &mut Net, count: usize) -> Index {
     net.raft(A).last_index()
 }
 
-/// Like [`narrow`], but `C` lacks ten entries and has just been reconnected.
+/// Like [`with_small_window`], but `C` lacks ten entries and has just been reconnected.
 fn with_lagging_follower() -> Net {
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     net.isolate(C);
     propose(&mut net, 10);
     net.lose_everything();
@@ -51,13 +51,13 @@ fn run_until_disk_read(net: &mut Net) -> LogRead {
 
 #[test]
 fn old_entries_are_evicted_but_their_terms_are_kept() {
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     let last = propose(&mut net, 50);
     net.run(10);
     for node in [A, B, C] {
         let raft = net.raft(node);
-        let held = (1..=last.0).filter(|i| raft.entry(Index(*i)).is_some()).count();
-        assert_eq!(held, 2, "{node:?}");
+        let in_memory = (1..=last.0).filter(|i| raft.entry(Index(*i)).is_some()).count();
+        assert_eq!(in_memory, 2, "{node:?}");
         let terms: Vec<_> = (1..=last.0).map(|i| raft.term_at(Index(i))).collect();
         let disk: Vec<_> = (1..=last.0).map(|i| net.host(node).durable_term(Index(i))).collect();
         assert_eq!(terms, disk);
@@ -67,26 +67,27 @@ fn old_entries_are_evicted_but_their_terms_are_kept() {
 
 #[test]
 fn non_durable_or_uncommitted_entries_stay_in_memory() {
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     propose(&mut net, 4);
     net.isolate(A);
     for number in 0..20 {
         net.propose(A, &format!("{number}")).unwrap();
     }
     let (commit, last) = (net.raft(A).commit(), net.raft(A).last_index());
-    let all = |net: &Net| (commit.0 + 1..=last.0).all(|i| net.raft(A).entry(Index(i)).is_some());
-    assert!(all(&net), "neither durable nor committed");
+    let in_memory =
+        |net: &Net| (commit.0 + 1..=last.0).all(|i| net.raft(A).entry(Index(i)).is_some());
+    assert!(in_memory(&net), "neither durable nor committed");
     while net.persist(A) {}
-    assert!(all(&net), "durable, and not committed");
+    assert!(in_memory(&net), "durable, and not committed");
     // The entries commit on the followers while A's own disk is slow.
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     propose(&mut net, 4);
     for number in 0..20 {
         net.propose(A, &format!("{number}")).unwrap();
     }
     net.run_until_idle_stalling(&[A]);
     assert_eq!(net.raft(A).commit(), last);
-    assert!(all(&net), "committed, and not durable here");
+    assert!(in_memory(&net), "committed, and not durable here");
     net.run_until_idle();
     net.with(A, |_, _| ());
     assert!(net.raft(A).entry(commit.next()).is_none());
@@ -108,7 +109,7 @@ fn follower_behind_the_window_catches_up_from_disk() {
 
 #[test]
 fn reads_for_an_unresponsive_member_are_bounded() {
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     net.isolate(C);
     propose(&mut net, 100);
     net.lose_everything();
@@ -138,16 +139,16 @@ fn read_completed_after_losing_leadership_is_ignored() {
     // The read is issued in one term and completes when A leads again in a later one.
     let mut net = with_lagging_follower();
     let read = run_until_disk_read(&mut net);
-    let held = std::mem::take(&mut net.hosts.get_mut(&A).unwrap().pending_reads);
+    let delayed = std::mem::take(&mut net.hosts.get_mut(&A).unwrap().pending_reads);
     let higher = net.raft(A).term().next();
     net.with(A, |raft, now| raft.become_follower(now, higher));
     net.elect(A);
     assert!(net.raft(A).term() > higher);
     net.run(200);
-    let open = net.host(A).pending_reads.len();
-    assert_eq!(open, 0, "no second read for C while the first is in flight");
+    let pending = net.host(A).pending_reads.len();
+    assert_eq!(pending, 0, "no second read for C while the first is in flight");
     assert!(net.raft(C).last_index() < net.raft(A).last_index());
-    net.hosts.get_mut(&A).unwrap().pending_reads = held;
+    net.hosts.get_mut(&A).unwrap().pending_reads = delayed;
     assert_eq!(net.host(A).pending_reads.front(), Some(&read));
     net.run(300);
     assert_eq!(net.raft(C).last_index(), net.raft(A).last_index());
@@ -164,7 +165,7 @@ fn read_from_before_a_compaction_or_truncation_is_ignored() {
     assert_eq!(net.raft(C).snapshot_needed(), Some(base));
     assert!(net.raft(C).last_index() < base);
     // After a truncation, the read returns an entry that has been overwritten.
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     propose(&mut net, 6);
     let raft = net.hosts.get_mut(&A).unwrap().raft.as_mut().unwrap();
     let id = {
@@ -181,7 +182,7 @@ fn read_from_before_a_compaction_or_truncation_is_ignored() {
 
 #[test]
 fn read_result_is_cut_at_the_first_term_mismatch() {
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     propose(&mut net, 6);
     let raft = net.hosts.get_mut(&A).unwrap().raft.as_mut().unwrap();
     raft.fetch(Index(3), 1000);
@@ -221,7 +222,7 @@ fn unreadable_entry_falls_back_to_a_snapshot() {
 #[test]
 fn unreadable_empty_and_membership_entries_are_reconstructed() {
     reaches!(EntryRebuilt);
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     propose(&mut net, 3);
     net.reconfigure(A, change(&[B, A, C], &[], 2));
     net.elect(B);
@@ -236,13 +237,16 @@ fn unreadable_empty_and_membership_entries_are_reconstructed() {
         raft.fetch(index, 1000);
         let id = raft.next_read().expect("a read was issued").id;
         raft.log_read(Time::from_millis(9000), id, Err(UnreadableEntry { index }));
-        let known = raft.take_fetched().expect("a result is available");
+        let result = raft.take_fetched().expect("a result is available");
         let reported = raft.take_unreadable();
         assert_eq!(reported, Some(index), "the entry must be reported even if it is reconstructed");
         match entry.payload {
-            Payload::Data(_) => assert!(known.is_err(), "{index}"),
+            Payload::Data(_) => assert!(result.is_err(), "{index}"),
             Payload::Empty | Payload::Membership(_) => {
-                assert_eq!(known.expect("the entry is reconstructed"), std::slice::from_ref(entry));
+                assert_eq!(
+                    result.expect("the entry is reconstructed"),
+                    std::slice::from_ref(entry)
+                );
             }
         }
         kinds[match entry.payload {
@@ -256,7 +260,7 @@ fn unreadable_empty_and_membership_entries_are_reconstructed() {
 
 #[test]
 fn restart_recovers_terms_and_memberships_of_unloaded_entries() {
-    let mut net = narrow(&[A, B, C]);
+    let mut net = with_small_window(&[A, B, C]);
     propose(&mut net, 5);
     net.reconfigure(A, change(&[B, A, C], &[], 2));
     net.elect(B);
@@ -264,16 +268,17 @@ fn restart_recovers_terms_and_memberships_of_unloaded_entries() {
     net.run_until_idle();
     net.elect(A);
     let last = propose(&mut net, 5);
-    let whole: Vec<_> = (1..=last.0).map(|i| net.raft(A).term_at(Index(i))).collect();
+    let expected: Vec<_> = (1..=last.0).map(|i| net.raft(A).term_at(Index(i))).collect();
     let memberships: Vec<_> =
         (1..=last.0).map(|i| net.raft(A).membership_at(Index(i)).clone()).collect();
     net.restart_all();
     for node in [A, B, C] {
         let raft = net.raft(node);
         let terms: Vec<_> = (1..=last.0).map(|i| raft.term_at(Index(i))).collect();
-        assert_eq!(terms, whole, "{node:?}");
-        let held: Vec<_> = (1..=last.0).map(|i| raft.membership_at(Index(i)).clone()).collect();
-        assert_eq!(held, memberships, "{node:?}");
+        assert_eq!(terms, expected, "{node:?}");
+        let recovered: Vec<_> =
+            (1..=last.0).map(|i| raft.membership_at(Index(i)).clone()).collect();
+        assert_eq!(recovered, memberships, "{node:?}");
         let count = (1..=last.0).filter(|i| raft.entry(Index(*i)).is_some()).count();
         assert!(count <= 3, "{node:?} holds {count} entries");
     }
@@ -320,21 +325,22 @@ fn match_hint_from_term_runs_equals_a_linear_scan() {
 
 #[test]
 fn membership_before_known_history_is_the_oldest_known() {
-    let of = |voter| Membership::single_voter(voter, crate::ids::ConfigVersion(1));
-    let cut = |index, voter| Snapshot {
+    let sole = |voter| Membership::single_voter(voter, crate::ids::ConfigVersion(1));
+    let base = |index, voter| Snapshot {
         index: Index(index),
         term: Term(1),
-        membership: of(voter),
+        membership: sole(voter),
         ..Snapshot::default()
     };
-    let mut log = log::Log::new(cut(57, A), crate::storage::UnloadedEntries::default(), Vec::new());
-    for (index, payload) in [(58, Payload::Membership(of(C))), (59, Payload::Empty)] {
+    let mut log =
+        log::Log::new(base(57, A), crate::storage::UnloadedEntries::default(), Vec::new());
+    for (index, payload) in [(58, Payload::Membership(sole(C))), (59, Payload::Empty)] {
         log.push(Entry { index: Index(index), term: Term(1), payload });
     }
-    log.compact(cut(59, C));
-    assert_eq!(*log.membership_at(Index(59)), of(C));
-    assert_eq!(*log.membership_at(Index(57)), of(A));
+    log.compact(base(59, C));
+    assert_eq!(*log.membership_at(Index(59)), sole(C));
+    assert_eq!(*log.membership_at(Index(57)), sole(A));
     // Before the start of the log, as after a snapshot transfer, the current membership must not be
     // assumed.
-    assert_eq!(*log.membership_at(Index(56)), of(A));
+    assert_eq!(*log.membership_at(Index(56)), sole(A));
 }

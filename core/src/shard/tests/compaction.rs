@@ -168,8 +168,8 @@ fn hold_retains_entries_until_released_or_expired() {
     write(&mut world, owner, 30..31);
     let next = base(&world, owner);
     assert!(next > Index(from.0 + 15));
-    let gone = world.with(owner, |shard, now| shard.hold_log(now, peer, from, until));
-    assert!(!gone, "compacted entries cannot be held");
+    let accepted = world.with(owner, |shard, now| shard.hold_log(now, peer, from, until));
+    assert!(!accepted, "compacted entries cannot be held");
     assert!(world.with(owner, |shard, now| shard.hold_log(now, peer, next, until)));
     world.run(1000);
     write(&mut world, owner, 31..40);
@@ -231,15 +231,15 @@ fn many_shards_reduce_retention_on_disk() {
 fn many_shards_reduce_retention_in_memory() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     write(&mut world, owner, 0..100);
-    let all = world.shard(owner).log().window_bytes();
+    let before = world.shard(owner).log().window_bytes();
     // This leaves each log ten entries.
     world.update_policy(|policy| policy.local_shard_count = 64 * 800);
     for node in [A, B, C] {
         let kept = world.shard(node).log().window_bytes();
-        assert!(kept > 0 && kept < all / 5, "{node:?} keeps {kept} of {all} bytes");
+        assert!(kept > 0 && kept < before / 5, "{node:?} keeps {kept} of {before} bytes");
     }
     write(&mut world, owner, 100..200);
-    assert!(world.shard(owner).log().window_bytes() < all / 5);
+    assert!(world.shard(owner).log().window_bytes() < before / 5);
 }
 
 #[test]
@@ -269,12 +269,12 @@ fn leader_retains_entries_for_a_slow_follower_up_to_a_limit() {
         }
     };
     keep_slow(&mut world, 5..30);
-    let held = world.shard(slow).log().last_index();
-    assert!(world.shard(owner).log().commit() > Index(held.0 + 20));
-    assert!(base(&world, owner) <= held, "entries after {held} are retained for the follower");
-    assert!(base(&world, third) > held, "only the leader tracks the slow follower");
+    let last = world.shard(slow).log().last_index();
+    assert!(world.shard(owner).log().commit() > Index(last.0 + 20));
+    assert!(base(&world, owner) <= last, "entries after {last} are retained for the follower");
+    assert!(base(&world, third) > last, "only the leader tracks the slow follower");
     keep_slow(&mut world, 30..200);
-    assert!(base(&world, owner) > held, "too far behind");
+    assert!(base(&world, owner) > last, "too far behind");
 }
 
 #[test]
@@ -286,9 +286,9 @@ fn copy_syncs_after_enough_bytes() {
     write(&mut world, owner, 0..50);
     world.run(30);
     for node in [A, B, C] {
-        let (held, durable) =
+        let (applied, durable) =
             (world.shard(node).position().index.0, world.shard(node).synced().index.0);
-        assert!(durable > 0 && held - durable < 30, "{node:?}: {durable} of {held}");
+        assert!(durable > 0 && applied - durable < 30, "{node:?}: {durable} of {applied}");
     }
 }
 
@@ -297,7 +297,7 @@ fn commit_index_is_recovered_from_the_copy() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     write(&mut world, owner, 0..5);
     world.run(500);
-    let held = world.shard(owner).applied();
+    let applied = world.shard(owner).applied();
     for node in [A, B, C] {
         world.kill(node, usize::MAX, false);
         // The commit index is persisted only with the next write, and there was none.
@@ -305,7 +305,7 @@ fn commit_index_is_recovered_from_the_copy() {
     }
     world.start(owner);
     world.settle();
-    assert_eq!(world.shard(owner).log().commit(), held);
+    assert_eq!(world.shard(owner).log().commit(), applied);
     assert_eq!(world.shard(owner).servable_index(), Some(world.shard(owner).position().index));
 }
 
@@ -357,9 +357,9 @@ fn replacement_from_before_a_restore_is_rejected() {
     let (mut world, owner) = with_small_window();
     write(&mut world, owner, 0..5);
     let (fetched, _) = snapshot_of(&world.hosts[&owner]);
-    let placed = Index(fetched.index.0 + 1);
+    let restored = Index(fetched.index.0 + 1);
     world.with(owner, |shard, _| {
-        shard.restore.installing = Some((StageId::default(), placed));
+        shard.restore.installing = Some((StageId::default(), restored));
         shard.on_replacement_recorded();
     });
     assert!(!install_replacement(&mut world, owner, fetched), "the restore's staged file is gone");
@@ -376,13 +376,14 @@ fn replacement_from_before_a_restore_is_rejected() {
 fn replacement_of_a_healthy_copy_must_reach_its_sync_point() {
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 10);
     write(&mut world, owner, 0..35);
-    let (synced, held) = (world.shard(owner).synced().index, world.shard(owner).position().index);
-    assert!(synced < held);
+    let (synced, applied) =
+        (world.shard(owner).synced().index, world.shard(owner).position().index);
+    assert!(synced < applied);
     assert_eq!(world.shard(owner).min_replacement_index(), synced);
     // After a restart the copy does not know how much of its content was synced.
     world.restart_all();
     world.run(3000);
-    assert!(world.shard(owner).min_replacement_index() >= held);
+    assert!(world.shard(owner).min_replacement_index() >= applied);
 }
 
 #[test]
@@ -391,7 +392,7 @@ fn copy_that_lost_its_log_is_not_replaced_by_an_older_one() {
     let other = world.other_than(owner);
     write(&mut world, owner, 0..35);
     world.run(100);
-    let held = world.shard(other).position().index;
+    let applied = world.shard(other).position().index;
     world.kill(other, usize::MAX, false);
     let disk = &mut world.host(other).disk;
     *disk = RecoveredLog { copy: disk.copy, ..RecoveredLog::default() };
@@ -401,6 +402,6 @@ fn copy_that_lost_its_log_is_not_replaced_by_an_older_one() {
     world.run(3000);
     let wanted = world.shard(other).log().snapshot_needed();
     let wanted = wanted.expect("the owner's log is compacted past this log's end");
-    assert!(wanted < held, "{wanted} {held}");
-    assert_eq!(world.shard(other).needs_full_sync(), Some(held));
+    assert!(wanted < applied, "{wanted} {applied}");
+    assert_eq!(world.shard(other).needs_full_sync(), Some(applied));
 }

@@ -63,35 +63,35 @@ struct InteractiveClient {
 
 impl InteractiveClient {
     fn act(&mut self, world: &mut World, rng: &mut TestRng, node: NodeId, key: &mut i64) {
-        let Some(of) = self.open else {
+        let Some(txn) = self.open else {
             self.pending = Some((world.begin(node), ClientCall::Begin));
             return;
         };
         self.pending = Some(match rng.below(8) {
             0..5 => {
                 *key += 1;
-                (world.step(node, of, insert(*key)), ClientCall::Step(*key))
+                (world.step(node, txn, insert(*key)), ClientCall::Step(*key))
             }
-            5 => (world.rollback(node, of), ClientCall::Abandon),
-            _ => (world.finish(node, of, None), ClientCall::Finish),
+            5 => (world.rollback(node, txn), ClientCall::Abandon),
+            _ => (world.finish(node, txn, None), ClientCall::Finish),
         });
         if let Some((_, ClientCall::Step(key))) = self.pending {
             self.keys.insert(key);
         }
     }
 
-    /// Handles the reply to the pending request. With `gives_up`, a missing reply counts as a
+    /// Handles the reply to the pending request. With `timed_out`, a missing reply counts as a
     /// timeout.
     fn observe_replies(
         &mut self,
         world: &World,
         done: &mut BTreeSet<i64>,
         not_done: &mut BTreeSet<i64>,
-        gives_up: bool,
+        timed_out: bool,
     ) {
         let Some((id, call)) = self.pending else { return };
         let reply = world.replies.get(&id);
-        if reply.is_none() && !gives_up {
+        if reply.is_none() && !timed_out {
             return;
         }
         self.pending = None;
@@ -306,14 +306,14 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     }
     keys.remove(&CounterClient::ROW);
     let counter = &expected.counter;
-    let open = i64::from(counter.current.is_some());
-    let held = match world.hosts[&nodes[0]].engine.table("t")[&CounterClient::ROW] {
+    let in_flight = i64::from(counter.current.is_some());
+    let applied = match world.hosts[&nodes[0]].engine.table("t")[&CounterClient::ROW] {
         crate::engine::Value::Integer(value) => value - 1,
         ref other => panic!("{other:?}"),
     };
     assert!(
-        (counter.done..=counter.done + counter.unknown + open).contains(&held),
-        "seed {seed}: {held} increments applied, {} acknowledged, {} unknown, {open} in flight",
+        (counter.done..=counter.done + counter.unknown + in_flight).contains(&applied),
+        "seed {seed}: {applied} increments applied, {} acknowledged, {} unknown, {in_flight} in flight",
         counter.done,
         counter.unknown
     );

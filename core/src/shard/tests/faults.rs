@@ -209,12 +209,12 @@ fn batches_of_one_owner_at_the_same_index_are_both_answered() {
     let first = world.write(owner, insert(1));
     world.mark(owner);
     world.mark(owner);
-    let ran = |world: &mut World| {
+    let append = |world: &mut World| {
         while world.step_engine(owner) {}
         while world.persist(owner) {}
         world.shard(owner).log().last_index()
     };
-    let place = ran(&mut world);
+    let index = append(&mut world);
     let next = world.await_successor(owner);
     world.cut.clear();
     world.run(400);
@@ -223,7 +223,7 @@ fn batches_of_one_owner_at_the_same_index_are_both_answered() {
     assert_eq!(world.owner(), Some(owner));
     world.isolate(owner);
     let second = world.write(owner, insert(2));
-    assert_eq!(ran(&mut world), place, "the second batch has the index of the first");
+    assert_eq!(append(&mut world), index, "the second batch has the index of the first");
     assert!(!world.replies.contains_key(&first) && !world.replies.contains_key(&second));
     // It is deposed again before either entry is resolved.
     world.run(8000);
@@ -278,8 +278,8 @@ fn entry_of_a_newer_version_stops_the_copy() {
     let other = world.other_than(owner);
     world.write(owner, insert(1));
     world.settle_but(&[other]);
-    let later = bytes::Bytes::from_static(&[200, 1, 2]);
-    world.with(owner, |shard, _| shard.raft.propose(later).map(|_| ())).unwrap();
+    let unknown = bytes::Bytes::from_static(&[200, 1, 2]);
+    world.with(owner, |shard, _| shard.raft.propose(unknown).map(|_| ())).unwrap();
     world.settle_but(&[other]);
     world.run(200);
     for node in [A, B, C] {
@@ -341,9 +341,9 @@ fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
     world.run(1500);
     for id in [lost, read] {
         let error = world.error(id);
-        let named =
+        let has_reason =
             matches!(&error, ShardError::Unavailable(reason) if reason.contains("not a database"));
-        assert!(named, "{error:?}");
+        assert!(has_reason, "{error:?}");
     }
 }
 

@@ -74,10 +74,10 @@ fn failed_statement_ends_the_step_but_not_the_transaction() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let txn = world.open_transaction(owner);
-    let mut three = insert(2);
-    three.statements.extend(insert(1).statements);
-    three.statements.extend(insert(3).statements);
-    let id = world.step(owner, txn, three);
+    let mut batch = insert(2);
+    batch.statements.extend(insert(1).statements);
+    batch.statements.extend(insert(3).statements);
+    let id = world.step(owner, txn, batch);
     world.settle();
     let Reply::Stepped { rows, error: Some(error) } = &world.replies[&id] else {
         panic!("{:?}", world.replies[&id]);
@@ -118,8 +118,8 @@ fn queued_writes_wait_and_run_before_the_next_transaction() {
     let id = world.rollback(owner, txn);
     while !world.replies.contains_key(&second) {
         assert!(!world.replies.contains_key(&third));
-        let moved = world.step_engine(owner);
-        if !moved {
+        let progressed = world.step_engine(owner);
+        if !progressed {
             world.settle_but(&[owner]);
         }
     }
@@ -160,16 +160,16 @@ fn transaction_is_aborted_at_the_time_limit() {
     let (mut world, owner, txn) = with_transaction();
     let begun = world.now;
     step_ok(&mut world, owner, txn, insert(1));
-    let waits = world.write(owner, insert(2));
+    let queued = world.write(owner, insert(2));
     for _ in 0..4 {
         world.run(1000);
         step_ok(&mut world, owner, txn, add(1, 1));
-        assert!(!world.replies.contains_key(&waits));
+        assert!(!world.replies.contains_key(&queued));
     }
     world.run(990);
     world.run(20);
     assert!(world.now < begun + world.limits.interactive_timeout + Duration::from_millis(50));
-    world.assert_done(waits);
+    world.assert_done(queued);
     let step = world.step(owner, txn, add(1, 1));
     let finish = world.finish(owner, txn, None);
     world.settle();
@@ -182,11 +182,11 @@ fn transaction_is_aborted_at_the_time_limit() {
 fn idle_transaction_is_aborted_and_unblocks_writes() {
     let (mut world, owner, txn) = with_transaction();
     step_ok(&mut world, owner, txn, insert(1));
-    let waits = world.write(owner, insert(2));
+    let queued = world.write(owner, insert(2));
     world.run(1950);
-    assert!(!world.replies.contains_key(&waits));
+    assert!(!world.replies.contains_key(&queued));
     world.run(100);
-    world.assert_done(waits);
+    world.assert_done(queued);
     let finish = world.finish(owner, txn, None);
     world.settle();
     assert_lost(&world, finish, "the idle limit of 2000 ms");
@@ -216,10 +216,10 @@ fn transaction_does_not_outlive_its_term() {
     let next = world.owner_after(1500);
     assert_ne!(next, owner);
     let write = world.write(next, insert(2));
-    let here = world.finish(next, txn, None);
+    let finished = world.finish(next, txn, None);
     world.settle();
     world.assert_done(write);
-    assert_lost(&world, here, "changed");
+    assert_lost(&world, finished, "changed");
     world.cut.clear();
     // The old owner leads again, but its earlier transaction is gone.
     world.update_policy(|policy| policy.preferred = Some(owner));
@@ -276,10 +276,10 @@ fn finish_of_a_lost_transaction_is_never_executed() {
     let next = world.owner_after(3000);
     let finish = world.finish(next, txn, Some(idempotency_key(session, 1, 0)));
     let unknown = SessionId { number: 9, ..session };
-    let elsewhere = world.finish(next, txn, Some(idempotency_key(unknown, 1, 0)));
+    let expired = world.finish(next, txn, Some(idempotency_key(unknown, 1, 0)));
     world.settle();
     assert_lost(&world, finish, "changed");
-    assert_eq!(world.error(elsewhere), ShardError::SessionExpired);
+    assert_eq!(world.error(expired), ShardError::SessionExpired);
     assert!(world.keys(next).is_empty());
     // The session recorded nothing, so the sequence number can be reused.
     let write = world.send_and_settle(next, insert(2), idempotent(session, 1, 0));
@@ -483,10 +483,10 @@ fn restore_waits_and_blocks_new_transactions() {
     let id = world.finish(owner, txn, None);
     world.settle();
     let at = world.done_at(id);
-    let put = world.shard(owner).restore_state(stage).cloned();
+    let state = world.shard(owner).restore_state(stage).cloned();
     assert!(
-        matches!(put, Some(RestoreState::Proposed(behind)) if behind.index == at.index.next()),
-        "{put:?}"
+        matches!(state, Some(RestoreState::Proposed(entry)) if entry.index == at.index.next()),
+        "{state:?}"
     );
     assert!(!world.replies.contains_key(&next));
 }
@@ -537,7 +537,7 @@ fn queued_requests_are_bounded() {
 #[test]
 fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let names: Vec<TransactionId> = (0..100)
+    let txns: Vec<TransactionId> = (0..100)
         .map(|key| {
             let txn = world.open_transaction(owner);
             world.step(owner, txn, insert(key));
@@ -545,9 +545,9 @@ fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
             txn
         })
         .collect();
-    assert!(names.is_sorted_by(|a, b| a < b), "ids are unique and increasing");
+    assert!(txns.is_sorted_by(|a, b| a < b), "ids are unique and increasing");
     // For a transaction that ended long ago, the owner knows only that it is not open.
-    let long_ago = world.finish(owner, names[0], None);
+    let long_ago = world.finish(owner, txns[0], None);
     world.settle();
     assert_lost(&world, long_ago, "does not know this transaction");
 }

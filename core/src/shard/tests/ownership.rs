@@ -30,12 +30,12 @@ fn preferred_node_becomes_owner_without_losing_writes() {
 fn transfer_waits_for_an_indivisible_statement() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let preferred = world.other_than(owner);
-    let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
+    let ddl = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
     world.update_policy(|policy| policy.preferred = Some(preferred));
     world.run_but(4000, &[owner]);
     assert!(world.shard(owner).log().is_leader());
     world.run(1000);
-    world.assert_done(index);
+    world.assert_done(ddl);
     assert_eq!(world.owner(), Some(preferred));
 }
 

@@ -32,14 +32,14 @@ fn one_of_two_copies_rejects_writes_and_names_the_missing_voter() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Majority);
     let other = world.other_than(owner);
     // The tie-breaker keeps leading and could commit on its own.
-    let (tie, gone) = if owner == A { (owner, other) } else { (other, owner) };
-    world.kill(gone, 0, false);
+    let (tie, down) = if owner == A { (owner, other) } else { (other, owner) };
+    world.kill(down, 0, false);
     world.run(3000);
     assert_eq!(world.owner(), Some(tie));
     let id = world.write_and_settle(tie, insert(1));
-    let missing = vec![gone];
+    let missing = vec![down];
     assert_eq!(world.error(id), ShardError::NoQuorum { missing, needed: 2, voters: 2 });
-    world.start(gone);
+    world.start(down);
     world.run(3000);
     let id = world.write(tie, insert(2));
     world.run(500);
@@ -50,8 +50,8 @@ fn one_of_two_copies_rejects_writes_and_names_the_missing_voter() {
 #[test]
 fn write_quorum_of_one_lets_the_tie_breaker_write_alone() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Count(1));
-    let gone = if owner == A { world.other_than(owner) } else { owner };
-    world.kill(gone, 0, false);
+    let down = if owner == A { world.other_than(owner) } else { owner };
+    world.kill(down, 0, false);
     let tie = world.owner_after(3000);
     let id = world.write(tie, insert(1));
     world.run(100);
@@ -195,9 +195,9 @@ fn with_short_logs() -> (World, NodeId) {
     (world, owner)
 }
 
-/// Removes `gone` from the shard, then writes until the log is compacted past `at`.
-fn remove_and_compact(world: &mut World, owner: NodeId, gone: NodeId, at: Index) {
-    let voters: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != gone).collect();
+/// Removes `removed` from the shard, then writes until the log is compacted past `at`.
+fn remove_and_compact(world: &mut World, owner: NodeId, removed: NodeId, at: Index) {
+    let voters: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != removed).collect();
     world.change_voters(owner, &voters);
     world.settle();
     for key in 100..120 {
@@ -210,18 +210,18 @@ fn remove_and_compact(world: &mut World, owner: NodeId, gone: NodeId, at: Index)
 fn retry_is_not_acknowledged_by_a_later_membership() {
     let (mut world, owner) = with_short_logs();
     let session = world.session(owner);
-    let once = |sequence| WriteKind::Idempotent(idempotency_key(session, sequence, 0));
+    let keyed = |sequence| WriteKind::Idempotent(idempotency_key(session, sequence, 0));
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    let first = world.send_and_settle(owner, insert(1), once(1));
+    let first = world.send_and_settle(owner, insert(1), keyed(1));
     let at = world.shard(owner).position().index;
     remove_and_compact(&mut world, owner, slow, at);
     world.run(6000);
     assert!(matches!(world.error(first), ShardError::CommittedBelowQuorum { .. }));
-    let again = world.send(owner, insert(1), once(1));
+    let again = world.send(owner, insert(1), keyed(1));
     world.run(6000);
     assert!(matches!(world.error(again), ShardError::CommittedBelowQuorum { .. }));
-    let fresh = world.send_and_settle(owner, insert(2), once(2));
+    let fresh = world.send_and_settle(owner, insert(2), keyed(2));
     world.assert_done(fresh);
 }
 

@@ -152,11 +152,11 @@ fn read_with_an_uncommitted_position_waits_for_that_entry() {
     let first = world.write_and_settle(owner, insert(1));
     let at = world.done_at(first);
     // The next entry happens to have the same position as a token from another cluster.
-    let named = Position { index: at.index.next(), ..at };
-    let read = world.read(owner, Consistency::LinearizableAtLeast(named));
+    let token = Position { index: at.index.next(), ..at };
+    let read = world.read(owner, Consistency::LinearizableAtLeast(token));
     world.write_and_settle(owner, insert(2));
     match world.replies[&read].clone() {
-        Reply::Done { at, rows } => assert!(at >= named && rows[0].rows.len() == 2, "{rows:?}"),
+        Reply::Done { at, rows } => assert!(at >= token && rows[0].rows.len() == 2, "{rows:?}"),
         other => panic!("{other:?}"),
     }
 }

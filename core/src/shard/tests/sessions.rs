@@ -8,7 +8,7 @@ use crate::configuration::QuorumRule;
 use crate::engine::{Position, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
 
-fn led_with_row() -> (World, NodeId, SessionId) {
+fn with_session() -> (World, NodeId, SessionId) {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let session = world.session(owner);
@@ -26,7 +26,7 @@ fn with_large_response(bytes: usize) -> Transaction {
 #[test]
 fn retry_gets_the_cached_response_without_running_again() {
     reaches!(SessionReplayed);
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     let again = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     assert_eq!(world.replies[&first], world.replies[&again]);
@@ -36,7 +36,7 @@ fn retry_gets_the_cached_response_without_running_again() {
 
 #[test]
 fn new_owner_deduplicates_requests_of_the_previous_owner() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
     world.kill(owner, 0, true);
     let next = world.owner_after(3000);
@@ -48,7 +48,7 @@ fn new_owner_deduplicates_requests_of_the_previous_owner() {
 
 #[test]
 fn duplicate_of_a_running_request_is_applied_once() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     let ids: Vec<RequestId> =
         (0..3).map(|_| world.send(owner, add(1, 1), idempotent(session, 1, 0))).collect();
     world.step_engine(owner);
@@ -62,7 +62,7 @@ fn duplicate_of_a_running_request_is_applied_once() {
 #[test]
 fn duplicates_in_one_batch_are_applied_once() {
     reaches!(DuplicateInBatch);
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     world.write(owner, insert(2));
     let ids = [1, 2].map(|_| world.send(owner, add(1, 1), idempotent(session, 1, 0)));
     world.settle();
@@ -73,7 +73,7 @@ fn duplicates_in_one_batch_are_applied_once() {
 
 #[test]
 fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     let refused = world.send_and_settle(owner, insert(1), idempotent(session, 1, 0));
     let kind = |error: ShardError| match error {
         ShardError::Sql(error) => error.kind,
@@ -88,9 +88,9 @@ fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
 
 #[test]
 fn response_of_a_write_without_changes_is_cached() {
-    let (mut world, owner, session) = led_with_row();
-    let none = world.send_and_settle(owner, add(7, 1), idempotent(session, 1, 0));
-    assert_eq!(world.rows(none)[0].affected, 0);
+    let (mut world, owner, session) = with_session();
+    let no_op = world.send_and_settle(owner, add(7, 1), idempotent(session, 1, 0));
+    assert_eq!(world.rows(no_op)[0].affected, 0);
     world.write_and_settle(owner, insert(7));
     let late = world.send_and_settle(owner, add(7, 1), idempotent(session, 1, 0));
     assert_eq!(world.rows(late)[0].affected, 0);
@@ -100,7 +100,7 @@ fn response_of_a_write_without_changes_is_cached() {
 #[test]
 fn acknowledged_responses_are_dropped_and_never_rerun() {
     reaches!(Superseded);
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     for sequence in 1..=20 {
         world.send_and_settle(owner, add(1, 1), idempotent(session, sequence, sequence - 1));
     }
@@ -115,7 +115,7 @@ fn acknowledged_responses_are_dropped_and_never_rerun() {
 
 #[test]
 fn session_requests_may_be_reordered() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     for sequence in [3, 1, 2, 1, 3] {
         let id = world.send_and_settle(owner, add(1, 1), idempotent(session, sequence, 0));
         world.assert_done(id);
@@ -126,7 +126,7 @@ fn session_requests_may_be_reordered() {
 #[test]
 fn unused_session_expires_in_log_time() {
     reaches!(SessionExpired);
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     let used = world.session(owner);
     // Log time is carried by entries, so keep writing in another session.
     for sequence in 1..=70 {
@@ -173,10 +173,11 @@ fn expired_sessions_do_not_count_towards_the_limit() {
 
 #[test]
 fn session_ids_are_unique_and_unknown_ids_are_rejected() {
-    let (mut world, owner, session) = led_with_row();
-    let terms = SessionId { at: Position { term: crate::ids::Term(99), ..session.at }, ..session };
-    let never = SessionId { number: 9, ..session };
-    for unknown in [terms, never] {
+    let (mut world, owner, session) = with_session();
+    let wrong_term =
+        SessionId { at: Position { term: crate::ids::Term(99), ..session.at }, ..session };
+    let unopened = SessionId { number: 9, ..session };
+    for unknown in [wrong_term, unopened] {
         let id = world.send_and_settle(owner, add(1, 1), idempotent(unknown, 1, 0));
         assert_eq!(world.error(id), ShardError::SessionExpired);
     }
@@ -201,14 +202,14 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
 
 #[test]
 fn sessions_survive_restarts_and_full_sync() {
-    let (mut world, owner, session) = led_with_row();
-    let gone = world.other_than(owner);
-    world.kill(gone, 0, true);
+    let (mut world, owner, session) = with_session();
+    let lagging = world.other_than(owner);
+    world.kill(lagging, 0, true);
     world.limits.retain_bytes = 100;
     world.limits.retain_bytes_max = 200;
     world.limits.retain_age = Duration::ZERO;
     world.limits.sync_after = 1;
-    for node in [A, B, C].into_iter().filter(|node| *node != gone) {
+    for node in [A, B, C].into_iter().filter(|node| *node != lagging) {
         world.kill(node, usize::MAX, false);
         world.start(node);
     }
@@ -216,20 +217,20 @@ fn sessions_survive_restarts_and_full_sync() {
     world.send(owner, add(1, 1), idempotent(session, 1, 0));
     write(&mut world, owner, 10..60);
     world.run(500);
-    world.start(gone);
+    world.start(lagging);
     world.run(1000);
-    assert!(world.full_sync(gone), "the log is compacted, so a full sync is needed");
+    assert!(world.full_sync(lagging), "the log is compacted, so a full sync is needed");
     world.run(1000);
     // Make the fully synced copy the owner.
-    let third = [A, B, C].into_iter().find(|n| *n != gone && *n != owner).expect("a third");
+    let third = [A, B, C].into_iter().find(|n| *n != lagging && *n != owner).expect("a third");
     world.kill(owner, 0, false);
     let next = world.owner_after(3000);
     if next == third {
-        world.with(third, |shard, now| shard.transfer_ownership(now, gone));
+        world.with(third, |shard, now| shard.transfer_ownership(now, lagging));
         world.run(1000);
     }
-    assert_eq!(world.owner(), Some(gone));
-    let again = world.send_and_settle(gone, add(1, 1), idempotent(session, 1, 0));
+    assert_eq!(world.owner(), Some(lagging));
+    let again = world.send_and_settle(lagging, add(1, 1), idempotent(session, 1, 0));
     world.assert_done(again);
     assert_eq!(value(&world, 1), Some(Value::Integer(2)));
 }
@@ -237,23 +238,23 @@ fn sessions_survive_restarts_and_full_sync() {
 #[test]
 fn oversized_response_is_replayed_as_already_done() {
     reaches!(ResultNotCached);
-    let (mut world, owner, session) = led_with_row();
-    let both = with_large_response(70_000);
-    let first = world.send_and_settle(owner, both.clone(), idempotent(session, 1, 0));
+    let (mut world, owner, session) = with_session();
+    let large = with_large_response(70_000);
+    let first = world.send_and_settle(owner, large.clone(), idempotent(session, 1, 0));
     let at = world.done_at(first);
-    let again = world.send_and_settle(owner, both, idempotent(session, 1, 0));
+    let again = world.send_and_settle(owner, large, idempotent(session, 1, 0));
     assert_eq!(world.error(again), ShardError::AlreadyDone { at });
 }
 
 #[test]
 fn acknowledged_responses_free_cache_space() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     for sequence in 1..5 {
-        let both = with_large_response(40_000);
+        let large = with_large_response(40_000);
         let reply = [(); 2].map(|()| {
             let request = world.send_and_settle(
                 owner,
-                both.clone(),
+                large.clone(),
                 idempotent(session, sequence, sequence - 1),
             );
             world.replies[&request].clone()
@@ -269,20 +270,20 @@ fn oversized_error_is_not_replayed_as_success() {
     world.limits.session_bytes_max = 0;
     let owner = world.restart_and_elect();
     let session = world.session(owner);
-    let twice = [(); 2].map(|()| {
+    let errors = [(); 2].map(|()| {
         let request =
             world.send_and_settle(owner, sql("CREATE TABLE t (k)"), idempotent(session, 1, 0));
         world.error(request)
     });
-    let ShardError::Sql(first) = &twice[0] else { panic!("{twice:?}") };
-    let ShardError::Sql(again) = &twice[1] else { panic!("{twice:?}") };
+    let ShardError::Sql(first) = &errors[0] else { panic!("{errors:?}") };
+    let ShardError::Sql(again) = &errors[1] else { panic!("{errors:?}") };
     assert_eq!((first.kind, first.code), (again.kind, again.code));
     assert_ne!(first.message, again.message);
 }
 
 #[test]
 fn retry_also_waits_for_the_write_quorum() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     world.update_policy(|policy| policy.write_quorum = QuorumRule::All);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
@@ -299,7 +300,7 @@ fn retry_also_waits_for_the_write_quorum() {
 
 #[test]
 fn caretaker_rejection_is_not_final_even_below_quorum() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     let write_quorum = QuorumRule::All;
     let usa = StaticOwner { name: "usa".to_owned(), node: None };
     world.update_policy(|policy| {
@@ -325,7 +326,7 @@ fn caretaker_rejection_is_not_final_even_below_quorum() {
 
 #[test]
 fn stale_leader_does_not_report_a_newer_session_as_expired() {
-    let (mut world, old, _) = led_with_row();
+    let (mut world, old, _) = with_session();
     world.run(200);
     world.isolate(old);
     // The old owner considers itself the leader until its quorum check fails.
@@ -341,7 +342,7 @@ fn stale_leader_does_not_report_a_newer_session_as_expired() {
 
 #[test]
 fn session_state_is_rebuilt_after_a_failed_engine_commit() {
-    let (mut world, owner, session) = led_with_row();
+    let (mut world, owner, session) = with_session();
     world.send(owner, add(1, 1), idempotent(session, 1, 0));
     world.step_engine(owner);
     world.settle_but(&[owner]);

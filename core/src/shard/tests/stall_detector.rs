@@ -10,14 +10,14 @@ use crate::shard::*;
 fn stalled_owner_steps_down_until_its_engine_responds() {
     reaches!(EngineStalled);
     let (mut world, owner) = World::caught_up(&[A, B, C]);
-    let caught = world.write(owner, insert(1));
+    let stalled = world.write(owner, insert(1));
     world.run_but(15_000, &[owner]);
     let status = (world.owner(), world.shard(owner).blocked_reason());
     assert_eq!(status, (Some(owner), None), "not considered stalled yet");
     world.run_but(7000, &[owner]);
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
-    let error = world.error(caught);
+    let error = world.error(stalled);
     assert!(matches!(error, ShardError::NotOwner { .. }), "{error:?}");
     let id = world.write(next, insert(2));
     world.run_but(1000, &[owner]);
@@ -32,8 +32,8 @@ fn stalled_owner_steps_down_until_its_engine_responds() {
 #[test]
 fn long_ddl_is_not_a_stall_before_its_deadline() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
-    let index = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
-    world.send_within(owner, index, WriteKind::Plain, Duration::from_secs(60));
+    let ddl = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
+    world.send_within(owner, ddl, WriteKind::Plain, Duration::from_secs(60));
     world.run_but(75_000, &[owner]);
     assert_eq!((world.owner(), world.shard(owner).blocked_reason()), (Some(owner), None));
     world.run_but(7000, &[owner]);
@@ -45,9 +45,9 @@ fn long_ddl_is_not_a_stall_before_its_deadline() {
 fn slow_apply_on_a_new_owner_is_not_a_fault() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
-    let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
+    let ddl = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
     world.run_but(1000, &others);
-    world.assert_done(index);
+    world.assert_done(ddl);
     world.kill(owner, usize::MAX, false);
     world.run_but(30_000, &others);
     let now = world.now;

@@ -10,12 +10,12 @@ fn copies_are_hashed_at_one_position_during_writes() {
     let late = world.other_than(owner);
     (0..10).for_each(|key| _ = world.write(owner, insert(key)));
     let mark = world.mark(owner);
-    let behind: Vec<RequestId> = (10..20).map(|key| world.write(owner, insert(key))).collect();
+    let later: Vec<RequestId> = (10..20).map(|key| world.write(owner, insert(key))).collect();
     // One copy lags far behind the mark, while later entries are committed everywhere.
     world.settle_but(&[late]);
     world.run_but(10, &[late]);
     assert_eq!(world.hashes[&mark].len(), 2);
-    assert!(behind.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
+    assert!(later.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
     world.settle();
     let results = &world.hashes[&mark];
     assert_eq!(results.len(), 3);
@@ -72,17 +72,17 @@ fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
 #[test]
 fn late_mark_times_out_and_is_skipped() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
-    let away = world.other_than(owner);
-    world.cut(owner, away);
+    let cut_off = world.other_than(owner);
+    world.cut(owner, cut_off);
     let mark = world.mark(owner);
     world.run(4000);
-    assert!(!world.hashes[&mark].contains_key(&away), "not timed out yet");
+    assert!(!world.hashes[&mark].contains_key(&cut_off), "not timed out yet");
     world.run(2000);
-    assert_eq!(world.hashes[&mark][&away], Err(HashUnavailable::TimedOut));
+    assert_eq!(world.hashes[&mark][&cut_off], Err(HashUnavailable::TimedOut));
     world.cut.clear();
     world.run(5000);
-    let commit = world.shard(away).log().commit();
-    assert_eq!(world.shard(away).applied(), commit, "the mark is skipped");
+    let commit = world.shard(cut_off).log().commit();
+    assert_eq!(world.shard(cut_off).applied(), commit, "the mark is skipped");
 }
 
 #[test]

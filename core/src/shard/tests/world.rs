@@ -79,8 +79,8 @@ pub(super) fn insert(key: i64) -> Transaction {
     sql_with("INSERT INTO t (k, v) VALUES (?, ?)", [key, 1].map(Value::Integer))
 }
 
-pub(super) fn add(key: i64, more: i64) -> Transaction {
-    sql_with("UPDATE t SET v = v + ? WHERE k = ?", [more, key].map(Value::Integer))
+pub(super) fn add(key: i64, delta: i64) -> Transaction {
+    sql_with("UPDATE t SET v = v + ? WHERE k = ?", [delta, key].map(Value::Integer))
 }
 
 pub(super) fn sql(text: &str) -> Transaction {
@@ -332,9 +332,9 @@ impl World {
         &mut self,
         node: NodeId,
         txn: TransactionId,
-        once: Option<IdempotencyKey>,
+        key: Option<IdempotencyKey>,
     ) -> RequestId {
-        self.send(node, Transaction::default(), WriteKind::Finish(txn, once))
+        self.send(node, Transaction::default(), WriteKind::Finish(txn, key))
     }
 
     pub(super) fn rollback(&mut self, node: NodeId, txn: TransactionId) -> RequestId {
@@ -430,9 +430,9 @@ impl World {
             return false;
         };
         let (base, engine) = snapshot_of(donor);
-        let begins = donor.shard.as_ref().expect("the node is running").log().snapshot().index;
-        let held = self.shard(node).log().snapshot().index;
-        if base.index < wanted || base.index < held || begins > base.index {
+        let donor_base = donor.shard.as_ref().expect("the node is running").log().snapshot().index;
+        let own_base = self.shard(node).log().snapshot().index;
+        if base.index < wanted || base.index < own_base || donor_base > base.index {
             return false;
         }
         self.hosts.get_mut(&node).expect("a host").engine = engine;
@@ -508,25 +508,25 @@ impl World {
     pub(super) fn settle_but(&mut self, stuck: &[NodeId]) {
         for _ in 0..100_000 {
             let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
-            let mut moved = false;
+            let mut progressed = false;
             for node in &nodes {
                 while self.persist(*node) {
-                    moved = true;
+                    progressed = true;
                 }
                 while !stuck.contains(node) && self.step_engine(*node) {
-                    moved = true;
+                    progressed = true;
                 }
                 while self.complete_log_read(*node) {
-                    moved = true;
+                    progressed = true;
                 }
             }
             let wires: Vec<(NodeId, NodeId)> = self.wires.keys().copied().collect();
             for (from, to) in wires {
                 while self.deliver(from, to) {
-                    moved = true;
+                    progressed = true;
                 }
             }
-            if !moved {
+            if !progressed {
                 return;
             }
         }
@@ -709,10 +709,10 @@ fn run_engine_call(
 }
 
 fn apply(disk: &mut RecoveredLog, op: &StorageOp) {
-    let mut whole = crate::storage::Recovered::fresh(NodeId(0));
-    whole.logs.insert(LOG, std::mem::take(disk));
-    whole.apply(op);
-    *disk = whole.logs.remove(&LOG).unwrap_or_default();
+    let mut recovered = crate::storage::Recovered::fresh(NodeId(0));
+    recovered.logs.insert(LOG, std::mem::take(disk));
+    recovered.apply(op);
+    *disk = recovered.logs.remove(&LOG).unwrap_or_default();
 }
 
 pub(super) fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> WriteKind {

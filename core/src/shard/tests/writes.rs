@@ -100,10 +100,10 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
     world.write(owner, insert(1));
     let mut both = insert(2);
     both.statements.extend(insert(1).statements);
-    let twice = world.write(owner, both);
+    let duplicate = world.write(owner, both);
     let third = world.write(owner, insert(3));
     world.run(200);
-    let ShardError::Sql(error) = world.error(twice) else { panic!("not a SQL error") };
+    let ShardError::Sql(error) = world.error(duplicate) else { panic!("not a SQL error") };
     assert_eq!((error.kind, error.statement), (SqlErrorKind::Constraint, 1));
     world.assert_done(third);
     assert_eq!(world.keys(world.other_than(owner)), [1, 3].into());
@@ -191,18 +191,18 @@ fn ddl_runs_alone_and_may_use_its_whole_deadline() {
     ids.push(world.send_within(owner, create("u"), WriteKind::Plain, hour));
     ids.push(world.write(owner, create("w")));
     ids.push(world.write(owner, insert(4)));
-    let mut ran = Vec::new();
+    let mut batches = Vec::new();
     while !ids.iter().all(|id| world.replies.contains_key(id)) {
         if let Some(EngineCall { kind: EngineCallKind::Execute(batch, limits), .. }) =
             world.hosts[&owner].calls.front()
         {
-            ran.push((batch.len(), limits.time_ms));
+            batches.push((batch.len(), limits.time_ms));
         }
         world.step_engine(owner);
         world.settle_but(&[owner]);
     }
     let usual = SqlLimits::default().time_ms;
-    assert_eq!(ran, [(1, usual), (2, usual), (1, 3_600_000), (1, usual), (1, usual)]);
+    assert_eq!(batches, [(1, usual), (2, usual), (1, 3_600_000), (1, usual), (1, usual)]);
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
 }
 
@@ -211,12 +211,12 @@ fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let long = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
     let hour = Duration::from_secs(3600);
-    let index = world.send_within(owner, long, WriteKind::Plain, hour);
-    let waits = world.write(owner, insert(1));
+    let ddl = world.send_within(owner, long, WriteKind::Plain, hour);
+    let queued = world.write(owner, insert(1));
     world.run_but(6000, &[owner]);
-    assert_eq!(world.error(waits), ShardError::TimedOut);
+    assert_eq!(world.error(queued), ShardError::TimedOut);
     world.settle();
-    world.assert_done(index);
+    world.assert_done(ddl);
     assert!(world.keys(owner).is_empty());
 }
 

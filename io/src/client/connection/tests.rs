@@ -57,10 +57,10 @@ async fn serve(stream: TcpStream) {
 
 /// Forwards data at 1 MiB/s.
 async fn throttle(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
-    let mut part = vec![0; MIB / 32];
-    while let Ok(length @ 1..) = from.read(&mut part).await {
-        let passed = to.write_all(&part[..length]).await;
-        if passed.is_err() {
+    let mut buffer = vec![0; MIB / 32];
+    while let Ok(length @ 1..) = from.read(&mut buffer).await {
+        let written = to.write_all(&buffer[..length]).await;
+        if written.is_err() {
             return;
         }
         tokio::time::sleep(Duration::from_secs(1).mul_f64(length as f64 / MIB as f64)).await;
@@ -78,21 +78,22 @@ fn listener() -> tokio::net::TcpListener {
 /// Connects a client to a fake server through a link of 1 MiB/s.
 async fn client_over_slow_link() -> Client {
     let (server, relay) = (listener(), listener());
-    let (there, here) = (server.local_addr().unwrap(), relay.local_addr().unwrap());
+    let (server_addr, relay_addr) = (server.local_addr().unwrap(), relay.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = server.accept().await {
             tokio::spawn(serve(stream));
         }
     });
     tokio::spawn(async move {
-        while let Ok((near, _)) = relay.accept().await {
-            let (from, to) = near.into_split();
-            let (back, on) = TcpStream::connect(there).await.unwrap().into_split();
-            tokio::spawn(throttle(from, on));
-            tokio::spawn(throttle(back, to));
+        while let Ok((client, _)) = relay.accept().await {
+            let (from, to) = client.into_split();
+            let (from_server, to_server) =
+                TcpStream::connect(server_addr).await.unwrap().into_split();
+            tokio::spawn(throttle(from, to_server));
+            tokio::spawn(throttle(from_server, to));
         }
     });
-    let options = Options::new(vec![(here.ip().to_string(), here.port())]);
+    let options = Options::new(vec![(relay_addr.ip().to_string(), relay_addr.port())]);
     Client::connect_with(options, "demo", None).await.unwrap()
 }
 
@@ -100,8 +101,8 @@ async fn client_over_slow_link() -> Client {
 async fn large_response_completes_over_a_slow_link() {
     let client = client_over_slow_link().await;
     let statements = vec![Statement::new("SELECT content FROM file")];
-    let done = client.run(statements, RequestKind::Read(ReadConsistency::Local)).await.unwrap();
-    assert_eq!(done.rows[0].rows[0], [Value::Text(large_text())]);
+    let response = client.run(statements, RequestKind::Read(ReadConsistency::Local)).await.unwrap();
+    assert_eq!(response.rows[0].rows[0], [Value::Text(large_text())]);
 }
 
 #[tokio::test]
@@ -154,7 +155,7 @@ impl AsyncWrite for BufferedStream {
 #[tokio::test]
 async fn every_message_is_flushed() {
     // The pipe is smaller than one message.
-    let (inner, there) = tokio::io::duplex(16);
+    let (inner, server) = tokio::io::duplex(16);
     let token = Some("secret".to_owned());
     let (send, outgoing) = mpsc::unbounded_channel();
     let (events, _receiver) = mpsc::channel(CONNECTION_EVENTS_MAX);
@@ -163,7 +164,7 @@ async fn every_message_is_flushed() {
         exchange_messages(ConnectionId(1), stream, token, outgoing, &events).await
     });
     let timeout = Duration::from_secs(10);
-    let mut incoming = MessageReader::<_, Hello>::new(there, HELLO_BYTES_MAX);
+    let mut incoming = MessageReader::<_, Hello>::new(server, HELLO_BYTES_MAX);
     let hello =
         tokio::time::timeout(timeout, incoming.next()).await.expect("the whole hello arrives");
     assert_eq!(hello.unwrap().unwrap().token.as_deref(), Some("secret"));

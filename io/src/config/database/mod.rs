@@ -138,11 +138,11 @@ impl DatabaseConfig {
     /// servers, or 0 for none.
     #[must_use]
     pub fn defaults(&self, auto_remove: Option<AutoRemove>, expect: u32) -> Defaults {
-        let here = self.auto_remove.as_ref().map(|at| at.value);
+        let from_file = self.auto_remove.as_ref().map(|setting| setting.value);
         Defaults {
             new_node_strategy: self.new_node_strategy,
             roles: self.servers.clone(),
-            auto_remove: here.or(auto_remove).unwrap_or_default(),
+            auto_remove: from_file.or(auto_remove).unwrap_or_default(),
             expect,
         }
     }

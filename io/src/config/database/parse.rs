@@ -97,7 +97,7 @@ impl<'a> Field<'a> {
     fn items(&self) -> Result<impl Iterator<Item = Field<'a>>> {
         let Kind::List(items) = &self.json.kind else { return Err(self.invalid_value(LIST)) };
         let (file, path) = (self.file, self.path.clone());
-        let with_path = move |(at, json)| Field { file, path: format!("{path}[{at}]"), json };
+        let with_path = move |(index, json)| Field { file, path: format!("{path}[{index}]"), json };
         Ok(items.iter().enumerate().map(with_path))
     }
 
@@ -199,15 +199,15 @@ fn roles(field: &Field<'_>) -> Result<BTreeMap<String, Role>> {
 }
 
 fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String, DataCenter>> {
-    let mut all = BTreeMap::new();
+    let mut centers = BTreeMap::new();
     let mut first_lines: BTreeMap<String, u32> = BTreeMap::new();
     for (name, center) in field.fields()? {
-        let mut read = DataCenter { write_quorum: QuorumRule::Majority, servers: Vec::new() };
+        let mut parsed = DataCenter { write_quorum: QuorumRule::Majority, servers: Vec::new() };
         for (key, value) in center.fields()? {
             match key {
                 "writeQuorum" => {
-                    read.write_quorum = quorum(&value, &mut Vec::new(), notes)?;
-                    if read.write_quorum == QuorumRule::LocalDataCenter {
+                    parsed.write_quorum = quorum(&value, &mut Vec::new(), notes)?;
+                    if parsed.write_quorum == QuorumRule::LocalDataCenter {
                         let expected = "a number from 1 to 64, \"majority\" or \"all\"";
                         return Err(value.invalid_value(expected));
                     }
@@ -221,26 +221,26 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
                                 first,
                             });
                         }
-                        read.servers.push(server);
+                        parsed.servers.push(server);
                     }
                 }
                 _ => note_unknown_key(key, &value, notes),
             }
         }
-        if read.servers.is_empty() {
+        if parsed.servers.is_empty() {
             let location = center.location();
             return Err(ConfigError::Missing { location, missing: "\"servers\"" });
         }
-        all.insert(name.to_owned(), read);
+        centers.insert(name.to_owned(), parsed);
     }
-    if !all.is_empty() {
+    if !centers.is_empty() {
         notes.warn(
             field.location(),
             "used only to route clients to nearby servers; quorums count the masters of all data \
              centers",
         );
     }
-    Ok(all)
+    Ok(centers)
 }
 
 fn shards(
@@ -275,7 +275,7 @@ fn rules(
 }
 
 fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<PlacementRule>> {
-    let mut all = Vec::new();
+    let mut list = Vec::new();
     let mut seen = BTreeSet::new();
     for item in field.items()? {
         let placement = match item.keyword().as_deref() {
@@ -285,12 +285,12 @@ fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<PlacementRule>
             ),
         };
         if seen.insert(placement.clone()) {
-            all.push(placement);
+            list.push(placement);
         } else {
             notes.warn(item.location(), "ignored: duplicate entry in this list");
         }
     }
-    Ok(all)
+    Ok(list)
 }
 
 /// Parses `owner`. An empty string means no owner, as in files written by OrientDB.

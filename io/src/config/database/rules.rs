@@ -29,7 +29,7 @@ impl DatabaseConfig {
             execution_mode: self.execution_mode,
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),
-            placements: places(&wildcard.servers).unwrap_or(everywhere),
+            placements: placement_rules(&wildcard.servers).unwrap_or(everywhere),
             owner: wildcard.owner.clone(),
             data_centers: data_centers
                 .map(|(name, dc)| (name.clone(), dc.servers.clone()))
@@ -45,7 +45,7 @@ impl DatabaseConfig {
 
 fn shard(rules: &ShardRules) -> core::ShardRules {
     core::ShardRules {
-        placements: places(&rules.servers),
+        placements: placement_rules(&rules.servers),
         owner: rules.owner.clone(),
         write_quorum: rules.write_quorum.map(quorum),
         read_quorum: rules.read_quorum.map(quorum),
@@ -54,7 +54,7 @@ fn shard(rules: &ShardRules) -> core::ShardRules {
 }
 
 /// Converts a `servers` list. An empty list becomes `None`, which inherits.
-fn places(servers: &[PlacementRule]) -> Option<Vec<PlacementRule>> {
+fn placement_rules(servers: &[PlacementRule]) -> Option<Vec<PlacementRule>> {
     (!servers.is_empty()).then(|| servers.to_vec())
 }
 

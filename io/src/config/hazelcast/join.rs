@@ -80,7 +80,7 @@ impl JoinParser {
             return Ok(());
         }
         self.check_single_method(node, true)?;
-        let read = match kind {
+        let parse_options = match kind {
             "aws" | "AwsDiscoveryStrategy" => ProviderConfig::ec2,
             "kubernetes" | "HazelcastKubernetesDiscoveryStrategy" => ProviderConfig::kubernetes,
             _ => {
@@ -103,7 +103,7 @@ impl JoinParser {
             options.insert(key, child.text());
         }
         let invalid = |reason| ConfigError::Provider { location: node.location(), reason };
-        self.join.providers.push(read(&mut options).map_err(invalid)?);
+        self.join.providers.push(parse_options(&mut options).map_err(invalid)?);
         for (key, child) in settings.iter().filter(|(key, _)| options.contains(key)) {
             notes.warn(child.location(), format!("ignored: {key} is not a supported setting"));
         }
@@ -150,8 +150,8 @@ fn multicast(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
     note_unknown_attributes(node, &["enabled", "loopbackmodeenabled"], notes);
     let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
     let loopback = bool_attribute(node, "loopbackmodeenabled")?.unwrap_or(false);
-    let read = lenient_if_disabled(enabled, multicast_content(node, notes), notes)?;
-    Ok(Multicast { enabled, loopback, ..read.unwrap_or_default() })
+    let parsed = lenient_if_disabled(enabled, multicast_content(node, notes), notes)?;
+    Ok(Multicast { enabled, loopback, ..parsed.unwrap_or_default() })
 }
 
 fn multicast_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast> {
@@ -185,8 +185,8 @@ fn multicast_content(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Multicast>
 fn tcp_ip(node: &XmlNode<'_>, notes: &mut Notes) -> Result<TcpIp> {
     note_unknown_attributes(node, &["enabled", "connection-timeout-seconds"], notes);
     let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
-    let read = lenient_if_disabled(enabled, tcp_ip_content(node, notes), notes)?;
-    let tcp_ip = TcpIp { enabled, ..read.unwrap_or_default() };
+    let parsed = lenient_if_disabled(enabled, tcp_ip_content(node, notes), notes)?;
+    let tcp_ip = TcpIp { enabled, ..parsed.unwrap_or_default() };
     if enabled && tcp_ip.members.is_empty() && tcp_ip.required_member.is_none() {
         return Err(ConfigError::Missing { location: node.location(), missing: "<member>" });
     }
@@ -256,8 +256,8 @@ fn member(node: &XmlNode<'_>, text: &str) -> Result<Member> {
 
 /// Checks that the member list does not expand to too many addresses. The error points to the
 /// `<tcp-ip>` element.
-pub(super) fn check_candidates(network: &XmlNode<'_>, read: &Hazelcast) -> Result<()> {
-    let Some(Err(error)) = Members::from_hazelcast(read).map(|members| members.expand()) else {
+pub(super) fn check_candidates(network: &XmlNode<'_>, config: &Hazelcast) -> Result<()> {
+    let Some(Err(error)) = Members::from_hazelcast(config).map(|members| members.expand()) else {
         return Ok(());
     };
     let mut location = network.location();

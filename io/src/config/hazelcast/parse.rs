@@ -24,7 +24,7 @@ const UNIQUE_ELEMENTS: [&str; 17] = [
 
 pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelcast> {
     let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
-    let mut read = Hazelcast::default();
+    let mut config = Hazelcast::default();
     note_unknown_attributes(root, &["id"], notes);
     for child in root.children() {
         if UNIQUE_ELEMENTS.contains(&child.name())
@@ -33,9 +33,9 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
             return Err(ConfigError::Duplicate { location: child.location(), first });
         }
         match child.name() {
-            "group" => read.group = group(&child, notes)?,
-            "network" => read.network = network(&child, notes)?,
-            "properties" => read.properties = properties::read(&child, notes)?,
+            "group" => config.group = group(&child, notes)?,
+            "network" => config.network = network(&child, notes)?,
+            "properties" => config.properties = properties::read(&child, notes)?,
             "import" => notes.warn(
                 child.location(),
                 "ignored: <import> is not supported; copy the imported settings into this file",
@@ -49,8 +49,8 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
         let name = group_name(&node)?;
         let mut groups = root.children().filter(|child| child.name() == "group");
         if !groups.any(|group| group.children().any(|child| child.name() == "name")) {
-            read.group.name = name;
-        } else if name != read.group.name {
+            config.group.name = name;
+        } else if name != config.group.name {
             let message = "ignored: <group><name> takes precedence; remove one of them";
             notes.warn(node.location(), message);
         }
@@ -59,9 +59,9 @@ pub(super) fn hazelcast(root: &XmlNode<'_>, notes: &mut Notes) -> Result<Hazelca
         notes.info(root.location(), message);
     }
     if let Some(network) = root.children().find(|child| child.name() == "network") {
-        join::check_candidates(&network, &read)?;
+        join::check_candidates(&network, &config)?;
     }
-    Ok(read)
+    Ok(config)
 }
 
 /// Adds a note that the element is ignored.
@@ -221,7 +221,7 @@ fn port_element(node: &XmlNode<'_>, network: &mut Network, notes: &mut Notes) ->
 
 fn outbound_ports(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Vec<(u16, u16)>> {
     let mut ranges = Vec::new();
-    let mut any = false;
+    let mut any_port = false;
     note_unknown_attributes(node, &[], notes);
     for child in node.children() {
         if child.name() != "ports" {
@@ -230,10 +230,10 @@ fn outbound_ports(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Vec<(u16, u16
         }
         let ports =
             parse_outbound_ports(child.text()).ok_or_else(|| child.invalid_value(PORTS_SYNTAX))?;
-        any |= ports.is_empty() && !child.text().is_empty();
+        any_port |= ports.is_empty() && !child.text().is_empty();
         ranges.extend(ports);
     }
-    Ok(if any { Vec::new() } else { merge_ranges(ranges) })
+    Ok(if any_port { Vec::new() } else { merge_ranges(ranges) })
 }
 
 fn public_address(node: &XmlNode<'_>) -> Result<Option<PublicAddress>> {
@@ -275,10 +275,10 @@ pub(super) fn patterns(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Patterns
 /// block is enabled.
 pub(super) fn lenient_if_disabled<T>(
     enabled: bool,
-    read: Result<T>,
+    result: Result<T>,
     notes: &mut Notes,
 ) -> Result<Option<T>> {
-    match read {
+    match result {
         Ok(value) => Ok(Some(value)),
         Err(ConfigError::Value { location, value, expected }) if !enabled => {
             notes.warn(
@@ -297,8 +297,8 @@ const EXAMPLE_PASSWORD: &str = "thepass";
 fn encryption(node: &XmlNode<'_>, notes: &mut Notes) -> Result<SymmetricEncryption> {
     note_unknown_attributes(node, &["enabled"], notes);
     let enabled = bool_attribute(node, "enabled")?.unwrap_or(false);
-    let read = lenient_if_disabled(enabled, encryption_content(node, notes), notes)?;
-    let encryption = SymmetricEncryption { enabled, ..read.unwrap_or_default() };
+    let parsed = lenient_if_disabled(enabled, encryption_content(node, notes), notes)?;
+    let encryption = SymmetricEncryption { enabled, ..parsed.unwrap_or_default() };
     if enabled {
         if [EXAMPLE_PASSWORD, ""].contains(&encryption.password.expose()) {
             let message = "<password> is empty or has the default value, so it adds no security";

@@ -65,8 +65,8 @@ pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> 
         };
         let mut location = child.location();
         if child.name() == "property" {
-            let shown: String = name.chars().take(80).collect();
-            location.path.push_str(&format!("[{shown}]"));
+            let short_name: String = name.chars().take(80).collect();
+            location.path.push_str(&format!("[{short_name}]"));
         }
         let name = name.to_ascii_lowercase();
         if !property(&mut properties, &name, child.text(), &location)? {
@@ -78,36 +78,45 @@ pub(super) fn read(node: &XmlNode<'_>, notes: &mut Notes) -> Result<Properties> 
     Ok(properties)
 }
 
-/// Parses one property into `all`. Returns false if the property is not recognized.
-fn property(all: &mut Properties, name: &str, text: &str, location: &Location) -> Result<bool> {
+/// Parses one property into `properties`. Returns false if the property is not recognized.
+fn property(
+    properties: &mut Properties,
+    name: &str,
+    text: &str,
+    location: &Location,
+) -> Result<bool> {
     let invalid = |expected: String| ConfigError::value(location.clone(), text, expected);
     if name == "distributed.autoremoveofflineservers" {
         let value = text.parse().ok().and_then(auto_remove_from_ms);
         let value = value.ok_or_else(|| invalid(AUTO_REMOVE_SYNTAX.to_owned()))?;
-        all.auto_remove = Some(Located { value, location: location.clone() });
+        properties.auto_remove = Some(Located { value, location: location.clone() });
         return Ok(true);
     }
     let (slot, range, unit) = match name {
-        "hazelcast.wait.seconds.before.join" => (&mut all.wait_before_join, 0..=86_400, SECONDS),
-        "hazelcast.max.wait.seconds.before.join" => {
-            (&mut all.max_wait_before_join, 0..=86_400, SECONDS)
+        "hazelcast.wait.seconds.before.join" => {
+            (&mut properties.wait_before_join, 0..=86_400, SECONDS)
         }
-        "hazelcast.max.join.seconds" => (&mut all.max_join, 0..=SECONDS_MAX, SECONDS),
-        "hazelcast.heartbeat.interval.seconds" => (&mut all.heartbeat_interval, 1..=3_600, SECONDS),
+        "hazelcast.max.wait.seconds.before.join" => {
+            (&mut properties.max_wait_before_join, 0..=86_400, SECONDS)
+        }
+        "hazelcast.max.join.seconds" => (&mut properties.max_join, 0..=SECONDS_MAX, SECONDS),
+        "hazelcast.heartbeat.interval.seconds" => {
+            (&mut properties.heartbeat_interval, 1..=3_600, SECONDS)
+        }
         "hazelcast.max.no.heartbeat.seconds" => {
-            (&mut all.max_no_heartbeat, 1..=SECONDS_MAX, SECONDS)
+            (&mut properties.max_no_heartbeat, 1..=SECONDS_MAX, SECONDS)
         }
         "hazelcast.merge.first.run.delay.seconds" => {
-            (&mut all.merge_first_run_delay, 0..=SECONDS_MAX, SECONDS)
+            (&mut properties.merge_first_run_delay, 0..=SECONDS_MAX, SECONDS)
         }
         "hazelcast.merge.next.run.delay.seconds" => {
-            (&mut all.merge_next_run_delay, 0..=SECONDS_MAX, SECONDS)
+            (&mut properties.merge_next_run_delay, 0..=SECONDS_MAX, SECONDS)
         }
         "hazelcast.initial.min.cluster.size" => {
-            (&mut all.initial_min_cluster_size, 0..=SERVERS_MAX, " of servers")
+            (&mut properties.initial_min_cluster_size, 0..=SERVERS_MAX, " of servers")
         }
         "hazelcast.tcp.join.port.try.count" => {
-            (&mut all.tcp_join_port_try_count, 1..=65_535, " of ports")
+            (&mut properties.tcp_join_port_try_count, 1..=65_535, " of ports")
         }
         _ => return Ok(false),
     };

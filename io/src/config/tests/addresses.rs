@@ -105,12 +105,12 @@ fn interfaces_select_listed_addresses_or_fail_with_details() {
 
 #[test]
 fn port_range_stops_at_65535() {
-    let all = |first, auto_increment, count| {
+    let ports = |first, auto_increment, count| {
         Port { first, auto_increment, count }.ports().collect::<Vec<_>>()
     };
-    assert_eq!(all(2434, true, 3), [2434, 2435, 2436]);
-    assert_eq!(all(2434, false, 3), [2434]);
-    assert_eq!(all(65534, true, 100), [65534, 65535]);
+    assert_eq!(ports(2434, true, 3), [2434, 2435, 2436]);
+    assert_eq!(ports(2434, false, 3), [2434]);
+    assert_eq!(ports(65534, true, 100), [65534, 65535]);
 }
 
 #[test]
@@ -193,8 +193,8 @@ fn required_member_is_listed_first_and_once() {
     let xml = b"<hazelcast><network><join><tcp-ip enabled='true'><member>a</member>\
         <member>b</member><required-member>b</required-member></tcp-ip></join></network>\
         </hazelcast>";
-    let read = Hazelcast::parse("x.xml", xml, &Variables::none()).expect("accepted").0;
-    let members = Members::from_hazelcast(&read).expect("enabled");
+    let config = Hazelcast::parse("x.xml", xml, &Variables::none()).expect("accepted").0;
+    let members = Members::from_hazelcast(&config).expect("enabled");
     let names: Vec<_> = members.expand().expect("two").hosts.into_iter().map(|h| h.0).collect();
     assert_eq!(names, ["b", "a"]);
     assert_eq!(members.required, Member::parse("b"));

@@ -20,20 +20,21 @@ struct Effective {
 }
 
 fn effective(file: &DatabaseConfig, name: &str) -> Effective {
-    let any = &file.shards.get("*").cloned().unwrap_or_default();
-    let own = file.shards.get(name).unwrap_or(any);
-    let placed = if own.servers.is_empty() && own.owner.is_none() { any } else { own };
-    let first = placed.servers.iter().find_map(|placement| match placement {
+    let wildcard = &file.shards.get("*").cloned().unwrap_or_default();
+    let shard = file.shards.get(name).unwrap_or(wildcard);
+    let placement_source =
+        if shard.servers.is_empty() && shard.owner.is_none() { wildcard } else { shard };
+    let first = placement_source.servers.iter().find_map(|placement| match placement {
         PlacementRule::Server(name) => Some(name.clone()),
         PlacementRule::NewNode => None,
     });
-    let read_your_writes = own.read_your_writes.or(any.read_your_writes);
+    let read_your_writes = shard.read_your_writes.or(wildcard.read_your_writes);
     Effective {
-        servers: placed.servers.clone(),
-        owner: placed.owner.clone().or(first),
-        owner_is_static: placed.owner.is_some(),
-        write_quorum: own.write_quorum.or(any.write_quorum).unwrap_or(file.write_quorum),
-        read_quorum: own.read_quorum.or(any.read_quorum).unwrap_or(file.read_quorum),
+        servers: placement_source.servers.clone(),
+        owner: placement_source.owner.clone().or(first),
+        owner_is_static: placement_source.owner.is_some(),
+        write_quorum: shard.write_quorum.or(wildcard.write_quorum).unwrap_or(file.write_quorum),
+        read_quorum: shard.read_quorum.or(wildcard.read_quorum).unwrap_or(file.read_quorum),
         read_your_writes: read_your_writes.unwrap_or(file.read_your_writes),
     }
 }
@@ -42,49 +43,52 @@ fn read(json: &str) -> (DatabaseConfig, Vec<Note>) {
     DatabaseConfig::parse("x.json", json.as_bytes()).expect("accepted")
 }
 
-fn on(name: &str) -> PlacementRule {
+fn server(name: &str) -> PlacementRule {
     PlacementRule::Server(name.to_owned())
 }
 
 #[test]
 fn orientdb_22_default_file_loads_unchanged() {
-    let (read, notes) = read(include_str!("../testdata/orientdb-2.2-db-config.json"));
-    assert_eq!(read, DatabaseConfig::default());
+    let (config, notes) = read(include_str!("../testdata/orientdb-2.2-db-config.json"));
+    assert_eq!(config, DatabaseConfig::default());
     assert!(notes.is_empty(), "{notes:#?}");
 }
 
 #[test]
 fn orientdb_17_default_file_loads_with_notes_on_obsolete_keys() {
-    let (read, notes) = read(include_str!("../testdata/orientdb-1.7-db-config.json"));
-    assert_eq!(read.write_quorum, QuorumRule::Count(2));
-    assert_eq!(read.new_node_strategy, Registration::Static);
-    assert!(read.shards.contains_key("index"));
-    let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
+    let (config, notes) = read(include_str!("../testdata/orientdb-1.7-db-config.json"));
+    assert_eq!(config.write_quorum, QuorumRule::Count(2));
+    assert_eq!(config.new_node_strategy, Registration::Static);
+    assert!(config.shards.contains_key("index"));
+    let messages: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let old = "ignored: this setting was removed in OrientDB 2.2";
     let expected = [
         format!("x.json:3: hotAlignment: {old}"),
         format!("x.json:6: failureAvailableNodesLessQuorum: {old}"),
     ];
-    assert_eq!(shown, expected);
+    assert_eq!(messages, expected);
 }
 
 #[test]
 fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
-    let (read, notes) = read(include_str!("../testdata/sharded-db-config.json"));
-    assert_eq!((read.version, read.auto_deploy, read.read_your_writes), (7, false, false));
-    assert_eq!(read.execution_mode, ExecutionMode::Asynchronous);
-    assert_eq!(read.read_quorum, QuorumRule::All);
-    assert_eq!(read.write_quorum, QuorumRule::LocalDataCenter);
-    assert_eq!(read.new_node_strategy, Registration::Dynamic);
-    assert_eq!(read.auto_remove.as_ref().map(|at| at.value), Some(AutoRemove::AfterMs(5000)));
-    assert_eq!(read.data_centers["rome"].servers, ["europe-0", "europe-1"]);
-    assert_eq!(read.data_centers["rome"].write_quorum, QuorumRule::Majority);
-    assert_eq!(read.data_centers["austin"].write_quorum, QuorumRule::All);
-    assert_eq!(read.servers["europe-0"], Role::Master);
-    assert_eq!(read.servers["archive"], Role::Replica);
-    assert_eq!(read.shards["internal"], ShardRules::default());
-    let europe = &read.shards["client_europe"];
-    assert_eq!(europe.servers, [on("europe-0"), on("europe-1"), PlacementRule::NewNode]);
+    let (config, notes) = read(include_str!("../testdata/sharded-db-config.json"));
+    assert_eq!((config.version, config.auto_deploy, config.read_your_writes), (7, false, false));
+    assert_eq!(config.execution_mode, ExecutionMode::Asynchronous);
+    assert_eq!(config.read_quorum, QuorumRule::All);
+    assert_eq!(config.write_quorum, QuorumRule::LocalDataCenter);
+    assert_eq!(config.new_node_strategy, Registration::Dynamic);
+    assert_eq!(
+        config.auto_remove.as_ref().map(|setting| setting.value),
+        Some(AutoRemove::AfterMs(5000))
+    );
+    assert_eq!(config.data_centers["rome"].servers, ["europe-0", "europe-1"]);
+    assert_eq!(config.data_centers["rome"].write_quorum, QuorumRule::Majority);
+    assert_eq!(config.data_centers["austin"].write_quorum, QuorumRule::All);
+    assert_eq!(config.servers["europe-0"], Role::Master);
+    assert_eq!(config.servers["archive"], Role::Replica);
+    assert_eq!(config.shards["internal"], ShardRules::default());
+    let europe = &config.shards["client_europe"];
+    assert_eq!(europe.servers, [server("europe-0"), server("europe-1"), PlacementRule::NewNode]);
     assert_eq!(europe.owner.as_deref(), Some("europe-1"));
     assert_eq!(europe.read_your_writes, Some(true));
     assert_eq!(notes.len(), 1);
@@ -93,35 +97,35 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
 
 #[test]
 fn shard_inherits_from_wildcard_then_top_level() {
-    let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
-    let unnamed = effective(&read, "main");
-    assert_eq!(unnamed.servers, [on("europe-0"), PlacementRule::NewNode]);
+    let (config, _) = read(include_str!("../testdata/sharded-db-config.json"));
+    let unnamed = effective(&config, "main");
+    assert_eq!(unnamed.servers, [server("europe-0"), PlacementRule::NewNode]);
     assert_eq!((unnamed.owner.as_deref(), unnamed.owner_is_static), (Some("europe-0"), false));
     assert_eq!(unnamed.write_quorum, QuorumRule::Majority);
     assert_eq!(unnamed.read_quorum, QuorumRule::All);
     assert!(!unnamed.read_your_writes);
-    let usa = effective(&read, "client_usa");
+    let usa = effective(&config, "client_usa");
     assert_eq!((usa.owner.as_deref(), usa.write_quorum), (Some("usa-0"), QuorumRule::Count(1)));
-    let europe = effective(&read, "client_europe");
+    let europe = effective(&config, "client_europe");
     assert_eq!((europe.owner.as_deref(), europe.owner_is_static), (Some("europe-1"), true));
     assert!(europe.read_your_writes);
-    let notes = effective(&read, "notes");
+    let notes = effective(&config, "notes");
     assert_eq!((notes.read_quorum, notes.servers.len()), (QuorumRule::Count(2), 2));
 }
 
 #[test]
 fn empty_object_uses_defaults() {
-    let (read, notes) = read("{}");
+    let (config, notes) = read("{}");
     let expected = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
-    assert_eq!(read, expected);
+    assert_eq!(config, expected);
     assert!(notes.is_empty());
-    assert_eq!(effective(&read, "main").write_quorum, QuorumRule::Majority);
+    assert_eq!(effective(&config, "main").write_quorum, QuorumRule::Majority);
 }
 
 #[test]
 fn strategy_defaults_to_static_and_servers_set_roles() {
-    let (read, _) = read(r#"{"servers": {"a": "replica", "*": "master"}}"#);
-    let defaults = read.defaults(None, 3);
+    let (config, _) = read(r#"{"servers": {"a": "replica", "*": "master"}}"#);
+    let defaults = config.defaults(None, 3);
     assert_eq!(defaults.new_node_strategy, Registration::Static);
     assert_eq!((defaults.role_of("a"), defaults.role_of("b")), (Role::Replica, Role::Master));
     assert_eq!((defaults.auto_remove, defaults.expect), (AutoRemove::Immediately, 3));
@@ -130,9 +134,9 @@ fn strategy_defaults_to_static_and_servers_set_roles() {
 
 #[test]
 fn listed_server_is_static_even_with_dynamic_strategy() {
-    let (read, _) =
+    let (config, _) =
         read(r#"{"newNodeStrategy": "dynamic", "servers": {"a": "master", "*": "master"}}"#);
-    let defaults = read.defaults(None, 0);
+    let defaults = config.defaults(None, 0);
     assert_eq!(defaults.registration_of("a"), Registration::Static);
     assert_eq!(defaults.registration_of("b"), Registration::Dynamic);
 }
@@ -145,8 +149,8 @@ fn auto_remove_values_are_parsed() {
         ("100", AutoRemove::AfterMs(100)),
     ];
     for (text, expected) in cases {
-        let (read, _) = read(&format!("{{\"autoRemoveOfflineServers\": {text}}}"));
-        assert_eq!(read.defaults(None, 0).auto_remove, expected);
+        let (config, _) = read(&format!("{{\"autoRemoveOfflineServers\": {text}}}"));
+        assert_eq!(config.defaults(None, 0).auto_remove, expected);
     }
 }
 
@@ -159,13 +163,13 @@ fn unknown_keys_are_noted_and_wrong_case_is_pointed_out() {
     let expected = "x.json:5: clusters.*.readQuorum: invalid value \"1.0\"";
     assert!(error.to_string().starts_with(expected), "{error}");
     let (_, notes) = read(&json.replace("1.0e0", "1"));
-    let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
+    let messages: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = [
         "x.json:2: frob: ignored: not used by Quorate",
         "x.json:3: writequorum: ignored: keys are case-sensitive; did you mean \"writeQuorum\"?",
         "x.json:5: clusters.*.replication: ignored: not used by Quorate",
     ];
-    assert_eq!(shown, expected);
+    assert_eq!(messages, expected);
 }
 
 #[test]
@@ -181,8 +185,8 @@ fn quorum_of_zero_becomes_one_and_65_is_rejected() {
 
 #[test]
 fn duplicate_server_is_listed_once() {
-    let (read, notes) = read(r#"{"clusters": {"*": {"servers": ["a", "<NEW_NODE>", "a"]}}}"#);
-    assert_eq!(read.shards["*"].servers, [on("a"), PlacementRule::NewNode]);
+    let (config, notes) = read(r#"{"clusters": {"*": {"servers": ["a", "<NEW_NODE>", "a"]}}}"#);
+    assert_eq!(config.shards["*"].servers, [server("a"), PlacementRule::NewNode]);
     assert_eq!(notes[0].location.path, "clusters.*.servers[2]");
 }
 
@@ -206,9 +210,9 @@ fn shipped_file_yields_the_default_rules() {
 
 #[test]
 fn converted_rules_match_the_effective_rules() {
-    let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
-    let rules = read.rules();
-    assert_eq!(rules.settings.placements, [on("europe-0"), PlacementRule::NewNode]);
+    let (config, _) = read(include_str!("../testdata/sharded-db-config.json"));
+    let rules = config.rules();
+    assert_eq!(rules.settings.placements, [server("europe-0"), PlacementRule::NewNode]);
     assert_eq!(rules.settings.write_quorum, core::QuorumRule::Majority, "inherited from *");
     assert_eq!(rules.settings.read_quorum, core::QuorumRule::All, "inherited from the top level");
     assert_eq!(rules.settings.execution_mode, core::ExecutionMode::Asynchronous);
@@ -217,18 +221,18 @@ fn converted_rules_match_the_effective_rules() {
     let names: Vec<&String> = rules.shards.keys().collect();
     assert_eq!(names, ["client_europe", "client_usa", "notes"]);
     let usa = &rules.shards["client_usa"];
-    assert_eq!(usa.placements, Some(vec![on("usa-0"), on("europe-0")]));
+    assert_eq!(usa.placements, Some(vec![server("usa-0"), server("europe-0")]));
     assert_eq!(usa.write_quorum, Some(core::QuorumRule::Count(1)));
     let europe = &rules.shards["client_europe"];
     assert_eq!((europe.owner.as_deref(), europe.read_your_writes), (Some("europe-1"), Some(true)));
     assert_eq!((&rules.shards["notes"].placements, &rules.shards["notes"].owner), (&None, &None));
     // The file's effective rules and the converted rules must agree.
     for name in ["main", "client_usa", "client_europe", "notes"] {
-        let effective = effective(&read, name);
-        let own = rules.shards.get(name).cloned().unwrap_or_default();
-        let places = own.placements.unwrap_or_else(|| rules.settings.placements.clone());
-        assert_eq!(places.len(), effective.servers.len(), "{name}");
-        let write = own.write_quorum.unwrap_or(rules.settings.write_quorum);
+        let effective = effective(&config, name);
+        let shard = rules.shards.get(name).cloned().unwrap_or_default();
+        let placements = shard.placements.unwrap_or_else(|| rules.settings.placements.clone());
+        assert_eq!(placements.len(), effective.servers.len(), "{name}");
+        let write = shard.write_quorum.unwrap_or(rules.settings.write_quorum);
         assert_eq!(format!("{write:?}"), format!("{:?}", effective.write_quorum), "{name}");
     }
 }

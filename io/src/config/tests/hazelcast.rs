@@ -27,19 +27,22 @@ fn members(texts: &[&str]) -> Vec<Member> {
 #[test]
 fn orientdb_22_default_file_loads_unchanged() {
     let xml = include_str!("../testdata/orientdb-2.2-hazelcast.xml");
-    let (read, notes) = read(xml);
-    assert_eq!(read.group.name, "orientdb");
-    assert_eq!(read.group.password.expose(), "orientdb");
-    assert_eq!(read.network.port, Port { first: 2434, auto_increment: true, count: 100 });
-    let multicast = &read.network.join.multicast;
+    let (config, notes) = read(xml);
+    assert_eq!(config.group.name, "orientdb");
+    assert_eq!(config.group.password.expose(), "orientdb");
+    assert_eq!(config.network.port, Port { first: 2434, auto_increment: true, count: 100 });
+    let multicast = &config.network.join.multicast;
     assert!(multicast.enabled);
     assert_eq!((multicast.group, multicast.port), (Ipv4Addr::new(235, 1, 1, 1), 2434));
-    assert!(!read.network.join.tcp_ip.enabled);
-    assert!(!read.network.encryption.enabled);
-    assert_eq!(read.properties.wait_before_join.as_ref().map(|at| at.value), Some(5));
-    assert_eq!(read.properties.heartbeat_interval.as_ref().map(|at| at.value), Some(5));
-    assert_eq!(read.properties.max_no_heartbeat.as_ref().map(|at| at.value), Some(30));
-    assert_eq!(read.properties.merge_next_run_delay.as_ref().map(|at| at.value), Some(15));
+    assert!(!config.network.join.tcp_ip.enabled);
+    assert!(!config.network.encryption.enabled);
+    assert_eq!(config.properties.wait_before_join.as_ref().map(|setting| setting.value), Some(5));
+    assert_eq!(config.properties.heartbeat_interval.as_ref().map(|setting| setting.value), Some(5));
+    assert_eq!(config.properties.max_no_heartbeat.as_ref().map(|setting| setting.value), Some(30));
+    assert_eq!(
+        config.properties.merge_next_run_delay.as_ref().map(|setting| setting.value),
+        Some(15)
+    );
     assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
     let path = "hazelcast/properties/property[hazelcast.rest.enabled]";
     assert!(messages(&notes).contains(&format!("x.xml:15: {path}: ignored: not used by Quorate")));
@@ -49,31 +52,31 @@ fn orientdb_22_default_file_loads_unchanged() {
 
 #[test]
 fn orientdb_3_default_file_loads_unchanged() {
-    let (read, notes) = read(include_str!("../testdata/orientdb-3.x-hazelcast.xml"));
-    assert!(read.network.join.multicast.enabled);
-    assert!(read.network.join.providers.is_empty());
-    let off = "x.xml:17: hazelcast/network/join/kubernetes: ignored: not enabled";
-    assert!(messages(&notes).contains(&off.to_owned()), "{notes:#?}");
+    let (config, notes) = read(include_str!("../testdata/orientdb-3.x-hazelcast.xml"));
+    assert!(config.network.join.multicast.enabled);
+    assert!(config.network.join.providers.is_empty());
+    let disabled = "x.xml:17: hazelcast/network/join/kubernetes: ignored: not enabled";
+    assert!(messages(&notes).contains(&disabled.to_owned()), "{notes:#?}");
 }
 
 #[test]
 fn examples_from_the_manual_load_unchanged() {
-    let (read, notes) = read(include_str!("../testdata/orientdb-manual-hazelcast.xml"));
-    let join = &read.network.join;
+    let (config, notes) = read(include_str!("../testdata/orientdb-manual-hazelcast.xml"));
+    let join = &config.network.join;
     assert!(join.multicast.enabled && !join.tcp_ip.enabled);
     assert_eq!(join.tcp_ip.members, members(&["127.0.0.1"]));
     assert!(join.providers.is_empty());
-    assert_eq!(read.network.encryption, SymmetricEncryption::default());
-    assert!(read.network.outbound_ports.is_empty());
+    assert_eq!(config.network.encryption, SymmetricEncryption::default());
+    assert!(config.network.outbound_ports.is_empty());
     assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
 }
 
 #[test]
 fn all_settings_are_parsed_with_a_namespace_prefix() {
-    let (read, notes) = read(include_str!("../testdata/full-hazelcast.xml"));
-    assert_eq!(read.group.name, "shop");
-    assert_eq!(read.group.password.expose(), "<p&w>");
-    let network = &read.network;
+    let (config, notes) = read(include_str!("../testdata/full-hazelcast.xml"));
+    assert_eq!(config.group.name, "shop");
+    assert_eq!(config.group.password.expose(), "<p&w>");
+    let network = &config.network;
     assert_eq!(network.port, Port { first: 7000, auto_increment: false, count: 20 });
     assert_eq!(network.outbound_ports, [(33000, 35000), (37000, 37002), (38000, 38002)]);
     assert!(!network.reuse_address);
@@ -99,7 +102,7 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
     assert_eq!((encryption.algorithm.as_str(), encryption.salt.as_str()), ("Blowfish", "sea"));
     assert_eq!(encryption.password.expose(), "passphrase");
     assert_eq!(encryption.iteration_count, 4096);
-    let p = &read.properties;
+    let p = &config.properties;
     let values = [
         &p.wait_before_join,
         &p.max_wait_before_join,
@@ -111,31 +114,31 @@ fn all_settings_are_parsed_with_a_namespace_prefix() {
         &p.initial_min_cluster_size,
         &p.tcp_join_port_try_count,
     ];
-    let values = values.map(|at| at.as_ref().map(|at| at.value));
+    let values = values.map(|setting| setting.as_ref().map(|setting| setting.value));
     assert_eq!(values, [3, 21, 301, 10, 60, 31, 32, 3, 2].map(Some));
-    assert_eq!(p.auto_remove.as_ref().map(|at| at.value), Some(AutoRemove::Never));
+    assert_eq!(p.auto_remove.as_ref().map(|setting| setting.value), Some(AutoRemove::Never));
     assert!(!messages(&notes).concat().contains("not used by Quorate"), "{notes:#?}");
 }
 
 #[test]
 fn empty_file_uses_defaults_and_multicast() {
-    let (read, notes) = read("<hazelcast/>");
-    assert_eq!(read.group.name, "orientdb");
-    assert_eq!(read.network.port, Port { first: 2434, auto_increment: true, count: 100 });
-    assert!(read.network.outbound_ports.is_empty());
-    assert!(read.network.reuse_address);
-    assert_eq!(read.network.public_address, None);
-    assert!(!read.network.interfaces.enabled);
+    let (config, notes) = read("<hazelcast/>");
+    assert_eq!(config.group.name, "orientdb");
+    assert_eq!(config.network.port, Port { first: 2434, auto_increment: true, count: 100 });
+    assert!(config.network.outbound_ports.is_empty());
+    assert!(config.network.reuse_address);
+    assert_eq!(config.network.public_address, None);
+    assert!(!config.network.interfaces.enabled);
     let multicast = Multicast::default();
     let group = Ipv4Addr::new(235, 1, 1, 1);
     let expected = Multicast { enabled: true, group, port: 2434, ..multicast.clone() };
-    assert_eq!(read.network.join.multicast, expected);
+    assert_eq!(config.network.join.multicast, expected);
     assert_eq!((multicast.group, multicast.port), (Ipv4Addr::new(224, 2, 2, 3), 54327));
     assert_eq!((multicast.time_to_live, multicast.loopback), (32, false));
     let tcp_ip = TcpIp::default();
-    assert_eq!(read.network.join.tcp_ip, tcp_ip);
+    assert_eq!(config.network.join.tcp_ip, tcp_ip);
     assert_eq!(tcp_ip.connection_timeout, Duration::from_secs(5));
-    let encryption = &read.network.encryption;
+    let encryption = &config.network.encryption;
     assert_eq!((encryption.enabled, encryption.iteration_count), (false, 19));
     assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
 }
@@ -144,8 +147,8 @@ fn empty_file_uses_defaults_and_multicast() {
 fn missing_enabled_attribute_means_disabled() {
     let inner = "<join><multicast/><tcp-ip><member>a</member></tcp-ip><aws/></join>\
                  <interfaces><interface>10.0.0.*</interface></interfaces><symmetric-encryption/>";
-    let (read, _) = read(&in_network(inner));
-    let network = &read.network;
+    let (config, _) = read(&in_network(inner));
+    let network = &config.network;
     assert!(!network.join.multicast.enabled && !network.join.tcp_ip.enabled);
     assert!(!network.interfaces.enabled && !network.encryption.enabled);
 }
@@ -175,10 +178,10 @@ fn variables_expand_once_and_undefined_ones_warn() {
         "port" => Some("34".to_owned()),
         _ => None,
     };
-    let (read, notes) =
+    let (config, notes) =
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup)).expect("accepted");
-    assert_eq!(read.group.name, "${port}-${nobody}");
-    assert_eq!(read.network.port, Port { first: 2434, auto_increment: false, count: 100 });
+    assert_eq!(config.group.name, "${port}-${nobody}");
+    assert_eq!(config.network.port, Port { first: 2434, auto_increment: false, count: 100 });
     let warning = "x.xml:2: hazelcast/group/name: undefined variable ${nobody} is left unchanged";
     assert_eq!(messages(&notes), [warning]);
     assert_eq!(notes[0].level, Level::Warning);
@@ -186,8 +189,8 @@ fn variables_expand_once_and_undefined_ones_warn() {
 
 #[test]
 fn unterminated_variable_is_kept_with_a_warning() {
-    let (read, notes) = read("<hazelcast><group><name>a${b</name></group><network/></hazelcast>");
-    assert_eq!(read.group.name, "a${b");
+    let (config, notes) = read("<hazelcast><group><name>a${b</name></group><network/></hazelcast>");
+    assert_eq!(config.group.name, "a${b");
     assert_eq!(notes[0].level, Level::Warning);
 }
 
@@ -205,15 +208,15 @@ fn property_may_be_written_as_an_element() {
                <hazelcast.max.no.heartbeat.seconds>40</hazelcast.max.no.heartbeat.seconds>\
                </properties></hazelcast>";
     let limit = read(xml).0.properties.max_no_heartbeat;
-    assert_eq!(limit.map(|at| at.value), Some(40));
+    assert_eq!(limit.map(|setting| setting.value), Some(40));
 }
 
 #[test]
 fn invalid_value_in_disabled_block_is_a_warning() {
     let inner = "<join><multicast enabled='true'/>\n<tcp-ip enabled='false'>\n\
                  <member>not a.host.300</member></tcp-ip></join>";
-    let (read, notes) = read(&in_network(inner));
-    assert!(read.network.join.multicast.enabled);
+    let (config, notes) = read(&in_network(inner));
+    assert!(config.network.join.multicast.enabled);
     let warning = notes.iter().find(|note| note.level == Level::Warning).expect("a warning");
     assert_eq!(warning.location.line, 3);
     let expected = "invalid value \"a.host.300\" in a disabled block";
@@ -246,12 +249,12 @@ fn repeatable_elements_may_repeat() {
 
 #[test]
 fn second_port_overrides_the_first_with_a_warning() {
-    let (read, notes) = read(&in_network("<port>1</port>\n<port>2</port>"));
-    assert_eq!(read.network.port.first, 2);
-    let again =
+    let (config, notes) = read(&in_network("<port>1</port>\n<port>2</port>"));
+    assert_eq!(config.network.port.first, 2);
+    let duplicate =
         "x.xml:2: hazelcast/network/port: duplicate setting; this one overrides the earlier one"
             .to_owned();
-    assert!(messages(&notes).contains(&again));
+    assert!(messages(&notes).contains(&duplicate));
 }
 
 #[test]
@@ -295,14 +298,14 @@ fn other_encoding_is_rejected_only_for_non_ascii_text() {
 
 #[test]
 fn cluster_name_sets_the_group_unless_the_group_has_a_name() {
-    let with = |group: &str| {
+    let read_with = |group: &str| {
         read(&format!("<hazelcast><cluster-name>shop</cluster-name>{group}</hazelcast>"))
     };
-    assert_eq!(with("").0.group.name, "shop");
-    let group = with("<group><password>p</password></group>").0.group;
+    assert_eq!(read_with("").0.group.name, "shop");
+    let group = read_with("<group><password>p</password></group>").0.group;
     assert_eq!((group.name.as_str(), group.password.expose()), ("shop", "p"));
-    let (read, notes) = with("<group><name>old</name></group>");
-    assert_eq!(read.group.name, "old");
+    let (config, notes) = read_with("<group><name>old</name></group>");
+    assert_eq!(config.group.name, "old");
     assert_eq!(notes[0].level, Level::Warning);
     assert_eq!(notes[0].location.path, "hazelcast/cluster-name");
 }
@@ -314,8 +317,8 @@ fn encryption_with_default_password_is_a_warning() {
             "<join><multicast enabled='on'/></join>\
              <symmetric-encryption enabled='true'>{inner}</symmetric-encryption>"
         );
-        let (read, notes) = read(&in_network(&block));
-        assert!(read.network.encryption.enabled);
+        let (config, notes) = read(&in_network(&block));
+        assert!(config.network.encryption.enabled);
         assert!(notes.iter().any(|note| note.level == Level::Warning), "{inner}: {notes:#?}");
     }
 }
@@ -323,12 +326,12 @@ fn encryption_with_default_password_is_a_warning() {
 #[test]
 fn duplicate_unique_element_is_an_error() {
     #[rustfmt::skip]
-    let once = [
+    let unique = [
         "group", "network", "properties", "instance-name", "license-key", "management-center",
         "partition-group", "listeners", "serialization", "services", "security",
         "member-attributes", "native-memory", "lite-member",
     ];
-    for name in once {
+    for name in unique {
         let xml = format!("<hazelcast><{name}/>\n<map/>\n<{name}/></hazelcast>");
         let error = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none());
         let expected = format!(

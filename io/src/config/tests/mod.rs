@@ -14,11 +14,11 @@ use super::{ConfigError, ConfigLimits, DatabaseConfig, Hazelcast, Settings, Vari
 /// Parses an invalid file, builds the settings, and returns the error message.
 fn message(name: &str, bytes: &[u8]) -> String {
     let settings = if name.ends_with(".xml") {
-        let read = Hazelcast::parse(name, bytes, &Variables::none());
-        read.and_then(|(hazelcast, _)| Settings::new(Some(hazelcast), None))
+        let parsed = Hazelcast::parse(name, bytes, &Variables::none());
+        parsed.and_then(|(hazelcast, _)| Settings::new(Some(hazelcast), None))
     } else {
-        let read = DatabaseConfig::parse(name, bytes);
-        read.and_then(|(database, _)| Settings::new(None, Some(database)))
+        let parsed = DatabaseConfig::parse(name, bytes);
+        parsed.and_then(|(database, _)| Settings::new(None, Some(database)))
     };
     settings.expect_err(name).to_string()
 }
@@ -130,7 +130,7 @@ fn parse_without_panic(bytes: &[u8]) {
         assert!(notes.len() <= ConfigLimits::NOTES);
     }
     let (hazelcast, database) = (hazelcast.ok(), database.ok());
-    let settings = Settings::new(hazelcast.map(|read| read.0), database.map(|read| read.0));
+    let settings = Settings::new(hazelcast.map(|parsed| parsed.0), database.map(|parsed| parsed.0));
     if let Ok((settings, _)) = settings {
         assert!(settings.members.is_none_or(|members| members.expand().is_ok()));
         assert!(settings.port.ports().next().is_some());
@@ -176,7 +176,7 @@ proptest! {
 }
 
 fn parse(xml: &str) -> Result<Hazelcast, ConfigError> {
-    Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).map(|read| read.0)
+    Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).map(|parsed| parsed.0)
 }
 
 fn exceeds(xml: &str, limit: usize) -> bool {
@@ -209,24 +209,27 @@ fn excessive_nesting_is_rejected() {
     let deep = format!("<hazelcast>{}{}</hazelcast>", "<a>".repeat(40), "</a>".repeat(40));
     assert!(exceeds(&deep, ConfigLimits::DEPTH));
     let deep = format!("{{\"x\": {}{}}}", "[".repeat(100_000), "]".repeat(100_000));
-    let read = DatabaseConfig::parse("x.json", deep.as_bytes());
-    assert!(matches!(read, Err(ConfigError::LimitExceeded { .. } | ConfigError::Syntax { .. })));
+    let parsed = DatabaseConfig::parse("x.json", deep.as_bytes());
+    assert!(matches!(parsed, Err(ConfigError::LimitExceeded { .. } | ConfigError::Syntax { .. })));
 }
 
 #[test]
 fn too_many_elements_or_attributes_are_rejected() {
     let many = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(ConfigLimits::ELEMENTS));
     assert!(exceeds(&many, ConfigLimits::ELEMENTS));
-    let all: String = (0..=ConfigLimits::ATTRIBUTES).map(|n| format!(" a{n}=''")).collect();
-    assert!(exceeds(&format!("<hazelcast><a{all}/></hazelcast>"), ConfigLimits::ATTRIBUTES));
+    let attributes: String = (0..=ConfigLimits::ATTRIBUTES).map(|n| format!(" a{n}=''")).collect();
+    assert!(exceeds(&format!("<hazelcast><a{attributes}/></hazelcast>"), ConfigLimits::ATTRIBUTES));
 }
 
 #[test]
 fn variable_expansion_is_limited() {
     let lookup = |_: &str| Some("x".repeat(1_000));
     let xml = format!("<hazelcast><group><name>{}</name></group></hazelcast>", "${a}".repeat(200));
-    let read = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup));
-    assert!(matches!(read, Err(ConfigError::LimitExceeded { max: ConfigLimits::TEXT_BYTES, .. })));
+    let parsed = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup));
+    assert!(matches!(
+        parsed,
+        Err(ConfigError::LimitExceeded { max: ConfigLimits::TEXT_BYTES, .. })
+    ));
 }
 
 #[test]

@@ -9,17 +9,17 @@ use quorate_core::configuration::{AutoRemove, Defaults};
 use super::super::{DatabaseConfig, Hazelcast, Level, Note, Settings, Variables};
 
 fn settings_from_xml(xml: &str) -> (Settings, Vec<Note>) {
-    let read = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted").0;
-    Settings::new(Some(read), None).expect("settings")
+    let config = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted").0;
+    Settings::new(Some(config), None).expect("settings")
 }
 
 /// Loads a file that contains only these properties. Names omit the `hazelcast.` prefix.
 fn with_properties(properties: &[(&str, u32)]) -> (Settings, Vec<Note>) {
-    let all: String = properties
+    let elements: String = properties
         .iter()
         .map(|(name, value)| format!("\n<property name='hazelcast.{name}'>{value}</property>"))
         .collect();
-    settings_from_xml(&format!("<hazelcast><properties>{all}</properties></hazelcast>"))
+    settings_from_xml(&format!("<hazelcast><properties>{elements}</properties></hazelcast>"))
 }
 
 const INTERVAL: &str = "heartbeat.interval.seconds";
@@ -96,10 +96,10 @@ fn election_timeout_scales_with_the_heartbeat() {
 fn timeout_below_three_intervals_is_kept_with_a_warning() {
     let (settings, notes) = with_properties(&[(INTERVAL, 5), (LIMIT, 14)]);
     assert_eq!(settings.timings.max_no_heartbeat, Duration::from_secs(14));
-    let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
+    let messages: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = "x.xml:3: hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: shorter than \
          three heartbeat intervals, so a brief pause may remove healthy servers; use 15 or more";
-    assert!(shown.contains(&expected.to_owned()), "{shown:#?}");
+    assert!(messages.contains(&expected.to_owned()), "{messages:#?}");
     assert_eq!(warnings(&with_properties(&[(INTERVAL, 5), (LIMIT, 15)]).1), 0);
 }
 
@@ -151,11 +151,11 @@ fn multicast_timeout_applies_without_the_wait_property() {
              <properties>{properties}</properties></hazelcast>"
         )
     };
-    let found_wait = |xml: &str| settings_from_xml(xml).0.timings.bootstrap_wait;
-    assert_eq!(found_wait(&xml(true, "")), Duration::from_secs(4));
-    assert_eq!(found_wait(&xml(false, "")), Timings::default().bootstrap_wait);
+    let wait_of = |xml: &str| settings_from_xml(xml).0.timings.bootstrap_wait;
+    assert_eq!(wait_of(&xml(true, "")), Duration::from_secs(4));
+    assert_eq!(wait_of(&xml(false, "")), Timings::default().bootstrap_wait);
     let wait = "<property name='hazelcast.wait.seconds.before.join'>6</property>";
-    assert_eq!(found_wait(&xml(true, wait)), Duration::from_secs(6));
+    assert_eq!(wait_of(&xml(true, wait)), Duration::from_secs(6));
 }
 
 #[test]

@@ -24,8 +24,8 @@ fn write_history(history: &[Vec<HistoryStep>], close: bool) -> (SimFs, Vec<Recov
     let fs = SimFs::new();
     let mut opened = open(&fs, &small()).unwrap();
     let (ops, states) = materialize(&opened.recovered, history);
-    for (at, batch) in ops.iter().enumerate() {
-        if at == history.len() / 2 {
+    for (i, batch) in ops.iter().enumerate() {
+        if i == history.len() / 2 {
             opened = open(&fs, &small()).unwrap();
         }
         append(&mut opened.log, batch).unwrap();
@@ -41,12 +41,12 @@ fn write_history(history: &[Vec<HistoryStep>], close: bool) -> (SimFs, Vec<Recov
 struct Outcomes {
     harmless: u64,
     reported: u64,
-    open_failed: u64,
+    open_errors: u64,
 }
 
 impl Outcomes {
     fn assert_all_occurred(&self) {
-        assert!(self.harmless > 0 && self.reported > 0 && self.open_failed > 0, "{self:?}");
+        assert!(self.harmless > 0 && self.reported > 0 && self.open_errors > 0, "{self:?}");
     }
 
     /// Opens a tampered directory and checks that any loss is reported, both now and at the next
@@ -58,15 +58,15 @@ impl Outcomes {
             Err(StoreError::IdentityUnreadable { .. } | StoreError::WrongLog { .. }) => {
                 let fails_again = open(fs, &small()).is_err();
                 assert!(fails_again, "{context}: the first open failed but the second succeeded");
-                self.open_failed += 1;
+                self.open_errors += 1;
                 return;
             }
             Err(error) => panic!("{context}: {error}"),
         };
-        let found = &opened.recovered;
+        let loaded = &opened.recovered;
         let read = read.expect(context).expect("there is a log");
-        assert!(&read.0 == found, "{context}: read-only open gives a different state");
-        if allowed.contains(found) {
+        assert!(&read.0 == loaded, "{context}: read-only open gives a different state");
+        if allowed.contains(loaded) {
             self.harmless += 1;
         } else {
             self.reported += 1;
@@ -75,11 +75,14 @@ impl Outcomes {
         }
         // The corruption is reported again, even after further writes.
         let mut log = opened.log;
-        let start = StorageOp::Identity(found.identity.clone());
-        append(&mut log, &[start]).expect(context);
+        let rewrite = StorageOp::Identity(loaded.identity.clone());
+        append(&mut log, &[rewrite]).expect(context);
         drop(log);
-        let again = open(fs, &small()).expect(context);
-        assert!(&again.recovered == found, "{context}: the next start recovers a different state");
+        let reopened = open(fs, &small()).expect(context);
+        assert!(
+            &reopened.recovered == loaded,
+            "{context}: the next start recovers a different state"
+        );
     }
 }
 
@@ -87,22 +90,22 @@ impl Outcomes {
 /// missing entirely only if the affected logs are unknown, in which case the configuration log must
 /// be damaged.
 fn assert_reported(opened: &Opened, allowed: &[Recovered], context: &str) {
-    let found = &opened.recovered;
-    let damaged = |log: &LogId| found.logs.get(log).is_some_and(|stored| stored.damaged);
+    let loaded = &opened.recovered;
+    let damaged = |log: &LogId| loaded.logs.get(log).is_some_and(|stored| stored.damaged);
     let unknown = opened.findings.iter().any(|finding| finding.logs.is_none());
     assert!(
         !unknown || damaged(&LogId::CONFIGURATION),
         "{context}: affected logs are unknown but the configuration log is not damaged"
     );
     let is_reported = allowed.iter().any(|state| {
-        let mut logs = state.logs.keys().chain(found.logs.keys());
-        let same_logs = logs.all(|log| match found.logs.get(log) {
+        let mut logs = state.logs.keys().chain(loaded.logs.keys());
+        let same_logs = logs.all(|log| match loaded.logs.get(log) {
             Some(stored) => stored.damaged || state.logs.get(log) == Some(stored),
             None => unknown,
         });
         let same_peers =
-            found.peer_incarnations == state.peer_incarnations || damaged(&LogId::CONFIGURATION);
-        found.identity == state.identity && same_logs && same_peers
+            loaded.peer_incarnations == state.peer_incarnations || damaged(&LogId::CONFIGURATION);
+        loaded.identity == state.identity && same_logs && same_peers
     });
     assert!(is_reported, "{context}: a loss was not reported");
 }
@@ -113,10 +116,10 @@ fn any_corrupt_byte_is_harmless_or_reported() {
         let (fs, allowed) = write_history(&history(seed, 24), close);
         let mut outcomes = Outcomes::default();
         for path in segments(&fs) {
-            for at in (0..fs.content(&path).len()).step_by(61) {
+            for offset in (0..fs.content(&path).len()).step_by(61) {
                 let corrupted = fs.copy();
-                corrupted.tamper(&path, |bytes| bytes[at] ^= 0x10);
-                let context = format!("byte {at} of {}, closed: {close}", path.display());
+                corrupted.tamper(&path, |bytes| bytes[offset] ^= 0x10);
+                let context = format!("byte {offset} of {}, closed: {close}", path.display());
                 outcomes.check(&corrupted, &allowed, &context);
             }
         }
@@ -155,7 +158,7 @@ fn missing_or_substituted_segment_is_reported() {
     // Find a history with retained segments and with gaps left by reclaimed ones.
     let interesting = |fs: &SimFs| {
         let paths = segments(fs);
-        let numbers: Vec<u64> = paths.iter().map(|path| number(path)).collect();
+        let numbers: Vec<u64> = paths.iter().map(|path| segment_number(path)).collect();
         paths.len() >= 4 && numbers.windows(2).any(|pair| pair[1] > pair[0] + 1)
     };
     let mut runs = (41..200).map(|seed| write_history(&history(seed, 60), true));
@@ -186,7 +189,7 @@ fn rolled_back_segment_is_reported() {
     for path in &paths[..paths.len() - 1] {
         let content = fs.content(path);
         let mut blocks = (0..content.len()).step_by(4096).rev();
-        let is_frame = |at: &usize| content[*at..].starts_with(b"QFR1");
+        let is_frame = |offset: &usize| content[*offset..].starts_with(b"QFR1");
         let last = blocks.by_ref().filter(is_frame).nth(1).expect("the last but one");
         let early = fs.copy();
         early.tamper(path, |bytes| bytes[last..].fill(0));
@@ -195,7 +198,7 @@ fn rolled_back_segment_is_reported() {
     assert!(outcomes.harmless == 0 && outcomes.reported > 0, "{outcomes:?}");
 }
 
-fn number(path: &Path) -> u64 {
+fn segment_number(path: &Path) -> u64 {
     let name = path.file_stem().and_then(|name| name.to_str()).expect("a segment's name");
     u64::from_str_radix(name, 16).expect("hexadecimal")
 }
@@ -206,7 +209,7 @@ fn entry(log: u64, index: u64, fill: u8) -> Vec<StorageOp> {
 
 /// Finds the run of `fill` bytes, which must occur in only one frame.
 fn position_of(fs: &SimFs, fill: u8) -> (PathBuf, usize) {
-    let run = |path: PathBuf| find_run(&fs.content(&path), fill).map(|at| (path, at));
+    let run = |path: PathBuf| find_run(&fs.content(&path), fill).map(|offset| (path, offset));
     segments(fs).into_iter().find_map(run).expect("the run exists")
 }
 
@@ -223,20 +226,20 @@ fn three_entries(close: bool) -> SimFs {
 }
 
 fn corrupt_entry(fs: &SimFs, fill: u8) {
-    let (path, at) = position_of(fs, fill);
-    fs.tamper(&path, |bytes| bytes[at + 30] = 0);
+    let (path, offset) = position_of(fs, fill);
+    fs.tamper(&path, |bytes| bytes[offset + 30] = 0);
 }
 
 #[test]
 fn corrupt_payload_damages_only_the_logs_it_modified() {
     let fs = three_entries(false);
     corrupt_entry(&fs, 0x52);
-    let found = open(&fs, &small()).expect("the identity is readable");
-    assert_eq!(found.findings.len(), 1);
-    assert_eq!(found.findings[0].logs, Some(vec![LogId(2)]));
-    assert!(found.recovered.logs[&LogId(2)].damaged);
-    assert!(!found.recovered.logs[&LogId(1)].damaged);
-    assert_eq!(found.recovered.logs[&LogId(1)].entries.len(), 2);
+    let loaded = open(&fs, &small()).expect("the identity is readable");
+    assert_eq!(loaded.findings.len(), 1);
+    assert_eq!(loaded.findings[0].logs, Some(vec![LogId(2)]));
+    assert!(loaded.recovered.logs[&LogId(2)].damaged);
+    assert!(!loaded.recovered.logs[&LogId(1)].damaged);
+    assert_eq!(loaded.recovered.logs[&LogId(1)].entries.len(), 2);
 }
 
 #[test]
@@ -244,25 +247,25 @@ fn corrupt_last_frame_is_torn_without_a_seal_and_damage_with_one() {
     for close in [false, true] {
         let fs = three_entries(close);
         corrupt_entry(&fs, 0x53);
-        let found = open(&fs, &small()).expect("the identity is readable");
-        assert_eq!(found.findings.is_empty(), !close);
-        assert_eq!(found.recovered.logs[&LogId(1)].damaged, close);
-        assert_eq!(found.recovered.logs[&LogId(1)].entries.len(), 1);
+        let loaded = open(&fs, &small()).expect("the identity is readable");
+        assert_eq!(loaded.findings.is_empty(), !close);
+        assert_eq!(loaded.recovered.logs[&LogId(1)].damaged, close);
+        assert_eq!(loaded.recovered.logs[&LogId(1)].entries.len(), 1);
     }
 }
 
 #[test]
 fn read_error_is_damage_and_never_a_torn_write() {
     // Test a middle frame and the last frame, which has no proof of being synced.
-    for (fill, log, left) in [(0x52, 2, 2), (0x53, 1, 1)] {
+    for (fill, log, intact_count) in [(0x52, 2, 2), (0x53, 1, 1)] {
         let fs = three_entries(false);
-        let (path, at) = position_of(&fs, fill);
-        fs.add_bad_sector(&path, at);
+        let (path, offset) = position_of(&fs, fill);
+        fs.add_bad_sector(&path, offset);
         for _ in 0..2 {
             // The frame's header is in the same block, so the affected state is unknown.
-            let open_failed =
+            let error =
                 open(&fs, &small()).err().expect("the lost frame may have held the identity");
-            let message = open_failed.to_string();
+            let message = error.to_string();
             assert!(message.contains("disk read error"), "{message}");
         }
         // If the header is readable, the other logs remain usable.
@@ -270,15 +273,15 @@ fn read_error_is_damage_and_never_a_torn_write() {
         let mut opened = open(&fs, &small()).unwrap();
         append(&mut opened.log, &[entries_op(log, 2..=2, 0x54, 9000)]).unwrap();
         drop(opened);
-        let (path, at) = position_of(&fs, 0x54);
-        fs.add_bad_sector(&path, at + 8000);
+        let (path, offset) = position_of(&fs, 0x54);
+        fs.add_bad_sector(&path, offset + 8000);
         for _ in 0..3 {
-            let found = open(&fs, &small()).expect("the identity is readable");
-            assert!(found.recovered.logs[&LogId(log)].damaged);
+            let loaded = open(&fs, &small()).expect("the identity is readable");
+            assert!(loaded.recovered.logs[&LogId(log)].damaged);
             let other = LogId(3 - log);
-            assert!(!found.recovered.logs[&other].damaged);
-            assert_eq!(found.recovered.logs[&other].entries.len(), left);
-            assert_eq!(found.findings[0].logs, Some(vec![LogId(log)]));
+            assert!(!loaded.recovered.logs[&other].damaged);
+            assert_eq!(loaded.recovered.logs[&other].entries.len(), intact_count);
+            assert_eq!(loaded.findings[0].logs, Some(vec![LogId(log)]));
         }
     }
 }
@@ -287,15 +290,15 @@ fn read_error_is_damage_and_never_a_torn_write() {
 fn transient_read_error_is_not_damage() {
     let intact = open(&three_entries(true), &small()).unwrap().recovered.logs;
     // The segment header, a frame header, and the end of the segment.
-    for at in [0, 4096, 16 << 10] {
+    for offset in [0, 4096, 16 << 10] {
         let fs = three_entries(true);
         for path in segments(&fs) {
             let last = fs.content(&path).len() - 1;
-            fs.add_transient_bad_sector(&path, at.min(last), 3);
+            fs.add_transient_bad_sector(&path, offset.min(last), 3);
         }
-        let found = open(&fs, &small()).expect("the error is transient");
-        assert_eq!(found.findings, []);
-        assert_eq!(found.recovered.logs, intact);
+        let loaded = open(&fs, &small()).expect("the error is transient");
+        assert_eq!(loaded.findings, []);
+        assert_eq!(loaded.recovered.logs, intact);
     }
 }
 
@@ -307,15 +310,15 @@ fn segment_with_read_errors_is_quarantined_until_repaired() {
     append(&mut opened.log, &[entries_op(2, 2..=2, 0x54, 9000)]).unwrap();
     opened.log.seal(true).unwrap();
     drop(opened);
-    let (path, at) = position_of(&fs, 0x54);
+    let (path, offset) = position_of(&fs, 0x54);
     let content = fs.content(&path);
     // Past the frame's header, so that the affected log is known.
-    fs.add_bad_sector(&path, at + 8000);
+    fs.add_bad_sector(&path, offset + 8000);
     let quarantined = path.with_extension("seg.unread");
     let is_quarantined = || fs.names(&log_dir()).iter().any(|name| quarantined.ends_with(name));
     for _ in 0..3 {
-        let found = open(&fs, &options).expect("the identity is readable").recovered;
-        assert!(found.logs[&LogId(2)].damaged && !found.logs[&LogId(1)].damaged);
+        let loaded = open(&fs, &options).expect("the identity is readable").recovered;
+        assert!(loaded.logs[&LogId(2)].damaged && !loaded.logs[&LogId(1)].damaged);
         assert!(!segments(&fs).contains(&path), "no checkpoint was written");
         assert!(is_quarantined(), "the segment was removed instead of quarantined");
         assert_eq!(fs.content(&quarantined), content);
@@ -332,10 +335,10 @@ fn bad_sector_anywhere_is_harmless_or_reported() {
     let (fs, allowed) = write_history(&history(33, 30), true);
     let mut outcomes = Outcomes::default();
     for path in segments(&fs) {
-        for at in (0..fs.content(&path).len()).step_by(4096) {
+        for offset in (0..fs.content(&path).len()).step_by(4096) {
             let bad = fs.copy();
-            bad.add_bad_sector(&path, at + 600);
-            outcomes.check(&bad, &allowed, &format!("{path:?} cannot be read at {at}"));
+            bad.add_bad_sector(&path, offset + 600);
+            outcomes.check(&bad, &allowed, &format!("{path:?} cannot be read at {offset}"));
         }
     }
     outcomes.assert_all_occurred();
@@ -347,15 +350,15 @@ fn corrupt_frame_header_damages_all_logs_including_later_ones() {
     let mut opened = open(&fs, &small()).unwrap();
     let newer = StorageOp::Identity(opened.recovered.identity.clone());
     append(&mut opened.log, &[newer]).unwrap();
-    let (path, at) = position_of(&fs, 0x52);
+    let (path, offset) = position_of(&fs, 0x52);
     // Corrupt the frame's header, which is at the start of its block.
-    fs.tamper(&path, |bytes| bytes[at / 4096 * 4096 + 50] ^= 1);
+    fs.tamper(&path, |bytes| bytes[offset / 4096 * 4096 + 50] ^= 1);
     let mut opened = open(&fs, &small()).expect("a later identity record exists");
     assert_eq!(opened.findings[0].logs, None);
     append(&mut opened.log, &entry(7, 1, 0x57)).unwrap();
-    let found = open(&fs, &small()).expect("a later identity record exists").recovered;
+    let loaded = open(&fs, &small()).expect("a later identity record exists").recovered;
     for log in [LogId::CONFIGURATION, LogId(1), LogId(7)] {
-        assert!(found.logs[&log].damaged, "{log:?}");
+        assert!(loaded.logs[&log].damaged, "{log:?}");
     }
 }
 
@@ -371,8 +374,8 @@ fn record_from_a_newer_release_fails_the_open_without_changes() {
     opened.log.append(&batch).unwrap();
     drop(opened);
     let before = segments(&fs);
-    let open_failed = open(&fs, &small()).err().expect("the record is unknown");
-    assert!(matches!(open_failed, StoreError::NewerRelease { .. }), "{open_failed}");
+    let error = open(&fs, &small()).err().expect("the record is unknown");
+    assert!(matches!(error, StoreError::NewerRelease { .. }), "{error}");
     assert_eq!(segments(&fs), before);
 }
 
@@ -382,10 +385,10 @@ fn initial_frame_of_a_segment_is_never_treated_as_torn() {
     let fs = three_entries(false);
     drop(open(&fs, &small()).unwrap());
     let newest = segments(&fs).pop().expect("at least one segment");
-    let at = find_run(&fs.content(&newest), 0x53).expect("the frame was rewritten");
-    fs.tamper(&newest, |bytes| bytes[at] = 0);
-    let found = open(&fs, &small()).expect("the identity is readable").recovered;
-    assert!(found.logs[&LogId(1)].damaged);
+    let offset = find_run(&fs.content(&newest), 0x53).expect("the frame was rewritten");
+    fs.tamper(&newest, |bytes| bytes[offset] = 0);
+    let loaded = open(&fs, &small()).expect("the identity is readable").recovered;
+    assert!(loaded.logs[&LogId(1)].damaged);
 }
 
 #[test]
@@ -407,7 +410,7 @@ fn segment_from_a_cloned_directory_is_reported() {
         match open(&mixed, &small()) {
             Err(StoreError::IdentityUnreadable { .. }) => {}
             Err(error) => panic!("{error}"),
-            Ok(found) => assert!(found.recovered.logs[&LogId(1)].damaged, "{path:?}"),
+            Ok(loaded) => assert!(loaded.recovered.logs[&LogId(1)].damaged, "{path:?}"),
         }
     }
 }
@@ -429,15 +432,15 @@ fn dropping_a_damaged_log_repairs_it() {
         append(&mut opened.log, &entry(1, index, 1)).unwrap();
     }
     assert!(!segments(&fs).contains(&first), "no checkpoint was made");
-    let found = open(&fs, &small()).unwrap();
-    assert_eq!(found.findings, []);
-    assert_eq!(found.recovered.logs[&LogId(1)].entries.len(), 119);
+    let loaded = open(&fs, &small()).unwrap();
+    assert_eq!(loaded.findings, []);
+    assert_eq!(loaded.recovered.logs[&LogId(1)].entries.len(), 119);
 }
 
 #[test]
 fn damage_is_reported_at_every_start_and_space_is_still_reclaimed() {
-    let damaged = |found: &Recovered| -> Vec<u64> {
-        found.logs.iter().filter(|(_, stored)| stored.damaged).map(|(log, _)| log.0).collect()
+    let damaged = |loaded: &Recovered| -> Vec<u64> {
+        loaded.logs.iter().filter(|(_, stored)| stored.damaged).map(|(log, _)| log.0).collect()
     };
     // If the frame's header is corrupt, all existing logs and the configuration log are damaged.
     // Otherwise only log 2 is.
@@ -447,9 +450,9 @@ fn damage_is_reported_at_every_start_and_space_is_still_reclaimed() {
         let newer = StorageOp::Identity(opened.recovered.identity.clone());
         append(&mut opened.log, &[newer]).unwrap();
         drop(opened);
-        let (path, at) = position_of(&fs, 0x52);
-        let at = if header { at / 4096 * 4096 + 50 } else { at + 30 };
-        fs.tamper(&path, |bytes| bytes[at] ^= 1);
+        let (path, offset) = position_of(&fs, 0x52);
+        let offset = if header { offset / 4096 * 4096 + 50 } else { offset + 30 };
+        fs.tamper(&path, |bytes| bytes[offset] ^= 1);
         let mut opened = open(&fs, &small()).expect("the identity is readable");
         let mut max_segments = 0;
         for index in 1..400 {
@@ -469,14 +472,14 @@ fn damage_is_reported_at_every_start_and_space_is_still_reclaimed() {
         // An older release cannot decode the damage record and uses the logs listed in its frame
         // header. Simulate that by corrupting the payload.
         let (_, findings, _) = read_only(&fs, &log_dir(), Window::UNLIMITED).unwrap().unwrap();
-        let [note] = &findings[..] else { panic!("{findings:?}") };
-        fs.tamper(&note.path, |bytes| {
-            let payload = usize::try_from(note.offset).expect("short") + 64;
+        let [finding] = &findings[..] else { panic!("{findings:?}") };
+        fs.tamper(&finding.path, |bytes| {
+            let payload = usize::try_from(finding.offset).expect("short") + 64;
             let last = bytes[payload..payload + 1200].iter_mut().rev().find(|b| **b != 0);
             *last.expect("the record is not empty") ^= 1;
         });
-        let found = open(&fs, &small()).expect("the identity is readable").recovered;
-        assert_eq!(damaged(&found), expected);
+        let loaded = open(&fs, &small()).expect("the identity is readable").recovered;
+        assert_eq!(damaged(&loaded), expected);
     }
 }
 
@@ -504,10 +507,10 @@ fn repaired_log_is_not_damaged_again_by_a_mostly_live_segment() {
     }
     drop(opened);
     for _ in 0..3 {
-        let found = open(&fs, &small()).unwrap().recovered;
-        assert!(!found.logs[&LogId(2)].damaged, "the repaired log is damaged again");
-        assert_eq!(found.logs[&LogId(2)].entries.len(), 1);
-        assert_eq!(found.logs[&LogId(1)].entries, std::slice::from_ref(&big));
+        let loaded = open(&fs, &small()).unwrap().recovered;
+        assert!(!loaded.logs[&LogId(2)].damaged, "the repaired log is damaged again");
+        assert_eq!(loaded.logs[&LogId(2)].entries.len(), 1);
+        assert_eq!(loaded.logs[&LogId(1)].entries, std::slice::from_ref(&big));
     }
     assert!(!segments(&fs).contains(&first), "no checkpoint was made");
 }
@@ -548,7 +551,10 @@ fn newer_format_is_rejected() {
     let path = Path::new("/data/FORMAT");
     fs.tamper(path, |bytes| *bytes = b"quorate 99\nnode x\n".to_vec());
     let error = open(&fs, &small()).err().expect("version 99");
-    assert!(matches!(&error, StoreError::Format { found, .. } if found == "quorate 99"), "{error}");
+    assert!(
+        matches!(&error, StoreError::Format { found: loaded, .. } if loaded == "quorate 99"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -565,10 +571,10 @@ fn log_copy_inside_an_entry_is_not_mistaken_for_frames() {
         let op = StorageOp::Append { log: LogId(9), entries: vec![entry] };
         append(&mut opened.log, &[op]).unwrap();
         let torn = fs.copy();
-        let (path, at) = position_of_last_frame(&torn, LogId(9));
-        let behind = &torn.content(&path)[at..];
-        aligned += behind.chunks(4096).filter(|block| block.starts_with(b"QRTSEG")).count();
-        torn.tamper(&path, |bytes| bytes[at + 70] ^= 1);
+        let (path, offset) = position_of_last_frame(&torn, LogId(9));
+        let tail = &torn.content(&path)[offset..];
+        aligned += tail.chunks(4096).filter(|block| block.starts_with(b"QRTSEG")).count();
+        torn.tamper(&path, |bytes| bytes[offset + 70] ^= 1);
         assert_eq!(open(&torn, &small()).unwrap().findings, []);
     }
     assert!(aligned > 0, "no embedded copy was block-aligned");
@@ -581,17 +587,17 @@ fn truncated_entry_does_not_fill_a_gap() {
     let fs = SimFs::new();
     let entry = |log, index| entries_op(log, index..=index, 0xAB, 4000);
     let mut opened = open(&fs, &small()).unwrap();
-    let first: Vec<StorageOp> = (1..4).flat_map(|at| [entry(1, at), entry(2, at)]).collect();
+    let first: Vec<StorageOp> = (1..4).flat_map(|n| [entry(1, n), entry(2, n)]).collect();
     append(&mut opened.log, &first).unwrap();
     opened.log.seal(true).unwrap();
     let mut log = open(&fs, &small()).unwrap().log;
     append(&mut log, &[StorageOp::Truncate { log: LogId(1), from: Index(3) }]).unwrap();
     append(&mut log, &[entry(1, 3)]).unwrap();
-    let (path, at) = position_of_last_frame(&fs, LogId(1));
+    let (path, n) = position_of_last_frame(&fs, LogId(1));
     append(&mut log, &[entry(1, 4)]).unwrap();
     log.seal(true).unwrap();
     drop(log);
-    fs.tamper(&path, |bytes| bytes[at + 100] ^= 1);
+    fs.tamper(&path, |bytes| bytes[n + 100] ^= 1);
     let entries = |opened: &Opened| -> Vec<u64> {
         let stored = &opened.recovered.logs[&LogId(1)];
         assert!(stored.damaged, "the loss is reported");
@@ -623,13 +629,13 @@ fn identity_in_a_truncated_segment_is_not_trusted() {
 fn lost_frame_with_many_logs_keeps_the_identity_readable() {
     let fs = SimFs::new();
     let mut log = open(&fs, &small()).unwrap().log;
-    let all: Vec<StorageOp> = (1..200).flat_map(|at| entry(at, 1, 0x51)).collect();
+    let all: Vec<StorageOp> = (1..200).flat_map(|id| entry(id, 1, 0x51)).collect();
     append(&mut log, &all).unwrap();
     log.seal(true).unwrap();
     drop(log);
     corrupt_entry(&fs, 0x51);
-    let found = open(&fs, &small()).expect("the identity is in an earlier frame");
-    let damaged = found.recovered.logs[&LogId::CONFIGURATION].damaged;
+    let loaded = open(&fs, &small()).expect("the identity is in an earlier frame");
+    let damaged = loaded.recovered.logs[&LogId::CONFIGURATION].damaged;
     assert!(damaged, "the configuration log may be among the affected logs");
 }
 
@@ -653,27 +659,27 @@ fn corruption_in_superseded_data_of_a_retained_segment_is_harmless() {
     let fs = SimFs::new();
     let long = |index| entries_op(1, index..=index, 0xAB, 4000);
     let incarnation = Incarnation::new(3, 0x6161_6161_6161);
-    let start = StorageOp::PeerIncarnation { peer: NodeId(7), incarnation };
-    let batches = [vec![start], vec![long(1), long(2), long(3)]];
+    let peer_op = StorageOp::PeerIncarnation { peer: NodeId(7), incarnation };
+    let batches = [vec![peer_op], vec![long(1), long(2), long(3)]];
     let mut log = open(&fs, &small()).unwrap().log;
     let path = segments(&fs).pop().expect("at least one segment");
-    let at = next_frame_offset(&fs, &path);
+    let offset = next_frame_offset(&fs, &path);
     batches.iter().for_each(|batch| append(&mut log, batch).unwrap());
     log.seal(true).unwrap();
     open(&fs, &small()).unwrap().log.seal(true).unwrap();
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
     let expected = open(&fs, &options).unwrap().recovered;
     assert!(segments(&fs).contains(&path), "its entries are needed");
-    fs.tamper(&path, |bytes| bytes[at + 80] ^= 1);
-    let found = open(&fs, &options).unwrap().recovered;
-    assert_eq!(found, expected);
+    fs.tamper(&path, |bytes| bytes[offset + 80] ^= 1);
+    let loaded = open(&fs, &options).unwrap().recovered;
+    assert_eq!(loaded, expected);
 }
 
 /// Returns the offset at which the next frame will start.
 fn next_frame_offset(fs: &SimFs, path: &Path) -> usize {
     let content = fs.content(path);
     let mut blocks = (4096..content.len()).step_by(4096);
-    blocks.find(|at| content[*at..*at + 4] != *b"QFR1").unwrap_or(content.len())
+    blocks.find(|offset| content[*offset..*offset + 4] != *b"QFR1").unwrap_or(content.len())
 }
 
 #[test]
@@ -691,18 +697,18 @@ fn missing_successor_seal_is_written_at_the_next_start() {
     for path in segments(&fs).iter().skip_while(|path| **path != first).skip(1) {
         fs.force_remove(path);
     }
-    let found = open(&fs, &small());
-    assert!(found.is_err() || found.is_ok_and(|found| !found.findings.is_empty()), "silent");
+    let loaded = open(&fs, &small());
+    assert!(loaded.is_err() || loaded.is_ok_and(|loaded| !loaded.findings.is_empty()), "silent");
 }
 
 #[test]
 fn bad_sector_affects_only_the_entries_on_it() {
     let fs = SimFs::new();
     let mut log = open(&fs, &small()).unwrap().log;
-    let ops = [1, 2, 3, 4].map(|at| entries_op(1, at.into()..=at.into(), 0x60_u8 + at, 5000));
+    let ops = [1, 2, 3, 4].map(|n| entries_op(1, n.into()..=n.into(), 0x60_u8 + n, 5000));
     append(&mut log, &ops).unwrap();
-    let (path, at) = position_of(&fs, 0x63);
-    fs.add_bad_sector(&path, at + 2500);
+    let (path, n) = position_of(&fs, 0x63);
+    fs.add_bad_sector(&path, n + 2500);
     let reader = crate::log_store::Reader { shared: log.shared() };
     let read = |from| reader.read(LogId(1), Index(from)..Index(9), usize::MAX);
     let indexes: Vec<u64> = read(1).unwrap().iter().map(|entry| entry.index.0).collect();
@@ -716,10 +722,11 @@ fn position_of_last_frame(fs: &SimFs, log: LogId) -> (PathBuf, usize) {
     let path = segments(fs).pop().expect("at least one segment");
     let content = fs.content(&path);
     let blocks = (0..content.len()).step_by(4096).rev();
-    let at = blocks.into_iter().find(|at| {
-        content[*at..].starts_with(b"QFR1") && content[at + 64..at + 72] == log.0.to_le_bytes()
+    let offset = blocks.into_iter().find(|offset| {
+        content[*offset..].starts_with(b"QFR1")
+            && content[offset + 64..offset + 72] == log.0.to_le_bytes()
     });
-    (path, at.expect("the frame exists"))
+    (path, offset.expect("the frame exists"))
 }
 
 /// Finds the seal at the end of the newest segment. All frames before it are proven.
@@ -727,8 +734,8 @@ fn position_of_seal(fs: &SimFs) -> (PathBuf, usize) {
     let path = segments(fs).pop().expect("at least one segment");
     let content = fs.content(&path);
     let mut blocks = (0..content.len()).step_by(4096).rev();
-    let at = blocks.find(|at| content[*at..].starts_with(b"QFR1"));
-    (path, at.expect("the store was closed cleanly"))
+    let offset = blocks.find(|offset| content[*offset..].starts_with(b"QFR1"));
+    (path, offset.expect("the store was closed cleanly"))
 }
 
 proptest! {
@@ -738,7 +745,7 @@ proptest! {
     fn random_corruption_is_harmless_or_reported(
         history in batches(),
         seed in any::<u64>(),
-        places in 1..6usize,
+        corruptions in 1..6usize,
     ) {
         let (fs, allowed) = write_history(&history, true);
         let (newest, seal) = position_of_seal(&fs);
@@ -748,14 +755,14 @@ proptest! {
         for _ in 0..20 {
             let corrupted = fs.copy();
             let mut context = String::new();
-            for _ in 0..places {
+            for _ in 0..corruptions {
                 let path = &paths[rng.below(paths.len())];
                 corrupted.tamper(path, |bytes| {
                     let bound = if *path == newest { seal } else { bytes.len() };
-                    let at = rng.below(bound);
-                    let end = (at + 1 + rng.below(64)).min(bound);
-                    context += &format!("{path:?} {at}..{end}; ");
-                    for byte in &mut bytes[at..end] {
+                    let offset = rng.below(bound);
+                    let end = (offset + 1 + rng.below(64)).min(bound);
+                    context += &format!("{path:?} {offset}..{end}; ");
+                    for byte in &mut bytes[offset..end] {
                         *byte ^= 1 << rng.below(8);
                     }
                 });
@@ -768,11 +775,11 @@ proptest! {
     fn arbitrary_files_never_panic(
         content in prop::collection::vec(any::<u8>(), 0..20_000),
         keep in 0..20_000usize,
-        which in any::<prop::sample::Index>(),
+        victim in any::<prop::sample::Index>(),
     ) {
         let (fs, _) = write_history(&history(61, 12), true);
         let paths = segments(&fs);
-        fs.tamper(which.get(paths.as_slice()).as_path(), |bytes| {
+        fs.tamper(victim.get(paths.as_slice()).as_path(), |bytes| {
             bytes.truncate(keep.min(bytes.len()));
             bytes.extend_from_slice(&content);
         });

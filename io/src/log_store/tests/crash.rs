@@ -21,13 +21,13 @@ fn run(fs: &SimFs, history: &[Vec<HistoryStep>]) -> Option<Expectation> {
     let mut opened = open(fs, &small()).ok()?;
     let (ops, states) = materialize(&opened.recovered, history);
     let mut acknowledged = 0;
-    for (at, batch) in ops.iter().enumerate() {
-        if at == history.len() / 2 {
-            let Ok(again) = open(fs, &small()) else { break };
-            assert_eq!(again.recovered, states[acknowledged]);
-            opened = again;
+    for (i, batch) in ops.iter().enumerate() {
+        if i == history.len() / 2 {
+            let Ok(reopened) = open(fs, &small()) else { break };
+            assert_eq!(reopened.recovered, states[acknowledged]);
+            opened = reopened;
         }
-        if at % 3 == 1 && opened.log.seal(false).is_err() {
+        if i % 3 == 1 && opened.log.seal(false).is_err() {
             break;
         }
         if append(&mut opened.log, batch).is_err() {
@@ -39,18 +39,18 @@ fn run(fs: &SimFs, history: &[Vec<HistoryStep>]) -> Option<Expectation> {
 }
 
 /// Opens the store after a crash, checks the recovered state, and returns it.
-fn check(fs: &SimFs, expectation: Option<&Expectation>, when: &str) -> Recovered {
-    let opened = open(fs, &small()).unwrap_or_else(|error| panic!("{when}: {error}"));
-    assert_eq!(opened.findings, [], "{when}: a torn write was reported as corruption");
+fn check(fs: &SimFs, expectation: Option<&Expectation>, context: &str) -> Recovered {
+    let opened = open(fs, &small()).unwrap_or_else(|error| panic!("{context}: {error}"));
+    assert_eq!(opened.findings, [], "{context}: a torn write was reported as corruption");
     let recovered = opened.recovered;
-    assert!(recovered.logs.values().all(|log| !log.damaged), "{when}");
+    assert!(recovered.logs.values().all(|log| !log.damaged), "{context}");
     super::check_windowed_recovery(&opened.log.shared(), &recovered);
     if let Some(Expectation { states, acknowledged }) = expectation {
         // The first unacknowledged batch may have survived. No later batch was started.
         let allowed = &states[*acknowledged..(*acknowledged + 2).min(states.len())];
         assert!(
             allowed.contains(&recovered),
-            "{when}: recovered state does not match the {acknowledged} acknowledged batches"
+            "{context}: recovered state does not match the {acknowledged} acknowledged batches"
         );
     }
     recovered
@@ -74,22 +74,30 @@ fn run_with(faults: Faults, history: &[Vec<HistoryStep>]) -> (SimFs, Option<Expe
 /// Crashes at every file system change of a run, with several power-loss outcomes for each.
 fn crash_everywhere(history: &[Vec<HistoryStep>], seeds: u64) {
     let (changes, ..) = counts_of(history);
-    for die_at in 0..=changes {
-        let (fs, expectation) = run_with(Faults::crash(die_at), history);
+    for crash_at in 0..=changes {
+        let (fs, expectation) = run_with(Faults::crash(crash_at), history);
         for seed in 0..seeds {
-            let when = format!("stopped at change {die_at} of {changes}, seed {seed}");
-            let power = fs.copy();
-            power.lose_power(seed.wrapping_mul(0x1234_5678_9ABC_DEF1) ^ die_at);
-            let first = check(&power, expectation.as_ref(), &when);
+            let context = format!("stopped at change {crash_at} of {changes}, seed {seed}");
+            let rebooted = fs.copy();
+            rebooted.lose_power(seed.wrapping_mul(0x1234_5678_9ABC_DEF1) ^ crash_at);
+            let first = check(&rebooted, expectation.as_ref(), &context);
             // The node may have acted on the recovered state, so another crash must not change it.
-            power.lose_power(seed);
-            assert_eq!(check(&power, expectation.as_ref(), &when), first, "{when}, and again");
+            rebooted.lose_power(seed);
+            assert_eq!(
+                check(&rebooted, expectation.as_ref(), &context),
+                first,
+                "{context}, and again"
+            );
         }
-        let when = format!("process killed at change {die_at} of {changes}");
+        let context = format!("process killed at change {crash_at} of {changes}");
         fs.restart_process();
-        let first = check(&fs, expectation.as_ref(), &when);
-        fs.lose_power(die_at);
-        assert_eq!(check(&fs, expectation.as_ref(), &when), first, "{when}, then the power failed");
+        let first = check(&fs, expectation.as_ref(), &context);
+        fs.lose_power(crash_at);
+        assert_eq!(
+            check(&fs, expectation.as_ref(), &context),
+            first,
+            "{context}, then the power failed"
+        );
     }
 }
 
@@ -106,43 +114,44 @@ fn crash_during_recovery_loses_nothing() {
     let fs = SimFs::new();
     let mut expectation = run(&fs, &history).expect("no fault was set");
     // The last batch is written but not synced.
-    let more = materialize(&expectation.states[expectation.acknowledged], &history);
+    let extra = materialize(&expectation.states[expectation.acknowledged], &history);
     let mut opened = open(&fs, &small()).unwrap();
     fs.set_faults(Faults::fail_sync(fs.counts().1));
-    append(&mut opened.log, &more.0[0]).expect_err("the sync fails");
-    expectation.states.push(more.1[1].clone());
+    append(&mut opened.log, &extra.0[0]).expect_err("the sync fails");
+    expectation.states.push(extra.1[1].clone());
     let before = fs.counts().0;
-    let counting = fs.copy();
-    counting.restart_process();
-    check(&counting, Some(&expectation), "counting");
-    let steps = counting.counts().0 - before;
+    let dry_run = fs.copy();
+    dry_run.restart_process();
+    check(&dry_run, Some(&expectation), "counting");
+    let steps = dry_run.counts().0 - before;
     assert!(steps > 5, "recovery must write something for this test to be meaningful");
-    for die_at in 0..steps {
-        let again = fs.copy();
-        again.restart_process();
-        again.set_faults(Faults::crash(before + die_at));
-        let _ = open(&again, &small());
-        again.lose_power(die_at);
-        check(&again, Some(&expectation), &format!("recovery stopped at change {die_at}"));
+    for crash_at in 0..steps {
+        let crashed = fs.copy();
+        crashed.restart_process();
+        crashed.set_faults(Faults::crash(before + crash_at));
+        let _ = open(&crashed, &small());
+        crashed.lose_power(crash_at);
+        check(&crashed, Some(&expectation), &format!("recovery stopped at change {crash_at}"));
     }
 }
 
 #[test]
 fn kill_then_power_loss_during_recovery_loses_nothing() {
     let history = history(3, 30);
-    for die_at in 0..counts_of(&history).0 {
-        let (killed, expectation) = run_with(Faults::crash(die_at), &history);
+    for crash_at in 0..counts_of(&history).0 {
+        let (killed, expectation) = run_with(Faults::crash(crash_at), &history);
         killed.restart_process();
-        let begun = killed.counts().0;
+        let base = killed.counts().0;
         for step in 0.. {
             let fs = killed.copy();
-            fs.set_faults(Faults::crash(begun + step));
+            fs.set_faults(Faults::crash(base + step));
             let finished = open(&fs, &small()).is_ok();
             for seed in 0..3 {
-                let power = fs.copy();
-                power.lose_power(seed ^ (die_at << 16) ^ step);
-                let when = format!("killed at change {die_at}, then at change {step} of opening");
-                check(&power, expectation.as_ref(), &when);
+                let rebooted = fs.copy();
+                rebooted.lose_power(seed ^ (crash_at << 16) ^ step);
+                let context =
+                    format!("killed at change {crash_at}, then at change {step} of opening");
+                check(&rebooted, expectation.as_ref(), &context);
             }
             if finished {
                 break;
@@ -197,13 +206,17 @@ fn failed_sync_loses_no_acknowledged_batch() {
     let history = history(5, 16);
     for fail_at in 0..counts_of(&history).1 {
         let (fs, expectation) = run_with(Faults::fail_sync(fail_at), &history);
-        let when = format!("sync {fail_at} failed");
+        let context = format!("sync {fail_at} failed");
         // The next process sees cached pages that never reached the disk. It must make what it
         // reads durable.
         fs.restart_process();
-        let first = check(&fs, expectation.as_ref(), &when);
+        let first = check(&fs, expectation.as_ref(), &context);
         fs.lose_power(fail_at);
-        assert_eq!(check(&fs, expectation.as_ref(), &when), first, "{when}, then the power failed");
+        assert_eq!(
+            check(&fs, expectation.as_ref(), &context),
+            first,
+            "{context}, then the power failed"
+        );
     }
 }
 

@@ -44,14 +44,14 @@ fn newest_archive_of_a_node_is_found() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let node = NodeId(0x5eaf_00d0 << 96);
     let clusters = temp.path().join("backup").join("clusters");
-    let times = [("20260131T235959Z-5eaf00d0", node), ("20260201T000000Z-5eaf00d0", node)];
-    for (name, node) in times.into_iter().chain([("20260301T000000Z-1", NodeId(1))]) {
+    let archives = [("20260131T235959Z-5eaf00d0", node), ("20260201T000000Z-5eaf00d0", node)];
+    for (name, node) in archives.into_iter().chain([("20260301T000000Z-1", NodeId(1))]) {
         std::fs::create_dir_all(clusters.join(name)).expect("create the archive");
         let format = format!("quorate 2\nnode {node}\n");
         std::fs::write(clusters.join(name).join("FORMAT"), format).expect("write FORMAT");
     }
     let found = store::find_archive(temp.path(), node).expect("list the archives");
-    assert_eq!(found, Some(clusters.join(times[1].0)));
+    assert_eq!(found, Some(clusters.join(archives[1].0)));
 }
 
 #[test]
@@ -66,8 +66,8 @@ fn new_directory_is_private_and_keeps_its_id() {
     assert_eq!(mode(&dir.join("log")) & 0o777, 0o700);
     assert_eq!(mode(&dir.join("FORMAT")) & 0o777, 0o600);
     drop(store);
-    let (_store, again) = open_store(&dir).unwrap();
-    assert_eq!(again.identity.node, node);
+    let (_store, reopened) = open_store(&dir).unwrap();
+    assert_eq!(reopened.identity.node, node);
     let other = temp.path().join("other");
     let (_store, other) = open_store(&other).unwrap();
     assert_ne!(other.identity.node, node, "two directories got the same id");
@@ -110,21 +110,21 @@ fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
     assert!(matches!(error, StoreError::Locked { holder: Some(_), .. }), "{error}");
     child.kill().expect("kill the child");
     child.wait().expect("wait for the child");
-    while let Some(more) = next() {
-        acknowledged = more;
+    while let Some(latest) = next() {
+        acknowledged = latest;
     }
-    let (_store, found) = open_store(temp.path()).unwrap();
-    let stored = found.logs[&LogId::CONFIGURATION].entries.len() as u64;
+    let (_store, recovered) = open_store(temp.path()).unwrap();
+    let stored = recovered.logs[&LogId::CONFIGURATION].entries.len() as u64;
     assert!(stored >= acknowledged, "{acknowledged} were acknowledged, {stored} are there");
-    assert!(found.logs.values().all(|log| !log.damaged));
+    assert!(recovered.logs.values().all(|log| !log.damaged));
 }
 
 fn write_until_killed(dir: &Path) -> ! {
     // Keep eight batches in flight.
     let (permits, in_flight) = sync_channel(8);
-    let on_complete = move |done: store::Completion| {
-        done.result.expect("the write succeeds");
-        println!("done {}", done.id.0);
+    let on_complete = move |completion: store::Completion| {
+        completion.result.expect("the write succeeds");
+        println!("done {}", completion.id.0);
         in_flight.recv().expect("the submitter is running");
     };
     let (store, _) =
@@ -144,11 +144,11 @@ fn offline_read_append_and_new_identity() {
     assert!(matches!(store::append_offline(&dir, &entry(1)), Err(StoreError::NoNode { .. })));
     assert!(!dir.exists(), "a failed offline operation created the directory");
 
-    let (send, done) = channel();
+    let (tx, completions) = channel();
     let (opened, fresh) =
-        store::open(&dir, Options::default(), move |c| send.send(c).expect("heard")).expect("new");
+        store::open(&dir, Options::default(), move |c| tx.send(c).expect("heard")).expect("new");
     opened.submit(PersistId(1), &entry(1)).expect("the thread runs");
-    done.recv().expect("the batch completes").result.expect("the write succeeds");
+    completions.recv().expect("the batch completes").result.expect("the write succeeds");
     drop(opened);
     store::append_offline(&dir, &entry(2)).unwrap();
     let before: Vec<_> = std::fs::read_dir(dir.join("log")).expect("there").flatten().collect();
@@ -264,15 +264,15 @@ fn archive_and_crash(log_is_mounted: bool) {
     let node = opened.recovered.identity.node;
     let before = contents(&fs, &[data_dir(), data_dir().join("log")]);
     let start = fs.counts().0;
-    let counting = fs.copy();
+    let dry_run = fs.copy();
     let mounted = Faults { log_is_mounted, ..Faults::default() };
-    counting.set_faults(mounted.clone());
-    let target = archive_contents(&counting, &data_dir(), now).unwrap().expect("moved");
+    dry_run.set_faults(mounted.clone());
+    let target = archive_contents(&dry_run, &data_dir(), now).unwrap().expect("moved");
     let expected = format!("/data/backup/clusters/20260201T000000Z-{}", node.short());
     assert_eq!(target, PathBuf::from(expected));
-    assert_eq!(counting.names(&data_dir()).contains(&"log".to_owned()), log_is_mounted);
-    let steps = counting.counts().0 - start;
-    assert_eq!(archive_contents(&counting, &data_dir(), now).unwrap(), None, "nothing is left");
+    assert_eq!(dry_run.names(&data_dir()).contains(&"log".to_owned()), log_is_mounted);
+    let steps = dry_run.counts().0 - start;
+    assert_eq!(archive_contents(&dry_run, &data_dir(), now).unwrap(), None, "nothing is left");
     let (mut kept, mut moved) = (0, 0);
     for die_at in 0..=steps {
         for seed in 0..8 {

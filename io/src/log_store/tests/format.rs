@@ -23,9 +23,9 @@ const SEGMENT: SegmentHeader = SegmentHeader {
 
 /// Builds a segment with one frame in its second block.
 fn segment_with_frame(write_set: &WriteSet, payload: &[u8]) -> Vec<u8> {
-    let at = FramePosition { segment: 5, salt: 77, offset: BLOCK, number: 103, synced: 102 };
+    let pos = FramePosition { segment: 5, salt: 77, offset: BLOCK, number: 103, synced: 102 };
     let mut frame = Vec::new();
-    encode_frame(&mut frame, at, FrameKind::Data, write_set, payload);
+    encode_frame(&mut frame, pos, FrameKind::Data, write_set, payload);
     assert!(frame.len() as u64 <= frame_bytes_max(payload.len()));
     [SEGMENT.encode(), frame].concat()
 }
@@ -64,18 +64,18 @@ proptest! {
     ) {
         let write_set = WriteSet { identity, peers, everything: false, logs };
         let bytes = segment_with_frame(&write_set, &payload);
-        let found = FrameHeader::decode(&SEGMENT, &bytes, BLOCK).expect("just written");
-        prop_assert_eq!((found.number, found.synced, found.kind), (103, 102, FrameKind::Data));
-        prop_assert_eq!(found.payload(&bytes), Some(&payload[..]));
-        prop_assert_eq!(found.stride() + BLOCK, bytes.len() as u64);
+        let decoded = FrameHeader::decode(&SEGMENT, &bytes, BLOCK).expect("just written");
+        prop_assert_eq!((decoded.number, decoded.synced, decoded.kind), (103, 102, FrameKind::Data));
+        prop_assert_eq!(decoded.payload(&bytes), Some(&payload[..]));
+        prop_assert_eq!(decoded.stride() + BLOCK, bytes.len() as u64);
         // Too many logs to list are written as "everything".
         let listed = write_set.logs.len() <= 128;
-        prop_assert_eq!(found.write_set.everything, !listed);
+        prop_assert_eq!(decoded.write_set.everything, !listed);
         let logs = if listed { write_set.logs } else { BTreeSet::new() };
-        prop_assert_eq!(&found.write_set.logs, &logs);
-        prop_assert_eq!((found.write_set.identity, found.write_set.peers), (identity, peers));
+        prop_assert_eq!(&decoded.write_set.logs, &logs);
+        prop_assert_eq!((decoded.write_set.identity, decoded.write_set.peers), (identity, peers));
 
-        let used = found.header_bytes as usize + payload.len();
+        let used = decoded.header_bytes as usize + payload.len();
         let bit = bit.index(used * 8);
         let mut changed = bytes.clone();
         changed[4096 + bit / 8] ^= 1 << (bit % 8);

@@ -41,25 +41,25 @@ fn data_dir() -> PathBuf {
     PathBuf::from("/data")
 }
 
-/// Checks recovery with small windows against the fully loaded state `whole`.
-fn check_windowed_recovery(shared: &RwLock<DurableState>, whole: &Recovered) {
+/// Checks recovery with small windows against the fully loaded state `full`.
+fn check_windowed_recovery(shared: &RwLock<DurableState>, full: &Recovered) {
     for entries_max in [0, 1, 3] {
         let window = Window { entries_max, bytes_max: 5000 };
         let mut shared = shared.write().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut shared.window, window);
-        let mut found = shared.recovered().expect("readable");
+        let mut windowed = shared.recovered().expect("readable");
         shared.window = before;
-        for (log, expected) in &whole.logs {
+        for (log, expected) in &full.logs {
             let mut expected = expected.clone();
             if *log != LogId::CONFIGURATION {
                 expected = expected.within(window);
             }
-            let found = found.logs.get_mut(log).expect("the log was recovered");
+            let windowed = windowed.logs.get_mut(log).expect("the log was recovered");
             let near = |bytes: u64| bytes / 2..=bytes * 2 + 200 * expected.on_disk.bytes.min(1);
-            let entries = expected.on_disk.bytes;
-            assert!(near(entries).contains(&found.on_disk.bytes) || entries < 2000);
-            found.on_disk.bytes = entries;
-            assert_eq!(*found, expected);
+            let bytes_on_disk = expected.on_disk.bytes;
+            assert!(near(bytes_on_disk).contains(&windowed.on_disk.bytes) || bytes_on_disk < 2000);
+            windowed.on_disk.bytes = bytes_on_disk;
+            assert_eq!(*windowed, expected);
         }
     }
 }
@@ -71,8 +71,8 @@ struct Opened {
 }
 
 /// Opens the data directory on a simulated file system.
-fn open(world: &SimFs, options: &Options) -> Result<Opened, StoreError> {
-    let (log, findings) = open_log(Arc::new(world.clone()), &data_dir(), options.clone())?;
+fn open(fs: &SimFs, options: &Options) -> Result<Opened, StoreError> {
+    let (log, findings) = open_log(Arc::new(fs.clone()), &data_dir(), options.clone())?;
     let recovered = read_shared(&log.shared()).recovered()?;
     Ok(Opened { log, recovered, findings })
 }
@@ -98,8 +98,8 @@ fn log_dir() -> PathBuf {
 }
 
 /// Lists the segments, oldest first.
-fn segments(world: &SimFs) -> Vec<PathBuf> {
-    let names = world.names(&log_dir());
+fn segments(fs: &SimFs) -> Vec<PathBuf> {
+    let names = fs.names(&log_dir());
     names.iter().filter(|n| n.ends_with(".seg")).map(|n| log_dir().join(n)).collect()
 }
 

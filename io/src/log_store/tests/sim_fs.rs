@@ -144,8 +144,8 @@ impl SimFs {
         // Either a prefix of the directory changes survives, or an arbitrary subset.
         let journal = std::mem::take(&mut disk.journal);
         let prefix = (rng.below(2) == 0).then(|| rng.below(journal.len() + 1));
-        for (at, change) in journal.into_iter().enumerate() {
-            let survives = prefix.map_or_else(|| rng.below(2) == 0, |prefix| at < prefix);
+        for (i, change) in journal.into_iter().enumerate() {
+            let survives = prefix.map_or_else(|| rng.below(2) == 0, |prefix| i < prefix);
             if survives {
                 disk.make_durable(change);
             }
@@ -163,23 +163,23 @@ impl SimFs {
     }
 
     /// Durably modifies a file, bypassing the store.
-    pub(super) fn tamper(&self, path: &Path, how: impl FnOnce(&mut Vec<u8>)) {
+    pub(super) fn tamper(&self, path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.lock();
         let inode = disk.file(path).expect("the file exists");
-        how(&mut disk.inodes[inode].current);
+        edit(&mut disk.inodes[inode].current);
         disk.inodes[inode].durable = disk.inodes[inode].current.clone();
     }
 
-    /// Makes the sector that contains byte `at` permanently unreadable.
-    pub(super) fn add_bad_sector(&self, path: &Path, at: usize) {
-        self.add_transient_bad_sector(path, at, u32::MAX);
+    /// Makes the sector that contains byte `offset` permanently unreadable.
+    pub(super) fn add_bad_sector(&self, path: &Path, offset: usize) {
+        self.add_transient_bad_sector(path, offset, u32::MAX);
     }
 
-    /// Makes the sector that contains byte `at` unreadable for this many pauses.
-    pub(super) fn add_transient_bad_sector(&self, path: &Path, at: usize, pauses: u32) {
+    /// Makes the sector that contains byte `offset` unreadable for this many pauses.
+    pub(super) fn add_transient_bad_sector(&self, path: &Path, offset: usize, pauses: u32) {
         let mut disk = self.lock();
         let inode = disk.file(path).expect("the file exists");
-        disk.inodes[inode].bad.insert(at / SECTOR * SECTOR, pauses);
+        disk.inodes[inode].bad.insert(offset / SECTOR * SECTOR, pauses);
     }
 
     /// Returns a file's contents.
@@ -226,9 +226,9 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
 /// Writes a random subset of the sectors of `new`, with a bias towards all or none.
 fn write_some(bytes: &mut Vec<u8>, offset: usize, new: &[u8], rng: &mut TestRng) {
     let mode = rng.below(4);
-    for (at, sector) in new.chunks(SECTOR).enumerate() {
+    for (i, sector) in new.chunks(SECTOR).enumerate() {
         if mode == 0 || (mode > 1 && rng.one_in(2)) {
-            write_at(bytes, offset + at * SECTOR, sector);
+            write_at(bytes, offset + i * SECTOR, sector);
         }
     }
 }
@@ -310,39 +310,39 @@ impl StoreFile for SimFile {
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         let mut disk = self.fs.change()?;
-        let this = disk.writes;
+        let seq = disk.writes;
         disk.writes += 1;
-        if disk.faults.fail_write_at == Some(this) {
+        if disk.faults.fail_write_at == Some(seq) {
             return Err(io::Error::other("input/output error"));
         }
         let offset = usize::try_from(offset).expect("files are small");
         let used: usize = disk.inodes.iter().map(|inode| inode.current.len()).sum();
         let len = disk.inodes[self.inode].current.len();
-        let mut take = buf.len();
-        if disk.faults.short && take > 1 {
-            take = take.div_ceil(2);
+        let mut count = buf.len();
+        if disk.faults.short && count > 1 {
+            count = count.div_ceil(2);
         }
         if let Some(space) = disk.faults.space {
             let end = (len + space.saturating_sub(used)).max(len);
-            take = take.min(end.saturating_sub(offset));
-            if take == 0 {
+            count = count.min(end.saturating_sub(offset));
+            if count == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
         }
-        disk.bytes += take as u64;
+        disk.bytes += count as u64;
         let inode = &mut disk.inodes[self.inode];
-        write_at(&mut inode.current, offset, &buf[..take]);
-        inode.dirty.push((offset, buf[..take].to_vec()));
-        Ok(take)
+        write_at(&mut inode.current, offset, &buf[..count]);
+        inode.dirty.push((offset, buf[..count].to_vec()));
+        Ok(count)
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.fs.change()?;
-        let this = disk.syncs;
+        let seq = disk.syncs;
         disk.syncs += 1;
-        let failed = disk.faults.fail_sync_at == Some(this);
+        let failed = disk.faults.fail_sync_at == Some(seq);
         let inode = &mut disk.inodes[self.inode];
-        let mut rng = TestRng(this);
+        let mut rng = TestRng(seq);
         for (offset, bytes) in std::mem::take(&mut inode.dirty) {
             if failed {
                 // As on Linux, pages that did not reach the disk are marked clean and stay visible.
@@ -441,13 +441,13 @@ impl FileSystem for SimFs {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut disk = self.change()?;
         let dir = disk.dir(dir)?;
-        let concerns = |change: &NameChange| {
+        let affects_dir = |change: &NameChange| {
             change.unlink.as_ref().is_some_and(|(d, _)| *d == dir)
                 || change.link.as_ref().is_some_and(|(d, ..)| *d == dir)
         };
-        let (now, later): (Vec<_>, _) = disk.journal.drain(..).partition(concerns);
-        disk.journal = later;
-        now.into_iter().for_each(|change| disk.make_durable(change));
+        let (synced, pending): (Vec<_>, _) = disk.journal.drain(..).partition(affects_dir);
+        disk.journal = pending;
+        synced.into_iter().for_each(|change| disk.make_durable(change));
         Ok(())
     }
 

@@ -41,8 +41,8 @@ fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
         let fs = SimFs::new();
         let mut opened = open(&fs, &small()).unwrap();
         write(&mut opened, 1..retain * 2, retain);
-        let (before, begun) = (fs.bytes_written(), retain * 2);
-        write(&mut opened, begun..begun + 1000, retain);
+        let (before, first) = (fs.bytes_written(), retain * 2);
+        write(&mut opened, first..first + 1000, retain);
         // Each block is written twice because of zero-filling. The compactions add 100 frames.
         let minimum = 2 * 1100 * 4096;
         let amplification = (fs.bytes_written() - before) as f64 / f64::from(minimum);
@@ -53,9 +53,9 @@ fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
         // unused.
         assert!(on_disk < live * 2 + (160 << 10), "{on_disk} bytes on disk for {live} live bytes");
         let kept = all_entries(&opened, BUSY).len();
-        let again = open(&fs, &small()).unwrap();
-        assert_eq!(all_entries(&again, BUSY).len(), kept);
-        assert_eq!(again.findings, []);
+        let reopened = open(&fs, &small()).unwrap();
+        assert_eq!(all_entries(&reopened, BUSY).len(), kept);
+        assert_eq!(reopened.findings, []);
     }
 }
 
@@ -70,8 +70,8 @@ fn idle_log_does_not_prevent_reclamation() {
     write(&mut opened, 1..1000, 30);
     assert!(segments(&fs).len() < 12, "{:?}", segments(&fs));
     assert_eq!(all_entries(&opened, IDLE), idle);
-    let again = open(&fs, &small()).unwrap();
-    assert_eq!(all_entries(&again, IDLE), idle);
+    let reopened = open(&fs, &small()).unwrap();
+    assert_eq!(all_entries(&reopened, IDLE), idle);
 }
 
 #[test]
@@ -96,10 +96,10 @@ fn recreated_log_inherits_nothing_from_its_predecessor() {
     assert!(kept[0].ends_with("0000000000000001.seg"), "{kept:?}");
     assert!(!kept.iter().any(|path| path.ends_with("0000000000000002.seg")), "{kept:?}");
     let expected = read_shared(&opened.log.shared()).recovered().expect("readable");
-    let again = open(&fs, &small()).unwrap();
-    assert_eq!(again.recovered, expected);
-    assert_eq!(again.recovered.logs[&IDLE].snapshot.index, Index::ZERO);
-    assert_eq!(again.recovered.logs[&IDLE].hard_state.term, Term::ZERO);
+    let reopened = open(&fs, &small()).unwrap();
+    assert_eq!(reopened.recovered, expected);
+    assert_eq!(reopened.recovered.logs[&IDLE].snapshot.index, Index::ZERO);
+    assert_eq!(reopened.recovered.logs[&IDLE].hard_state.term, Term::ZERO);
 }
 
 #[test]
@@ -123,8 +123,8 @@ fn entries_after_a_reset_survive_reclaiming_the_reset() {
     let expected = open(&fs, &options).unwrap().recovered;
     assert!(segments(&fs).len() <= before, "no checkpoint was written");
     assert_eq!(expected.logs[&IDLE].entries.len(), 3);
-    let found = open(&fs, &options).unwrap();
-    assert_eq!(found.recovered, expected);
+    let reopened = open(&fs, &options).unwrap();
+    assert_eq!(reopened.recovered, expected);
 }
 
 #[test]
@@ -133,16 +133,16 @@ fn corrupt_entry_keeps_its_segment_and_the_store_continues() {
     let mut opened = open(&fs, &small()).unwrap();
     append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
     let first = segments(&fs)[0].clone();
-    let at = find_run(&fs.content(&first), 1).expect("the entry");
-    fs.tamper(&first, |bytes| bytes[at] = 0);
+    let offset = find_run(&fs.content(&first), 1).expect("the entry");
+    fs.tamper(&first, |bytes| bytes[offset] = 0);
     write(&mut opened, 1..300, 10);
     assert!(segments(&fs).contains(&first));
     assert!(segments(&fs).len() < 12);
     let reader = crate::log_store::Reader { shared: opened.log.shared() };
     let error = reader.read(IDLE, Index(1)..Index(2), 1000).expect_err("the entry is corrupt");
     assert!(matches!(error, StoreError::EntryUnreadable { index: 1, .. }));
-    let again = open(&fs, &small()).unwrap();
-    assert!(again.recovered.logs[&IDLE].damaged && !again.recovered.logs[&BUSY].damaged);
+    let reopened = open(&fs, &small()).unwrap();
+    assert!(reopened.recovered.logs[&IDLE].damaged && !reopened.recovered.logs[&BUSY].damaged);
 }
 
 #[test]

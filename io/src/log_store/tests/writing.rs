@@ -25,28 +25,28 @@ fn entries(from: u64, to: u64, bytes: usize) -> StorageOp {
 struct PausedWriter {
     fs: SimFs,
     writer: Writer,
-    done: Receiver<Completion>,
+    completions: Receiver<Completion>,
     resume: Sender<()>,
 }
 
 fn paused(options: &Options) -> PausedWriter {
     let fs = SimFs::new();
     let log = open(&fs, options).unwrap().log;
-    let (send, done) = channel();
+    let (tx, completions) = channel();
     let (resume, gate) = channel::<()>();
     let mut first = true;
     let complete = move |completion: Completion| {
-        send.send(completion).expect("the test is receiving");
+        tx.send(completion).expect("the test is receiving");
         if std::mem::take(&mut first) {
             gate.recv().expect("the test releases the thread");
         }
     };
     let writer = Writer::start(log, options.clone(), complete).expect("a thread");
     writer.submit(PersistId(1), &[entries(1, 1, 10)]).expect("the thread runs");
-    let first = done.recv().expect("the first completes");
+    let first = completions.recv().expect("the first completes");
     assert_eq!(first.id, PersistId(1));
     first.result.unwrap();
-    PausedWriter { fs, writer, done, resume }
+    PausedWriter { fs, writer, completions, resume }
 }
 
 impl PausedWriter {
@@ -63,7 +63,7 @@ fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
     (2..=100).for_each(|id| paused.submit(id, 100));
     paused.resume.send(()).expect("the thread is paused");
     for id in 2..=100 {
-        let completion = paused.done.recv().expect("every batch completes");
+        let completion = paused.completions.recv().expect("every batch completes");
         assert_eq!(completion.id, PersistId(id));
         completion.result.unwrap();
         if id == 2 {
@@ -84,7 +84,8 @@ fn group_size_is_limited() {
     let (_, syncs, _) = paused.fs.counts();
     (2..=9).for_each(|id| paused.submit(id, 400));
     paused.resume.send(()).expect("the thread is paused");
-    let results: Vec<_> = (2..=9).map(|_| paused.done.recv().expect("it completes")).collect();
+    let results: Vec<_> =
+        (2..=9).map(|_| paused.completions.recv().expect("it completes")).collect();
     assert!(results.iter().all(|completion| completion.result.is_ok()));
     assert_eq!(paused.fs.counts().1 - syncs, 4, "two batches per group");
 }
@@ -99,7 +100,7 @@ fn failed_sync_fails_all_later_batches_in_order() {
         if id > 2 {
             paused.submit(id, 10);
         }
-        let completion = paused.done.recv().expect("every batch completes");
+        let completion = paused.completions.recv().expect("every batch completes");
         assert_eq!(completion.id, PersistId(id));
         let error = completion.result.expect_err("the sync failed");
         assert!(error.to_string().contains("input/output error"), "{error}");
@@ -117,7 +118,8 @@ fn invalid_batch_fails_later_batches_but_not_earlier_ones() {
     paused.writer.submit(PersistId(3), &bad).expect("the thread runs");
     paused.writer.submit(PersistId(4), &[self::entries(3, 3, 10)]).expect("the thread runs");
     paused.resume.send(()).expect("the thread is paused");
-    let results: Vec<_> = (2..=4).map(|_| paused.done.recv().expect("it completes")).collect();
+    let results: Vec<_> =
+        (2..=4).map(|_| paused.completions.recv().expect("it completes")).collect();
     assert!(results[0].result.is_ok());
     assert!(matches!(results[1].result, Err(StoreError::BadBatch { id: PersistId(3), .. })));
     assert!(matches!(results[2].result, Err(StoreError::Poisoned(_))));
@@ -134,7 +136,7 @@ fn submit_never_waits_for_the_disk() {
     assert_eq!(paused.writer.queued_batches(), 99);
     paused.resume.send(()).expect("the thread is paused");
     for id in 2..=100 {
-        assert_eq!(paused.done.recv().expect("it completes").id, PersistId(id));
+        assert_eq!(paused.completions.recv().expect("it completes").id, PersistId(id));
     }
 }
 
@@ -159,12 +161,12 @@ fn idle_store_seals_its_last_frame() {
     // With preallocated space a batch takes one write, so the next write is the seal.
     let options = Options { allocation_bytes: 1 << 20, ..Options::default() };
     let log = open(&fs, &options).unwrap().log;
-    let (send, done) = channel();
-    let complete = move |completion| send.send(completion).expect("the test listens");
+    let (tx, completions) = channel();
+    let complete = move |completion| tx.send(completion).expect("the test listens");
     let writer = Writer::start(log, options, complete).expect("a thread");
     let (.., before) = fs.counts();
     writer.submit(PersistId(1), &[entries(1, 1, 64)]).expect("the thread runs");
-    done.recv().expect("it completes").result.unwrap();
+    completions.recv().expect("it completes").result.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     while fs.counts().2 < before + 2 {
         assert!(Instant::now() < deadline, "no seal was written");
@@ -173,26 +175,26 @@ fn idle_store_seals_its_last_frame() {
     // Simulate a kill: the writes are visible, but the store was not closed.
     let after_kill = fs.copy();
     let path = segments(&after_kill).pop().expect("at least one segment");
-    let at = find_run(&after_kill.content(&path), 0x77).expect("the entry");
-    after_kill.tamper(&path, |bytes| bytes[at] = 0);
-    let found = open(&after_kill, &small()).expect("the identity is readable").recovered;
-    assert!(found.logs[&LOG].damaged, "the loss of the last batch went unnoticed");
+    let offset = find_run(&after_kill.content(&path), 0x77).expect("the entry");
+    after_kill.tamper(&path, |bytes| bytes[offset] = 0);
+    let recovered = open(&after_kill, &small()).expect("the identity is readable").recovered;
+    assert!(recovered.logs[&LOG].damaged, "the loss of the last batch went unnoticed");
 }
 
 fn read(shared: &RwLock<DurableState>, from: u64, to: u64) -> Vec<u64> {
-    let places = read_shared(shared).locations(LOG, Index(from)..Index(to), usize::MAX);
-    places.iter().map(|(index, ..)| index.0).collect()
+    let locations = read_shared(shared).locations(LOG, Index(from)..Index(to), usize::MAX);
+    locations.iter().map(|(index, ..)| index.0).collect()
 }
 
 #[test]
 fn entries_are_read_across_segments_and_checkpoints() {
     let temp = tempfile::tempdir().expect("a scratch directory");
-    let (send, done) = channel();
-    let complete = move |completion| send.send(completion).expect("the test listens");
+    let (tx, completions) = channel();
+    let complete = move |completion| tx.send(completion).expect("the test listens");
     let (opened, _) = store::open(temp.path(), small(), complete).expect("new");
     let submit = |id: u64, ops: &[StorageOp]| {
         opened.submit(PersistId(id), ops).expect("the thread runs");
-        done.recv().expect("it completes").result.expect("the write succeeds");
+        completions.recv().expect("it completes").result.expect("the write succeeds");
     };
     for index in 1..=100 {
         submit(index, &[entries(index, index, 2000)]);
@@ -236,15 +238,15 @@ fn only_durable_entries_are_read() {
 #[test]
 fn entry_corrupted_after_writing_is_not_returned() {
     let temp = tempfile::tempdir().expect("a scratch directory");
-    let (send, done) = channel();
-    let complete = move |completion| send.send(completion).expect("the test listens");
+    let (tx, completions) = channel();
+    let complete = move |completion| tx.send(completion).expect("the test listens");
     let (opened, _) = store::open(temp.path(), Options::default(), complete).expect("new");
     opened.submit(PersistId(1), &[entries(1, 2, 500)]).expect("the thread runs");
-    done.recv().expect("it completes").result.expect("the write succeeds");
+    completions.recv().expect("it completes").result.expect("the write succeeds");
     let path = temp.path().join("log/0000000000000001.seg");
     let mut bytes = std::fs::read(&path).expect("the segment exists");
-    let at = find_run(&bytes, 0x77).expect("the entry");
-    bytes[at] = 0;
+    let offset = find_run(&bytes, 0x77).expect("the entry");
+    bytes[offset] = 0;
     std::fs::write(&path, bytes).expect("write the corrupted segment");
     let error = opened
         .reader()

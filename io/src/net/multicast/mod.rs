@@ -69,10 +69,10 @@ impl Multicast {
         let group = SocketAddrV4::new(config.group, config.port);
         let failed = |error| StartError::Multicast { group: group.into(), error };
         let receiver = sockets::receiver(group).map_err(failed)?;
-        let now = interfaces::list().map_err(StartError::Interfaces)?;
+        let hosts = interfaces::list().map_err(StartError::Interfaces)?;
         let interface_states = Mutex::default();
         let this = Arc::new(Self { config, group, bind, filter, shared, interface_states });
-        this.update_interfaces(&receiver, &now);
+        this.update_interfaces(&receiver, &hosts);
         if this.interface_states().is_empty() {
             this.shared.report_notice(NetNotice::NoMulticastInterface);
         }
@@ -82,7 +82,7 @@ impl Multicast {
         };
         if !bind.is_loopback()
             && this.interface_states().keys().all(|interface| interface.ip.is_loopback())
-            && now.iter().any(|host| host.up && routed(host))
+            && hosts.iter().any(|host| host.up && routed(host))
         {
             this.shared.report_notice(NetNotice::NoIpv4Interface);
         }
@@ -119,17 +119,17 @@ impl Multicast {
         &self,
         interface: &MulticastInterface,
         state: &mut InterfaceState,
-        now: io::Result<()>,
+        result: io::Result<()>,
     ) {
         let name = format!("{} ({})", interface.name, interface.ip);
-        let reported = now
+        let reported = result
             .as_ref()
             .map_or_else(|e| ReportedStatus::Failing(e.kind()), |()| ReportedStatus::Active);
         if reported == state.reported {
             return;
         }
         state.reported = reported;
-        self.shared.report_notice(match now {
+        self.shared.report_notice(match result {
             Ok(()) => NetNotice::MulticastActive { interface: name },
             Err(error) => NetNotice::MulticastFailing { interface: name, error },
         });
@@ -150,7 +150,7 @@ impl Multicast {
                     Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
                 },
                 _ = poll.tick() => match interfaces::list() {
-                    Ok(now) => self.update_interfaces(&receiver, &now),
+                    Ok(hosts) => self.update_interfaces(&receiver, &hosts),
                     Err(error) => tracing::debug!(%error, "cannot list network interfaces"),
                 },
                 () = self.shared.stopped() => return,
@@ -177,9 +177,9 @@ impl Multicast {
     }
 
     /// Leaves the group on removed interfaces, joins it on new ones, and retries failed ones.
-    fn update_interfaces(&self, receiver: &UdpSocket, now: &[HostAddress]) {
+    fn update_interfaces(&self, receiver: &UdpSocket, hosts: &[HostAddress]) {
         let chosen: BTreeSet<MulticastInterface> =
-            interfaces::for_multicast(now, self.bind, &self.filter);
+            interfaces::for_multicast(hosts, self.bind, &self.filter);
         let mut interface_states = self.interface_states();
         interface_states.retain(|interface, state| {
             if chosen.contains(interface) {

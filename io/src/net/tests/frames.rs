@@ -153,7 +153,7 @@ proptest! {
     fn packets_survive_arbitrary_fragmentation(
         packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3000), 0..20),
         flushes in prop::collection::vec(any::<bool>(), 20),
-        cut in 1_usize..5000,
+        chunk_size in 1_usize..5000,
     ) {
         let (mut writer, mut reader) = direction();
         for (packet, flush) in packets.iter().zip(&flushes) {
@@ -164,7 +164,7 @@ proptest! {
         }
         writer.flush().unwrap();
         let mut got = Vec::new();
-        for chunk in writer.sealed().chunks(cut) {
+        for chunk in writer.sealed().chunks(chunk_size) {
             reader.buffer().extend_from_slice(chunk);
             got.extend(read_all(&mut reader).unwrap());
         }

@@ -23,13 +23,13 @@ type Outcome = Result<Established, HandshakeError>;
 /// Runs a handshake in which `tamper(message, bytes)` may modify each of the four messages.
 /// Like the transport, the responder answers a failed proof with a refusal.
 fn exchange(
-    initiators: &Credentials,
-    responders: &Credentials,
+    initiator_key: &Credentials,
+    responder_key: &Credentials,
     tamper: impl Fn(usize, &mut [u8]),
 ) -> (Outcome, Outcome) {
-    let (initiator, mut hello) = Initiator::new(initiators, A);
+    let (initiator, mut hello) = Initiator::new(initiator_key, A);
     tamper(1, &mut hello);
-    let (responder, mut challenge) = match Responder::challenge(responders, B, &hello) {
+    let (responder, mut challenge) = match Responder::challenge(responder_key, B, &hello) {
         Ok(challenged) => challenged,
         Err(error) => return (Err(HandshakeError::NotQuorate), Err(error)),
     };
@@ -90,8 +90,8 @@ fn any_difference_in_encryption_settings_is_rejected() {
 #[test]
 fn both_sides_report_the_same_error_for_any_mismatch() {
     for (difference, other) in wrong_credentials() {
-        for (initiators, responders) in [(other, &credentials()), (&credentials(), other)] {
-            let (initiated, responded) = exchange(initiators, responders, |_, _| {});
+        for (initiator_key, responder_key) in [(other, &credentials()), (&credentials(), other)] {
+            let (initiated, responded) = exchange(initiator_key, responder_key, |_, _| {});
             assert!(is_refused(&initiated), "{difference}");
             assert!(is_refused(&responded), "{difference}");
             let texts = [initiated, responded].map(|o| o.err().unwrap().to_string());
@@ -167,7 +167,7 @@ fn invalid_group_elements_fail_like_a_wrong_password() {
 }
 
 /// Returns the bytes of each direction of one handshake, as an eavesdropper sees them.
-async fn eavesdrop(initiators: Credentials, responders: Credentials) -> (Vec<u8>, Vec<u8>) {
+async fn eavesdrop(initiator_key: Credentials, responder_key: Credentials) -> (Vec<u8>, Vec<u8>) {
     async fn pump(
         mut from: impl AsyncReadExt + Unpin,
         mut to: impl AsyncWriteExt + Unpin,
@@ -189,11 +189,11 @@ async fn eavesdrop(initiators: Credentials, responders: Credentials) -> (Vec<u8>
     let forth = tokio::spawn(pump(left_read, right_write));
     let back = tokio::spawn(pump(right_read, left_write));
     let initiating = async {
-        let _ = initiate(&mut a, &initiators, A).await;
+        let _ = initiate(&mut a, &initiator_key, A).await;
         drop(a);
     };
     let responding = async {
-        if let Err(HandshakeError::Refused) = respond(&mut b, &responders, B).await {
+        if let Err(HandshakeError::Refused) = respond(&mut b, &responder_key, B).await {
             b.write_all(&refusal()).await.unwrap();
         }
         drop(b);
@@ -204,16 +204,20 @@ async fn eavesdrop(initiators: Credentials, responders: Credentials) -> (Vec<u8>
 
 #[tokio::test]
 async fn eavesdropper_cannot_distinguish_success_from_failure() {
-    let right = eavesdrop(credentials(), credentials()).await;
-    assert_eq!(right.0.len(), HELLO_BYTES + PROOF_BYTES);
-    assert_eq!(right.1.len(), CHALLENGE_BYTES + ANSWER_BYTES);
+    let success = eavesdrop(credentials(), credentials()).await;
+    assert_eq!(success.0.len(), HELLO_BYTES + PROOF_BYTES);
+    assert_eq!(success.1.len(), CHALLENGE_BYTES + ANSWER_BYTES);
     for (difference, other) in wrong_credentials() {
-        let seen = eavesdrop(credentials(), other.clone()).await;
-        assert_eq!((seen.0.len(), seen.1.len()), (right.0.len(), right.1.len()), "{difference}");
+        let failure = eavesdrop(credentials(), other.clone()).await;
+        assert_eq!(
+            (failure.0.len(), failure.1.len()),
+            (success.0.len(), success.1.len()),
+            "{difference}"
+        );
         // The non-random part is identical and contains only magic, version and id.
-        assert_eq!(seen.0[..HELLO_BYTES], right.0[..HELLO_BYTES], "{difference}");
-        assert_eq!(seen.1[..HELLO_BYTES], right.1[..HELLO_BYTES], "{difference}");
-        assert_ne!(seen.0[HELLO_BYTES..], right.0[HELLO_BYTES..], "{difference}");
+        assert_eq!(failure.0[..HELLO_BYTES], success.0[..HELLO_BYTES], "{difference}");
+        assert_eq!(failure.1[..HELLO_BYTES], success.1[..HELLO_BYTES], "{difference}");
+        assert_ne!(failure.0[HELLO_BYTES..], success.0[HELLO_BYTES..], "{difference}");
     }
 }
 
@@ -304,18 +308,18 @@ proptest! {
             bytes.truncate(prefix);
             bytes.extend(garbage);
             let (mut ours, theirs) = duplex(2048);
-            let playing = tokio::spawn(send_and_disconnect(theirs, bytes.clone()));
+            let peer_task = tokio::spawn(send_and_disconnect(theirs, bytes.clone()));
             let responded = timeout(TEST_TIMEOUT, respond(&mut ours, &credentials(), B)).await;
             assert!(responded.expect("the handshake terminates").is_err());
             drop(ours);
-            playing.await.unwrap();
+            peer_task.await.unwrap();
 
             let (mut ours, theirs) = duplex(2048);
-            let playing = tokio::spawn(send_and_disconnect(theirs, bytes));
+            let peer_task = tokio::spawn(send_and_disconnect(theirs, bytes));
             let initiated = timeout(TEST_TIMEOUT, initiate(&mut ours, &credentials(), A)).await;
             assert!(initiated.expect("the handshake terminates").is_err());
             drop(ours);
-            playing.await.unwrap();
+            peer_task.await.unwrap();
         });
     }
 }

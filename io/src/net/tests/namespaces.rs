@@ -94,19 +94,19 @@ fn config() -> NetConfig {
 
 impl Remote {
     fn start(namespace: String, node: u128, config: NetConfig) -> Self {
-        let (events, heard) = channel();
+        let (events, receiver) = channel();
         let (stop, stopped) = channel();
         let thread = spawn_in(namespace, run_node(node, config, events, stopped));
-        Self { events: heard, stop: Some(stop), thread: Some(thread) }
+        Self { events: receiver, stop: Some(stop), thread: Some(thread) }
     }
 
     /// Waits for an event that satisfies `matches`.
-    fn wait_for(&self, what: &str, matches: impl Fn(&NetEvent) -> bool) {
-        let until = Instant::now() + TEST_TIMEOUT;
+    fn wait_for(&self, description: &str, matches: impl Fn(&NetEvent) -> bool) {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let event = self.events.recv_timeout(left);
-            if matches(&event.unwrap_or_else(|e| panic!("waiting for {what}: {e}"))) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let event = self.events.recv_timeout(remaining);
+            if matches(&event.unwrap_or_else(|e| panic!("waiting for {description}: {e}"))) {
                 return;
             }
         }
@@ -129,8 +129,11 @@ impl Remote {
 impl Drop for Remote {
     fn drop(&mut self) {
         drop(self.stop.take());
-        let ended = self.thread.take().map(JoinHandle::join);
-        assert!(thread::panicking() || matches!(ended, Some(Ok(()))), "the node's thread panicked");
+        let joined = self.thread.take().map(JoinHandle::join);
+        assert!(
+            thread::panicking() || matches!(joined, Some(Ok(()))),
+            "the node's thread panicked"
+        );
     }
 }
 
@@ -188,7 +191,7 @@ fn interface_that_flaps_between_polls_is_rejoined() {
     let wire = VethPair::new("q");
     let a = Remote::start(wire.a(), 1, config());
     let b = Remote::start(wire.b(), 2, config());
-    let at_a = |command: &str| ip(&format!("-n {} {command}", wire.a()));
+    let ip_on_a = |command: &str| ip(&format!("-n {} {command}", wire.a()));
     for round in 0..6 {
         a.expect_datagram_from(B);
         b.expect_datagram_from(A);
@@ -198,12 +201,12 @@ fn interface_that_flaps_between_polls_is_rejoined() {
                 wire.plug();
             }
             1 => {
-                at_a("link set eth0 down");
-                at_a("link set eth0 up");
+                ip_on_a("link set eth0 down");
+                ip_on_a("link set eth0 up");
             }
             _ => {
-                at_a(&format!("address delete {A}/24 dev eth0"));
-                at_a(&format!("address add {A}/24 dev eth0"));
+                ip_on_a(&format!("address delete {A}/24 dev eth0"));
+                ip_on_a(&format!("address add {A}/24 dev eth0"));
             }
         }
         a.drain_events();
@@ -229,7 +232,7 @@ fn interface_added_after_startup_is_joined() {
 #[ignore = "needs root; run by tests/system.sh"]
 fn wildcard_bind_advertises_the_reachable_address() {
     let wire = VethPair::new("d");
-    let at_a = spawn_in(wire.a(), async {
+    let acceptor = spawn_in(wire.a(), async {
         let mut peer = Peer::start(config(), 1);
         assert_eq!(peer.net.advertised_addr().to_string(), format!("{A}:2434"));
         loop {
@@ -242,7 +245,7 @@ fn wildcard_bind_advertises_the_reachable_address() {
     spawn_in(wire.b(), dial_until_linked((Ipv4Addr::new(10, 77, 0, 1), 2434).into()))
         .join()
         .unwrap();
-    at_a.join().unwrap();
+    acceptor.join().unwrap();
 }
 
 async fn dial_until_linked(to: std::net::SocketAddr) {

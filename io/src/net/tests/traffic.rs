@@ -33,9 +33,9 @@ async fn both_sides_count_by_kind_across_reconnects() {
     a.net.close(link_a);
     assert!(matches!(b.non_notice_event().await, NetEvent::LinkDown { .. }));
     b.net.dial(a.addr());
-    let (again, ..) = a.link_up().await;
+    let (new_link, ..) = a.link_up().await;
     b.link_up().await;
-    a.net.send(again, alive());
+    a.net.send(new_link, alive());
     b.packet().await;
     let eleven = PacketCount { messages: 11, bytes: 11 * alive().len() as u64 };
     let sent = traffic_to(&a, 2).sent[PacketKind::Alive as usize];

@@ -88,23 +88,26 @@ async fn tap(listener: TcpListener, to: SocketAddr) -> (u64, u64) {
 
 #[tokio::test]
 async fn rejection_and_success_have_the_same_length_on_the_wire() {
-    let mut seen = Vec::new();
-    let all =
+    let mut byte_counts = Vec::new();
+    let variants =
         std::iter::once(credentials()).chain(wrong_credentials().iter().map(|(_, c)| c.clone()));
-    for credentials in all {
+    for credentials in variants {
         let mut b = Peer::start(config(), 2);
         let listener = listen().await;
-        let tapped = listener.local_addr().unwrap();
+        let tap_addr = listener.local_addr().unwrap();
         let tap = tokio::spawn(tap(listener, b.addr()));
         let mut a = Peer::start(NetConfig { credentials, ..config() }, 1);
-        a.net.dial(tapped);
+        a.net.dial(tap_addr);
         if let NetEvent::LinkUp { link, .. } = a.non_notice_event().await {
             b.link_up().await;
             a.net.close(link);
         }
-        seen.push(timeout(TEST_TIMEOUT, tap).await.unwrap().unwrap());
+        byte_counts.push(timeout(TEST_TIMEOUT, tap).await.unwrap().unwrap());
     }
-    assert!(seen[0].0 > 0 && seen.iter().all(|s| *s == seen[0]), "{seen:?}");
+    assert!(
+        byte_counts[0].0 > 0 && byte_counts.iter().all(|s| *s == byte_counts[0]),
+        "{byte_counts:?}"
+    );
 }
 
 #[tokio::test]
@@ -212,21 +215,23 @@ async fn port_auto_increments_and_the_error_names_the_range() {
         let first = Peer::start(config(), 1);
         let port = first.addr().port();
         let Some(last) = port.checked_add(2) else { continue };
-        let next =
+        let with_count =
             |count| NetConfig { port, port_count: count, port_auto_increment: true, ..config() };
         let (sender, _events) = tokio::sync::mpsc::channel(16);
         let start = |config| Transport::start(config, NodeId(9), sender.clone());
-        let (Ok(second), Ok(third)) = (start(next(3)), start(next(3))) else { continue };
+        let (Ok(second), Ok(third)) = (start(with_count(3)), start(with_count(3))) else {
+            continue;
+        };
         if (second.local_addr().port(), third.local_addr().port()) != (port + 1, last) {
             continue;
         }
-        let full = start(next(3)).err().unwrap();
+        let full = start(with_count(3)).err().unwrap();
         assert!(
             matches!(full, StartError::NoFreePort { first, last: l, .. } if first == port && l == last),
             "{full}"
         );
         assert!(full.to_string().contains(&format!("{port} to {last}")));
-        let fixed = NetConfig { port_auto_increment: false, ..next(3) };
+        let fixed = NetConfig { port_auto_increment: false, ..with_count(3) };
         let taken = start(fixed).err().unwrap();
         assert!(matches!(taken, StartError::PortInUse { port: p, .. } if p == port), "{taken}");
         return;
@@ -239,11 +244,11 @@ async fn port_can_be_rebound_immediately_after_shutdown() {
     let (a, _, b, _) = linked_pair().await;
     let addr = b.addr();
     b.net.shutdown().await;
-    let again = NetConfig { port: addr.port(), port_auto_increment: false, ..config() };
-    let mut again = Peer::start(again, 2);
-    assert_eq!(again.addr(), addr);
+    let restarted = NetConfig { port: addr.port(), port_auto_increment: false, ..config() };
+    let mut restarted = Peer::start(restarted, 2);
+    assert_eq!(restarted.addr(), addr);
     a.net.dial(addr);
-    again.link_up().await;
+    restarted.link_up().await;
 }
 
 #[tokio::test]
@@ -317,9 +322,10 @@ async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
     while received.len() < 41 {
         received.push(b.packet().await);
     }
-    let at = received.iter().position(|bytes| *bytes == alive).expect("the heartbeat arrived");
-    assert!(at < 5, "{at} responses arrived before the heartbeat");
-    assert!(received.iter().enumerate().all(|(n, bytes)| n == at || *bytes == answer));
+    let position =
+        received.iter().position(|bytes| *bytes == alive).expect("the heartbeat arrived");
+    assert!(position < 5, "{position} responses arrived before the heartbeat");
+    assert!(received.iter().enumerate().all(|(n, bytes)| n == position || *bytes == answer));
 }
 
 /// A snapshot transfer can saturate the link for a long time.
@@ -327,9 +333,9 @@ async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
 async fn responses_are_not_starved_by_priority_traffic() {
     let (a, link_a, mut b, _) = linked_pair().await;
     // These packets have the same priority as snapshot chunks.
-    let part = Bytes::from(vec![200; 256 * 1024]);
+    let chunk = Bytes::from(vec![200; 256 * 1024]);
     for _ in 0..400 {
-        a.net.send(link_a, part.clone());
+        a.net.send(link_a, chunk.clone());
     }
     let reply = Reply::Failed(ShardError::Busy);
     let answer = Bytes::from(wire::encode_packet(&Packet::SqlReply { id: 7, reply }));
@@ -366,7 +372,7 @@ async fn assert_closed(stream: &mut TcpStream) {
 #[tokio::test]
 async fn invalid_records_close_only_their_own_link() {
     let mut b = Peer::start(config(), 2);
-    let (mut steady, mut good) = raw_link(&mut b).await;
+    let (mut good_stream, mut good) = raw_link(&mut b).await;
     for attack in 0..4 {
         let (mut stream, mut established) = raw_link(&mut b).await;
         let mut record = vec![0, 4 + 1 + 16];
@@ -390,7 +396,7 @@ async fn invalid_records_close_only_their_own_link() {
     assert_eq!(b.net.counters().links_bad, 3, "a truncated record is only a lost connection");
     let mut record = vec![0, 4 + 1 + 16];
     good.session.sealer.seal(&[0, 0, 0, 1, 5], &mut record).unwrap();
-    steady.write_all(&record).await.unwrap();
+    good_stream.write_all(&record).await.unwrap();
     assert_eq!(b.packet().await, [5][..], "other links are unaffected");
 }
 

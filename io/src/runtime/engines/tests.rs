@@ -15,7 +15,7 @@ const GENERATION: Generation = Generation(1);
 
 struct Fixture {
     engines: Engines,
-    answers: UnboundedReceiver<TaggedResponse>,
+    responses: UnboundedReceiver<TaggedResponse>,
     /// The index of the last committed entry.
     index: u64,
     _dir: TempDir,
@@ -25,9 +25,9 @@ impl Fixture {
     /// Creates and opens a copy.
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
-        let (to, answers) = unbounded_channel();
-        let engines = Engines::new(dir.path(), to);
-        let mut fixture = Self { engines, answers, index: 0, _dir: dir };
+        let (tx, responses) = unbounded_channel();
+        let engines = Engines::new(dir.path(), tx);
+        let mut fixture = Self { engines, responses, index: 0, _dir: dir };
         let opened = fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
         assert!(matches!(opened, EngineResponse::Opened(..)), "{opened:?}");
         fixture
@@ -35,7 +35,7 @@ impl Fixture {
 
     fn call(&mut self, kind: EngineCallKind) -> EngineResponse {
         self.engines.call(LOG, EngineCall { epoch: 1, kind });
-        self.answers.blocking_recv().expect("the engine responds").2
+        self.responses.blocking_recv().expect("the engine responds").2
     }
 
     /// Sends a query without waiting for its response.
@@ -45,12 +45,12 @@ impl Fixture {
 
     /// Executes and commits the statements in batches, as a shard does, and returns the outcome of
     /// each.
-    fn run(&mut self, all: &[&str]) -> Vec<Outcome> {
+    fn run(&mut self, sqls: &[&str]) -> Vec<Outcome> {
         let mut outcomes: Vec<Outcome> = Vec::new();
-        while outcomes.len() < all.len() {
-            let batch = all[outcomes.len()..].iter().map(|sql| transaction(&[sql])).collect();
-            let answer = self.call(EngineCallKind::Execute(batch, SqlLimits::default()));
-            let EngineResponse::Executed(executed) = answer else { panic!("{answer:?}") };
+        while outcomes.len() < sqls.len() {
+            let batch = sqls[outcomes.len()..].iter().map(|sql| transaction(&[sql])).collect();
+            let response = self.call(EngineCallKind::Execute(batch, SqlLimits::default()));
+            let EngineResponse::Executed(executed) = response else { panic!("{response:?}") };
             assert!(!executed.outcomes.is_empty(), "the batch made no progress");
             outcomes.extend(executed.outcomes);
             if !executed.effects.is_empty() {
@@ -74,8 +74,8 @@ fn engine_is_reopened_after_a_panic() {
 
     let outcomes =
         fixture.run(&["INSERT INTO t VALUES(1)", PANIC_SQL, "INSERT INTO t VALUES(2)", PANIC_SQL]);
-    let done: Vec<bool> = outcomes.iter().map(Result::is_ok).collect();
-    assert_eq!(done, [true, false, true, false]);
+    let succeeded: Vec<bool> = outcomes.iter().map(Result::is_ok).collect();
+    assert_eq!(succeeded, [true, false, true, false]);
     let error = outcomes[1].as_ref().unwrap_err();
     assert!(error.message.contains("panicked"), "{error}");
 
@@ -97,7 +97,7 @@ fn slow_query_does_not_block_others() {
         fixture.send_query(id, sql);
     }
     let order: Vec<u64> = (0..3)
-        .map(|_| match fixture.answers.blocking_recv() {
+        .map(|_| match fixture.responses.blocking_recv() {
             Some((.., EngineResponse::Queried(RequestId(id), Ok((_, Ok(_)))))) => id,
             other => panic!("{other:?}"),
         })
@@ -109,8 +109,8 @@ fn slow_query_does_not_block_others() {
 #[test]
 fn queries_never_read_a_previous_generation() {
     let dir = TempDir::new().unwrap();
-    let (to, mut answers) = unbounded_channel();
-    let mut engines = Engines::new(dir.path(), to);
+    let (tx, mut responses) = unbounded_channel();
+    let mut engines = Engines::new(dir.path(), tx);
     let slow = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
                 SELECT count(*) FROM n";
     let queries = 24;
@@ -121,7 +121,7 @@ fn queries_never_read_a_previous_generation() {
         let entry = Effect { at: at(epoch), effects: Bytes::new() };
         let kind = EngineCallKind::Apply(vec![entry], Vec::new());
         engines.call(LOG, EngineCall { epoch, kind });
-        while !matches!(answers.blocking_recv(), Some((_, of, EngineResponse::Applied)) if of == epoch)
+        while !matches!(responses.blocking_recv(), Some((_, from_epoch, EngineResponse::Applied)) if from_epoch == epoch)
         {
         }
         for id in 0..queries {
@@ -129,10 +129,12 @@ fn queries_never_read_a_previous_generation() {
         }
         // Half of the queries are still in flight when the next generation is opened.
         for _ in 0..queries / 2 {
-            let Some((_, of, EngineResponse::Queried(_, result))) = answers.blocking_recv() else {
+            let Some((_, from_epoch, EngineResponse::Queried(_, result))) =
+                responses.blocking_recv()
+            else {
                 panic!("expected a query response");
             };
-            assert_eq!(result.unwrap().0.index.0, of);
+            assert_eq!(result.unwrap().0.index.0, from_epoch);
         }
     }
 }
@@ -156,10 +158,10 @@ fn oversized_wal_is_truncated_between_queries() {
         fixture.send_query(id, "SELECT count(*) FROM t");
     }
     for _ in 1..6 {
-        let answer = fixture.answers.blocking_recv();
+        let response = fixture.responses.blocking_recv();
         assert!(
-            matches!(answer, Some((.., EngineResponse::Queried(_, Ok((_, Ok(_))))))),
-            "{answer:?}"
+            matches!(response, Some((.., EngineResponse::Queried(_, Ok((_, Ok(_))))))),
+            "{response:?}"
         );
     }
     assert_eq!(length(), 0);
@@ -171,23 +173,23 @@ fn oversized_wal_is_truncated_between_queries() {
 #[test]
 fn false_corruption_report_fails_only_the_statement() {
     let mut fixture = Fixture::new();
-    let made = fixture.run(&[
+    let created = fixture.run(&[
         "CREATE VIRTUAL TABLE f USING fts5(x, y UNINDEXED, content='', contentless_unindexed=1)",
         "CREATE TABLE t(a)",
         "ALTER TABLE f RENAME TO g",
     ]);
-    assert!(made.iter().all(Result::is_ok), "{made:?}");
+    assert!(created.iter().all(Result::is_ok), "{created:?}");
     let write = "INSERT INTO g(rowid, x) VALUES(3, 'one')";
     let outcomes = fixture.run(&["INSERT INTO t VALUES(1)", write, "INSERT INTO t VALUES(2)"]);
     assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");
     let error = outcomes[1].as_ref().unwrap_err();
     assert!(error.message.contains("integrity check of the database has been started"), "{error}");
 
-    let answer = fixture.call(query(1, "SELECT y FROM g WHERE g MATCH 'one' OR rowid = 3"));
-    assert!(matches!(answer, EngineResponse::Queried(_, Ok(_))), "{answer:?}");
+    let response = fixture.call(query(1, "SELECT y FROM g WHERE g MATCH 'one' OR rowid = 3"));
+    assert!(matches!(response, EngineResponse::Queried(_, Ok(_))), "{response:?}");
     fixture.call(EngineCallKind::Begin(WriteRights::Owner, Duration::from_secs(9)));
-    let answer = fixture.call(EngineCallKind::Step(transaction(&[write])));
-    let EngineResponse::Stepped(stepped) = answer else { panic!("{answer:?}") };
+    let response = fixture.call(EngineCallKind::Step(transaction(&[write])));
+    let EngineResponse::Stepped(stepped) = response else { panic!("{response:?}") };
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");
     assert!(fixture.run(&["INSERT INTO t VALUES(3)"])[0].is_ok());
 }

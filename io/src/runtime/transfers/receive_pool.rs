@@ -61,7 +61,7 @@ pub(super) struct ReceivePool {
 struct PoolState {
     files: CopyFiles,
     responses: UnboundedSender<CopyResponse>,
-    former: PreviousNodeCache,
+    previous_node: PreviousNodeCache,
     work: Mutex<WorkQueue>,
     /// Signaled when `work` changes.
     work_available: Condvar,
@@ -88,19 +88,21 @@ impl ReceivePool {
         files: CopyFiles,
         responses: UnboundedSender<CopyResponse>,
     ) -> io::Result<Self> {
-        let (until, ended) = mpsc::channel::<Infallible>();
+        let (stop_tx, stop_rx) = mpsc::channel::<Infallible>();
         let for_thread = files.clone();
         let monitor = move || {
-            while matches!(ended.recv_timeout(DISK_CHECK_INTERVAL), Err(RecvTimeoutError::Timeout))
-            {
+            while matches!(
+                stop_rx.recv_timeout(DISK_CHECK_INTERVAL),
+                Err(RecvTimeoutError::Timeout)
+            ) {
                 for_thread.reserve_log_space();
             }
         };
         let disk_monitor =
-            Some((until, Builder::new().name("disk-monitor".to_owned()).spawn(monitor)?));
-        let (former, work, work_available) =
+            Some((stop_tx, Builder::new().name("disk-monitor".to_owned()).spawn(monitor)?));
+        let (previous_node, work, work_available) =
             (PreviousNodeCache::default(), Mutex::default(), Condvar::new());
-        let shared = Arc::new(PoolState { files, responses, former, work, work_available });
+        let shared = Arc::new(PoolState { files, responses, previous_node, work, work_available });
         let spawn_worker = || {
             let for_thread = Arc::clone(&shared);
             Builder::new().name("snapshot-recv".to_owned()).spawn(move || for_thread.run_worker())
@@ -140,8 +142,8 @@ impl PoolState {
         let mut work = self.work();
         match work.jobs.entry(log) {
             Entry::Occupied(mut jobs) => jobs.get_mut().push_back(job),
-            Entry::Vacant(place) => {
-                place.insert(VecDeque::from([job]));
+            Entry::Vacant(slot) => {
+                slot.insert(VecDeque::from([job]));
                 work.ready.push_back(log);
                 self.work_available.notify_one();
             }
@@ -188,9 +190,9 @@ impl PoolState {
         while let Some((log, job, mut transfers)) = self.next_job() {
             match job {
                 Job::Call(call) => {
-                    if let Some(answer) = self.handle_call(log, &mut transfers, &call) {
+                    if let Some(response) = self.handle_call(log, &mut transfers, &call) {
                         // The receiver is gone if the node has stopped.
-                        let _ = self.responses.send((log, answer));
+                        let _ = self.responses.send((log, response));
                     }
                 }
                 Job::WaitForThreads(threads) => threads.join(),
@@ -205,16 +207,16 @@ impl PoolState {
         transfers: &mut ShardTransfers,
         call: &CopyCall,
     ) -> Option<CopyResult> {
-        let done = panic_to_fault(|| self.execute(transfers, log, call));
-        done.unwrap_or_else(|fault| {
+        let result = panic_to_fault(|| self.execute(transfers, log, call));
+        result.unwrap_or_else(|fault| {
             if let Some(transfer) = transfer_of(call) {
                 transfers.remove(&transfer);
             }
-            let answer = failure_response(call, fault.clone());
-            if answer.is_none() {
+            let response = failure_response(call, fault.clone());
+            if response.is_none() {
                 warn!(log = log.0, %fault, "cannot remove staged files");
             }
-            answer
+            response
         })
     }
 
@@ -230,7 +232,7 @@ impl PoolState {
             CopyCall::Receive { transfer, shape, stage } => {
                 // At most one staged and one direct transfer exist. Drop the previous one first, so
                 // that its flush thread has exited.
-                transfers.retain(|_, one| one.stage.is_some() != stage.is_some());
+                transfers.retain(|_, active| active.stage.is_some() != stage.is_some());
                 let (incoming, known) = match stage {
                     Some(stage) => IncomingFile::begin_stage(files, log, *stage, *shape)?,
                     None => IncomingFile::begin(files, log, *shape)?,
@@ -265,16 +267,17 @@ impl PoolState {
                 }
                 Some(CopyResult::Installed { stage: *stage, result })
             }
-            CopyCall::Unstage(which) => {
+            CopyCall::Unstage(selector) => {
                 // Close the files first: an unlinked file occupies disk space for as long as it is
                 // open.
-                transfers.retain(|_, one| !one.stage.is_some_and(|stage| which.covers(stage)));
-                files.unstage(log, *which)?;
+                transfers
+                    .retain(|_, active| !active.stage.is_some_and(|stage| selector.covers(stage)));
+                files.unstage(log, *selector)?;
                 None
             }
             CopyCall::Import { origin, at, metadata, generation } => {
                 let to = (log, *generation);
-                let result = files.import(&self.former, to, *origin, (*at, metadata));
+                let result = files.import(&self.previous_node, to, *origin, (*at, metadata));
                 Some(CopyResult::Imported { result })
             }
             CopyCall::CheckRows { link, live } => Some(CopyResult::RowsChecked {
@@ -285,8 +288,9 @@ impl PoolState {
                 Some(CopyResult::SpaceChecked { result: files.check_import_space(copies) })
             }
             CopyCall::Cleanup { live, receiving, name } => {
-                let stays = |one: &Receiving| live.is_some() && (*receiving || one.stage.is_some());
-                transfers.retain(|_, one| stays(one));
+                let keep =
+                    |active: &Receiving| live.is_some() && (*receiving || active.stage.is_some());
+                transfers.retain(|_, active| keep(active));
                 let result = files.archive_old_generations(log, *live, *receiving, name);
                 if let Err(fault) = &result {
                     warn!(log = log.0, %fault, "cannot archive old copies; will retry");

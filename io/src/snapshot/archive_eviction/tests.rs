@@ -12,7 +12,7 @@ const LIVE: Generation = Generation(3);
 /// The size of each archive.
 const BYTES: u64 = 1 << 20;
 
-fn main_of_demo() -> (String, String) {
+fn shard_name() -> (String, String) {
     ("demo".to_owned(), "main".to_owned())
 }
 
@@ -37,7 +37,7 @@ impl Server {
         let dir = TempDir::new().unwrap();
         let files = CopyFiles::new(dir.path());
         drop(files.create(LOG, LIVE).unwrap());
-        files.archive_old_generations(LOG, Some(LIVE), false, &main_of_demo()).unwrap();
+        files.archive_old_generations(LOG, Some(LIVE), false, &shard_name()).unwrap();
         let server = Self { dir, files };
         for name in ARCHIVES {
             std::fs::create_dir_all(server.path(name)).unwrap();
@@ -52,19 +52,19 @@ impl Server {
     }
 
     /// The indexes in [`ARCHIVES`] of the archives that still exist.
-    fn left(&self) -> Vec<usize> {
-        (0..ARCHIVES.len()).filter(|at| self.path(ARCHIVES[*at]).exists()).collect()
+    fn remaining(&self) -> Vec<usize> {
+        (0..ARCHIVES.len()).filter(|index| self.path(ARCHIVES[*index]).exists()).collect()
     }
 
     /// Starts receiving a copy while the disk is `missing` bytes short.
     fn receive(&self, missing: u64) -> Result<(), Fault> {
-        let shape = ChunkLayout { bytes: 5 * BYTES, chunk: 4096 };
+        let layout = ChunkLayout { bytes: 5 * BYTES, chunk: 4096 };
         disk_space::FREE.set(Some(0));
-        let needed = disk_space::missing(self.dir.path(), shape.bytes).unwrap();
+        let needed = disk_space::missing(self.dir.path(), layout.bytes).unwrap();
         disk_space::FREE.set(Some(needed - missing));
-        let begun = IncomingFile::begin(&self.files, LOG, shape);
+        let incoming = IncomingFile::begin(&self.files, LOG, layout);
         disk_space::FREE.set(None);
-        begun.map(drop)
+        incoming.map(drop)
     }
 }
 
@@ -72,28 +72,28 @@ impl Server {
 fn oldest_archives_are_evicted_for_an_incoming_copy() {
     let server = Server::new();
     server.receive(0).unwrap();
-    assert_eq!(server.left(), [0, 1, 2, 3, 4, 5, 6]);
+    assert_eq!(server.remaining(), [0, 1, 2, 3, 4, 5, 6]);
     // The shard's own archives go first, and no more than necessary.
     server.receive(1).unwrap();
-    assert_eq!(server.left(), [0, 1, 2, 4, 5, 6]);
+    assert_eq!(server.remaining(), [0, 1, 2, 4, 5, 6]);
     server.receive(BYTES + 1).unwrap();
-    assert_eq!(server.left(), [1, 2, 5, 6]);
+    assert_eq!(server.remaining(), [1, 2, 5, 6]);
     // Then other archives that are not the last of their shard.
     server.receive(BYTES).unwrap();
-    assert_eq!(server.left(), [2, 5, 6]);
-    let refused = server.receive(1);
-    assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
-    assert_eq!(server.left(), [2, 5, 6]);
+    assert_eq!(server.remaining(), [2, 5, 6]);
+    let result = server.receive(1);
+    assert!(matches!(result, Err(Fault::Full(_))), "{result:?}");
+    assert_eq!(server.remaining(), [2, 5, 6]);
 }
 
 #[test]
 fn nothing_is_evicted_if_that_would_not_free_enough() {
     let server = Server::new();
-    let refused = server.receive(4 * BYTES + 1);
-    assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
-    assert_eq!(server.left(), [0, 1, 2, 3, 4, 5, 6]);
+    let result = server.receive(4 * BYTES + 1);
+    assert!(matches!(result, Err(Fault::Full(_))), "{result:?}");
+    assert_eq!(server.remaining(), [0, 1, 2, 3, 4, 5, 6]);
     server.receive(4 * BYTES).unwrap();
-    assert_eq!(server.left(), [2, 5, 6]);
+    assert_eq!(server.remaining(), [2, 5, 6]);
 }
 
 #[test]
@@ -101,14 +101,14 @@ fn last_archive_is_kept_if_the_shard_has_no_live_copy() {
     let server = Server::new();
     std::fs::remove_dir_all(server.files.shard(LOG).join(LIVE.to_string())).unwrap();
     server.receive(3 * BYTES).unwrap();
-    assert_eq!(server.left(), [2, 4, 5, 6]);
+    assert_eq!(server.remaining(), [2, 4, 5, 6]);
     assert!(server.receive(1).is_err());
 }
 
 #[test]
 fn archive_of_a_dropped_database_is_marked_evictable() {
     let server = Server::new();
-    server.files.archive_old_generations(LOG, None, false, &main_of_demo()).unwrap();
+    server.files.archive_old_generations(LOG, None, false, &shard_name()).unwrap();
     let archives = list(&server.path("databases/demo")).unwrap();
     let last = archives.iter().rfind(|path| name_of(path).ends_with("-main-3")).unwrap();
     assert!(last.join(REMOVED_MARKER).exists() && last.join(FILE).exists());
@@ -119,16 +119,16 @@ fn archives_are_evicted_to_restore_the_log_reserve() {
     let server = Server::new();
     disk_space::FREE.set(Some(0));
     let needed = disk_space::missing(server.dir.path(), 0).unwrap();
-    for (missing, left) in [(0, &[0, 1, 2, 3, 4, 5, 6][..]), (1, &[1, 2, 3, 4, 5, 6])] {
+    for (missing, expected) in [(0, &[0, 1, 2, 3, 4, 5, 6][..]), (1, &[1, 2, 3, 4, 5, 6])] {
         disk_space::FREE.set(Some(needed - missing));
         server.files.restore_log_reserve().unwrap();
-        assert_eq!(server.left(), left);
+        assert_eq!(server.remaining(), expected);
     }
     // The last archive of a shard that is still here and the operator's files are never evicted.
     disk_space::FREE.set(Some(0));
     server.files.restore_log_reserve().unwrap();
     disk_space::FREE.set(None);
-    assert_eq!(server.left(), [2, 4, 5, 6]);
+    assert_eq!(server.remaining(), [2, 4, 5, 6]);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn copy_file_checks_space_and_never_overwrites() {
     File::create(&from).and_then(|file| file.set_len(1 << 43)).unwrap();
     assert!(matches!(copy(&third), Err(Fault::Full(_))));
     assert_eq!(third.metadata().unwrap().blocks(), 0);
-    assert_eq!(server.left(), [0, 1, 2, 3, 4, 5, 6]);
+    assert_eq!(server.remaining(), [0, 1, 2, 3, 4, 5, 6]);
     std::fs::write(&from, "").unwrap();
     copy(&empty).unwrap();
 }
@@ -154,21 +154,22 @@ fn copy_file_checks_space_and_never_overwrites() {
 fn no_wait_for_free_space_if_nothing_was_evicted() {
     let dir = TempDir::new().unwrap();
     disk_space::FREE.set(Some(0));
-    let began = std::time::Instant::now();
+    let start = std::time::Instant::now();
     (0..10).for_each(|_| CopyFiles::new(dir.path()).restore_log_reserve().unwrap());
     disk_space::FREE.set(None);
-    assert!(began.elapsed() < 5 * disk_space::FREE_SPACE_TIMEOUT, "{:?}", began.elapsed());
+    assert!(start.elapsed() < 5 * disk_space::FREE_SPACE_TIMEOUT, "{:?}", start.elapsed());
 }
 
 #[test]
 fn eviction_is_suspended_after_it_frees_no_space() {
     let server = Server::new();
-    let one =
-        |at: usize| vec![EvictableArchive { path: server.path(ARCHIVES[at]), bytes: 1 << 50 }];
+    let huge_archive = |index: usize| {
+        vec![EvictableArchive { path: server.path(ARCHIVES[index]), bytes: 1 << 50 }]
+    };
     // Ask for far more than the disk holds, so that the eviction appears to free nothing.
     let (needed, mut last_futile) = ((server.dir.path(), 1 << 45), None);
-    evict(&mut last_futile, one(0), needed, "a test").unwrap();
+    evict(&mut last_futile, huge_archive(0), needed, "a test").unwrap();
     assert!(last_futile.is_some());
-    evict(&mut last_futile, one(1), needed, "a test").unwrap();
-    assert_eq!(server.left(), [1, 2, 3, 4, 5, 6]);
+    evict(&mut last_futile, huge_archive(1), needed, "a test").unwrap();
+    assert_eq!(server.remaining(), [1, 2, 3, 4, 5, 6]);
 }

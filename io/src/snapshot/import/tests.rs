@@ -28,7 +28,7 @@ fn mark() -> bytes::Bytes {
 
 /// A data directory with a previous identity whose copy has `rows` rows, and whose log has
 /// `entries` entries followed by `marks` verification marks.
-fn moved_aside(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeId) {
+fn previous_node(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeId) {
     let dir = TempDir::new().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let (store, recovered) = data.open(Options::default(), |_| {}).unwrap();
@@ -53,14 +53,14 @@ fn moved_aside(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeId)
     engine.execute(&batch, &SqlLimits::default()).unwrap();
     engine.commit(Position { index: Index(5), term: Term(2) }, &[]).unwrap();
     drop(engine);
-    let follows = Predecessor {
+    let predecessor = Predecessor {
         node_id,
         name: "solo".to_owned(),
         dissolved_cluster: Some(ClusterId(7)),
         imports_databases: true,
     };
-    let (node, aside) = data.new_identity_after_merge(&follows).unwrap();
-    assert!(aside.is_some());
+    let (node, archive) = data.new_identity_after_merge(&predecessor).unwrap();
+    assert!(archive.is_some());
     (dir, node_id, node)
 }
 
@@ -80,63 +80,63 @@ fn rows(engine: &SqliteEngine) -> Value {
 
 #[test]
 fn import_creates_a_copy_at_the_new_position_and_is_idempotent() {
-    let (dir, was, node) = moved_aside(100, 5, 0);
+    let (dir, old_node, node) = previous_node(100, 5, 0);
     let files = CopyFiles::new(dir.path());
     for _ in 0..2 {
-        import(&files, origin(was)).unwrap();
+        import(&files, origin(old_node)).unwrap();
         let mut engine = files.open(NEW, Generation(1)).unwrap();
         assert_eq!(engine.position(), AT);
         assert_eq!(rows(&engine), Value::Integer(100));
         engine.execute(&[sql("DELETE FROM t")], &SqlLimits::default()).unwrap();
         engine.commit(Position { index: Index(2), term: Term(2) }, &[]).unwrap();
     }
-    let aside = log_store::find_archive(dir.path(), was).unwrap().unwrap();
-    let old = CopyFiles::new(&aside).open(OLD, Generation(4)).unwrap();
+    let archive = log_store::find_archive(dir.path(), old_node).unwrap().unwrap();
+    let old = CopyFiles::new(&archive).open(OLD, Generation(4)).unwrap();
     assert_eq!(rows(&old), Value::Integer(100), "the source is unchanged");
-    assert_ne!(was, node);
+    assert_ne!(old_node, node);
 }
 
 #[test]
 fn copy_whose_log_ends_with_marks_is_imported() {
     for marks in [1, 3] {
-        let (dir, was, _) = moved_aside(7, 5, marks);
+        let (dir, old_node, _) = previous_node(7, 5, marks);
         let files = CopyFiles::new(dir.path());
-        import(&files, origin(was)).unwrap();
+        import(&files, origin(old_node)).unwrap();
         assert_eq!(rows(&files.open(NEW, Generation(1)).unwrap()), Value::Integer(7));
     }
 }
 
 #[test]
 fn copy_that_is_behind_its_log_is_rejected() {
-    let (dir, was, _) = moved_aside(3, 6, 0);
+    let (dir, old_node, _) = previous_node(3, 6, 0);
     let files = CopyFiles::new(dir.path());
-    let refused = import(&files, origin(was)).unwrap_err();
-    assert!(matches!(&refused, Fault::Corrupt(text) if text.contains("entry 5")), "{refused}");
+    let failure = import(&files, origin(old_node)).unwrap_err();
+    assert!(matches!(&failure, Fault::Corrupt(text) if text.contains("entry 5")), "{failure}");
     assert!(!files.copy(NEW, Generation(1)).exists());
 }
 
 #[test]
 fn missing_source_is_reported() {
-    let (dir, was, _) = moved_aside(3, 5, 0);
+    let (dir, old_node, _) = previous_node(3, 5, 0);
     let files = CopyFiles::new(dir.path());
     let previous = PreviousNodeCache::default();
     let unknown_node = files.import(&previous, (NEW, Generation(1)), origin(NodeId(1)), (AT, &[]));
     assert!(matches!(unknown_node, Err(Fault::Missing(_))), "{unknown_node:?}");
-    let unknown = ImportOrigin { log: LogId(77), ..origin(was) };
+    let unknown = ImportOrigin { log: LogId(77), ..origin(old_node) };
     let unknown_log = files.import(&previous, (NEW, Generation(1)), unknown, (AT, &[]));
     assert!(matches!(unknown_log, Err(Fault::Missing(_))), "{unknown_log:?}");
 }
 
 #[test]
 fn import_without_disk_space_fails_and_leaves_nothing() {
-    let (dir, was, _) = moved_aside(3, 5, 0);
+    let (dir, old_node, _) = previous_node(3, 5, 0);
     let files = CopyFiles::new(dir.path());
     disk_space::FREE.set(Some(0));
-    let refused = import(&files, origin(was));
-    assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
+    let failure = import(&files, origin(old_node));
+    assert!(matches!(failure, Err(Fault::Full(_))), "{failure:?}");
     assert_eq!(std::fs::read_dir(files.shard(NEW)).unwrap().count(), 0);
     disk_space::FREE.set(None);
-    import(&files, origin(was)).unwrap();
+    import(&files, origin(old_node)).unwrap();
 }
 
 #[test]
@@ -156,12 +156,12 @@ fn space_check_covers_all_copies_together() {
             .map_or(0, |metadata| metadata.len());
     }
     assert!(bytes > 200_000, "{bytes}");
-    let left = 256 * 1024 * 1024;
-    disk_space::FREE.set(Some(left + bytes - 1));
-    let refused = files.check_import_space(&copies);
-    disk_space::FREE.set(Some(left + bytes));
+    let reserve = 256 * 1024 * 1024;
+    disk_space::FREE.set(Some(reserve + bytes - 1));
+    let failure = files.check_import_space(&copies);
+    disk_space::FREE.set(Some(reserve + bytes));
     let accepted = files.check_import_space(&copies);
     disk_space::FREE.set(None);
-    assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
+    assert!(matches!(failure, Err(Fault::Full(_))), "{failure:?}");
     assert_eq!(accepted, Ok(()));
 }

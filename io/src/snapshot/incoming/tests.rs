@@ -14,12 +14,12 @@ const STAGE: StageId = StageId { term: Term(3), number: 2 };
 /// The bytes of a valid copy.
 fn content() -> Vec<u8> {
     let dir = TempDir::new().unwrap();
-    let (files, made) = (CopyFiles::new(dir.path()), dir.path().join("made.sqlite"));
-    let conn = open_plain(&made);
+    let (files, source) = (CopyFiles::new(dir.path()), dir.path().join("made.sqlite"));
+    let conn = open_plain(&source);
     conn.execute_batch("CREATE TABLE t (k); INSERT INTO t VALUES (randomblob(20000))").unwrap();
     conn.close().unwrap();
     let mut upload = UploadFile::begin(&files, LOG, 9).unwrap();
-    upload.write(&std::fs::read(&made).unwrap()).unwrap();
+    upload.write(&std::fs::read(&source).unwrap()).unwrap();
     upload.check().unwrap();
     std::fs::read(files.upload(LOG, 9)).unwrap()
 }
@@ -34,17 +34,17 @@ fn unsynced(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Incomi
         incoming.write(number * 4096, len, hash, &ChunkData::Plain(data)).unwrap();
     }
     // Syncing `/dev/null` always fails.
-    let nowhere = File::open("/dev/null").unwrap();
-    incoming.flusher = Flusher::start(&nowhere, &incoming.dir).unwrap();
+    let dev_null = File::open("/dev/null").unwrap();
+    incoming.flusher = Flusher::start(&dev_null, &incoming.dir).unwrap();
     incoming.flusher.flush();
     incoming
 }
 
 fn begin(files: &CopyFiles, stage: Option<StageId>, content: &[u8]) -> Resumed {
-    let shape = ChunkLayout { bytes: content.len() as u64, chunk: 4096 };
+    let layout = ChunkLayout { bytes: content.len() as u64, chunk: 4096 };
     match stage {
-        Some(stage) => IncomingFile::begin_stage(files, LOG, stage, shape).unwrap(),
-        None => IncomingFile::begin(files, LOG, shape).unwrap(),
+        Some(stage) => IncomingFile::begin_stage(files, LOG, stage, layout).unwrap(),
+        None => IncomingFile::begin(files, LOG, layout).unwrap(),
     }
 }
 
@@ -57,11 +57,11 @@ fn file_is_discarded_after_a_failed_sync() {
         let files = CopyFiles::new(dir.path());
         let incoming = unsynced(&files, stage, &content);
         let at = Position { index: Index(2), term: Term(1) };
-        let kept = match stage {
+        let result = match stage {
             Some(stage) => incoming.finish_stage(bytes, stage),
             None => incoming.finish(bytes, at, Generation(2)),
         };
-        assert!(matches!(kept, Err(Fault::Io(_))), "{stage:?}: {kept:?}");
+        assert!(matches!(result, Err(Fault::Io(_))), "{stage:?}: {result:?}");
         // The same holds for an abandoned transfer.
         drop(unsynced(&files, stage, &content));
         let (_, known) = begin(&files, stage, &content);

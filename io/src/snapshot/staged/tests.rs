@@ -38,7 +38,7 @@ fn database(sql: &str) -> Vec<u8> {
 
 fn upload(files: &CopyFiles, content: &[u8]) -> UploadFile {
     let mut file = UploadFile::begin(files, LOG, 9).unwrap();
-    content.chunks(1000).for_each(|part| file.write(part).unwrap());
+    content.chunks(1000).for_each(|piece| file.write(piece).unwrap());
     file
 }
 
@@ -47,8 +47,8 @@ fn refusal(content: &[u8]) -> String {
     let mut file = upload(&files, content);
     let message = file.check().expect_err("the file is rejected").to_string();
     drop(file);
-    let left = std::fs::read_dir(dir.path().join("shards/7")).unwrap();
-    assert_eq!(left.count(), 1, "the upload is removed");
+    let entries = std::fs::read_dir(dir.path().join("shards/7")).unwrap();
+    assert_eq!(entries.count(), 1, "the upload is removed");
     message
 }
 
@@ -71,24 +71,24 @@ fn rows(path: &Path) -> String {
 fn plain_database_becomes_a_writable_copy() {
     for wal in ["", "PRAGMA journal_mode = WAL;"] {
         let content = database(&format!("{wal}{ROWS}"));
-        let ((_keep, files), (_away, others)) = (server(), server());
+        let ((_dir, files), (_peer_dir, peer)) = (server(), server());
         let mut file = upload(&files, &content);
         file.check().unwrap();
         files.stage_upload(LOG, STAGE, 9).unwrap();
         // The other server receives the file in chunks.
         let outgoing = OutgoingFile::from_upload(&files, LOG, 9).unwrap();
-        let shape = ChunkLayout { bytes: outgoing.bytes(), chunk: 4096 };
-        let (mut incoming, _) = IncomingFile::begin_stage(&others, LOG, STAGE, shape).unwrap();
-        for chunk in 0..shape.chunks() {
-            let (place, len) = shape.chunk_range(chunk);
-            let (hash, data) = outgoing.read(place, len, None, true).unwrap();
+        let layout = ChunkLayout { bytes: outgoing.bytes(), chunk: 4096 };
+        let (mut incoming, _) = IncomingFile::begin_stage(&peer, LOG, STAGE, layout).unwrap();
+        for chunk in 0..layout.chunks() {
+            let (offset, len) = layout.chunk_range(chunk);
+            let (hash, data) = outgoing.read(offset, len, None, true).unwrap();
             assert_ne!(data, ChunkData::Unchanged);
-            incoming.write(place, len, hash, &data).unwrap();
+            incoming.write(offset, len, hash, &data).unwrap();
         }
-        incoming.finish_stage(shape.bytes, STAGE).unwrap();
+        incoming.finish_stage(layout.bytes, STAGE).unwrap();
         drop((outgoing, file));
         let mut hashes = Vec::new();
-        for files in [&files, &others] {
+        for files in [&files, &peer] {
             // After a crash before the log record, the installation is repeated.
             for _ in 0..3 {
                 files.install_staged(LOG, STAGE, (at(40), &[]), Generation(2)).unwrap();
@@ -98,8 +98,8 @@ fn plain_database_becomes_a_writable_copy() {
             assert_eq!(engine.position(), at(40));
             assert_eq!(rows(engine.path()), rows_in(&content));
             let batch = [transaction(&["INSERT INTO t VALUES ('new', 1)"])];
-            let done = engine.execute(&batch, &SqlLimits::default()).unwrap();
-            assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
+            let result = engine.execute(&batch, &SqlLimits::default()).unwrap();
+            assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
             engine.commit(at(41), &[]).unwrap();
             hashes.push(engine.content_hash().unwrap());
             let names = list(&files.shard(LOG)).unwrap();
@@ -121,25 +121,26 @@ fn rows_in(content: &[u8]) -> String {
 fn backup_of_a_copy_is_restored_with_its_settings() {
     let (dir, files) = server();
     let mut engine = files.open(LOG, Generation(1)).unwrap();
-    let off = ["PRAGMA foreign_keys = OFF", "CREATE TABLE t (k, v)", "INSERT INTO t VALUES (1, 2)"];
-    let done = engine.execute(&[transaction(&off)], &SqlLimits::default()).unwrap();
-    assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
-    let note = MetadataRecord { key: 7, value: Bytes::from_static(b"of another log") };
-    engine.commit(at(5), &[note]).unwrap();
+    let setup =
+        ["PRAGMA foreign_keys = OFF", "CREATE TABLE t (k, v)", "INSERT INTO t VALUES (1, 2)"];
+    let result = engine.execute(&[transaction(&setup)], &SqlLimits::default()).unwrap();
+    assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
+    let record = MetadataRecord { key: 7, value: Bytes::from_static(b"of another log") };
+    engine.commit(at(5), &[record]).unwrap();
     let before = engine.content_hash().unwrap();
     let saved = dir.path().join("saved.sqlite");
     crate::sqlite::snapshot_to(engine.path(), &saved, |_| true).unwrap();
     let mut file = upload(&files, &std::fs::read(saved).unwrap());
     file.check().unwrap();
     files.stage_upload(LOG, STAGE, 9).unwrap();
-    let notes = [MetadataRecord { key: 0, value: b"a name"[..].into() }];
+    let records = [MetadataRecord { key: 0, value: b"a name"[..].into() }];
     for _ in 0..2 {
-        files.install_staged(LOG, STAGE, (at(90), &notes), Generation(2)).unwrap();
+        files.install_staged(LOG, STAGE, (at(90), &records), Generation(2)).unwrap();
     }
     let mut restored = files.open(LOG, Generation(2)).unwrap();
     let after = restored.content_hash().unwrap();
     assert_eq!((after.at, after.hash), (at(90), before.hash));
-    assert_eq!(restored.metadata(), Ok(notes.to_vec()), "the other log's records are dropped");
+    assert_eq!(restored.metadata(), Ok(records.to_vec()), "the other log's records are dropped");
 }
 
 #[test]
@@ -152,9 +153,9 @@ fn invalid_database_file_is_rejected_with_the_reason() {
     let middle = torn.len() / 2 / 4096 * 4096;
     torn[middle..middle + 4096].fill(0xa5);
     assert!(refusal(&torn).contains("corrupt"));
-    let mut later = good;
-    (later[18], later[19]) = (3, 3);
-    let message = refusal(&later);
+    let mut newer = good;
+    (newer[18], newer[19]) = (3, 3);
+    let message = refusal(&newer);
     assert!(message.contains("newer version") && message.contains("format 3"), "{message}");
 }
 
@@ -180,15 +181,15 @@ fn unsupported_schema_is_rejected_with_the_reason() {
     ];
     let latin = "PRAGMA writable_schema = ON; INSERT INTO sqlite_schema VALUES('view', 'v', 'v', 0,
         CAST(CAST('CREATE VIEW v AS SELECT 1 AS \"caf' AS BLOB) || x'e9' || CAST('\"' AS BLOB) AS TEXT))";
-    for (sql, part) in cases.into_iter().chain([(latin, "view v: its CREATE statement")]) {
+    for (sql, piece) in cases.into_iter().chain([(latin, "view v: its CREATE statement")]) {
         let message = refusal(&database(sql));
-        assert!(message.contains(part), "{sql}: {message}");
+        assert!(message.contains(piece), "{sql}: {message}");
     }
 }
 
 #[test]
 fn stages_survive_startup_and_are_removed_by_id_or_term() {
-    let (_keep, files) = server();
+    let (_dir, files) = server();
     let stages = [(2, 1), (3, 1), (3, 2), (10, 1)];
     let stages = stages.map(|(term, number)| StageId { term: Term(term), number });
     let mut file = upload(&files, &database(ROWS));
@@ -212,25 +213,25 @@ fn stages_survive_startup_and_are_removed_by_id_or_term() {
 fn files_that_do_not_fit_are_rejected_and_leave_nothing() {
     let (dir, files) = server();
     let free = |bytes| crate::snapshot::disk_space::FREE.set(bytes);
-    let left = || {
+    let entries = || {
         let names = list(&dir.path().join("shards/7")).unwrap();
         names.iter().map(|path| name_of(path).to_owned()).collect::<Vec<_>>()
     };
     let content = database(ROWS);
-    let mut whole = upload(&files, &content);
-    whole.check().unwrap();
+    let mut complete = upload(&files, &content);
+    complete.check().unwrap();
     free(Some(0));
     // An upload in progress is removed at once, although its handle is still open.
     let mut file = UploadFile::begin(&files, LOG, 10).unwrap();
     assert!(matches!(file.write(&content[..1000]), Err(Fault::Full(_))));
-    assert_eq!(left(), ["1", "upload-9"]);
+    assert_eq!(entries(), ["1", "upload-9"]);
     drop(file);
     // Staging a file and taking a snapshot fail too.
     assert!(matches!(files.stage_upload(LOG, STAGE, 9), Err(Fault::Full(_))));
     let snapshot = OutgoingFile::take(&files, LOG, Generation(1), 3, || true);
     assert!(matches!(snapshot, Err(Fault::Full(_))), "{snapshot:?}");
-    assert_eq!(left(), ["1", "upload-9"]);
+    assert_eq!(entries(), ["1", "upload-9"]);
     free(None);
     files.stage_upload(LOG, STAGE, 9).unwrap();
-    assert_eq!(left(), ["1", "staged-3-2", "upload-9"]);
+    assert_eq!(entries(), ["1", "staged-3-2", "upload-9"]);
 }

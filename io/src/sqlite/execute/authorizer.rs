@@ -133,7 +133,7 @@ impl Authorizer {
         }
         let by_trigger = context.accessor.is_some();
         if let AuthAction::Insert { table_name } = context.action {
-            state.info.inserts_directly |= !by_trigger && !is_schema(table_name);
+            state.info.inserts_directly |= !by_trigger && !is_schema_table(table_name);
         }
         if let AuthAction::Function { function_name } = context.action {
             state.info.nested_changes_call |= by_trigger && function_name == "changes";
@@ -161,7 +161,7 @@ fn reject_reserved(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn is_schema(table: &str) -> bool {
+fn is_schema_table(table: &str) -> bool {
     ["sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"]
         .iter()
         .any(|name| table.eq_ignore_ascii_case(name))
@@ -193,13 +193,13 @@ fn authorize(
         }
         AuthAction::Select => info.selects = true,
         AuthAction::Recursive => {}
-        AuthAction::Function { function_name } => function(function_name)?,
+        AuthAction::Function { function_name } => check_function(function_name)?,
         AuthAction::Insert { table_name } => {
-            info.inserts |= !is_schema(table_name);
-            row_change(table_name, info)?;
+            info.inserts |= !is_schema_table(table_name);
+            record_row_change(table_name, info)?;
         }
         AuthAction::Update { table_name, .. } | AuthAction::Delete { table_name } => {
-            row_change(table_name, info)?;
+            record_row_change(table_name, info)?;
         }
         AuthAction::Pragma { pragma_name: name, pragma_value } => {
             pragma(name, *pragma_value, info)?
@@ -216,18 +216,18 @@ fn authorize(
         AuthAction::Detach { database_name: name } => {
             return Err(format!("DETACH of {name} is not supported: a copy is a single file"));
         }
-        _ => schema_change(action, database, info)?,
+        _ => check_schema_change(action, database, info)?,
     }
     Ok(())
 }
 
-fn row_change(table: &str, info: &mut StatementInfo) -> Result<(), String> {
-    info.writes |= !is_schema(table);
+fn record_row_change(table: &str, info: &mut StatementInfo) -> Result<(), String> {
+    info.writes |= !is_schema_table(table);
     info.writes_sequences |= table.eq_ignore_ascii_case("sqlite_sequence");
     reject_reserved(table)
 }
 
-fn schema_change(
+fn check_schema_change(
     action: &AuthAction<'_>,
     database: Option<&str>,
     info: &mut StatementInfo,
@@ -297,7 +297,7 @@ const TRANSACTION_CONTROL: &str = "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEAS
     here: the statements of one request already form one transaction. Savepoints can be used in an \
     interactive transaction: on a driver's connection, send BEGIN first";
 
-fn function(name: &str) -> Result<(), String> {
+fn check_function(name: &str) -> Result<(), String> {
     if ["load_extension", "fts3_tokenizer"].iter().any(|denied| name.eq_ignore_ascii_case(denied)) {
         let reason = "it accesses resources outside the database";
         return Err(format!("{name}() is not allowed because {reason}"));

@@ -14,14 +14,14 @@ use super::authorizer::{self, StatementInfo};
 pub(crate) fn strip_describe(sql: &str) -> Option<&str> {
     let sql = sql.trim_start();
     let (word, rest) = sql.split_at_checked("describe".len())?;
-    let ends = rest.starts_with(|c: char| c.is_ascii_whitespace() || c == '-' || c == '/');
-    (ends && word.eq_ignore_ascii_case("describe")).then_some(rest)
+    let word_ends = rest.starts_with(|c: char| c.is_ascii_whitespace() || c == '-' || c == '/');
+    (word_ends && word.eq_ignore_ascii_case("describe")).then_some(rest)
 }
 
 /// Builds the `DESCRIBE` result for a compiled statement.
 pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows {
     let text = |text: &str| Value::Text(text.to_owned());
-    let optional = |given: Option<&str>| given.map_or(Value::Null, text);
+    let optional = |value: Option<&str>| value.map_or(Value::Null, text);
     let kind = match (statement.is_explain() != 0, writes(statement, info)) {
         (true, _) => "explain",
         (false, true) => "write",

@@ -36,7 +36,7 @@ pub(crate) struct Executor {
     /// Full-text indexes whose merging made an interactive transaction too large.
     pub(crate) to_merge: Vec<String>,
     /// The memory limit from which the connection's length limits were last derived.
-    pub(crate) lengths_for: u64,
+    pub(crate) memory_limit: u64,
 }
 
 impl Executor {
@@ -64,7 +64,7 @@ impl Executor {
             stale: true,
             schema_changed: false,
             to_merge: Vec::new(),
-            lengths_for: 0,
+            memory_limit: 0,
         };
         executor.set_foreign_keys(foreign_keys).map_err(fault)?;
         Ok(executor)

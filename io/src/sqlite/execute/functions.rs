@@ -37,23 +37,23 @@ pub(crate) fn position_in_blob(blob: &[u8], needle: &[u8]) -> usize {
 }
 
 /// The length of `text` after replacing each occurrence of the non-empty `pattern`.
-pub(crate) fn replaced_length(text: &[u8], pattern: &[u8], by: &[u8]) -> usize {
-    let found = memmem::find_iter(text, pattern).count();
-    text.len() - found * pattern.len() + found * by.len()
+pub(crate) fn replaced_length(text: &[u8], pattern: &[u8], replacement: &[u8]) -> usize {
+    let matches = memmem::find_iter(text, pattern).count();
+    text.len() - matches * pattern.len() + matches * replacement.len()
 }
 
 /// Writes `text` with each `pattern` replaced to `out`, whose length must be [`replaced_length`].
-pub(crate) fn replace(text: &[u8], pattern: &[u8], by: &[u8], mut into: &mut [u8]) {
+pub(crate) fn replace(text: &[u8], pattern: &[u8], replacement: &[u8], mut out: &mut [u8]) {
     let mut put = |bytes: &[u8]| {
-        if let Some((place, rest)) = std::mem::take(&mut into).split_at_mut_checked(bytes.len()) {
-            place.copy_from_slice(bytes);
-            into = rest;
+        if let Some((slot, rest)) = std::mem::take(&mut out).split_at_mut_checked(bytes.len()) {
+            slot.copy_from_slice(bytes);
+            out = rest;
         }
     };
     let mut from = 0;
     for at in memmem::find_iter(text, pattern) {
         put(&text[from..at]);
-        put(by);
+        put(replacement);
         from = at + pattern.len();
     }
     put(&text[from..]);
@@ -64,7 +64,7 @@ pub(crate) fn trimmed<'t>(text: &'t [u8], characters: &[u8], ends: TrimEnds) -> 
     let set = CharacterSet::new(characters);
     let mut rest = text;
     if ends.left {
-        let first = |rest| set.matching_prefixes(rest).min_by_key(|(_, place)| *place);
+        let first = |rest| set.matching_prefixes(rest).min_by_key(|(_, rank)| *rank);
         while let Some((length, _)) = first(rest) {
             rest = &rest[length..];
         }
@@ -82,13 +82,13 @@ impl<'c> CharacterSet<'c> {
     fn new(text: &'c [u8]) -> Self {
         let mut rest = before_nul(text);
         // Deduplicate, since a long text may contain few distinct characters.
-        let mut all = BTreeMap::new();
-        for place in 0.. {
+        let mut ranks = BTreeMap::new();
+        for rank in 0.. {
             let Some((character, tail)) = split_character(rest) else { break };
-            all.entry(character).or_insert(place);
+            ranks.entry(character).or_insert(rank);
             rest = tail;
         }
-        Self(all.into_iter().collect())
+        Self(ranks.into_iter().collect())
     }
 
     /// The length and rank of each character that is a prefix of `text`, shortest first.
@@ -99,9 +99,9 @@ impl<'c> CharacterSet<'c> {
             candidates = &candidates[from..];
             candidates = &candidates
                 [..candidates.partition_point(|(character, _)| character.get(at) == Some(byte))];
-            candidates.first().map(|(character, place)| (character.len() == at + 1, at + 1, *place))
+            candidates.first().map(|(character, rank)| (character.len() == at + 1, at + 1, *rank))
         });
-        narrowed.filter_map(|(whole, length, place)| whole.then_some((length, place)))
+        narrowed.filter_map(|(complete, length, rank)| complete.then_some((length, rank)))
     }
 
     /// The length of `text` after trimming these characters from its end.
@@ -116,12 +116,12 @@ impl<'c> CharacterSet<'c> {
                 _ => self.matching_prefixes(&text[start..end]).collect(),
             };
             while end > start {
-                let one =
-                    self.matching_prefixes(&text[end - 1..end]).next().map(|(_, place)| place);
+                let single =
+                    self.matching_prefixes(&text[end - 1..end]).next().map(|(_, rank)| rank);
                 let found = longer.binary_search_by_key(&(end - start), |(length, _)| *length);
-                end = match (one, found.ok().map(|at| longer[at].1)) {
+                end = match (single, found.ok().map(|at| longer[at].1)) {
                     (None, None) => return end,
-                    (Some(one), whole) if whole.is_none_or(|whole| one <= whole) => end - 1,
+                    (Some(single), multi) if multi.is_none_or(|multi| single <= multi) => end - 1,
                     _ => start,
                 };
             }
@@ -130,9 +130,9 @@ impl<'c> CharacterSet<'c> {
     }
 }
 
-/// Decodes hexadecimal digits and passes each byte to `put`. Characters from `between` may separate
+/// Decodes hexadecimal digits and passes each byte to `put`. Characters from `ignored` may separate
 /// the bytes. Returns `None` for any other character.
-pub(crate) fn unhex(text: &[u8], between: &[u8], mut put: impl FnMut(u8)) -> Option<()> {
+pub(crate) fn unhex(text: &[u8], ignored: &[u8], mut put: impl FnMut(u8)) -> Option<()> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut separators = None;
     let mut rest = before_nul(text);
@@ -142,7 +142,7 @@ pub(crate) fn unhex(text: &[u8], between: &[u8], mut put: impl FnMut(u8)) -> Opt
             put(high << 4 | digit(*second)?);
             rest = tail;
         } else {
-            let separators = separators.get_or_insert_with(|| decode_all(between));
+            let separators = separators.get_or_insert_with(|| decode_all(ignored));
             separators.contains(&read(&mut rest)).then_some(())?;
         }
     }
@@ -178,8 +178,8 @@ fn read(text: &mut &[u8]) -> u32 {
 fn split_character(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let (lead, tail) = text.split_first()?;
     let continuation = tail.iter().take_while(|byte| is_continuation(**byte));
-    let more = if *lead < 0xc0 { 0 } else { continuation.count() };
-    Some(text.split_at(1 + more))
+    let extra = if *lead < 0xc0 { 0 } else { continuation.count() };
+    Some(text.split_at(1 + extra))
 }
 
 fn is_continuation(byte: u8) -> bool {

@@ -28,7 +28,7 @@ use crate::sqlite::replicate::sequences::Sequences;
 /// The state and remaining budgets of an interactive transaction.
 pub(crate) struct InteractiveState {
     pub(crate) limits: SqlLimits,
-    pub(crate) begun: Instant,
+    pub(crate) started: Instant,
     /// The result size budget of the current call.
     results: ResultBudget,
     pub(crate) memory: MemoryBudget,
@@ -54,15 +54,15 @@ impl Executor {
         &mut self,
         limits: &SqlLimits,
     ) -> Result<InteractiveState, Fault> {
-        self.set_lengths_for(limits)?;
+        self.update_length_limit(limits)?;
         self.capture().start(limits.effect_bytes);
         self.begin()?;
-        let begun = Instant::now();
-        let merge_settings = self.merge_pending(begun, limits)?;
+        let started = Instant::now();
+        let merge_settings = self.merge_pending(started, limits)?;
         self.counters.load(Some(ConnectionState::default()));
         Ok(InteractiveState {
             limits: *limits,
-            begun,
+            started,
             results: ResultBudget::new(limits),
             memory: MemoryBudget::new(limits.memory_bytes),
             flags: TransactionFlags::default(),
@@ -76,21 +76,21 @@ impl Executor {
     /// transaction.
     pub(crate) fn step(
         &mut self,
-        open: &mut InteractiveState,
+        txn: &mut InteractiveState,
         statements: &Transaction,
     ) -> Result<StepResult, Fault> {
-        let mut stepped = StepResult::default();
-        open.results = ResultBudget::new(&open.limits);
+        let mut result = StepResult::default();
+        txn.results = ResultBudget::new(&txn.limits);
         let (statements, state) = ConnectionState::split(&statements.statements);
         if state.is_some() {
             self.counters.load(state);
         }
         for (number, statement) in statements.iter().enumerate() {
-            match self.run_in_savepoint(open, statement)? {
-                Ok(rows) => stepped.rows.push(rows),
+            match self.run_in_savepoint(txn, statement)? {
+                Ok(rows) => result.rows.push(rows),
                 Err(error) => {
-                    stepped.error = Some(SqlError { statement: number, ..error });
-                    stepped.lost = self.conn.is_autocommit();
+                    result.error = Some(SqlError { statement: number, ..error });
+                    result.lost = self.conn.is_autocommit();
                     break;
                 }
             }
@@ -98,28 +98,28 @@ impl Executor {
         if state.is_some() {
             let deferred_violation = has_deferred_violations(&self.conn);
             let state = ConnectionState { deferred_violation, ..self.counters.current() };
-            match &mut stepped.error {
+            match &mut result.error {
                 Some(error) => state.report_in_error(error),
-                None => state.report_in_results(&mut stepped.rows),
+                None => state.report_in_results(&mut result.rows),
             }
         }
-        Ok(stepped)
+        Ok(result)
     }
 
     fn run_in_savepoint(
         &mut self,
-        open: &mut InteractiveState,
+        txn: &mut InteractiveState,
         statement: &Statement,
     ) -> Result<Result<Rows, SqlError>, Fault> {
         if let Some(command) = SavepointCommand::parse(&statement.sql) {
-            return self.savepoint(open, command);
+            return self.savepoint(txn, command);
         }
         let before = self.rollback_point();
-        open.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(fault)?;
-        self.watch.begin_at(open.begun, open.limits.time_ms);
+        txn.memory.unlimited(|| self.run_internal(SAVEPOINT)).map_err(fault)?;
+        self.watch.begin_at(txn.started, txn.limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
         let mut flags = TransactionFlags::default();
-        let InteractiveState { limits, results, memory, .. } = open;
+        let InteractiveState { limits, results, memory, .. } = txn;
         let result = memory.limited(|| self.run_step(statement, limits, results, &mut flags));
         self.statements.authorizer.set_enforcing(false);
         self.set_capture_mode(CaptureMode::Off);
@@ -127,16 +127,16 @@ impl Executor {
         match result {
             Ok(rows) => {
                 // Releasing frees the statement journal, which was charged to the transaction.
-                open.memory.unlimited(|| self.run_internal(RELEASE)).map_err(fault)?;
-                open.flags = open.flags.union(flags);
-                open.count += 1;
+                txn.memory.unlimited(|| self.run_internal(RELEASE)).map_err(fault)?;
+                txn.flags = txn.flags.union(flags);
+                txn.count += 1;
                 Ok(Ok(rows))
             }
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {
-                let overfull = self.oversized_fts_candidates(&error);
-                self.rollback_statement(&mut open.memory, before)?;
-                let indexes = self.filter_fts_indexes(overfull)?;
+                let candidates = self.oversized_fts_candidates(&error);
+                self.rollback_statement(&mut txn.memory, before)?;
+                let indexes = self.filter_fts_indexes(candidates)?;
                 let error = with_fts_advice(error, &indexes);
                 if !indexes.is_empty() {
                     // Merge in the next transaction; a merge here would be rolled back with this
@@ -230,11 +230,11 @@ impl Executor {
     /// before the transaction.
     pub(crate) fn finish(
         &mut self,
-        mut open: InteractiveState,
+        mut txn: InteractiveState,
         foreign_keys: bool,
     ) -> Result<BatchOutput, Fault> {
-        self.watch.begin_at(open.begun, open.limits.time_ms);
-        let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut open;
+        self.watch.begin_at(txn.started, txn.limits.time_ms);
+        let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut txn;
         let result = memory.limited(|| {
             self.finish_transaction(flags, limits)?;
             self.restore_auto_merge(merge_settings, limits)
@@ -249,8 +249,8 @@ impl Executor {
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {
                 self.rollback()?;
-                self.forget_batch(foreign_keys)?;
-                let error = SqlError { statement: open.count, ..error };
+                self.reset_after_rollback(foreign_keys)?;
+                let error = SqlError { statement: txn.count, ..error };
                 Ok(BatchOutput { outcomes: vec![Err(error)], effects: Vec::new() })
             }
         }

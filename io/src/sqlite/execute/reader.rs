@@ -14,7 +14,7 @@ use rusqlite::config::DbConfig;
 use super::authorizer::Authorizer;
 use super::counters::Counters;
 use super::describe::{strip_describe, writes};
-use super::statement::{ResultBudget, StatementCache, bind, set_lengths};
+use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
 use super::watch::StatementWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
@@ -42,7 +42,7 @@ pub struct SqliteReader {
     statements: StatementCache,
     counters: Counters,
     watch: Arc<StatementWatch>,
-    lengths_for: u64,
+    memory_limit: u64,
     /// The foreign key setting that was last applied to this connection.
     foreign_keys: Option<bool>,
     /// Whether the read transaction stays open between queries.
@@ -57,7 +57,7 @@ impl SqliteReader {
     /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let mut conn = open::connect(path, ConnectionRole::Reader)?;
-        open::check(&conn)?;
+        open::check_format(&conn)?;
         let watch = StatementWatch::install(&mut conn)?;
         let authorizer = Authorizer::install(&mut conn).map_err(fault)?;
         let statements = StatementCache::new(authorizer, Arc::clone(&watch));
@@ -67,7 +67,7 @@ impl SqliteReader {
             statements,
             counters,
             watch,
-            lengths_for: 0,
+            memory_limit: 0,
             foreign_keys: None,
             holds_snapshot: false,
             failed: false,
@@ -85,19 +85,21 @@ impl SqliteReader {
         self.holds_snapshot = true;
     }
 
-    fn transaction(
+    fn run_transaction(
         &mut self,
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<Outcome, Fault> {
-        let mut bytes = ResultBudget::new(limits);
+        let mut budget = ResultBudget::new(limits);
         let mut results = Vec::with_capacity(transaction.statements.len());
         let (statements, state) = ConnectionState::split(&transaction.statements);
         self.counters.load(state);
-        for (at, statement) in statements.iter().enumerate() {
-            match self.statement(statement, limits, &mut bytes) {
+        for (index, statement) in statements.iter().enumerate() {
+            match self.run_statement(statement, limits, &mut budget) {
                 Ok(rows) => results.push(rows),
-                Err(ExecError::Sql(error)) => return Ok(Err(SqlError { statement: at, ..error })),
+                Err(ExecError::Sql(error)) => {
+                    return Ok(Err(SqlError { statement: index, ..error }));
+                }
                 Err(ExecError::Fault(fault)) => return Err(fault),
             }
         }
@@ -107,11 +109,11 @@ impl SqliteReader {
         Ok(Ok(results))
     }
 
-    fn statement(
+    fn run_statement(
         &mut self,
         statement: &quorate_core::engine::Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBudget,
+        budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
         if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
@@ -124,16 +126,17 @@ impl SqliteReader {
             ));
         }
         bind(&mut prepared, statement, limits)?;
-        let rows =
-            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?;
+        let rows = self
+            .counters
+            .track(&self.conn, false, || self.statements.run(&mut prepared, budget))?;
         self.watch.check_deadline(limits.time_ms)?;
         Ok(rows)
     }
 
     fn begin(&mut self, limits: &SqlLimits) -> rusqlite::Result<Position> {
-        if self.lengths_for != limits.memory_bytes {
-            set_lengths(&self.conn, limits)?;
-            self.lengths_for = limits.memory_bytes;
+        if self.memory_limit != limits.memory_bytes {
+            set_length_limit(&self.conn, limits)?;
+            self.memory_limit = limits.memory_bytes;
         }
         if self.conn.is_autocommit() {
             run(&self.conn, BEGIN)?;
@@ -156,7 +159,7 @@ impl SqliteReader {
         self.watch.begin(limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
         let outcome =
-            memory::limited(limits.memory_bytes, || self.transaction(transaction, limits));
+            memory::limited(limits.memory_bytes, || self.run_transaction(transaction, limits));
         self.statements.authorizer.set_enforcing(false);
         self.watch.end();
         if self.holds_snapshot {

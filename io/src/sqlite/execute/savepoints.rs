@@ -8,7 +8,7 @@ use super::interactive::{InteractiveState, RollbackPoint};
 use crate::sqlite::errors::{ExecError, fault, refusal};
 
 /// Maximum nesting depth. SQLite visits every savepoint whenever it first writes a page.
-const NESTED_MAX: usize = 100;
+const DEPTH_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 1000;
 
 /// An open savepoint and the state to roll back to.
@@ -35,18 +35,18 @@ impl SavepointCommand {
         if !["savepoint", "release", "rollback"].iter().any(|keyword| is(&first, keyword)) {
             return None;
         }
-        let mut all: Vec<Word> = words.by_ref().take(6).collect();
+        let mut tail: Vec<Word> = words.by_ref().take(6).collect();
         if !words.0.is_empty() {
             return None;
         }
         // The last word is the name, even if it looks like a keyword.
-        let name = all.pop()?.text;
-        match all.as_slice() {
+        let name = tail.pop()?.text;
+        match tail.as_slice() {
             [] if is(&first, "savepoint") => Some(Self::Set(name)),
             [] if is(&first, "release") => Some(Self::Release(name)),
             [word] if is(&first, "release") && is(word, "savepoint") => Some(Self::Release(name)),
             _ if is(&first, "rollback") => {
-                let rest = match all.as_slice() {
+                let rest = match tail.as_slice() {
                     [word, rest @ ..] if is(word, "transaction") => rest,
                     rest => rest,
                 };
@@ -119,15 +119,15 @@ impl Executor {
     /// Executes a savepoint statement.
     pub(crate) fn savepoint(
         &mut self,
-        open: &mut InteractiveState,
+        txn: &mut InteractiveState,
         command: SavepointCommand,
     ) -> Result<Result<Rows, SqlError>, Fault> {
-        self.watch.begin_at(open.begun, open.limits.time_ms);
-        let in_time = self.check_time(&open.limits);
+        self.watch.begin_at(txn.started, txn.limits.time_ms);
+        let in_time = self.check_time(&txn.limits);
         self.watch.end();
-        match in_time.and_then(|()| self.run_savepoint_command(open, command)) {
+        match in_time.and_then(|()| self.run_savepoint_command(txn, command)) {
             Ok(()) => {
-                open.count += 1;
+                txn.count += 1;
                 Ok(Ok(Rows::default()))
             }
             Err(ExecError::Sql(error)) => Ok(Err(error)),
@@ -137,58 +137,54 @@ impl Executor {
 
     fn run_savepoint_command(
         &mut self,
-        open: &mut InteractiveState,
+        txn: &mut InteractiveState,
         command: SavepointCommand,
     ) -> Result<(), ExecError> {
         match command {
-            SavepointCommand::Set(name) => self.set_savepoint(open, name),
+            SavepointCommand::Set(name) => self.set_savepoint(txn, name),
             SavepointCommand::Release(name) => {
-                let at = open.find(&name)?;
-                open.savepoints.truncate(at);
-                Ok(open.memory.unlimited(|| self.run_savepoint_sql("RELEASE", at))?)
+                let depth = txn.find(&name)?;
+                txn.savepoints.truncate(depth);
+                Ok(txn.memory.unlimited(|| self.run_savepoint_sql("RELEASE", depth))?)
             }
             SavepointCommand::RollbackTo(name) => {
-                let at = open.find(&name)?;
-                open.savepoints.truncate(at + 1);
-                let before = open.savepoints[at].before.clone();
-                let undo = |executor: &Self| executor.run_savepoint_sql("ROLLBACK TO", at);
-                Ok(self.rollback_to(&mut open.memory, before, undo)?)
+                let depth = txn.find(&name)?;
+                txn.savepoints.truncate(depth + 1);
+                let before = txn.savepoints[depth].before.clone();
+                let undo = |executor: &Self| executor.run_savepoint_sql("ROLLBACK TO", depth);
+                Ok(self.rollback_to(&mut txn.memory, before, undo)?)
             }
         }
     }
 
-    fn set_savepoint(
-        &mut self,
-        open: &mut InteractiveState,
-        name: String,
-    ) -> Result<(), ExecError> {
-        let at = open.savepoints.len();
+    fn set_savepoint(&mut self, txn: &mut InteractiveState, name: String) -> Result<(), ExecError> {
+        let depth = txn.savepoints.len();
         if name.len() > NAME_BYTES_MAX {
             let message =
                 format!("savepoint name is too long: the limit is {NAME_BYTES_MAX} bytes");
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
-        if at >= NESTED_MAX {
-            let message = format!("too many open savepoints: the limit is {NESTED_MAX}");
+        if depth >= DEPTH_MAX {
+            let message = format!("too many open savepoints: the limit is {DEPTH_MAX}");
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
         let before = self.rollback_point();
-        open.memory.unlimited(|| self.run_savepoint_sql("SAVEPOINT", at))?;
-        open.savepoints.push(Savepoint { name, before });
+        txn.memory.unlimited(|| self.run_savepoint_sql("SAVEPOINT", depth))?;
+        txn.savepoints.push(Savepoint { name, before });
         Ok(())
     }
 
     /// Runs a savepoint command in SQLite. Savepoints are named by depth, since client names are
     /// arbitrary.
-    fn run_savepoint_sql(&self, verb: &str, at: usize) -> Result<(), Fault> {
-        self.conn.execute_batch(&format!("{verb} _quorate_{at}")).map_err(fault)
+    fn run_savepoint_sql(&self, verb: &str, depth: usize) -> Result<(), Fault> {
+        self.conn.execute_batch(&format!("{verb} _quorate_{depth}")).map_err(fault)
     }
 }
 
 impl InteractiveState {
     /// The index of the innermost savepoint with this name.
     fn find(&self, name: &str) -> Result<usize, ExecError> {
-        let found = self.savepoints.iter().rposition(|one| one.name.eq_ignore_ascii_case(name));
+        let found = self.savepoints.iter().rposition(|saved| saved.name.eq_ignore_ascii_case(name));
         found.ok_or_else(|| refusal(SqlErrorKind::Statement, format!("no such savepoint: {name}")))
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct StatementCache {
 
 /// A transaction's remaining budget for result bytes.
 pub(crate) struct ResultBudget {
-    pub(crate) left: usize,
+    pub(crate) remaining: usize,
     pub(crate) limit: usize,
 }
 
@@ -71,7 +71,7 @@ impl StatementCache {
             let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
             return Ok((statement, Arc::clone(info)));
         }
-        check(sql, limits)?;
+        check_sql(sql, limits)?;
         if self.infos.len() >= CACHED_MAX || self.oversized || INTERNAL_STATEMENTS.contains(&sql) {
             self.clear(conn);
         }
@@ -114,7 +114,7 @@ impl StatementCache {
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<Rows, ExecError> {
-        check(sql, limits)?;
+        check_sql(sql, limits)?;
         self.authorizer.reset();
         let statement = conn.prepare(sql).map_err(|error| self.map_error(&error))?;
         let info = refine_info(&statement, self.authorizer.info(), sql)?;
@@ -123,8 +123,8 @@ impl StatementCache {
 
     /// Converts a SQLite error, substituting the reason if the authorizer or a limit caused it.
     pub(crate) fn map_error(&self, error: &Error) -> ExecError {
-        let mut stop = exec_error(error);
-        let ExecError::Sql(failure) = &mut stop else { return stop };
+        let mut mapped = exec_error(error);
+        let ExecError::Sql(failure) = &mut mapped else { return mapped };
         if let Some(reason) = self.authorizer.take_denial() {
             failure.kind = SqlErrorKind::Unsupported;
             failure.message = reason;
@@ -139,43 +139,43 @@ impl StatementCache {
         } else if matches!(error, Error::MultipleStatement) {
             failure.message = MULTIPLE_STATEMENTS.into();
         }
-        stop
+        mapped
     }
 
     /// Runs a statement to completion and collects its rows.
     pub(crate) fn run(
         &self,
         statement: &mut CachedStatement<'_>,
-        bytes: &mut ResultBudget,
+        budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
         // Read the columns after the first step, which recompiles the statement if the schema
         // changed.
-        let mut known = None;
+        let mut header = None;
         let mut rows = Vec::new();
         let mut cursor = statement.raw_query();
         while let Some(row) = cursor.next().map_err(|error| self.map_error(&error))? {
-            let width = known.get_or_insert_with(|| columns(row.as_ref())).len();
+            let width = header.get_or_insert_with(|| columns(row.as_ref())).len();
             let mut values = Vec::with_capacity(width);
-            for at in 0..width {
+            for index in 0..width {
                 // SQLite may copy a text to NUL-terminate it. If that allocation failed, rusqlite
                 // would panic.
-                let value = memory::unlimited(|| row.get_ref(at));
+                let value = memory::unlimited(|| row.get_ref(index));
                 let value = value.map_err(|error| self.map_error(&error))?;
                 let length = value.as_bytes().map_or(0, <[u8]>::len);
-                bytes.take(VALUE_BYTES + length)?;
+                budget.charge(VALUE_BYTES + length)?;
                 let value = owned(value);
                 if let Value::Text(text) = &value {
                     // Replacing invalid UTF-8 can make the text longer.
-                    bytes.take(text.len().saturating_sub(length))?;
+                    budget.charge(text.len().saturating_sub(length))?;
                 }
                 values.push(value);
             }
             rows.push(values);
         }
         drop(cursor);
-        let columns = known.unwrap_or_else(|| columns(statement));
+        let columns = header.unwrap_or_else(|| columns(statement));
         for Column { name, decltype } in &columns {
-            bytes.take(VALUE_BYTES + name.len() + decltype.as_ref().map_or(0, String::len))?;
+            budget.charge(VALUE_BYTES + name.len() + decltype.as_ref().map_or(0, String::len))?;
         }
         Ok(Rows { columns, rows, affected: 0, last_insert_rowid: None })
     }
@@ -183,11 +183,11 @@ impl StatementCache {
 
 impl ResultBudget {
     pub(crate) fn new(limits: &SqlLimits) -> Self {
-        Self { left: limits.result_bytes, limit: limits.result_bytes }
+        Self { remaining: limits.result_bytes, limit: limits.result_bytes }
     }
 
-    fn take(&mut self, size: usize) -> Result<(), ExecError> {
-        self.left = self.left.checked_sub(size).ok_or_else(|| {
+    fn charge(&mut self, size: usize) -> Result<(), ExecError> {
+        self.remaining = self.remaining.checked_sub(size).ok_or_else(|| {
             let (limit, advice) = (self.limit, "select fewer rows or columns");
             let message = format!("the results are larger than {limit} bytes; {advice}");
             refusal(SqlErrorKind::TooLarge, message)
@@ -220,7 +220,7 @@ fn refine_info(
 }
 
 /// Sets the connection's length limit for values and rows from the memory limit.
-pub(crate) fn set_lengths(conn: &Connection, limits: &SqlLimits) -> rusqlite::Result<()> {
+pub(crate) fn set_length_limit(conn: &Connection, limits: &SqlLimits) -> rusqlite::Result<()> {
     let longest = limits.memory_bytes.clamp(1 << 20, LENGTH_MAX);
     conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(longest).unwrap_or(i32::MAX))?;
     Ok(())
@@ -268,19 +268,19 @@ pub(crate) fn bind(
 }
 
 fn by_name<'n>(named: &'n [(String, Value)], name: &str) -> Option<&'n (String, Value)> {
-    named.iter().find(|(given, _)| given == name || name.get(1..) == Some(given.as_str()))
+    named.iter().find(|(key, _)| key == name || name.get(1..) == Some(key.as_str()))
 }
 
 fn check_names(prepared: &CachedStatement<'_>, named: &[(String, Value)]) -> Result<(), ExecError> {
     let count = prepared.parameter_count();
-    for (given, _) in named {
+    for (key, _) in named {
         let known = (1..=count)
             .filter_map(|number| prepared.parameter_name(number))
-            .any(|name| name == given || name.get(1..) == Some(given.as_str()));
+            .any(|name| name == key || name.get(1..) == Some(key.as_str()));
         if !known {
             return Err(refusal(
                 SqlErrorKind::Statement,
-                format!("the statement has no parameter {given}"),
+                format!("the statement has no parameter {key}"),
             ));
         }
     }
@@ -323,7 +323,7 @@ fn owned(value: ValueRef<'_>) -> Value {
 pub(crate) const PANIC_SQL: &str = "SELECT 'a panic'";
 
 /// Checks a statement's text before it is compiled.
-fn check(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
+fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     #[cfg(test)]
     assert!(sql != PANIC_SQL, "panic requested by a test");
     if sql.len() > limits.effect_bytes {

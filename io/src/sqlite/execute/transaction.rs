@@ -12,11 +12,11 @@ use rusqlite::config::DbConfig;
 
 use super::describe::strip_describe;
 use super::executor::Executor;
-use super::statement::{ResultBudget, bind, set_lengths};
+use super::statement::{ResultBudget, bind, set_length_limit};
 use crate::sqlite::errors::{ExecError, fault, refusal, too_large};
 use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::files::open::{
-    BEGIN_WRITING, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
+    BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
 use crate::sqlite::lexer::{Token, Tokens};
 use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
@@ -79,26 +79,26 @@ impl Executor {
         transactions: &[Transaction],
         limits: &SqlLimits,
     ) -> Result<BatchOutput, Fault> {
-        self.set_lengths_for(limits)?;
+        self.update_length_limit(limits)?;
         let foreign_keys = self.foreign_keys;
-        let mut upto = transactions.len();
-        let mut offender = None;
+        let mut count = transactions.len();
+        let mut last_error = None;
         // After a full rollback, rerun only the transactions before the one that caused it. That
         // one gets its error, and later transactions are deferred to the next call.
         let outcomes = loop {
-            match self.run_pass(&transactions[..upto], limits)? {
+            match self.run_pass(&transactions[..count], limits)? {
                 PassResult::Done(mut outcomes) => {
-                    if let Some(error) = offender
-                        && outcomes.len() == upto
+                    if let Some(error) = last_error
+                        && outcomes.len() == count
                     {
                         outcomes.push(Err(error));
                     }
                     break outcomes;
                 }
-                PassResult::RolledBack(at, error) => {
-                    self.forget_batch(foreign_keys)?;
-                    upto = at;
-                    offender = error;
+                PassResult::RolledBack(index, error) => {
+                    self.reset_after_rollback(foreign_keys)?;
+                    count = index;
+                    last_error = error;
                 }
             }
         };
@@ -106,10 +106,10 @@ impl Executor {
         Ok(BatchOutput { outcomes, effects })
     }
 
-    pub(crate) fn set_lengths_for(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
-        if self.lengths_for != limits.memory_bytes {
-            set_lengths(&self.conn, limits).map_err(fault)?;
-            self.lengths_for = limits.memory_bytes;
+    pub(crate) fn update_length_limit(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
+        if self.memory_limit != limits.memory_bytes {
+            set_length_limit(&self.conn, limits).map_err(fault)?;
+            self.memory_limit = limits.memory_bytes;
         }
         Ok(())
     }
@@ -133,9 +133,9 @@ impl Executor {
         self.capture().start(limits.effect_bytes);
         self.begin()?;
         let mut outcomes = Vec::with_capacity(transactions.len());
-        let begun = Instant::now();
-        for (at, transaction) in transactions.iter().enumerate() {
-            if at > 0 && begun.elapsed() >= Duration::from_millis(limits.batch_ms) {
+        let started = Instant::now();
+        for (index, transaction) in transactions.iter().enumerate() {
+            if index > 0 && started.elapsed() >= Duration::from_millis(limits.batch_ms) {
                 break;
             }
             let mut end = self.run_transaction(transaction, limits)?;
@@ -146,7 +146,7 @@ impl Executor {
                 TransactionEnd::Completed(outcome) => outcomes.push(outcome),
                 TransactionEnd::Deferred => break,
                 TransactionEnd::BatchRolledBack(error) => {
-                    return Ok(PassResult::RolledBack(at, error));
+                    return Ok(PassResult::RolledBack(index, error));
                 }
             }
             if self.capture().needs_normalizing() {
@@ -157,7 +157,7 @@ impl Executor {
     }
 
     pub(crate) fn begin(&mut self) -> Result<(), Fault> {
-        self.run_internal(BEGIN_WRITING).map_err(fault)?;
+        self.run_internal(BEGIN_IMMEDIATE).map_err(fault)?;
         if self.stale {
             self.refresh().map_err(fault)?;
         }
@@ -165,7 +165,7 @@ impl Executor {
     }
 
     /// Resets cached state after a batch was rolled back.
-    pub(crate) fn forget_batch(&mut self, foreign_keys: bool) -> Result<(), Fault> {
+    pub(crate) fn reset_after_rollback(&mut self, foreign_keys: bool) -> Result<(), Fault> {
         if self.foreign_keys != foreign_keys {
             self.set_foreign_keys(foreign_keys).map_err(fault)?;
         }
@@ -199,8 +199,8 @@ impl Executor {
         if self.merge(&indexes, limits)? {
             return Ok(TransactionEnd::Deferred);
         }
-        let again = self.attempt(transaction, &indexes, limits)?;
-        Ok(again.unwrap_or_else(|OversizedFts { error, indexes }| {
+        let retried = self.attempt(transaction, &indexes, limits)?;
+        Ok(retried.unwrap_or_else(|OversizedFts { error, indexes }| {
             TransactionEnd::Completed(Err(with_fts_advice(error, &indexes)))
         }))
     }
@@ -235,7 +235,7 @@ impl Executor {
         self.watch.end();
         self.statements.authorizer.set_enforcing(false);
         self.set_capture_mode(CaptureMode::Off);
-        let stop = match result {
+        let failure = match result {
             Ok(_) if !is_first && self.capture().exceeds_limit() => None,
             Ok(_) if !is_first && self.capture().needs_normalizing() => None,
             Ok(rows) => {
@@ -248,16 +248,16 @@ impl Executor {
             Err(ExecError::Sql(error)) => Some(error),
         };
         let rolled_back = self.conn.is_autocommit();
-        let overfull =
-            stop.as_ref().map_or_else(Vec::new, |error| self.oversized_fts_candidates(error));
+        let candidates =
+            failure.as_ref().map_or_else(Vec::new, |error| self.oversized_fts_candidates(error));
         self.rollback_transaction(mark, is_first)?;
         if self.foreign_keys != foreign_keys {
             self.set_foreign_keys(foreign_keys).map_err(fault)?;
         }
         self.sequences = sequences;
         self.has_virtual_tables = virtual_tables;
-        let Some(error) = stop else { return Ok(Ok(TransactionEnd::Deferred)) };
-        let indexes = self.filter_fts_indexes(overfull)?;
+        let Some(error) = failure else { return Ok(Ok(TransactionEnd::Deferred)) };
+        let indexes = self.filter_fts_indexes(candidates)?;
         Ok(match (is_first, rolled_back) {
             (true, _) if !indexes.is_empty() => Err(OversizedFts { error, indexes }),
             // Merging is tried when the transaction is retried as the first of a batch.
@@ -274,12 +274,12 @@ impl Executor {
             self.forget_schema();
         }
         let rolled_back = self.conn.is_autocommit();
-        let undone = memory::unlimited(|| {
+        let result = memory::unlimited(|| {
             if is_first {
                 if !rolled_back {
                     self.run_internal(ROLLBACK)?;
                 }
-                self.run_internal(BEGIN_WRITING)
+                self.run_internal(BEGIN_IMMEDIATE)
             } else if rolled_back {
                 Ok(())
             } else {
@@ -289,7 +289,7 @@ impl Executor {
                 self.run_internal(RELEASE)
             }
         });
-        undone.map_err(fault)
+        result.map_err(fault)
     }
 
     /// Runs a transaction's statements and its final checks.
@@ -298,15 +298,15 @@ impl Executor {
         statements: &[Statement],
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
-        let mut bytes = ResultBudget::new(limits);
+        let mut budget = ResultBudget::new(limits);
         let mut results = Vec::with_capacity(statements.len());
         let mut flags = TransactionFlags::default();
-        for (at, statement) in statements.iter().enumerate() {
-            let result = self.run_statement(statement, limits, &mut bytes, &mut flags);
-            results.push(result.map_err(|stop| with_statement_index(stop, at))?);
+        for (index, statement) in statements.iter().enumerate() {
+            let result = self.run_statement(statement, limits, &mut budget, &mut flags);
+            results.push(result.map_err(|error| with_statement_index(error, index))?);
         }
         self.finish_transaction(&flags, limits)
-            .map_err(|stop| with_statement_index(stop, statements.len()))?;
+            .map_err(|error| with_statement_index(error, statements.len()))?;
         Ok(results)
     }
 
@@ -314,20 +314,20 @@ impl Executor {
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBudget,
+        budget: &mut ResultBudget,
         flags: &mut TransactionFlags,
     ) -> Result<Rows, ExecError> {
         if !is_create_index(&statement.sql) {
-            let result = self.dispatch_statement(statement, limits, bytes, flags);
-            return result.map_err(|stop| self.abort_on_index_mismatch(stop));
+            let result = self.dispatch_statement(statement, limits, budget, flags);
+            return result.map_err(|error| self.abort_on_index_mismatch(error));
         }
         // SQLite treats an unknown double-quoted name as a string literal. If such a column were
         // added later, the index would no longer match its table. Other DDL keeps this legacy
         // behaviour because many schemas rely on it.
-        let quotes = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
-        self.conn.set_db_config(quotes, false).map_err(fault)?;
-        let created = self.dispatch_statement(statement, limits, bytes, flags);
-        self.conn.set_db_config(quotes, true).map_err(fault)?;
+        let dqs_option = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
+        self.conn.set_db_config(dqs_option, false).map_err(fault)?;
+        let created = self.dispatch_statement(statement, limits, budget, flags);
+        self.conn.set_db_config(dqs_option, true).map_err(fault)?;
         created
     }
 
@@ -335,7 +335,7 @@ impl Executor {
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBudget,
+        budget: &mut ResultBudget,
         flags: &mut TransactionFlags,
     ) -> Result<Rows, ExecError> {
         // Clear a flag left by an earlier statement.
@@ -359,17 +359,17 @@ impl Executor {
         if let Some((name, value)) = &info.pragma {
             drop(prepared);
             let (name, value) = (name.clone(), value.clone());
-            return self.pragma(&name, value.as_deref(), statement, limits, bytes, flags);
+            return self.pragma(&name, value.as_deref(), statement, limits, budget, flags);
         }
         if info.changes_schema || info.analyzes || info.reindexes {
             drop(prepared);
             flags.schema |= info.changes_schema;
-            return self.schema_statement(statement, &info, limits, bytes);
+            return self.schema_statement(statement, &info, limits, budget);
         }
         if info.nested_changes_call {
             self.align_changes()?;
         }
-        let run = || self.statements.run(&mut prepared, bytes);
+        let run = || self.statements.run(&mut prepared, budget);
         let result = self.counters.track(&self.conn, info.writes, run);
         drop(prepared);
         let mut rows = result?;
@@ -437,7 +437,7 @@ impl Executor {
         if flags.writes && self.has_virtual_tables {
             self.flush_virtual_tables()?;
         }
-        if self.sequences.exist() && (flags.inserts || flags.sequences || flags.schema) {
+        if self.sequences.has_table() && (flags.inserts || flags.sequences || flags.schema) {
             self.capture_sequences(flags)?;
         }
         if self.capture().transaction_bytes() > limits.effect_bytes {
@@ -507,9 +507,9 @@ impl TransactionFlags {
     }
 }
 
-fn with_statement_index(stop: ExecError, at: usize) -> ExecError {
-    match stop {
-        ExecError::Sql(error) => ExecError::Sql(SqlError { statement: at, ..error }),
+fn with_statement_index(failure: ExecError, index: usize) -> ExecError {
+    match failure {
+        ExecError::Sql(error) => ExecError::Sql(SqlError { statement: index, ..error }),
         fault @ ExecError::Fault(_) => fault,
     }
 }

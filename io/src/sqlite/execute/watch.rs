@@ -24,7 +24,7 @@ pub(crate) struct StatementWatch {
     /// Nanoseconds after `start`, or `u64::MAX` while no limit is active.
     deadline: AtomicU64,
     too_large: AtomicBool,
-    late: AtomicBool,
+    timed_out: AtomicBool,
     /// Set when the copy is about to be closed.
     closing: OnceLock<Arc<AtomicBool>>,
 }
@@ -41,14 +41,14 @@ impl StatementWatch {
             start: Instant::now(),
             deadline: AtomicU64::new(u64::MAX),
             too_large: AtomicBool::new(false),
-            late: AtomicBool::new(false),
+            timed_out: AtomicBool::new(false),
             closing: OnceLock::new(),
         });
         let watched = Arc::clone(&watch);
         let should_interrupt = move || watched.is_too_large() || watched.is_timed_out();
         conn.progress_handler(STEPS, Some(should_interrupt)).map_err(fault)?;
-        let failed = |error| format!("cannot start the statement watchdog thread: {error}");
-        watchdog::register(&watch).map_err(failed).map_err(Fault::Io)?;
+        let describe = |error| format!("cannot start the statement watchdog thread: {error}");
+        watchdog::register(&watch).map_err(describe).map_err(Fault::Io)?;
         Ok(watch)
     }
 
@@ -63,10 +63,10 @@ impl StatementWatch {
         self.begin_at(Instant::now(), time_ms);
     }
 
-    /// Sets a deadline of `time_ms` milliseconds after `begun`.
-    pub(crate) fn begin_at(&self, begun: Instant, time_ms: u64) {
+    /// Sets a deadline of `time_ms` milliseconds after `started`.
+    pub(crate) fn begin_at(&self, started: Instant, time_ms: u64) {
         let deadline =
-            begun.duration_since(self.start).saturating_add(Duration::from_millis(time_ms));
+            started.duration_since(self.start).saturating_add(Duration::from_millis(time_ms));
         self.set_deadline(u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX));
         watchdog::wake();
     }
@@ -80,7 +80,7 @@ impl StatementWatch {
         let _guard = self.interrupt_lock.lock();
         self.deadline.store(deadline, Ordering::Relaxed);
         self.too_large.store(false, Ordering::Relaxed);
-        self.late.store(false, Ordering::Relaxed);
+        self.timed_out.store(false, Ordering::Relaxed);
     }
 
     /// Interrupts the connection if its deadline has passed. Returns whether a deadline is active.
@@ -112,13 +112,13 @@ impl StatementWatch {
             return false;
         }
         let closing = self.closing.get().is_some_and(|closing| closing.load(Ordering::Relaxed));
-        let late = closing
-            || self.late.load(Ordering::Relaxed)
+        let timed_out = closing
+            || self.timed_out.load(Ordering::Relaxed)
             || self.start.elapsed().as_nanos() >= u128::from(deadline);
-        if late {
-            self.late.store(true, Ordering::Relaxed);
+        if timed_out {
+            self.timed_out.store(true, Ordering::Relaxed);
         }
-        late
+        timed_out
     }
 
     /// Fails if the deadline, which was set to `time_ms`, has passed.

@@ -23,8 +23,8 @@ pub(crate) fn wal_frames(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
             &raw mut checkpointed,
         )
     };
-    let number = |count| u32::try_from(count).unwrap_or(0);
-    check(rc).map(|()| (number(frames), number(checkpointed)))
+    let to_u32 = |count| u32::try_from(count).unwrap_or(0);
+    check(rc).map(|()| (to_u32(frames), to_u32(checkpointed)))
 }
 
 /// Syncs the database file.

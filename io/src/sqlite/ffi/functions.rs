@@ -30,14 +30,14 @@ const UTF8: u8 = ffi::SQLITE_UTF8 as u8;
 
 /// Registers the functions on `conn`.
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
-    FUNCTIONS.into_iter().try_for_each(|(name, values, function)| {
+    FUNCTIONS.into_iter().try_for_each(|(name, arg_count, function)| {
         let (name, data, function) = (name.as_ptr(), ptr::null_mut(), Some(function));
         // SAFETY: the handle is open while `conn` is borrowed, the name is NUL-terminated, and the
         // callback is a static function without user data.
         super::check(unsafe {
             let db = conn.handle();
             ffi::sqlite3_create_function_v2(
-                db, name, values, FLAGS, data, function, None, None, None,
+                db, name, arg_count, FLAGS, data, function, None, None, None,
             )
         })
     })
@@ -60,34 +60,34 @@ impl Drop for ValueCopy {
 }
 
 impl FunctionCall {
-    /// The argument at index `at`, which must be less than the registered argument count.
-    fn value(&self, at: usize) -> *mut ffi::sqlite3_value {
+    /// The argument at index `index`, which must be less than the registered argument count.
+    fn value(&self, index: usize) -> *mut ffi::sqlite3_value {
         // SAFETY: SQLite passes as many arguments as the function was registered with.
-        unsafe { *self.values.add(at) }
+        unsafe { *self.values.add(index) }
     }
 
-    fn type_of(&self, at: usize) -> c_int {
+    fn type_of(&self, index: usize) -> c_int {
         // SAFETY: the value is valid during the call.
-        unsafe { ffi::sqlite3_value_type(self.value(at)) }
+        unsafe { ffi::sqlite3_value_type(self.value(index)) }
     }
 
-    fn copy(&self, at: usize) -> ValueCopy {
+    fn copy(&self, index: usize) -> ValueCopy {
         // SAFETY: the value is valid during the call.
-        ValueCopy(unsafe { ffi::sqlite3_value_dup(self.value(at)) })
+        ValueCopy(unsafe { ffi::sqlite3_value_dup(self.value(index)) })
     }
 
-    fn text(&self, at: usize) -> Option<&[u8]> {
+    fn text(&self, index: usize) -> Option<&[u8]> {
         // SAFETY: the value is valid during the call, and is not converted to another type
         // afterwards.
-        unsafe { text(self.value(at)) }
+        unsafe { text(self.value(index)) }
     }
 
-    fn blob(&self, at: usize) -> &[u8] {
+    fn blob(&self, index: usize) -> &[u8] {
         // SAFETY: the value is valid during the call, and is not converted to another type
         // afterwards.
         let (bytes, length) = unsafe {
-            let bytes = ffi::sqlite3_value_blob(self.value(at)).cast::<u8>();
-            (bytes, ffi::sqlite3_value_bytes(self.value(at)))
+            let bytes = ffi::sqlite3_value_blob(self.value(index)).cast::<u8>();
+            (bytes, ffi::sqlite3_value_bytes(self.value(index)))
         };
         // SAFETY: SQLite reported `length` as the size of this BLOB.
         unsafe { slice(bytes, length) }
@@ -188,7 +188,7 @@ unsafe extern "C" fn instr(context: Context, _: c_int, values: Arguments) {
     if types.contains(&ffi::SQLITE_NULL) {
         return;
     }
-    match types.map(|of| of == ffi::SQLITE_BLOB) {
+    match types.map(|kind| kind == ffi::SQLITE_BLOB) {
         [true, true] => call.result_int(functions::position_in_blob(call.blob(0), call.blob(1))),
         [false, false] => match (call.text(0), call.text(1)) {
             (Some(text), Some(needle)) => {
@@ -198,9 +198,9 @@ unsafe extern "C" fn instr(context: Context, _: c_int, values: Arguments) {
         },
         // The BLOB is compared as text. Convert duplicates, so that later readers still see a BLOB.
         [_, _] => {
-            let (whole, part) = (call.copy(0), call.copy(1));
+            let (haystack, pattern) = (call.copy(0), call.copy(1));
             // SAFETY: the duplicates live until the end of this block.
-            match unsafe { (text(whole.0), text(part.0)) } {
+            match unsafe { (text(haystack.0), text(pattern.0)) } {
                 // In UTF-16 a one-byte BLOB converts to empty text. SQLite then matches the first
                 // NUL, which may be the text's terminator.
                 (Some(text), Some([])) if !call.blob(1).is_empty() => {
@@ -222,11 +222,12 @@ unsafe extern "C" fn replace(context: Context, _: c_int, values: Arguments) {
     if pattern.first().is_none_or(|first| *first == 0) {
         return result_text(&call, text);
     }
-    let Some(by) = call.text(2) else { return };
-    let Some(mut buffer) = call.allocate(functions::replaced_length(text, pattern, by)) else {
+    let Some(replacement) = call.text(2) else { return };
+    let Some(mut buffer) = call.allocate(functions::replaced_length(text, pattern, replacement))
+    else {
         return;
     };
-    functions::replace(text, pattern, by, buffer.bytes());
+    functions::replace(text, pattern, replacement, buffer.bytes());
     let length = buffer.bytes as u64;
     // SAFETY: the context is valid during the call, and SQLite frees the buffer that it allocated.
     unsafe {
@@ -257,16 +258,16 @@ fn result_text(call: &FunctionCall, text: &[u8]) {
 
 unsafe extern "C" fn unhex(context: Context, _: c_int, values: Arguments) {
     let call = FunctionCall { context, values };
-    let (Some(text), Some(between)) = (call.text(0), call.text(1)) else { return };
+    let (Some(text), Some(ignored)) = (call.text(0), call.text(1)) else { return };
     let Some(mut buffer) = call.allocate(text.len() / 2) else { return };
     let mut length = 0;
     let put = |byte| {
-        if let Some(place) = buffer.bytes().get_mut(length) {
-            *place = byte;
+        if let Some(slot) = buffer.bytes().get_mut(length) {
+            *slot = byte;
             length += 1;
         }
     };
-    if functions::unhex(text, between, put).is_none() {
+    if functions::unhex(text, ignored, put).is_none() {
         return;
     }
     // SAFETY: the context is valid during the call, and SQLite frees the buffer that it allocated.

@@ -26,11 +26,10 @@ fn check(code: c_int) -> rusqlite::Result<()> {
 /// Whether the open transaction has unresolved deferred foreign key violations.
 pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);
-    let what = ffi::SQLITE_DBSTATUS_DEFERRED_FKS;
+    let op = ffi::SQLITE_DBSTATUS_DEFERRED_FKS;
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
-    let rc = unsafe {
-        ffi::sqlite3_db_status(conn.handle(), what, &raw mut current, &raw mut highest, 0)
-    };
+    let rc =
+        unsafe { ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, 0) };
     debug_assert_eq!(rc, ffi::SQLITE_OK);
     rc != ffi::SQLITE_OK || current != 0
 }

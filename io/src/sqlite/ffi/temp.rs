@@ -61,10 +61,10 @@ pub(crate) fn set_directory(dir: CString) {
 /// The VFS wrapper cannot be installed.
 pub(crate) fn limit_writes(space_shortage: fn() -> Option<String>) -> Result<(), &'static str> {
     memory::install()?;
-    let failed = "cannot install the SQLite VFS wrapper";
+    let message = "cannot install the SQLite VFS wrapper";
     // SAFETY: the default VFS lives for the whole process and is never modified.
-    let original = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }.ok_or(failed)?;
-    let open = original.xOpen.ok_or(failed)?;
+    let original = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }.ok_or(message)?;
+    let open = original.xOpen.ok_or(message)?;
     INNER
         .set(InnerVfs { open, space_shortage })
         .map_err(|_| "the SQLite VFS wrapper is already installed")?;
@@ -78,7 +78,7 @@ pub(crate) fn limit_writes(space_shortage: fn() -> Option<String>) -> Result<(),
     // SQLite's own, which rely only on the copied fields, plus one that forwards to SQLite's.
     match unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(wrapped)), 1) } {
         ffi::SQLITE_OK => Ok(()),
-        _ => Err(failed),
+        _ => Err(message),
     }
 }
 
@@ -124,14 +124,14 @@ unsafe extern "C" fn write_counted(
     file: *mut ffi::sqlite3_file,
     bytes: *const c_void,
     count: c_int,
-    at: ffi::sqlite3_int64,
+    offset: ffi::sqlite3_int64,
 ) -> c_int {
     let Some(methods) = METHODS.get() else { return ffi::SQLITE_IOERR_WRITE };
     if memory::is_limited() && !has_disk_space(usize::try_from(count).unwrap_or(0)) {
         return ffi::SQLITE_FULL;
     }
     // SAFETY: forwards SQLite's arguments to the file's original method.
-    unsafe { (methods.write)(file, bytes, count, at) }
+    unsafe { (methods.write)(file, bytes, count, offset) }
 }
 
 /// Counts `bytes` as written, and returns false if there is not enough disk space.

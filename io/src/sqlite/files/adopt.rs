@@ -15,8 +15,8 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use thiserror::Error;
 
 use super::open::{
-    self, CREATE_NOTES, FORMAT, META, Meta, NOTES, io_fault, is_internal_table, read_meta,
-    write_meta, write_notes,
+    self, CREATE_RECORDS, FORMAT, META, Meta, RECORDS, io_fault, is_internal_table, read_meta,
+    write_meta, write_records,
 };
 use crate::sqlite::errors::fault;
 use crate::sqlite::execute::authorizer::MODULES;
@@ -78,8 +78,8 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     // Left by SQLite before 3.8.1. ANALYZE would empty it on the owner only.
     conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
     // Metadata records from another log are meaningless here.
-    conn.execute_batch(&format!("DROP TABLE {NOTES}; {CREATE_NOTES}"))
-        .map_err(|error| invalid_internal_table(NOTES, &error))?;
+    conn.execute_batch(&format!("DROP TABLE {RECORDS}; {CREATE_RECORDS}"))
+        .map_err(|error| invalid_internal_table(RECORDS, &error))?;
     write_meta(&conn, &Meta { at: Position::default(), ..meta })?;
     conn.execute_batch("COMMIT")?;
     close(conn, path).map_err(AdoptError::Failed)
@@ -91,7 +91,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
 /// The file is not a copy, or cannot be read.
 pub(crate) fn check_adopted(path: &Path) -> Result<(), Fault> {
     let conn = open_standalone(path).map_err(fault)?;
-    open::check(&conn)?;
+    open::check_format(&conn)?;
     close(conn, path)
 }
 
@@ -102,13 +102,13 @@ pub(crate) fn check_adopted(path: &Path) -> Result<(), Fault> {
 pub(crate) fn write_position(
     path: &Path,
     at: Position,
-    notes: &[MetadataRecord],
+    records: &[MetadataRecord],
 ) -> Result<(), Fault> {
     let conn = open_standalone(path).map_err(fault)?;
-    let meta = open::check(&conn)?;
+    let meta = open::check_format(&conn)?;
     let write = || {
-        conn.execute_batch(&format!("BEGIN; DELETE FROM {NOTES}"))?;
-        write_notes(&conn, notes)?;
+        conn.execute_batch(&format!("BEGIN; DELETE FROM {RECORDS}"))?;
+        write_records(&conn, records)?;
         write_meta(&conn, &Meta { at, ..meta })?;
         conn.execute_batch("COMMIT")
     };
@@ -153,14 +153,14 @@ fn check_header(path: &Path) -> Result<(), AdoptError> {
     // Bytes 18 and 19 are the write and read format versions; 2 means WAL.
     match head[18].max(head[19]) {
         0..=2 => Ok(()),
-        form => Err(AdoptError::NewerVersion(format!("SQLite file format {form}"))),
+        version => Err(AdoptError::NewerVersion(format!("SQLite file format {version}"))),
     }
 }
 
 fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
     let check = || conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
-    let found = check()?;
-    if found == "ok" {
+    let report = check()?;
+    if report == "ok" {
         return Ok(());
     }
     // Another SQLite version may have computed expression indexes differently. Before 3.52, for
@@ -171,8 +171,8 @@ fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
     }
     // An index on a double-quoted name indexed a string literal until a column of that name was
     // added.
-    conn.execute_batch("REINDEX").map_err(|_| AdoptError::Corrupt(found.clone()))?;
-    if check()? == "ok" { Ok(()) } else { Err(AdoptError::Corrupt(found)) }
+    conn.execute_batch("REINDEX").map_err(|_| AdoptError::Corrupt(report.clone()))?;
+    if check()? == "ok" { Ok(()) } else { Err(AdoptError::Corrupt(report)) }
 }
 
 fn check_schema(conn: &Connection) -> Result<(), AdoptError> {
@@ -209,7 +209,7 @@ fn check_schema(conn: &Connection) -> Result<(), AdoptError> {
 /// Checks that a virtual table uses a supported module. The schema stores it as `CREATE VIRTUAL
 /// TABLE <name as written> USING <module>`.
 fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
-    let forms = [
+    let spellings = [
         name.to_owned(),
         format!("\"{}\"", name.replace('"', "\"\"")),
         format!("`{}`", name.replace('`', "``")),
@@ -217,7 +217,8 @@ fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
         format!("[{name}]"),
     ];
     let rest = sql.strip_prefix("CREATE VIRTUAL TABLE ").map(str::trim_start);
-    let rest = rest.and_then(|sql| forms.iter().find_map(|form| sql.strip_prefix(form)));
+    let rest =
+        rest.and_then(|sql| spellings.iter().find_map(|spelling| sql.strip_prefix(spelling)));
     let mut words = rest.unwrap_or_default().split_whitespace();
     let using = words.next().is_some_and(|word| word.eq_ignore_ascii_case("using"));
     let module = words.next().filter(|_| using).unwrap_or_default();
@@ -240,7 +241,7 @@ fn ensure_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, AdoptError
         .optional()?;
     if kind.is_none() {
         conn.execute_batch(&open::create_tables_sql())
-            .map_err(|error| invalid_internal_table(NOTES, &error))?;
+            .map_err(|error| invalid_internal_table(RECORDS, &error))?;
         return Ok(Meta { foreign_keys, ..read_meta(conn)? });
     }
     let sql = format!("SELECT format FROM {META} WHERE id = 1");

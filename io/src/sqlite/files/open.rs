@@ -24,8 +24,8 @@ use crate::sqlite::ffi::{functions, memory};
 /// The internal table whose single row holds the copy's format, log position and settings.
 pub(crate) const META: &str = "_quorate_meta";
 /// The internal table of the shard's metadata records, such as sessions.
-pub(crate) const NOTES: &str = "_quorate_notes";
-pub(crate) const CREATE_NOTES: &str =
+pub(crate) const RECORDS: &str = "_quorate_notes";
+pub(crate) const CREATE_RECORDS: &str =
     "CREATE TABLE _quorate_notes(key INTEGER PRIMARY KEY, value BLOB NOT NULL)";
 /// The format version of both internal tables.
 pub(crate) const FORMAT: i64 = 2;
@@ -43,14 +43,14 @@ pub(crate) const READ_META: &str =
     "SELECT position_index, position_term, foreign_keys FROM _quorate_meta";
 pub(crate) const WRITE_META: &str =
     "UPDATE _quorate_meta SET position_index = ?1, position_term = ?2, foreign_keys = ?3";
-const READ_NOTES: &str = "SELECT key, value FROM _quorate_notes ORDER BY key";
-const PUT_NOTE: &str = "INSERT INTO _quorate_notes VALUES(?1, ?2) \
+const READ_RECORDS: &str = "SELECT key, value FROM _quorate_notes ORDER BY key";
+const PUT_RECORD: &str = "INSERT INTO _quorate_notes VALUES(?1, ?2) \
                         ON CONFLICT(key) DO UPDATE SET value = excluded.value";
-const DROP_NOTE: &str = "DELETE FROM _quorate_notes WHERE key = ?1";
+const DELETE_RECORD: &str = "DELETE FROM _quorate_notes WHERE key = ?1";
 pub(crate) const BEGIN: &str = "BEGIN";
 /// Writers take the lock up front. That waits for a concurrent checkpoint, whereas upgrading a read
 /// transaction would fail.
-pub(crate) const BEGIN_WRITING: &str = "BEGIN IMMEDIATE";
+pub(crate) const BEGIN_IMMEDIATE: &str = "BEGIN IMMEDIATE";
 pub(crate) const COMMIT: &str = "COMMIT";
 pub(crate) const ROLLBACK: &str = "ROLLBACK";
 pub(crate) const SAVEPOINT: &str = "SAVEPOINT _quorate";
@@ -61,12 +61,12 @@ pub(crate) const FLUSH_RELEASE: &str = "RELEASE _quorate_flush";
 /// Internal statements in the statement cache. They were compiled without the authorizer's checks,
 /// so a client statement with the same text must be recompiled.
 pub(crate) const INTERNAL_STATEMENTS: [&str; 14] = [
-    BEGIN_WRITING,
+    BEGIN_IMMEDIATE,
     READ_META,
     WRITE_META,
-    READ_NOTES,
-    PUT_NOTE,
-    DROP_NOTE,
+    READ_RECORDS,
+    PUT_RECORD,
+    DELETE_RECORD,
     BEGIN,
     COMMIT,
     ROLLBACK,
@@ -79,7 +79,7 @@ pub(crate) const INTERNAL_STATEMENTS: [&str; 14] = [
 
 /// Whether `table` is one of Quorate's internal tables.
 pub(crate) fn is_internal_table(table: &str) -> bool {
-    table == META || table == NOTES
+    table == META || table == RECORDS
 }
 
 /// The copy's log position and settings.
@@ -120,7 +120,7 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
     sync_directory(path)
 }
 
-/// The script that creates [`META`], with no log position, and an empty [`NOTES`].
+/// The script that creates [`META`], with no log position, and an empty [`RECORDS`].
 pub(crate) fn create_tables_sql() -> String {
     format!(
         "BEGIN;
@@ -128,7 +128,7 @@ pub(crate) fn create_tables_sql() -> String {
            position_index INTEGER NOT NULL, position_term INTEGER NOT NULL,
            foreign_keys INTEGER NOT NULL);
          INSERT INTO {META} VALUES(1, {FORMAT}, 0, 0, 1);
-         {CREATE_NOTES};
+         {CREATE_RECORDS};
          COMMIT;"
     )
 }
@@ -250,12 +250,12 @@ impl Drop for CacheShare {
 
 /// The current cache size in KiB for one writing connection.
 fn share() -> u64 {
-    static ALL: OnceLock<u64> = OnceLock::new();
-    let all = *ALL.get_or_init(|| {
-        let ours = memory_bytes().map_or(u64::MAX, |bytes| bytes / 1024 / CACHE_MEMORY_DIVISOR);
-        ours.min(CACHES_KIB_MAX)
+    static TOTAL: OnceLock<u64> = OnceLock::new();
+    let total = *TOTAL.get_or_init(|| {
+        let allowed = memory_bytes().map_or(u64::MAX, |bytes| bytes / 1024 / CACHE_MEMORY_DIVISOR);
+        allowed.min(CACHES_KIB_MAX)
     });
-    let share = all / 2 / OPEN_COPIES.load(Ordering::Relaxed).max(1);
+    let share = total / 2 / OPEN_COPIES.load(Ordering::Relaxed).max(1);
     share.clamp(*CACHE_KIB.start(), *CACHE_KIB.end())
 }
 
@@ -284,7 +284,7 @@ fn memory_bytes() -> Option<u64> {
 ///
 /// # Errors
 /// The file is not a copy, or has a different format.
-pub(crate) fn check(conn: &Connection) -> Result<Meta, Fault> {
+pub(crate) fn check_format(conn: &Connection) -> Result<Meta, Fault> {
     let has_meta: bool = conn
         .query_row("SELECT count(*) FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
         .map_err(fault)?;
@@ -335,23 +335,23 @@ pub(crate) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()>
 }
 
 /// Reads all metadata records, ordered by key.
-pub(crate) fn read_notes(conn: &Connection) -> rusqlite::Result<Vec<MetadataRecord>> {
-    let mut statement = conn.prepare_cached(READ_NOTES)?;
-    let note = |row: &rusqlite::Row<'_>| {
+pub(crate) fn read_records(conn: &Connection) -> rusqlite::Result<Vec<MetadataRecord>> {
+    let mut statement = conn.prepare_cached(READ_RECORDS)?;
+    let record = |row: &rusqlite::Row<'_>| {
         let (key, value): (i64, Vec<u8>) = (row.get(0)?, row.get(1)?);
         Ok(MetadataRecord { key: key.cast_unsigned(), value: value.into() })
     };
-    statement.query_map([], note)?.collect()
+    statement.query_map([], record)?.collect()
 }
 
 /// Writes metadata records in the open transaction. An empty value deletes the record.
-pub(crate) fn write_notes(conn: &Connection, notes: &[MetadataRecord]) -> rusqlite::Result<()> {
-    for MetadataRecord { key, value } in notes {
+pub(crate) fn write_records(conn: &Connection, records: &[MetadataRecord]) -> rusqlite::Result<()> {
+    for MetadataRecord { key, value } in records {
         let key = key.cast_signed();
         if value.is_empty() {
-            conn.prepare_cached(DROP_NOTE)?.execute([key])?;
+            conn.prepare_cached(DELETE_RECORD)?.execute([key])?;
         } else {
-            conn.prepare_cached(PUT_NOTE)?.execute((key, &value[..]))?;
+            conn.prepare_cached(PUT_RECORD)?.execute((key, &value[..]))?;
         }
     }
     Ok(())

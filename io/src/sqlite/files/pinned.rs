@@ -75,14 +75,14 @@ impl PinnedFile {
         u64::from(self.pages) * u64::from(self.page_bytes)
     }
 
-    /// Fills `into` from the file at offset `at`.
+    /// Fills `into` from the file at offset `offset`.
     ///
     /// # Errors
     /// The read fails or goes past the end of the file.
-    pub fn read(&self, at: u64, into: &mut [u8]) -> Result<(), Fault> {
-        file::read(&self.conn, at, into).map_err(|code| {
+    pub fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+        file::read(&self.conn, offset, into).map_err(|code| {
             let error = rusqlite::ffi::Error::new(code);
-            fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {at}"))))
+            fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {offset}"))))
         })
     }
 
@@ -111,6 +111,6 @@ fn checkpoint_fully(checkpointer: &Connection) -> Result<bool, Fault> {
 
 /// The page count and page size.
 fn pages(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
-    let number = |pragma| conn.query_row(pragma, [], |row| row.get(0));
-    Ok((number("PRAGMA page_count")?, number("PRAGMA page_size")?))
+    let query = |pragma| conn.query_row(pragma, [], |row| row.get(0));
+    Ok((query("PRAGMA page_count")?, query("PRAGMA page_size")?))
 }

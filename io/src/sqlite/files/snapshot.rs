@@ -84,9 +84,9 @@ fn copy(
     let pages = |count| u64::try_from(count).unwrap_or(0);
     loop {
         let step = backup.step(STEP_PAGES).map_err(fault)?;
-        let seen = backup.progress();
-        let (total, left) = (pages(seen.pagecount), pages(seen.remaining));
-        let proceed = progress(SnapshotProgress { done: total.saturating_sub(left), total });
+        let status = backup.progress();
+        let (total, remaining) = (pages(status.pagecount), pages(status.remaining));
+        let proceed = progress(SnapshotProgress { done: total.saturating_sub(remaining), total });
         match step {
             StepResult::Done => return Ok(at),
             StepResult::More if proceed => {}

@@ -72,7 +72,7 @@ impl Syncer {
     /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let conn = open::connect(path, ConnectionRole::Applier)?;
-        open::check(&conn)?;
+        open::check_format(&conn)?;
         conn.busy_timeout(READER_WAIT).map_err(fault)?;
         let wal = with_suffix(path, "-wal");
         let wal_file = File::open(&wal).map_err(|error| io_fault(&wal, &error))?;

@@ -26,9 +26,9 @@ static DIRECTORIES: OnceLock<(PathBuf, CopyFiles)> = OnceLock::new();
 pub(crate) fn ensure(data: &Path) {
     DIRECTORIES.get_or_init(|| {
         // Search in the same order as SQLite.
-        let named = ["SQLITE_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os);
-        let usual = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(PathBuf::from);
-        let found = named.map(PathBuf::from).chain(usual).find(|dir| is_usable(dir));
+        let from_env = ["SQLITE_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os);
+        let defaults = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(PathBuf::from);
+        let found = from_env.map(PathBuf::from).chain(defaults).find(|dir| is_usable(dir));
         let dir = found.unwrap_or_else(|| create_fallback_dir(data.join(TEMP)));
         if let Err(error) = temp::limit_writes(space_shortage) {
             warn!(error, "cannot limit SQLite temporary files; large statements may fill the disk");

@@ -30,8 +30,8 @@ impl ReadView {
     pub(crate) fn open(path: &Path, scope: HashScope) -> Result<Self, Fault> {
         let mut conn = open::connect(path, ConnectionRole::Reader)?;
         let stop = Arc::new(AtomicBool::new(false));
-        let stops = Arc::clone(&stop);
-        conn.progress_handler(STEPS, Some(move || stops.load(Ordering::Relaxed)))
+        let stopped = Arc::clone(&stop);
+        conn.progress_handler(STEPS, Some(move || stopped.load(Ordering::Relaxed)))
             .and_then(|()| run(&conn, BEGIN))
             // The first read fixes the transaction's snapshot.
             .and_then(|()| read_meta(&conn))

@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 32;
 /// The size of the header that precedes each page.
 const FRAME_HEADER_BYTES: usize = 24;
 /// Bytes rewritten at a time.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// The header magic for checksums over little-endian words.
 const LITTLE_ENDIAN: u32 = 0x377f_0682;
 /// The header magic for checksums over big-endian words.
@@ -50,13 +50,13 @@ pub(crate) fn rewrite(conn: &Connection, path: &Path) -> Result<(), Fault> {
         return Ok(());
     }
     let wal = with_suffix(path, "-wal");
-    let failed = |error| io_fault(&wal, &error);
-    let file = OpenOptions::new().read(true).write(true).open(&wal).map_err(failed)?;
-    let bytes = verify_frames(&file, frames).map_err(failed)?;
+    let to_fault = |error| io_fault(&wal, &error);
+    let file = OpenOptions::new().read(true).write(true).open(&wal).map_err(to_fault)?;
+    let bytes = verify_frames(&file, frames).map_err(to_fault)?;
     conn.execute_batch("BEGIN IMMEDIATE").map_err(fault)?;
     let written = rewrite_in_place(&file, bytes).and_then(|()| file.sync_data());
     conn.execute_batch("ROLLBACK").map_err(fault)?;
-    written.map_err(failed)
+    written.map_err(to_fault)
 }
 
 /// Whether SQLite considers pages checkpointed that were never synced in the database file, because
@@ -74,14 +74,14 @@ pub(crate) fn has_partial_checkpoint(path: &Path) -> Result<bool, Fault> {
 
 /// Rewrites the first `bytes` of a file in place.
 fn rewrite_in_place(file: &File, bytes: u64) -> std::io::Result<()> {
-    let mut piece = vec![0; PIECE_BYTES];
-    let mut at = 0;
-    while at < bytes {
-        let rest = usize::try_from(bytes - at).unwrap_or(PIECE_BYTES);
-        let piece = &mut piece[..rest.min(PIECE_BYTES)];
-        file.read_exact_at(piece, at)?;
-        file.write_all_at(piece, at)?;
-        at += piece.len() as u64;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut offset = 0;
+    while offset < bytes {
+        let rest = usize::try_from(bytes - offset).unwrap_or(CHUNK_BYTES);
+        let chunk = &mut chunk[..rest.min(CHUNK_BYTES)];
+        file.read_exact_at(chunk, offset)?;
+        file.write_all_at(chunk, offset)?;
+        offset += chunk.len() as u64;
     }
     Ok(())
 }
@@ -97,17 +97,17 @@ fn verify_frames(file: &File, frames: u32) -> std::io::Result<u64> {
         return Err(lost_data_error("the header"));
     }
     let mut frame = vec![0; FRAME_HEADER_BYTES + word(&header, 8) as usize];
-    let mut at = HEADER_BYTES as u64;
+    let mut offset = HEADER_BYTES as u64;
     for number in 1..=frames {
-        file.read_exact_at(&mut frame, at)?;
+        file.read_exact_at(&mut frame, offset)?;
         sums.add(&frame[..8]);
         sums.add(&frame[FRAME_HEADER_BYTES..]);
         if frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
             return Err(lost_data_error(&format!("frame {number} of {frames}")));
         }
-        at += frame.len() as u64;
+        offset += frame.len() as u64;
     }
-    Ok(at)
+    Ok(offset)
 }
 
 fn lost_data_error(part: &str) -> Error {
@@ -118,9 +118,9 @@ fn lost_data_error(part: &str) -> Error {
     Error::new(ErrorKind::InvalidData, text)
 }
 
-/// Reads the big-endian word at offset `at`.
-fn word(header: &[u8], at: usize) -> u32 {
-    header[at..at + 4].iter().fold(0, |word, byte| word << 8 | u32::from(*byte))
+/// Reads the big-endian word at offset `offset`.
+fn word(header: &[u8], offset: usize) -> u32 {
+    header[offset..offset + 4].iter().fold(0, |word, byte| word << 8 | u32::from(*byte))
 }
 
 /// The running WAL checksum, starting at the header.
@@ -133,17 +133,17 @@ impl WalChecksum {
     fn add(&mut self, bytes: &[u8]) {
         let (mut first, mut second) = self.sums;
         for pair in bytes.chunks_exact(8) {
-            let (mut one, mut other) = (word(pair, 0), word(pair, 4));
+            let (mut x0, mut x1) = (word(pair, 0), word(pair, 4));
             if self.little_endian {
-                (one, other) = (one.swap_bytes(), other.swap_bytes());
+                (x0, x1) = (x0.swap_bytes(), x1.swap_bytes());
             }
-            first = first.wrapping_add(one).wrapping_add(second);
-            second = second.wrapping_add(other).wrapping_add(first);
+            first = first.wrapping_add(x0).wrapping_add(second);
+            second = second.wrapping_add(x1).wrapping_add(first);
         }
         self.sums = (first, second);
     }
 
-    fn matches_at(&self, header: &[u8], at: usize) -> bool {
-        self.sums == (word(header, at), word(header, at + 4))
+    fn matches_at(&self, header: &[u8], offset: usize) -> bool {
+        self.sums == (word(header, offset), word(header, offset + 4))
     }
 }

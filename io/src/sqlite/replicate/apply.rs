@@ -20,7 +20,7 @@ use crate::sqlite::errors::{ExecError, apply_fault, exec_error, fault, refusal};
 use crate::sqlite::execute::authorizer::STATISTICS;
 use crate::sqlite::execute::watch::STEPS;
 use crate::sqlite::files::open::{
-    BEGIN_WRITING, COMMIT, Meta, ROLLBACK, run, write_meta, write_notes,
+    BEGIN_IMMEDIATE, COMMIT, Meta, ROLLBACK, run, write_meta, write_records,
 };
 
 /// Lists the tables with a foreign key whose child or parent column is generated.
@@ -76,7 +76,7 @@ enum ApplyError {
     #[error("the entry conflicts with the copy's content: {0}")]
     Conflict(String),
     #[error(transparent)]
-    Unreadable(#[from] DecodeError),
+    Undecodable(#[from] DecodeError),
     #[error(transparent)]
     Sql(#[from] Error),
 }
@@ -120,22 +120,22 @@ impl Applier {
         self.conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
     }
 
-    /// Applies the entries, `notes` and `meta` in one transaction.
+    /// Applies the entries, `records` and `meta` in one transaction.
     ///
     /// # Errors
     /// No entry was applied, unless the commit itself failed, in which case all may have been.
     pub(crate) fn apply(
         &mut self,
         entries: &[&Effect],
-        notes: &[MetadataRecord],
+        records: &[MetadataRecord],
         meta: &mut Meta,
     ) -> Result<ApplySummary, Fault> {
-        run(&self.conn, BEGIN_WRITING).map_err(fault)?;
+        run(&self.conn, BEGIN_IMMEDIATE).map_err(fault)?;
         let mut applied = ApplySummary::default();
         let result = entries
             .iter()
             .try_for_each(|entry| self.apply_entry(entry, meta, &mut applied))
-            .and_then(|()| self.commit(meta, notes));
+            .and_then(|()| self.commit(meta, records));
         if result.is_err() && !self.conn.is_autocommit() {
             // Report only the first error. Closing the connection also rolls back.
             let _ = run(&self.conn, ROLLBACK);
@@ -150,7 +150,7 @@ impl Applier {
         effects: &mut Vec<u8>,
         meta: &mut Meta,
     ) -> Result<ApplySummary, ExecError> {
-        run(&self.conn, BEGIN_WRITING).map_err(fault)?;
+        run(&self.conn, BEGIN_IMMEDIATE).map_err(fault)?;
         let (mut applied, mut stored) =
             (ApplySummary::default(), StoredChecksums::Recorded(Vec::new()));
         // Generated values may differ from the ones that the executor checked.
@@ -161,7 +161,7 @@ impl Applier {
         result.map_err(|failure| match failure {
             ApplyError::Sql(error) => exec_error(&error),
             ApplyError::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
-            ApplyError::Unreadable(DecodeError(reason)) => refusal(SqlErrorKind::Engine, reason),
+            ApplyError::Undecodable(DecodeError(reason)) => refusal(SqlErrorKind::Engine, reason),
         })?;
         if self.generated_key_violations(meta).map_err(|error| exec_error(&error))? > violations {
             let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
@@ -194,10 +194,10 @@ impl Applier {
         self.conn.pragma_update(None, "ignore_check_constraints", ignore).map_err(fault)
     }
 
-    /// Commits the open transaction together with `meta` and `notes`.
-    pub(crate) fn commit(&self, meta: &Meta, notes: &[MetadataRecord]) -> Result<(), Fault> {
+    /// Commits the open transaction together with `meta` and `records`.
+    pub(crate) fn commit(&self, meta: &Meta, records: &[MetadataRecord]) -> Result<(), Fault> {
         write_meta(&self.conn, meta)
-            .and_then(|()| write_notes(&self.conn, notes))
+            .and_then(|()| write_records(&self.conn, records))
             .and_then(|()| run(&self.conn, COMMIT))
             .map_err(fault)
     }
@@ -223,7 +223,7 @@ impl Applier {
                 self.apply_segments(&entry.effects, meta, applied, &mut StoredChecksums::Absent);
             result.map_err(|failure| match failure {
                 ApplyError::Conflict(reason) => Fault::Conflict { at, reason },
-                ApplyError::Unreadable(DecodeError(reason)) => {
+                ApplyError::Undecodable(DecodeError(reason)) => {
                     Fault::Unreadable { at, reason: reason.into() }
                 }
                 ApplyError::Sql(error) => apply_fault(&error, at),
@@ -251,17 +251,25 @@ impl Applier {
                     let values = values.iter().copied();
                     self.write_row(&target(&targets, table)?.insert, rowid, values, None)?;
                 }
-                Segment::Delete { table, key, check } => {
+                Segment::Delete { table, key, checksum } => {
                     let target = target(&targets, table)?;
-                    self.verify_row(target, &key, check, stored)?;
-                    one_row(self.write_row(&target.delete, None, [], Some(&key))?, target, &key)?;
+                    self.verify_row(target, &key, checksum, stored)?;
+                    require_one_row(
+                        self.write_row(&target.delete, None, [], Some(&key))?,
+                        target,
+                        &key,
+                    )?;
                 }
-                Segment::Update { table, key, check, rowid, values } => {
+                Segment::Update { table, key, checksum, rowid, values } => {
                     let target = target(&targets, table)?;
-                    self.verify_row(target, &key, check, stored)?;
+                    self.verify_row(target, &key, checksum, stored)?;
                     let sql = target.update(rowid.is_some(), &values);
                     let values = values.iter().map(|(_, value)| *value);
-                    one_row(self.write_row(&sql, rowid, values, Some(&key))?, target, &key)?;
+                    require_one_row(
+                        self.write_row(&sql, rowid, values, Some(&key))?,
+                        target,
+                        &key,
+                    )?;
                 }
                 Segment::Script(sql) => {
                     targets.clear();
@@ -333,7 +341,7 @@ impl Applier {
         &self,
         target: &TargetTable,
         key: &RowKey<'_>,
-        check: u32,
+        expected: u32,
         stored: &mut StoredChecksums,
     ) -> Result<(), ApplyError> {
         let mut statement = self.conn.prepare_cached(&target.select)?;
@@ -345,13 +353,13 @@ impl Applier {
         let mut checksum = |first: usize, count: usize| -> rusqlite::Result<u32> {
             bytes.clear();
             for column in first..first + count {
-                effects::put_check_value(&mut bytes, row.get_ref(column)?);
+                effects::put_checksum_value(&mut bytes, row.get_ref(column)?);
             }
             Ok(crc32c::crc32c(&bytes))
         };
-        let (carried, generated) = (target.table.columns.len(), target.table.stored.len());
-        if checksum(first, carried)? == check
-            && (generated == 0 || stored.accept(checksum(first + carried, generated)?))
+        let (replicated, generated) = (target.table.columns.len(), target.table.stored.len());
+        if checksum(first, replicated)? == expected
+            && (generated == 0 || stored.accept(checksum(first + replicated, generated)?))
         {
             return Ok(());
         }
@@ -383,7 +391,9 @@ impl Applier {
         self.conn.execute_batch("ANALYZE sqlite_schema")?;
         // ANALYZE creates every statistics table that this SQLite build supports. The owner's file
         // may lack some, for example if another build analyzed it.
-        for table in STATISTICS.iter().filter(|table| tables.iter().all(|of| of.table != **table)) {
+        for table in
+            STATISTICS.iter().filter(|table| tables.iter().all(|stats| stats.table != **table))
+        {
             self.conn.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}"))?;
         }
         Ok(())
@@ -403,12 +413,12 @@ impl TargetTable {
         let mut names: Vec<&str> = Vec::with_capacity(table.columns.len() + 1);
         names.extend(table.rowid.as_deref());
         names.extend(table.columns.iter().map(|column| column.name.as_str()));
-        let places = vec!["?"; names.len()].join(", ");
-        let (row, names) = (table.row_condition(1), names.join(", "));
+        let placeholders = vec!["?"; names.len()].join(", ");
+        let (condition, names) = (table.row_condition(1), names.join(", "));
         Ok(Self {
-            insert: format!("INSERT OR ABORT INTO main.{target}({names}) VALUES({places})"),
-            delete: format!("DELETE FROM main.{target} WHERE {row}"),
-            select: format!("{} WHERE {row}", table.select()),
+            insert: format!("INSERT OR ABORT INTO main.{target}({names}) VALUES({placeholders})"),
+            delete: format!("DELETE FROM main.{target} WHERE {condition}"),
+            select: format!("{} WHERE {condition}", table.select()),
             table,
         })
     }
@@ -421,9 +431,9 @@ impl TargetTable {
         for (column, _) in values {
             sets.push(format!("{} = ?", self.table.columns[*column].name));
         }
-        let row = self.table.row_condition(sets.len() + 1);
+        let condition = self.table.row_condition(sets.len() + 1);
         let (table, sets) = (quoted(&self.table.name), sets.join(", "));
-        format!("UPDATE OR ABORT main.{table} SET {sets} WHERE {row}")
+        format!("UPDATE OR ABORT main.{table} SET {sets} WHERE {condition}")
     }
 }
 
@@ -445,7 +455,11 @@ fn bind_key(
     }
 }
 
-fn one_row(changed: usize, target: &TargetTable, key: &RowKey<'_>) -> Result<(), ApplyError> {
+fn require_one_row(
+    changed: usize,
+    target: &TargetTable,
+    key: &RowKey<'_>,
+) -> Result<(), ApplyError> {
     if changed == 1 { Ok(()) } else { Err(missing_row(target, key)) }
 }
 

@@ -99,9 +99,9 @@ fn identifier(token: Token<'_>) -> Option<String> {
 }
 
 fn reachable(edges: &[Vec<usize>], start: usize) -> BTreeSet<usize> {
-    let (mut found, mut pending) = (BTreeSet::new(), vec![start]);
+    let (mut visited, mut pending) = (BTreeSet::new(), vec![start]);
     while let Some(next) = pending.pop() {
-        pending.extend(edges.get(next).into_iter().flatten().filter(|to| found.insert(**to)));
+        pending.extend(edges.get(next).into_iter().flatten().filter(|to| visited.insert(**to)));
     }
-    found
+    visited
 }

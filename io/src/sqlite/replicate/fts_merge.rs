@@ -68,10 +68,10 @@ impl Executor {
         self.run_internal(SAVEPOINT).map_err(fault)?;
         self.set_capture_mode(CaptureMode::Ignore);
         let before = self.conn.total_changes();
-        let ran = memory::limited(limits.memory_bytes, || self.conn.execute(&sql, []));
+        let result = memory::limited(limits.memory_bytes, || self.conn.execute(&sql, []));
         self.set_capture_mode(CaptureMode::Off);
         // As documented for FTS5, fewer than two changes mean that there was nothing to merge.
-        let merged = ran.is_ok() && self.conn.total_changes() - before >= 2;
+        let merged = result.is_ok() && self.conn.total_changes() - before >= 2;
         if !merged {
             self.run_internal(ROLLBACK_TO).map_err(fault)?;
         }
@@ -86,7 +86,7 @@ impl Executor {
     /// large, then disables their automatic merging.
     pub(crate) fn merge_pending(
         &mut self,
-        begun: Instant,
+        started: Instant,
         limits: &SqlLimits,
     ) -> Result<Vec<SavedMergeSettings>, Fault> {
         let names = std::mem::take(&mut self.to_merge);
@@ -97,10 +97,10 @@ impl Executor {
             // rolled back.
             self.to_merge.clone_from(&indexes);
         }
-        while merged && begun.elapsed().as_millis() < u128::from(limits.time_ms / 2) {
+        while merged && started.elapsed().as_millis() < u128::from(limits.time_ms / 2) {
             merged = self.merge(&indexes, limits)?;
         }
-        self.disable_auto_merge(&indexes).map_err(|stop| match stop {
+        self.disable_auto_merge(&indexes).map_err(|failure| match failure {
             ExecError::Fault(fault) => fault,
             ExecError::Sql(error) => Fault::Io(error.message),
         })
@@ -160,9 +160,9 @@ impl Executor {
             "INSERT INTO main.{index}({index}, rank)
              VALUES('automerge', {automerge}), ('crisismerge', {crisismerge})"
         );
-        let done = self.conn.execute(&sql, []);
+        let result = self.conn.execute(&sql, []);
         self.set_capture_mode(CaptureMode::Off);
-        done.map_err(|error| exec_error(&error))?;
+        result.map_err(|error| exec_error(&error))?;
         self.check_capture()
     }
 }

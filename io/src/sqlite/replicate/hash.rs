@@ -19,7 +19,7 @@ use crate::sqlite::files::open::{BEGIN, ROLLBACK, is_internal_table, read_meta, 
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// Hashes the committed content in one read transaction.
-pub(crate) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
+pub(crate) fn content_hash(conn: &Connection) -> Result<ContentHash, Fault> {
     run(conn, BEGIN).map_err(fault)?;
     let hashed = hash_in_transaction(conn, HashScope::Full);
     let ended = run(conn, ROLLBACK);
@@ -47,7 +47,7 @@ fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> 
         let number: i64 = conn.query_row(pragma, [], |row| row.get(0))?;
         sink.value(ValueRef::Integer(number));
     }
-    let names = schema(conn, &mut sink)?;
+    let names = hash_schema(conn, &mut sink)?;
     for name in names {
         let mut loaded = TableInfo::load(conn, &name)?;
         if scope == HashScope::WithoutGenerated {
@@ -60,7 +60,7 @@ fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> 
 }
 
 /// Hashes the schema and returns the sorted names of the tables that store rows.
-fn schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<String>> {
+fn hash_schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<String>> {
     let mut names = Vec::new();
     let mut statement = conn.prepare(
         "SELECT rowid, type, name, tbl_name, sql, rootpage FROM sqlite_schema ORDER BY rowid",

@@ -36,15 +36,16 @@ impl SqliteEngine {
             return Ok(batch);
         }
         self.executor.rollback()?;
-        self.executor.forget_batch(self.meta.foreign_keys)?;
+        self.executor.reset_after_rollback(self.meta.foreign_keys)?;
         self.refresh_applier()?;
         let mut meta = self.meta;
-        let staged = self.applier.stage(&mut batch.effects, &mut meta).map_err(|stop| match stop {
-            ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
-                index_mismatch()
-            }
-            other => other,
-        });
+        let staged =
+            self.applier.stage(&mut batch.effects, &mut meta).map_err(|failure| match failure {
+                ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
+                    index_mismatch()
+                }
+                other => other,
+            });
         match staged {
             Ok(applied) => self.normalized = Some(Normalized { meta, applied }),
             Err(ExecError::Fault(fault)) => return Err(fault),
@@ -81,11 +82,11 @@ impl Executor {
     /// permanently if the subtype comes from a STORED column. SQLite reports corruption when such a
     /// row is changed. The file is intact and every copy is the same, so this fails the transaction
     /// instead of the copy. Other errors are returned unchanged.
-    pub(crate) fn abort_on_index_mismatch(&mut self, stop: ExecError) -> ExecError {
-        let ExecError::Fault(Fault::Corrupt(cause)) = &stop else { return stop };
+    pub(crate) fn abort_on_index_mismatch(&mut self, failure: ExecError) -> ExecError {
+        let ExecError::Fault(Fault::Corrupt(cause)) = &failure else { return failure };
         let before_normalization = self.capture().needs_normalizing();
         if !before_normalization && !is_missing_index_entry(cause) {
-            return stop;
+            return failure;
         }
         self.statements.authorizer.set_enforcing(false);
         if let Err(fault) = self.rollback() {
@@ -94,7 +95,7 @@ impl Executor {
         if before_normalization || schema_reads_subtypes(&self.conn) == Ok(true) {
             return index_mismatch();
         }
-        stop
+        failure
     }
 }
 

@@ -16,7 +16,7 @@ use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementI
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
-use crate::sqlite::files::open::{COLUMNS_MAX, META, NOTES};
+use crate::sqlite::files::open::{COLUMNS_MAX, META, RECORDS};
 
 /// The name prefix of SQLite's table-valued pragma functions.
 const PRAGMA_PREFIX: &str = "pragma_";
@@ -28,9 +28,9 @@ impl Executor {
         statement: &Statement,
         info: &StatementInfo,
         limits: &SqlLimits,
-        bytes: &mut ResultBudget,
+        budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
-        let (before, mode) = self.unguarded(|executor| {
+        let (before, mode) = self.as_internal(|executor| {
             // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
             if executor.has_virtual_tables {
                 executor.flush_virtual_tables()?;
@@ -39,13 +39,13 @@ impl Executor {
             // DROP that changes other tables through foreign keys, which is rejected.
             let mode = match &info.dropped {
                 Some(table) => {
-                    CaptureMode::Dropping(executor.sql(|e| with_shadow_tables(&e.conn, table))?)
+                    CaptureMode::Dropping(executor.try_sql(|e| with_shadow_tables(&e.conn, table))?)
                 }
                 None => CaptureMode::Ignore,
             };
             Ok((executor.schema_version()?, mode))
         })?;
-        let catalog = self.unguarded(|executor| executor.catalog(info))?;
+        let catalog = self.as_internal(|executor| executor.catalog(info))?;
         self.set_capture_mode(mode);
         let rows = {
             let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
@@ -57,17 +57,17 @@ impl Executor {
                 ));
             }
             bind(&mut prepared, statement, limits)?;
-            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?
+            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, budget))?
         };
         self.set_capture_mode(CaptureMode::Off);
         self.check_capture()?;
-        let changed = self.unguarded(Self::schema_version)? != before;
+        let changed = self.as_internal(Self::schema_version)? != before;
         if changed {
             self.schema_changed = true;
             self.statements.clear(&self.conn);
             self.capture().forget_tables();
         }
-        self.unguarded(|executor| {
+        self.as_internal(|executor| {
             executor.capture_schema_change(statement, info, catalog, changed)
         })?;
         Ok(rows)
@@ -76,7 +76,7 @@ impl Executor {
     /// The current schema, if the statement is an `ALTER TABLE`.
     fn catalog(&mut self, info: &StatementInfo) -> Result<Option<Catalog>, ExecError> {
         let table = info.altered.as_deref();
-        self.sql(|executor| table.map(|table| Catalog::read(&executor.conn, table)).transpose())
+        self.try_sql(|executor| table.map(|table| Catalog::read(&executor.conn, table)).transpose())
     }
 
     fn capture_schema_change(
@@ -104,8 +104,10 @@ impl Executor {
                 }
             }
             self.check_names()?;
-            self.sql(Self::detect_virtual_tables)?;
-            if !self.sequences.exist() && self.sql(|e| Sequences::read(&e.conn))?.exist() {
+            self.try_sql(Self::detect_virtual_tables)?;
+            if !self.sequences.has_table()
+                && self.try_sql(|e| Sequences::read(&e.conn))?.has_table()
+            {
                 self.sequences = Arc::new(self.sequences.existing());
             }
         }
@@ -117,11 +119,11 @@ impl Executor {
         let query = "SELECT name, sql FROM sqlite_schema
                      WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
         let (name, sql): (String, String) =
-            self.sql(|e| e.conn.query_row(query, [name], |row| row.try_into()))?;
+            self.try_sql(|e| e.conn.query_row(query, [name], |row| row.try_into()))?;
         self.apply_numeric_affinity(&name)?;
         let table = self.load(&name)?;
         self.capture().script(&sql);
-        self.sql(|executor| executor.capture_rows(&table))?;
+        self.try_sql(|executor| executor.capture_rows(&table))?;
         self.check_capture()
     }
 
@@ -151,7 +153,7 @@ impl Executor {
     /// store 5.
     fn apply_numeric_affinity(&mut self, name: &str) -> Result<(), ExecError> {
         let query = "SELECT name FROM pragma_table_info(?1) WHERE type = 'NUM'";
-        let columns: Vec<String> = self.sql(|executor| {
+        let columns: Vec<String> = self.try_sql(|executor| {
             executor.conn.prepare_cached(query)?.query_map([name], |row| row.get(0))?.collect()
         })?;
         self.set_capture_mode(CaptureMode::Ignore);
@@ -160,7 +162,7 @@ impl Executor {
             let sql = format!(
                 "UPDATE main.{table} SET {column} = {column} WHERE typeof({column}) = 'real'"
             );
-            self.sql(|executor| executor.conn.execute(&sql, []))?;
+            self.try_sql(|executor| executor.conn.execute(&sql, []))?;
         }
         self.set_capture_mode(CaptureMode::Off);
         Ok(())
@@ -169,7 +171,7 @@ impl Executor {
     /// Captures the statistics tables, since the result of ANALYZE depends on the physical layout.
     fn capture_statistics(&mut self) -> Result<(), ExecError> {
         self.capture().forget_tables();
-        let encoded = self.sql(|executor| {
+        let encoded = self.try_sql(|executor| {
             let mut tables: Vec<(&str, usize, usize, Vec<u8>)> = Vec::new();
             for name in STATISTICS {
                 let query = "SELECT 1 FROM sqlite_schema WHERE name = ?1";
@@ -199,7 +201,7 @@ impl Executor {
         value: Option<&str>,
         statement: &Statement,
         limits: &SqlLimits,
-        bytes: &mut ResultBudget,
+        budget: &mut ResultBudget,
         flags: &mut TransactionFlags,
     ) -> Result<Rows, ExecError> {
         match (name, value) {
@@ -209,20 +211,20 @@ impl Executor {
             }
             ("optimize", _) => {
                 let info = StatementInfo { analyzes: true, ..StatementInfo::default() };
-                return self.schema_statement(statement, &info, limits, bytes);
+                return self.schema_statement(statement, &info, limits, budget);
             }
             _ => {}
         }
         let rows = {
             let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
-            self.statements.run(&mut prepared, bytes)?
+            self.statements.run(&mut prepared, budget)?
         };
         match (name, value) {
             ("defer_foreign_keys", Some(_)) => flags.defers = true,
             ("user_version" | "application_id", Some(_)) => {
                 let sql = format!("PRAGMA {name}");
                 let read = |e: &mut Self| e.conn.query_row(&sql, [], |row| row.get(0));
-                let number: i64 = self.unguarded(|executor| executor.sql(read))?;
+                let number: i64 = self.as_internal(|executor| executor.try_sql(read))?;
                 self.capture().script(&format!("PRAGMA {name} = {number}"));
             }
             _ => {}
@@ -232,9 +234,9 @@ impl Executor {
 
     /// Checks all schema names, because ALTER can introduce names that the authorizer does not see.
     fn check_names(&self) -> Result<(), ExecError> {
-        let not_allowed =
+        let forbidden =
             find_forbidden_name(&self.conn).map_err(|error| self.statements.map_error(&error))?;
-        not_allowed.map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
+        forbidden.map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
     }
 
     fn load(&self, name: &str) -> Result<TableInfo, ExecError> {
@@ -245,13 +247,13 @@ impl Executor {
     }
 
     fn schema_version(&mut self) -> Result<i64, ExecError> {
-        self.sql(|executor| {
+        self.try_sql(|executor| {
             executor.conn.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))
         })
     }
 
     /// Runs internal statements within a client transaction, with the authorizer's checks disabled.
-    fn unguarded<T>(
+    fn as_internal<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ExecError>,
     ) -> Result<T, ExecError> {
@@ -261,7 +263,7 @@ impl Executor {
         result
     }
 
-    fn sql<T>(
+    fn try_sql<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> rusqlite::Result<T>,
     ) -> Result<T, ExecError> {
@@ -289,7 +291,7 @@ fn find_reserved_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
             OR (type IN ('table', 'view') AND substr(name, 1, length(?4)) = ?4 COLLATE NOCASE)
          LIMIT 1",
     )?
-    .query_row((RESERVED_PREFIX, META, NOTES, PRAGMA_PREFIX), |row| {
+    .query_row((RESERVED_PREFIX, META, RECORDS, PRAGMA_PREFIX), |row| {
         let (kind, name, table): (String, String, String) = (row.get(0)?, row.get(1)?, row.get(2)?);
         Ok(if is_reserved(&name) {
             format!(
@@ -315,7 +317,7 @@ fn find_internal_foreign_key(conn: &Connection) -> rusqlite::Result<Option<Strin
          WHERE s.type = 'table' AND s.name NOT IN (?2, ?3) AND s.sql LIKE '%' || ?1 || '%'
            AND substr(f.\"table\", 1, length(?1)) = ?1 COLLATE NOCASE LIMIT 1",
     )?
-    .query_row((RESERVED_PREFIX, META, NOTES), |row| {
+    .query_row((RESERVED_PREFIX, META, RECORDS), |row| {
         let (table, parent): (String, String) = (row.get(0)?, row.get(1)?);
         Ok(format!(
             "a foreign key of table {table} refers to {parent}, which is reserved for Quorate"
@@ -353,7 +355,7 @@ fn with_shadow_tables(conn: &Connection, table: &str) -> rusqlite::Result<Vec<St
     while let Some(row) = rows.next()? {
         let name: String = row.get(0)?;
         // SQLite also splits the name at the last underscore.
-        if name.rsplit_once('_').is_some_and(|(of, _)| of.eq_ignore_ascii_case(table)) {
+        if name.rsplit_once('_').is_some_and(|(base, _)| base.eq_ignore_ascii_case(table)) {
             tables.push(name);
         }
     }
@@ -374,7 +376,7 @@ fn encode_statistics(
     let mut count = 0;
     let mut rows = statement.raw_query();
     while let Some(row) = rows.next()? {
-        effects::put_signed(&mut bytes, row.get(0)?);
+        effects::put_zigzag(&mut bytes, row.get(0)?);
         for column in 0..columns {
             effects::put_value(&mut bytes, row.get_ref(column + 1)?);
         }

@@ -29,7 +29,7 @@ impl Sequences {
     }
 
     /// Whether the table exists. It can never be dropped.
-    pub(crate) fn exist(&self) -> bool {
+    pub(crate) fn has_table(&self) -> bool {
         self.exists
     }
 

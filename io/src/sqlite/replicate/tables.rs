@@ -197,8 +197,8 @@ fn primary_key(
     while let Some(row) = rows.next()? {
         let (number, collation): (u16, String) = (row.get(0)?, row.get(1)?);
         let number = usize::from(number);
-        let place = columns.iter().position(|column| column.number == number);
-        let index = place.ok_or(rusqlite::Error::InvalidColumnIndex(number))?;
+        let position = columns.iter().position(|column| column.number == number);
+        let index = position.ok_or(rusqlite::Error::InvalidColumnIndex(number))?;
         let term = format!("{} COLLATE {}", columns[index].name, quoted(&collation));
         key.push(KeyColumn { index, term });
     }

@@ -11,10 +11,10 @@ fn filled() -> Copies {
     copies
 }
 
-/// Modifies the follower's file directly with `behind`, then applies the owner's `statement` to it.
-fn diverge(behind: &str, statement: &str) -> (Copies, Fault) {
+/// Modifies the follower's file directly with `tamper_sql`, then applies the owner's `statement` to it.
+fn diverge(tamper_sql: &str, statement: &str) -> (Copies, Fault) {
     let mut copies = filled();
-    open_plain(copies.follower.path()).execute_batch(behind).unwrap();
+    open_plain(copies.follower.path()).execute_batch(tamper_sql).unwrap();
     reopen(&mut copies.follower);
     let executed = copies.execute(&[statement]);
     copies.owner.commit(at(3), &[]).unwrap();
@@ -24,7 +24,7 @@ fn diverge(behind: &str, statement: &str) -> (Copies, Fault) {
 
 #[test]
 fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
-    for (behind, statement, expected) in [
+    for (tamper_sql, statement, expected) in [
         ("UPDATE t SET v = 'x' WHERE id = 1", "UPDATE t SET v = 'c' WHERE id = 1", "rowid 1"),
         ("UPDATE t SET v = 'x' WHERE id = 1", "DELETE FROM t WHERE id = 1", "different values"),
         ("DELETE FROM t WHERE id = 2", "DELETE FROM t WHERE id = 2", "no row with rowid 2"),
@@ -36,8 +36,8 @@ fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
         ("DROP TABLE t", "INSERT INTO t VALUES(3, 'c')", "table t does not exist"),
         ("CREATE TABLE n(a)", "CREATE TABLE n(b)", "already exists"),
     ] {
-        let (mut copies, fault) = diverge(behind, statement);
-        let context = format!("{behind}; {statement}: {fault}");
+        let (mut copies, fault) = diverge(tamper_sql, statement);
+        let context = format!("{tamper_sql}; {statement}: {fault}");
         let Fault::Conflict { at: entry, reason } = fault else { panic!("{context}") };
         assert_eq!(entry, at(3));
         assert!(reason.contains(expected), "{context}");

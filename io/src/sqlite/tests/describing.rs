@@ -8,7 +8,7 @@ fn described(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
 }
 
 fn row(kind: &str, name: Option<&str>, decltype: Option<&str>) -> Vec<Value> {
-    let optional = |given: Option<&str>| given.map_or(Value::Null, text);
+    let optional = |value: Option<&str>| value.map_or(Value::Null, text);
     vec![text(kind), optional(name), optional(decltype)]
 }
 

@@ -22,7 +22,7 @@ fn sample() -> Bytes {
     copies.log.pop().unwrap().effects
 }
 
-fn decode(bytes: &[u8]) -> usize {
+fn count_segments(bytes: &[u8]) -> usize {
     let Ok(mut decoder) = Decoder::new(bytes) else { return 0 };
     let mut count = 0;
     while let Ok(Some(_)) = decoder.next() {
@@ -88,9 +88,9 @@ fn huge_length_does_not_allocate() {
     for tag in 1..=8 {
         let mut bytes = vec![1, tag];
         bytes.extend_from_slice(&huge);
-        assert_eq!(decode(&bytes), 0, "tag {tag}");
+        assert_eq!(count_segments(&bytes), 0, "tag {tag}");
         bytes.extend_from_slice(&huge);
-        assert_eq!(decode(&bytes), 0, "tag {tag}");
+        assert_eq!(count_segments(&bytes), 0, "tag {tag}");
     }
 }
 
@@ -98,14 +98,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
     #[test]
     fn decoder_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        decode(&bytes);
+        count_segments(&bytes);
         let mut versioned = vec![1];
         versioned.extend_from_slice(&bytes);
-        decode(&versioned);
+        count_segments(&versioned);
     }
 
     #[test]
-    fn values_round_trip(integer: i64, real: f64, blob: Vec<u8>, check: u32) {
+    fn values_round_trip(integer: i64, real: f64, blob: Vec<u8>, checksum: u32) {
         let mut bytes = vec![1];
         effects::put_table(&mut bytes, "t", 5, 0);
         effects::put_insert(&mut bytes, 0, Some(integer));
@@ -113,7 +113,7 @@ proptest! {
             ValueRef::Text(&blob), ValueRef::Blob(&blob)];
         values.iter().for_each(|value| effects::put_value(&mut bytes, *value));
         let key = RowKey::Rowid(integer);
-        effects::put_delete(&mut bytes, 0, &key, check);
+        effects::put_delete(&mut bytes, 0, &key, checksum);
         let mut decoder = Decoder::new(&bytes).unwrap();
         decoder.next().unwrap();
         match decoder.next().unwrap() {
@@ -123,7 +123,7 @@ proptest! {
             }
             other => prop_assert!(false, "{:?}", other),
         }
-        prop_assert_eq!(decoder.next().unwrap(), Some(Segment::Delete { table: 0, key, check }));
+        prop_assert_eq!(decoder.next().unwrap(), Some(Segment::Delete { table: 0, key, checksum }));
         prop_assert_eq!(decoder.next().unwrap(), None);
     }
 }

@@ -62,11 +62,11 @@ fn files_of_a_killed_process_open_at_the_last_commit() {
 fn create_never_overwrites_existing_files() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("db");
-    for beside in ["db", "db-wal", "db-shm"] {
-        std::fs::write(dir.path().join(beside), b"something").unwrap();
-        let fault = SqliteEngine::create(&path).err().expect(beside);
-        assert!(fault.to_string().contains(&format!("{beside} already exists")), "{fault}");
-        std::fs::remove_file(dir.path().join(beside)).unwrap();
+    for name in ["db", "db-wal", "db-shm"] {
+        std::fs::write(dir.path().join(name), b"something").unwrap();
+        let fault = SqliteEngine::create(&path).err().expect(name);
+        assert!(fault.to_string().contains(&format!("{name} already exists")), "{fault}");
+        std::fs::remove_file(dir.path().join(name)).unwrap();
     }
     SqliteEngine::create(&path).unwrap();
 }
@@ -173,9 +173,9 @@ fn oversized_wal_is_truncated_when_no_transaction_is_open() {
     while length() <= WAL_BYTES_MAX {
         copies.batch(&[transaction(&["INSERT INTO t VALUES(zeroblob(2900000))"])]);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     copies.owner.sync().unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(4), "sync must not wait long for readers");
+    assert!(started.elapsed() < Duration::from_secs(4), "sync must not wait long for readers");
     assert!(length() > WAL_BYTES_MAX);
     copies.execute(&["INSERT INTO t VALUES(1)"]);
     reader.execute_batch("COMMIT").unwrap();
@@ -226,9 +226,9 @@ fn snapshot_is_consistent_during_writes() {
     let to = copies.dir.path().join("snapshot.db");
     let mut steps = 0;
     let from = copies.owner.path().to_owned();
-    let position = snapshot_to(&from, &to, |seen| {
+    let position = snapshot_to(&from, &to, |progress| {
         steps += 1;
-        assert!(seen.done <= seen.total);
+        assert!(progress.done <= progress.total);
         copies.batch(&[transaction(&["INSERT INTO t VALUES(randomblob(8), 1)"])]);
         true
     })
@@ -296,27 +296,27 @@ fn full_disk_stops_applying_until_space_is_available() {
 
 #[test]
 fn engine_reader_and_syncer_are_send() {
-    fn moves<T: Send>() {}
-    moves::<SqliteEngine>();
-    moves::<crate::sqlite::SqliteReader>();
-    moves::<Syncer>();
+    fn assert_send<T: Send>() {}
+    assert_send::<SqliteEngine>();
+    assert_send::<crate::sqlite::SqliteReader>();
+    assert_send::<Syncer>();
 }
 
 #[test]
 fn unsynced_partial_checkpoint_blocks_reopening_after_a_fault() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
-    let reading = open_plain(&path);
-    reading.execute_batch("BEGIN; SELECT * FROM t").unwrap();
+    let reader = open_plain(&path);
+    reader.execute_batch("BEGIN; SELECT * FROM t").unwrap();
     for _ in 0..3 {
         copies.run(&["INSERT INTO t VALUES(randomblob(2000000))"]);
     }
     copies.owner.sync().unwrap();
     copies.owner = SqliteEngine::create(&copies.dir.path().join("another.db")).unwrap();
-    let refused = SqliteEngine::open_after_fault(&path).err().unwrap();
-    assert!(refused.to_string().contains("once all readers have closed it"), "{refused}");
+    let fault = SqliteEngine::open_after_fault(&path).err().unwrap();
+    assert!(fault.to_string().contains("once all readers have closed it"), "{fault}");
     drop(SqliteEngine::open(&path).unwrap());
-    drop(reading);
+    drop(reader);
     copies.owner = SqliteEngine::open_after_fault(&path).unwrap();
     copies.run(&["INSERT INTO t VALUES(3)"]);
     copies.finish();

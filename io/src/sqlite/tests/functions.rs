@@ -18,7 +18,7 @@ const CALLS: [&str; 6] = [
 ];
 
 /// Two connections: one with SQLite's built-in functions and one with the replacements.
-fn both(encoding: &str) -> [Connection; 2] {
+fn connections(encoding: &str) -> [Connection; 2] {
     let open = || {
         let conn = open_plain(":memory:");
         conn.execute_batch(&format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t(a)")).unwrap();
@@ -78,7 +78,7 @@ proptest! {
         encoding in prop::sample::select(vec!["UTF-8", "UTF-8", "UTF-16le"]),
     ) {
         let [first, second, third] = &values;
-        let [builtin, replaced] = both(encoding);
+        let [builtin, replaced] = connections(encoding);
         for call in CALLS {
             // Also read the argument types afterwards, since a call must not change them.
             let sql = format!(
@@ -106,8 +106,8 @@ fn replacement_functions_work_in_schema_expressions() {
     copies.rejects(&["INSERT INTO t(a) VALUES('x')"], Constraint, "");
     // Other programs that open the file use SQLite's built-in functions.
     let plain = open_plain(copies.owner.path());
-    let found = "SELECT count(*) FROM t WHERE rtrim(a, 'x') = 'x@y' AND instr(a, 'q') = 0";
-    assert_eq!(plain.query_row(found, [], |row| row.get(0)), Ok(1));
+    let query_sql = "SELECT count(*) FROM t WHERE rtrim(a, 'x') = 'x@y' AND instr(a, 'q') = 0";
+    assert_eq!(plain.query_row(query_sql, [], |row| row.get(0)), Ok(1));
     assert_eq!(plain.query_row("PRAGMA integrity_check", [], |r| r.get(0)), Ok("ok".to_owned()));
     drop(plain);
     copies.finish();
@@ -120,8 +120,8 @@ fn no_sql_function_greatly_exceeds_the_time_limit() {
     // The assertion below bounds the time. The default limit would fail on a loaded machine.
     let limit = Duration::from_millis(copies.limits.time_ms * 6);
     copies.limits.time_ms *= 6;
-    let many = |letter: char| format!("replace(hex(zeroblob(1000000)), '0', '{letter}')");
-    for (call, answer) in [
+    let repeated = |letter: char| format!("replace(hex(zeroblob(1000000)), '0', '{letter}')");
+    for (call, expected) in [
         ("instr(x, substr(x, 1, 1000000) || 'b')", int(0)),
         ("instr(CAST(x AS BLOB), CAST(substr(x, 1, 1000000) || 'b' AS BLOB))", int(0)),
         ("length(replace(x, substr(x, 1, 1000000) || 'b', ''))", int(2_000_000)),
@@ -131,14 +131,17 @@ fn no_sql_function_greatly_exceeds_the_time_limit() {
         ("substr(x, 1, 250000) LIKE '%' || substr(x, 1, 1000) || 'b'", int(0)),
         ("substr(x, 1, 250000) GLOB '*' || substr(x, 1, 1000) || 'b'", int(0)),
     ] {
-        let sql =
-            format!("WITH t(x, y) AS (SELECT {}, {}) SELECT {call} FROM t", many('a'), many('z'));
+        let sql = format!(
+            "WITH t(x, y) AS (SELECT {}, {}) SELECT {call} FROM t",
+            repeated('a'),
+            repeated('z')
+        );
         let start = Instant::now();
         let rows = copies.run(&[&sql]);
-        let took = start.elapsed();
-        assert_eq!(rows[0].rows, [[answer]], "{call}");
-        eprintln!("{call}: {took:?}");
-        assert!(took < limit, "{call}: {took:?}");
+        let elapsed = start.elapsed();
+        assert_eq!(rows[0].rows, [[expected]], "{call}");
+        eprintln!("{call}: {elapsed:?}");
+        assert!(elapsed < limit, "{call}: {elapsed:?}");
     }
     let long = "SELECT 'a' LIKE printf('%.*c', 3000, 'a')";
     copies.rejects(&[long], SqlErrorKind::Statement, "too complex");

@@ -13,14 +13,14 @@ const COLUMNS: [&str; 4] = ["k", "u", "n", "x"];
 struct SqlGenerator {
     rng: TestRng,
     tables: Vec<String>,
-    made: usize,
+    serial: usize,
     full_text: bool,
 }
 
 impl SqlGenerator {
     fn table(&mut self) -> String {
-        let at = self.rng.below(self.tables.len());
-        self.tables[at].clone()
+        let index = self.rng.below(self.tables.len());
+        self.tables[index].clone()
     }
 
     fn column(&mut self) -> &'static str {
@@ -68,17 +68,19 @@ impl SqlGenerator {
 
     /// A schema change that adds something for each copy to compute, or changes a constraint.
     fn computed_schema(&mut self) -> String {
-        self.made += 1;
-        let (table, column, made) = (self.table(), self.column(), self.made);
+        self.serial += 1;
+        let (table, column, serial) = (self.table(), self.column(), self.serial);
         let (expression, unique) = (self.expression(), self.rng.pick(&["", "", "UNIQUE "]));
         let alter = match self.rng.below(11) {
-            0 | 1 => return format!("CREATE {unique}INDEX i{made} ON {table}({expression})"),
+            0 | 1 => return format!("CREATE {unique}INDEX i{serial} ON {table}({expression})"),
             2 | 3 => {
                 let filter = format!("length({expression}) % 4 < 2");
-                return format!("CREATE {unique}INDEX i{made} ON {table}({column}) WHERE {filter}");
+                return format!(
+                    "CREATE {unique}INDEX i{serial} ON {table}({column}) WHERE {filter}"
+                );
             }
-            4 => format!("ADD COLUMN a{made} AS ({expression})"),
-            5 => format!("ADD COLUMN a{made} REAL NOT NULL DEFAULT 1 CHECK (a{made} > 0)"),
+            4 => format!("ADD COLUMN a{serial} AS ({expression})"),
+            5 => format!("ADD COLUMN a{serial} REAL NOT NULL DEFAULT 1 CHECK (a{serial} > 0)"),
             // Holds only on a connection that has not inserted rowid 1 last.
             6 => "ADD CONSTRAINT c CHECK (last_insert_rowid() <> 1)".to_owned(),
             7 => "DROP CONSTRAINT c".to_owned(),
@@ -100,25 +102,25 @@ impl SqlGenerator {
         }
     }
 
-    fn or(&mut self) -> &'static str {
+    fn conflict_clause(&mut self) -> &'static str {
         const CLAUSES: [&str; 8] =
             ["", "", "", "OR REPLACE ", "OR IGNORE ", "OR FAIL ", "OR ROLLBACK ", "OR ABORT "];
         self.rng.pick(&CLAUSES)
     }
 
     fn create(&mut self) -> String {
-        self.made += 1;
-        let name = format!("t{}", self.made);
-        let on = self.rng.pick(&["", "", " ON CONFLICT REPLACE", " ON CONFLICT IGNORE"]);
+        self.serial += 1;
+        let name = format!("t{}", self.serial);
+        let on_conflict = self.rng.pick(&["", "", " ON CONFLICT REPLACE", " ON CONFLICT IGNORE"]);
         let key = match self.rng.below(7) {
             0 => "k INTEGER PRIMARY KEY".to_owned(),
             1 => "k INTEGER PRIMARY KEY AUTOINCREMENT".to_owned(),
-            2 => format!("k TEXT PRIMARY KEY{on}"),
+            2 => format!("k TEXT PRIMARY KEY{on_conflict}"),
             3 => "k INTEGER PRIMARY KEY DESC".to_owned(),
             4 => "k TEXT COLLATE NOCASE PRIMARY KEY".to_owned(),
             _ => "k".to_owned(),
         };
-        let without =
+        let no_rowid =
             key.contains("PRIMARY KEY") && !key.contains("AUTOINCREMENT") && self.rng.one_in(3);
         let unique =
             self.rng.pick(&["", " UNIQUE", " UNIQUE ON CONFLICT REPLACE", " NOT NULL DEFAULT 3"]);
@@ -143,12 +145,12 @@ impl SqlGenerator {
             );
         }
         self.tables.push(name.clone());
-        let end = if without { " WITHOUT ROWID" } else { "" };
+        let end = if no_rowid { " WITHOUT ROWID" } else { "" };
         format!("CREATE TABLE {name}({key}, u{unique}, n{number}, x{extra}){end}")
     }
 
     fn trigger(&mut self) -> String {
-        self.made += 1;
+        self.serial += 1;
         let (table, other) = (self.table(), self.table());
         let when = self.rng.pick(&["BEFORE", "AFTER"]);
         let event = self.rng.pick(&["INSERT", "UPDATE", "DELETE"]);
@@ -161,43 +163,43 @@ impl SqlGenerator {
             2 => format!("DELETE FROM {other} WHERE n = {row}.n"),
             _ => format!("SELECT RAISE(IGNORE) WHERE {row}.n = 3"),
         };
-        format!("CREATE TRIGGER g{} {when} {event} ON {table} BEGIN {body}; END", self.made)
+        format!("CREATE TRIGGER g{} {when} {event} ON {table} BEGIN {body}; END", self.serial)
     }
 
     fn schema(&mut self) -> String {
         let table = self.table();
         match self.rng.below(18) {
-            15 => format!("ALTER TABLE {table} DROP COLUMN a{}", self.rng.below(self.made + 1)),
+            15 => format!("ALTER TABLE {table} DROP COLUMN a{}", self.rng.below(self.serial + 1)),
             16 => {
-                self.made += 1;
-                let from = self.rng.below(self.made);
-                format!("ALTER TABLE {table} RENAME COLUMN a{from} TO a{}", self.made)
+                self.serial += 1;
+                let from = self.rng.below(self.serial);
+                format!("ALTER TABLE {table} RENAME COLUMN a{from} TO a{}", self.serial)
             }
             17 => "REINDEX".into(),
             0..=2 => self.create(),
             3 => self.trigger(),
             4 => {
-                self.made += 1;
+                self.serial += 1;
                 let column = self.column();
                 let unique = self.rng.pick(&["", "UNIQUE "]);
-                format!("CREATE {unique}INDEX i{} ON {table}({column}, n)", self.made)
+                format!("CREATE {unique}INDEX i{} ON {table}({column}, n)", self.serial)
             }
             5 => {
-                self.made += 1;
-                let name = format!("c{}", self.made);
+                self.serial += 1;
+                let name = format!("c{}", self.serial);
                 self.tables.push(name.clone());
                 format!(
                     "CREATE TABLE {name} AS SELECT k, u, n, x, random() AS r FROM {table} LIMIT 20"
                 )
             }
             6 => {
-                self.made += 1;
+                self.serial += 1;
                 let default = self.rng.below(9);
-                format!("ALTER TABLE {table} ADD COLUMN a{} DEFAULT {default}", self.made)
+                format!("ALTER TABLE {table} ADD COLUMN a{} DEFAULT {default}", self.serial)
             }
             7 if self.tables.len() > 3 => {
-                let name = format!("r{}", self.made);
-                self.made += 1;
+                let name = format!("r{}", self.serial);
+                self.serial += 1;
                 self.tables.retain(|known| *known != table);
                 self.tables.push(name.clone());
                 format!("ALTER TABLE {table} RENAME TO {name}")
@@ -220,7 +222,7 @@ impl SqlGenerator {
     }
 
     fn write(&mut self) -> String {
-        let (table, or) = (self.table(), self.or());
+        let (table, conflict) = (self.table(), self.conflict_clause());
         match self.rng.below(12) {
             0..=3 => {
                 let rows: Vec<String> = (0..=self.rng.below(4))
@@ -229,21 +231,24 @@ impl SqlGenerator {
                         format!("({})", values.join(", "))
                     })
                     .collect();
-                format!("INSERT {or}INTO {table}(k, u, n, x) VALUES{}", rows.join(", "))
+                format!("INSERT {conflict}INTO {table}(k, u, n, x) VALUES{}", rows.join(", "))
             }
             4 => {
                 let (other, filter) = (self.table(), self.condition());
                 format!(
-                    "INSERT {or}INTO {table}(k, u, n, x) SELECT k, u, x, n FROM {other} WHERE {filter}"
+                    "INSERT {conflict}INTO {table}(k, u, n, x) SELECT k, u, x, n FROM {other} WHERE {filter}"
                 )
             }
             5 | 6 => {
                 let (column, value) = (self.column(), self.value());
-                format!("UPDATE {or}{table} SET {column} = {value} WHERE {}", self.condition())
+                format!(
+                    "UPDATE {conflict}{table} SET {column} = {value} WHERE {}",
+                    self.condition()
+                )
             }
             7 => {
                 let column = self.column();
-                format!("UPDATE {or}{table} SET {column} = {column} + 1, x = k")
+                format!("UPDATE {conflict}{table} SET {column} = {column} + 1, x = k")
             }
             8 => format!("DELETE FROM {table} WHERE {}", self.condition()),
             9 if self.full_text => match self.rng.below(4) {
@@ -264,7 +269,7 @@ impl SqlGenerator {
             11 if self.rng.one_in(4) => {
                 format!("UPDATE sqlite_sequence SET seq = seq + {} ", self.rng.below(5))
             }
-            _ => format!("INSERT {or}INTO {table}(x) VALUES({})", self.value()),
+            _ => format!("INSERT {conflict}INTO {table}(x) VALUES({})", self.value()),
         }
     }
 
@@ -291,10 +296,10 @@ struct CopySet {
     dir: TempDir,
     owner: SqliteEngine,
     follower: SqliteEngine,
-    late: SqliteEngine,
-    waiting: Vec<Effect>,
+    lagging: SqliteEngine,
+    pending: Vec<Effect>,
     index: u64,
-    done: [usize; 2],
+    counts: [usize; 2],
     /// The number of interactive transactions that were finished.
     finished: usize,
 }
@@ -303,19 +308,19 @@ impl CopySet {
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
         let create = |name| SqliteEngine::create(&dir.path().join(name)).unwrap();
-        let (owner, follower, late) = (create("a.db"), create("b.db"), create("c.db"));
-        let waiting = Vec::new();
-        Self { dir, owner, follower, late, waiting, index: 0, done: [0; 2], finished: 0 }
+        let (owner, follower, lagging) = (create("a.db"), create("b.db"), create("c.db"));
+        let pending = Vec::new();
+        Self { dir, owner, follower, lagging, pending, index: 0, counts: [0; 2], finished: 0 }
     }
 
-    fn batch(&mut self, batch: &[Transaction], in_steps: bool) {
+    fn batch(&mut self, batch: &[Transaction], interactive: bool) {
         let limits = SqlLimits { effect_bytes: 20_000, ..SqlLimits::default() };
-        let executed = match in_steps {
+        let executed = match interactive {
             true => self.steps(batch, &limits),
             false => self.owner.execute(batch, &limits).unwrap(),
         };
         for outcome in &executed.outcomes {
-            self.done[usize::from(outcome.is_err())] += 1;
+            self.counts[usize::from(outcome.is_err())] += 1;
             if let Err(error) = outcome {
                 assert_ne!(error.kind, SqlErrorKind::Engine, "{error}");
             }
@@ -331,7 +336,7 @@ impl CopySet {
         });
         let same = self.owner.content_hash().unwrap() == self.follower.content_hash().unwrap();
         assert!(same, "differs after {batch:#?}");
-        self.waiting.push(effect);
+        self.pending.push(effect);
     }
 
     /// Runs the transactions as steps of one interactive transaction, continuing after failed
@@ -339,12 +344,12 @@ impl CopySet {
     fn steps(&mut self, batch: &[Transaction], limits: &SqlLimits) -> ExecuteResult {
         self.owner.begin(limits).unwrap();
         for statements in batch {
-            let stepped = self.owner.step(statements).unwrap();
-            if let Some(error) = &stepped.error {
+            let result = self.owner.step(statements).unwrap();
+            if let Some(error) = &result.error {
                 assert_ne!(error.kind, SqlErrorKind::Engine, "{error}");
-                assert_eq!(error.statement, stepped.rows.len());
+                assert_eq!(error.statement, result.rows.len());
             }
-            if stepped.lost {
+            if result.lost {
                 return ExecuteResult { outcomes: Vec::new(), effects: Vec::new().into() };
             }
         }
@@ -353,20 +358,20 @@ impl CopySet {
     }
 
     fn catch_up(&mut self, rng: &mut TestRng) {
-        self.late.apply(&self.waiting, &[]).unwrap();
-        self.waiting.clear();
+        self.lagging.apply(&self.pending, &[]).unwrap();
+        self.pending.clear();
         let expected = dump(&self.owner);
-        for copy in [&self.owner, &self.follower, &self.late] {
+        for copy in [&self.owner, &self.follower, &self.lagging] {
             assert_eq!(dump(copy), expected);
             assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
         }
-        assert_eq!(self.late.content_hash().unwrap(), self.owner.content_hash().unwrap());
+        assert_eq!(self.lagging.content_hash().unwrap(), self.owner.content_hash().unwrap());
         if rng.one_in(2) {
-            reopen(&mut self.late);
+            reopen(&mut self.lagging);
         }
         match rng.below(4) {
             0 => std::mem::swap(&mut self.owner, &mut self.follower),
-            1 => std::mem::swap(&mut self.owner, &mut self.late),
+            1 => std::mem::swap(&mut self.owner, &mut self.lagging),
             2 => reopen(&mut self.owner),
             _ => {}
         }
@@ -375,7 +380,7 @@ impl CopySet {
 
 fn run(seed: u64, batches: usize) -> [usize; 2] {
     let mut generator =
-        SqlGenerator { rng: TestRng(seed), tables: Vec::new(), made: 0, full_text: false };
+        SqlGenerator { rng: TestRng(seed), tables: Vec::new(), serial: 0, full_text: false };
     let mut copies = CopySet::new();
     let create = "CREATE TABLE t0(k INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE, n, x)";
     copies.batch(&[transaction(&[create])], false);
@@ -383,8 +388,8 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
     for _ in 0..batches {
         let batch: Vec<Transaction> =
             (0..=generator.rng.below(5)).map(|_| generator.transaction()).collect();
-        let in_steps = generator.rng.one_in(3);
-        copies.batch(&batch, in_steps);
+        let interactive = generator.rng.one_in(3);
+        copies.batch(&batch, interactive);
         if generator.rng.one_in(8) {
             copies.owner.execute(&batch, &SqlLimits::default()).unwrap();
             copies.owner.rollback().unwrap();
@@ -402,16 +407,16 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
         generator.tables.retain(|table| existing.contains(&vec![text(table)]));
         generator.full_text = existing.contains(&vec![text("ft")]);
         if generator.tables.is_empty() {
-            let made = generator.made;
-            let create = format!("CREATE TABLE e{made}(k, u UNIQUE, n, x)");
+            let serial = generator.serial;
+            let create = format!("CREATE TABLE e{serial}(k, u UNIQUE, n, x)");
             copies.batch(&[transaction(&[&create])], false);
-            generator.tables.push(format!("e{made}"));
+            generator.tables.push(format!("e{serial}"));
         }
     }
     copies.catch_up(&mut generator.rng);
     assert!(copies.dir.path().exists());
     assert!(copies.finished > 0, "no interactive transaction was finished");
-    copies.done
+    copies.counts
 }
 
 fn from_environment(name: &str, default: u64) -> u64 {
@@ -422,13 +427,13 @@ fn from_environment(name: &str, default: u64) -> u64 {
 fn random_workloads_keep_three_copies_identical() {
     let first = from_environment("QUORATE_ENGINE_SEED", 1);
     let count = from_environment("QUORATE_ENGINE_SEEDS", 12);
-    let mut done = [0; 2];
+    let mut counts = [0; 2];
     for seed in first..first + count {
         let result = std::panic::catch_unwind(|| run(seed, 60));
         let [ok, failed] = result.unwrap_or_else(|_| panic!("QUORATE_ENGINE_SEED={seed}"));
-        done[0] += ok;
-        done[1] += failed;
+        counts[0] += ok;
+        counts[1] += failed;
     }
-    println!("{} transactions done, {} refused", done[0], done[1]);
-    assert!(done[0] > done[1] / 2, "too few transactions succeeded: {done:?}");
+    println!("{} transactions done, {} refused", counts[0], counts[1]);
+    assert!(counts[0] > counts[1] / 2, "too few transactions succeeded: {counts:?}");
 }

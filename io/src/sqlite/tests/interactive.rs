@@ -52,8 +52,8 @@ fn fts_indexes_and_sequences_replicate_across_steps() {
     copies.step(&["INSERT INTO ft VALUES('one two')", "INSERT INTO t(x) VALUES(1), (2)"]);
     assert_kind(&copies.fails("INSERT OR FAIL INTO t(x) VALUES(3), (1)"), Constraint, "t.x");
     copies.step(&["INSERT INTO ft SELECT 'word ' || value FROM json_each('[1,2,3]')"]);
-    let found = copies.step(&["SELECT rowid FROM ft WHERE ft MATCH 'word'"]);
-    assert_eq!(found[0].rows.len(), 3);
+    let matches = copies.step(&["SELECT rowid FROM ft WHERE ft MATCH 'word'"]);
+    assert_eq!(matches[0].rows.len(), 3);
     copies.step(&["DELETE FROM t", "SELECT 1"]);
     copies.end().unwrap();
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM ft('word')"), [[int(3)]]);
@@ -68,8 +68,8 @@ fn fts_index_is_still_captured_after_a_rolled_back_drop() {
     let mut copies =
         Copies::with(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "CREATE TABLE t(x UNIQUE)"]);
     copies.begin();
-    let stepped = copies.try_step(&["DROP TABLE ft", "CREATE TABLE _quorate_mine(x)"]);
-    assert_eq!(stepped.rows.len(), 1);
+    let result = copies.try_step(&["DROP TABLE ft", "CREATE TABLE _quorate_mine(x)"]);
+    assert_eq!(result.rows.len(), 1);
     copies.owner.rollback().unwrap();
     copies.begin();
     copies.step(&["INSERT INTO ft VALUES('still')"]);
@@ -145,9 +145,9 @@ fn sqlite_rollback_ends_the_transaction() {
         copies.owner.rollback().unwrap();
         copies.begin();
         copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA foreign_keys = OFF"]);
-        let stepped = copies.try_step(&["SELECT 1", sql, "INSERT INTO t VALUES(3)"]);
-        assert_eq!((stepped.rows.len(), stepped.lost), (1, true));
-        assert_kind(&stepped.error.unwrap(), Constraint, expected);
+        let result = copies.try_step(&["SELECT 1", sql, "INSERT INTO t VALUES(3)"]);
+        assert_eq!((result.rows.len(), result.lost), (1, true));
+        assert_kind(&result.error.unwrap(), Constraint, expected);
         assert_eq!(copies.owner.content_hash().unwrap(), before);
         assert!(copies.owner.finish().is_err(), "nothing is open");
     }
@@ -236,9 +236,9 @@ fn time_limit_covers_all_steps_and_the_gaps_between_them() {
     copies.owner.rollback().unwrap();
     // An interrupted write may roll back the whole transaction.
     copies.begin();
-    let stepped = copies.try_step(&[&format!("INSERT INTO t {ENDLESS}")]);
-    assert_kind(&stepped.error.unwrap(), Timeout, "longer than");
-    if !stepped.lost {
+    let result = copies.try_step(&[&format!("INSERT INTO t {ENDLESS}")]);
+    assert_kind(&result.error.unwrap(), Timeout, "longer than");
+    if !result.lost {
         copies.owner.rollback().unwrap();
     }
     assert!(start.elapsed() < Duration::from_secs(5));
@@ -271,8 +271,8 @@ fn memory_limit_covers_net_allocation_of_all_steps() {
     assert!((1..4).contains(&fit), "{fit} inserts fit, although each would fit on its own");
     let deleted = budget.unlimited(|| conn.execute_batch("DELETE FROM t; VACUUM"));
     assert_eq!(deleted, Ok(()));
-    let again = budget.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", []));
-    assert_eq!(again, Ok(1));
+    let retried = budget.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", []));
+    assert_eq!(retried, Ok(1));
 }
 
 #[test]
@@ -315,11 +315,11 @@ fn nested_savepoints_roll_back_and_release() {
         "INSERT INTO t(x) VALUES(5)",
     ]);
     copies.end().unwrap();
-    let found = query(&copies.follower, "SELECT k, x FROM t");
-    assert_eq!(found, [[int(1), int(1)], [int(2), int(2)], [int(3), int(5)]]);
+    let matches = query(&copies.follower, "SELECT k, x FROM t");
+    assert_eq!(matches, [[int(1), int(1)], [int(2), int(2)], [int(3), int(5)]]);
     assert_eq!(query(&copies.follower, "SELECT x FROM ft"), [[text("here")]]);
     assert_eq!(query(&copies.follower, "PRAGMA foreign_keys"), [[int(1)]]);
-    let gone = "SELECT count(*) FROM sqlite_schema WHERE name = 'gone'";
-    assert_eq!(query(&copies.follower, gone), [[int(0)]]);
+    let count_sql = "SELECT count(*) FROM sqlite_schema WHERE name = 'gone'";
+    assert_eq!(query(&copies.follower, count_sql), [[int(0)]]);
     copies.finish();
 }

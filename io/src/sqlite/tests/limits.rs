@@ -41,9 +41,9 @@ fn watchdog_interrupts_without_the_progress_handler() {
     let mut conn = open_plain(":memory:");
     let watch = StatementWatch::install(&mut conn).unwrap();
     conn.progress_handler(0, None::<fn() -> bool>).unwrap();
-    let some = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
+    let sql = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
                 SELECT count(*) FROM n";
-    let count = |upto: i64| conn.query_row(some, [upto], |row| row.get::<_, i64>(0));
+    let count = |count_to: i64| conn.query_row(sql, [count_to], |row| row.get::<_, i64>(0));
     watch.begin(10);
     let error = count(300_000_000).expect_err("the statement was not interrupted");
     assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::OperationInterrupted));
@@ -232,9 +232,9 @@ fn large_fts_index_keeps_accepting_rows() {
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
     let mut merged = 0;
     for n in 0..700 {
-        let (outcome, times) = run_until_done(&mut copies, &[&words(n)]);
+        let (outcome, merges) = run_until_done(&mut copies, &[&words(n)]);
         outcome.unwrap_or_else(|error| panic!("row {n}: {error}"));
-        merged += times;
+        merged += merges;
         if n % 50 == 0 {
             copies.assert_same();
             copies.swap();
@@ -251,8 +251,8 @@ fn large_fts_index_keeps_accepting_rows() {
     copies.assert_same();
     run_until_done(&mut copies, &["DELETE FROM ft WHERE rowid % 100 = 0"]).0.unwrap();
     copies.run(&["INSERT INTO ft(ft) VALUES('integrity-check')"]);
-    let found = "SELECT count(*) FROM ft WHERE ft MATCH 'c7'";
-    assert_eq!(query(&copies.follower, found), [[int(4653)]]);
+    let count_sql = "SELECT count(*) FROM ft WHERE ft MATCH 'c7'";
+    assert_eq!(query(&copies.follower, count_sql), [[int(4653)]]);
     let error =
         run_until_done(&mut copies, &["INSERT INTO ft(ft) VALUES('optimize')"]).0.unwrap_err();
     assert_kind(&error, TooLarge, "full-text index ft");
@@ -268,13 +268,13 @@ fn fts_index_is_merged_before_retrying_an_interactive_transaction() {
         for tries in 0.. {
             assert!(tries < 3, "row {n} is never written");
             copies.begin();
-            let stepped = copies.try_step(&[&words(n)]);
-            match stepped.error {
+            let result = copies.try_step(&[&words(n)]);
+            match result.error {
                 None => break,
                 Some(error) => assert_kind(&error, TooLarge, "full-text index ft"),
             }
             refused += 1;
-            if !stepped.lost {
+            if !result.lost {
                 copies.owner.rollback().unwrap();
             }
         }
@@ -292,8 +292,8 @@ fn fts_index_with_a_pending_merge_can_be_dropped_or_renamed() {
         copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
         let mut step = |statement: &str| {
             copies.begin();
-            let stepped = copies.try_step(&[statement]);
-            if stepped.error.is_some() {
+            let result = copies.try_step(&[statement]);
+            if result.error.is_some() {
                 copies.owner.rollback().unwrap();
                 return false;
             }
@@ -351,9 +351,9 @@ fn result_size_counts_column_names_and_encoded_text() {
     assert!(copies.batch(&[transaction(&[&latin(30_000)])])[0].is_ok());
     let refused = copies.refused(&[&latin(40_000)]);
     assert_kind(&refused, TooLarge, "larger than 100000 bytes");
-    let nothing = format!("SELECT a AS \"{}\" FROM t WHERE a = 7", "n".repeat(1000));
-    assert!(copies.batch(&[transaction(&[nothing.as_str(); 50])])[0].is_ok());
-    assert_kind(&copies.refused(&[nothing.as_str(); 100]), TooLarge, "larger than 100000");
+    let no_rows = format!("SELECT a AS \"{}\" FROM t WHERE a = 7", "n".repeat(1000));
+    assert!(copies.batch(&[transaction(&[no_rows.as_str(); 50])])[0].is_ok());
+    assert_kind(&copies.refused(&[no_rows.as_str(); 100]), TooLarge, "larger than 100000");
 }
 
 #[test]

@@ -137,10 +137,10 @@ impl Copies {
     #[track_caller]
     fn finish(mut self) {
         self.assert_same();
-        let mut late = SqliteEngine::create(&self.dir.path().join("late.db")).unwrap();
-        late.apply(&self.log, &[]).unwrap();
-        assert_eq!(late.content_hash().unwrap(), self.owner.content_hash().unwrap());
-        for copy in [&self.owner, &self.follower, &late] {
+        let mut replayed = SqliteEngine::create(&self.dir.path().join("late.db")).unwrap();
+        replayed.apply(&self.log, &[]).unwrap();
+        assert_eq!(replayed.content_hash().unwrap(), self.owner.content_hash().unwrap());
+        for copy in [&self.owner, &self.follower, &replayed] {
             assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
             assert_eq!(dump(copy), dump(&self.owner));
         }

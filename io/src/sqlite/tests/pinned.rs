@@ -20,14 +20,14 @@ fn transfer(engine: &mut SqliteEngine, index: u64) {
         format!("DELETE FROM more WHERE k < {index} - 20"),
     ];
     let batch = [Transaction { statements: sql.into_iter().map(Statement::new).collect() }];
-    let done = engine.execute(&batch, &SqlLimits::default()).unwrap();
-    assert!(done.outcomes[0].is_ok(), "{:?}", done.outcomes);
+    let result = engine.execute(&batch, &SqlLimits::default()).unwrap();
+    assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
     engine.commit(at(index), &[]).unwrap();
 }
 
 fn accounts(path: &Path) -> SqliteEngine {
     let mut engine = SqliteEngine::create(path).unwrap();
-    let make = [
+    let setup = [
         "CREATE TABLE a(k INTEGER PRIMARY KEY, v INTEGER, fill BLOB)",
         "CREATE TABLE n(i INTEGER)",
         "CREATE TABLE more(k INTEGER PRIMARY KEY, v BLOB)",
@@ -35,7 +35,7 @@ fn accounts(path: &Path) -> SqliteEngine {
         "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 499)
          INSERT INTO a SELECT i, 100, randomblob(1500) FROM n",
     ];
-    engine.execute(&[transaction(&make)], &SqlLimits::default()).unwrap();
+    engine.execute(&[transaction(&setup)], &SqlLimits::default()).unwrap();
     engine.commit(at(1), &[]).unwrap();
     engine
 }
@@ -80,9 +80,9 @@ fn pinned_file_stays_at_one_position_during_writes() {
             assert_eq!(received.position(), pinned.position());
             drop(received);
             let conn = open_plain(&target);
-            let one = |sql: &str| conn.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
-            assert_eq!(one("SELECT i FROM n").cast_unsigned(), pinned.position().index.0);
-            assert_eq!(one("SELECT sum(v) FROM a"), 50_000);
+            let scalar = |sql: &str| conn.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
+            assert_eq!(scalar("SELECT i FROM n").cast_unsigned(), pinned.position().index.0);
+            assert_eq!(scalar("SELECT sum(v) FROM a"), 50_000);
             let integrity: String =
                 conn.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap();
             assert_eq!(integrity, "ok");
@@ -108,8 +108,8 @@ fn file_cannot_be_pinned_while_an_older_reader_is_open() {
     Syncer::open(&path).unwrap().sync().unwrap();
     let view = copies.owner.view(HashScope::Full).unwrap();
     copies.outcome(&["INSERT INTO t VALUES(1)"]).unwrap();
-    let behind = PinnedFile::open(&path).unwrap();
-    assert!(behind.is_none(), "the view reads an older state");
+    let blocked = PinnedFile::open(&path).unwrap();
+    assert!(blocked.is_none(), "the view reads an older state");
     drop(view);
     let pinned = PinnedFile::open(&path).unwrap().expect("no other reader is open");
     assert_eq!(pinned.position(), at(2));

@@ -114,13 +114,13 @@ fn view_hash_is_unaffected_by_later_writes() {
     let view = copies.owner.view(HashScope::Full).unwrap();
     copies.owner.commit(at(2), &[]).unwrap();
     assert_ne!(copies.owner.content_hash().unwrap(), before);
-    let (to, from) = std::sync::mpsc::channel();
-    let hashing = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
-        to.send(hash).unwrap();
+    let (tx, rx) = std::sync::mpsc::channel();
+    let task = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
+        tx.send(hash).unwrap();
     });
-    let hashing = hashing.unwrap();
-    assert_eq!(from.recv().unwrap(), Ok(before));
-    drop(hashing);
+    let task = task.unwrap();
+    assert_eq!(rx.recv().unwrap(), Ok(before));
+    drop(task);
     let now = copies.owner.view(HashScope::Full).unwrap().content_hash();
     assert_eq!(now, copies.owner.content_hash());
 }
@@ -131,13 +131,13 @@ fn dropping_a_hash_task_stops_it() {
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 60000) \
                 INSERT INTO t SELECT i FROM n";
     copies.run(&[fill]);
-    let (to, from) = std::sync::mpsc::channel();
+    let (tx, rx) = std::sync::mpsc::channel();
     let view = copies.owner.view(HashScope::Full).unwrap();
-    let hashing = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
-        to.send(hash).unwrap();
+    let task = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
+        tx.send(hash).unwrap();
     });
-    drop(hashing.unwrap());
+    drop(task.unwrap());
     // The task was cancelled or completed before the drop returned.
-    let ended = from.try_recv().expect("the task has ended");
-    assert!(ended.is_err() || ended == copies.owner.content_hash(), "{ended:?}");
+    let result = rx.try_recv().expect("the task has ended");
+    assert!(result.is_err() || result == copies.owner.content_hash(), "{result:?}");
 }

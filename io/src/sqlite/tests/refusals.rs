@@ -5,7 +5,7 @@ use crate::sqlite::files::adopt::adopt;
 use crate::sqlite::files::open::create_tables_sql;
 
 #[track_caller]
-fn unsupported(copies: &mut Copies, sql: &str, expected: &str) {
+fn assert_unsupported(copies: &mut Copies, sql: &str, expected: &str) {
     let error = copies.refused(&["INSERT INTO t VALUES(1)", sql]);
     assert_eq!(error.statement, 1, "{sql}: {error}");
     assert_kind(&error, Unsupported, expected);
@@ -30,7 +30,7 @@ fn transaction_control_inside_a_transaction_is_refused() {
         "SAVEPOINT _quorate",
         " begin ;",
     ] {
-        unsupported(&mut copies, sql, "already form one transaction");
+        assert_unsupported(&mut copies, sql, "already form one transaction");
     }
     copies.finish();
 }
@@ -47,7 +47,7 @@ fn connection_setting_pragmas_can_be_read() {
         assert!(copies.batch(&[request])[0].is_ok(), "{pragma}");
     }
     copies.run(&["PRAGMA read_uncommitted = 0"]);
-    unsupported(&mut copies, "PRAGMA read_uncommitted = 1", "read_uncommitted");
+    assert_unsupported(&mut copies, "PRAGMA read_uncommitted = 1", "read_uncommitted");
     copies.finish();
 }
 
@@ -56,8 +56,8 @@ fn cached_internal_statements_are_rejected_for_clients() {
     let mut copies = table();
     copies.run(&["INSERT INTO t VALUES(1)"]);
     for sql in crate::sqlite::files::open::INTERNAL_STATEMENTS {
-        unsupported(&mut copies, sql, "");
-        unsupported(&mut copies, &format!(" {sql} "), "");
+        assert_unsupported(&mut copies, sql, "");
+        assert_unsupported(&mut copies, &format!(" {sql} "), "");
     }
     copies.run(&["INSERT INTO t VALUES(2)"]);
     copies.finish();
@@ -66,10 +66,14 @@ fn cached_internal_statements_are_rejected_for_clients() {
 #[test]
 fn vacuum_attach_and_detach_are_refused() {
     let mut copies = table();
-    unsupported(&mut copies, "VACUUM", "VACUUM");
-    unsupported(&mut copies, "/* x */ -- y\n vacuum INTO '/tmp/quorate-refused.db'", "VACUUM");
-    unsupported(&mut copies, "ATTACH '/tmp/quorate-refused.db' AS other", "ATTACH");
-    unsupported(&mut copies, "DETACH main", "DETACH");
+    assert_unsupported(&mut copies, "VACUUM", "VACUUM");
+    assert_unsupported(
+        &mut copies,
+        "/* x */ -- y\n vacuum INTO '/tmp/quorate-refused.db'",
+        "VACUUM",
+    );
+    assert_unsupported(&mut copies, "ATTACH '/tmp/quorate-refused.db' AS other", "ATTACH");
+    assert_unsupported(&mut copies, "DETACH main", "DETACH");
     copies.finish();
 }
 
@@ -82,7 +86,7 @@ fn pragma_optimize_in_a_query_is_refused() {
         "SELECT count(*) FROM Pragma_Optimize(0xfffe)",
         "INSERT INTO t SELECT 1 FROM pragma_optimize",
     ] {
-        unsupported(&mut copies, sql, "use the statement PRAGMA optimize");
+        assert_unsupported(&mut copies, sql, "use the statement PRAGMA optimize");
     }
     copies.run(&["PRAGMA optimize(0x10002)", "INSERT INTO t VALUES(2)"]);
     copies.finish();
@@ -112,7 +116,7 @@ fn unreplicable_pragmas_are_refused_and_others_work() {
         "cache_size = 3",
         "case_sensitive_like = 1",
     ] {
-        unsupported(&mut copies, &format!("PRAGMA {pragma}"), "PRAGMA");
+        assert_unsupported(&mut copies, &format!("PRAGMA {pragma}"), "PRAGMA");
     }
     copies.run(&["PRAGMA journal_mode"]);
     assert_eq!(copies.run(&["PRAGMA journal_mode = WAL"])[0].rows, [[text("wal")]]);
@@ -133,7 +137,7 @@ fn temporary_objects_are_refused() {
         "CREATE TEMP TABLE x AS SELECT * FROM t",
         "CREATE VIRTUAL TABLE temp.x USING fts5(a)",
     ] {
-        unsupported(&mut copies, sql, "temporary");
+        assert_unsupported(&mut copies, sql, "temporary");
     }
     copies.finish();
 }
@@ -141,10 +145,10 @@ fn temporary_objects_are_refused() {
 #[test]
 fn unsupported_virtual_tables_and_extensions_are_refused() {
     let mut copies = table();
-    unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING fts4(a)", "fts4");
-    unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING dbstat", "dbstat");
-    unsupported(&mut copies, "SELECT count(*) FROM dbstat('main', 1)", "page_count");
-    unsupported(&mut copies, "SELECT load_extension('x')", "load_extension");
+    assert_unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING fts4(a)", "fts4");
+    assert_unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING dbstat", "dbstat");
+    assert_unsupported(&mut copies, "SELECT count(*) FROM dbstat('main', 1)", "page_count");
+    assert_unsupported(&mut copies, "SELECT load_extension('x')", "load_extension");
     copies.finish();
 }
 
@@ -173,10 +177,10 @@ fn internal_tables_and_names_are_inaccessible() {
         "CREATE TABLE c(x, FOREIGN KEY(x) REFERENCES \"_QUORATE_notes\")",
         "ALTER TABLE t ADD COLUMN x REFERENCES _quorate_notes",
     ] {
-        unsupported(&mut copies, sql, "Quorate");
+        assert_unsupported(&mut copies, sql, "Quorate");
     }
     copies.run(&["CREATE VIEW v AS SELECT * FROM _quorate_meta"]);
-    unsupported(&mut copies, "SELECT * FROM v", "_quorate_meta");
+    assert_unsupported(&mut copies, "SELECT * FROM v", "_quorate_meta");
     let error = read(&copies.owner, &["SELECT * FROM _quorate_meta"]).unwrap_err();
     assert_kind(&error, Unsupported, "Quorate");
     copies.finish();
@@ -193,7 +197,7 @@ fn shadow_tables_and_the_schema_table_are_read_only() {
 #[test]
 fn a_table_whose_columns_hide_the_rowid_is_refused() {
     let mut copies = table();
-    unsupported(&mut copies, "CREATE TABLE x(rowid, _rowid_, OID)", "INTEGER PRIMARY KEY");
+    assert_unsupported(&mut copies, "CREATE TABLE x(rowid, _rowid_, OID)", "INTEGER PRIMARY KEY");
     copies.run(&["CREATE TABLE x(rowid, oid, z)", "INSERT INTO x VALUES(1, 2, 3)"]);
     copies.rejects(
         &["ALTER TABLE x RENAME COLUMN z TO _rowid_"],
@@ -248,7 +252,7 @@ fn statement_cached_without_the_authorizer_is_recompiled() {
 fn names_that_hide_pragma_functions_are_refused() {
     let mut copies = table();
     for sql in ["CREATE VIEW pragma_table_list AS SELECT 1", "ALTER TABLE t RENAME TO PRAGMA_x"] {
-        unsupported(&mut copies, sql, "pragma_");
+        assert_unsupported(&mut copies, sql, "pragma_");
     }
     copies.run(&["INSERT INTO t(a) VALUES(9)"]);
     copies.finish();
@@ -267,6 +271,6 @@ fn file_with_a_trigger_on_internal_tables_is_not_adopted() {
     )
     .unwrap();
     drop(conn);
-    let refused = adopt(&path, true).unwrap_err().to_string();
-    assert!(refused.contains("trigger x") && refused.contains("Quorate"), "{refused}");
+    let error = adopt(&path, true).unwrap_err().to_string();
+    assert!(error.contains("trigger x") && error.contains("Quorate"), "{error}");
 }

@@ -85,8 +85,8 @@ fn rows_with_a_text_key_keep_their_rowids_in_any_order_of_changes() {
         "INSERT INTO t VALUES('q', 5)",
     ]);
     let rows = query(&copies.follower, "SELECT rowid, k FROM t ORDER BY 1");
-    let wanted = [(2, "b"), (3, "zz"), (4, "a"), (5, "q")].map(|(id, k)| vec![int(id), text(k)]);
-    assert_eq!(rows, wanted);
+    let expected = [(2, "b"), (3, "zz"), (4, "a"), (5, "q")].map(|(id, k)| vec![int(id), text(k)]);
+    assert_eq!(rows, expected);
     copies.finish();
 }
 
@@ -440,8 +440,8 @@ fn fts_index_is_byte_identical_and_intact() {
     copies.run(&["INSERT INTO ft(ft) VALUES('integrity-check')"]);
     copies.swap();
     copies.run(&["INSERT INTO ft(ft) VALUES('integrity-check')"]);
-    let found = query(&copies.owner, "SELECT count(*) FROM ft WHERE ft MATCH 'fox'");
-    assert_eq!(query(&copies.follower, "SELECT count(*) FROM ft WHERE ft MATCH 'fox'"), found);
+    let matches = query(&copies.owner, "SELECT count(*) FROM ft WHERE ft MATCH 'fox'");
+    assert_eq!(query(&copies.follower, "SELECT count(*) FROM ft WHERE ft MATCH 'fox'"), matches);
     copies.run(&["DROP TABLE ft"]);
     copies.finish();
 }

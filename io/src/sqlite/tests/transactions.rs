@@ -123,7 +123,7 @@ fn rolled_back_schema_change_is_forgotten() {
 fn rolled_back_batch_does_not_affect_later_ones() {
     let mut copies = table();
     copies.run(&["CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
-    let undone = [transaction(&[
+    let aborted = [transaction(&[
         "CREATE TABLE u(a)",
         "INSERT INTO u VALUES(1)",
         "INSERT INTO s(v) VALUES(1), (2)",
@@ -131,7 +131,7 @@ fn rolled_back_batch_does_not_affect_later_ones() {
         "CREATE VIRTUAL TABLE ft USING fts5(x)",
         "INSERT INTO ft VALUES('y')",
     ])];
-    copies.owner.execute(&undone, &copies.limits).unwrap().outcomes[0].as_ref().unwrap();
+    copies.owner.execute(&aborted, &copies.limits).unwrap().outcomes[0].as_ref().unwrap();
     copies.owner.rollback().unwrap();
     copies.assert_same();
     copies.run(&[

@@ -72,7 +72,7 @@ pub(super) struct BoardState {
 
 /// The shared state and the playground's start time.
 pub(super) struct Board {
-    pub(super) began: Instant,
+    pub(super) started: Instant,
     /// Print events as they happen (script mode).
     echo: bool,
     state: Mutex<BoardState>,
@@ -82,7 +82,7 @@ impl Board {
     pub(super) fn new(names: Vec<String>, lanes: usize, echo: bool) -> Self {
         let rows = names.into_iter().map(|name| NodeRow { name, ..NodeRow::default() }).collect();
         let state = BoardState { rows, waiting: vec![None; lanes], ..BoardState::default() };
-        Self { began: Instant::now(), echo, state: Mutex::new(state) }
+        Self { started: Instant::now(), echo, state: Mutex::new(state) }
     }
 
     /// Ignores poisoning: a panic cannot leave these counters in an unusable state.
@@ -102,7 +102,7 @@ impl Board {
     }
 
     fn note(&self, state: &mut BoardState, text: String) {
-        let at = self.began.elapsed();
+        let at = self.started.elapsed();
         if self.echo {
             super::print_line(&format!("{:8.3} s  {text}", at.as_secs_f64()));
         }
@@ -126,7 +126,8 @@ impl Board {
             let server = view.layout.servers.iter().find(|server| server.name == row.name);
             let node = server.map(|server| server.node);
             let copies = shard.map(|shard| shard.copies.as_slice()).unwrap_or_default();
-            let copy = copies.iter().find(|(of, _)| Some(*of) == node).map(|(_, status)| *status);
+            let copy =
+                copies.iter().find(|(holder, _)| Some(*holder) == node).map(|(_, status)| *status);
             let online = server.map(|server| server.is_online);
             events.extend(changes(row, online, copy));
             (row.online, row.copy) = (online, copy);
@@ -136,12 +137,12 @@ impl Board {
         let owner = shard.and_then(|shard| shard.owner);
         if owner.is_some() && owner != state.owner {
             let name = |node| view.layout.server(node).map(|server| server.name.clone());
-            let before = state.owner.and_then(name);
-            if let Some(now) = owner.and_then(name) {
-                let fault = before.and_then(|node| state.faults.remove(&node));
+            let old_owner = state.owner.and_then(name);
+            if let Some(new_owner) = owner.and_then(name) {
+                let fault = old_owner.and_then(|node| state.faults.remove(&node));
                 let after = fault.map(|at| at.elapsed().as_millis());
                 let after = after.map(|ms| format!(" after {ms} ms")).unwrap_or_default();
-                events.push(format!("{now} became the owner of {DATABASE}{after}"));
+                events.push(format!("{new_owner} became the owner of {DATABASE}{after}"));
             }
             state.owner = owner;
         }
@@ -151,7 +152,7 @@ impl Board {
             Some(tracker) => {
                 events.extend(tracker.update(view).map(|notice| format!("writer: {notice}")));
             }
-            none => *none = Some(ServerTracker::new(view)),
+            slot => *slot = Some(ServerTracker::new(view)),
         }
         for text in events {
             self.note(&mut state, text);
@@ -174,10 +175,10 @@ fn changes(row: &NodeRow, online: Option<bool>, copy: Option<CopyStatus>) -> Vec
         }
         _ => {}
     }
-    if let (Some(before), Some(now)) = (row.copy, copy)
-        && before != now
+    if let (Some(before), Some(after)) = (row.copy, copy)
+        && before != after
     {
-        events.push(format!("the copy on {name} is {now}"));
+        events.push(format!("the copy on {name} is {after}"));
     }
     events
 }

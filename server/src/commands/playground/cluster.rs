@@ -100,8 +100,8 @@ fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> 
         })
     };
     let (password, config) = (text(&password)?, text(&config)?);
-    let node = |at: usize| {
-        let (port, http, client) = (ports[at], ports[count + at], ports[2 * count + at]);
+    let node = |index: usize| {
+        let (port, http, client) = (ports[index], ports[count + index], ports[2 * count + index]);
         let args = [
             ("--bind", "127.0.0.1".to_owned()),
             ("--config", config.clone()),
@@ -114,7 +114,7 @@ fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> 
             ("--expect", count.to_string()),
         ];
         let args = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-        NodeProcess::new(format!("n{}", at + 1), dir, client, args)
+        NodeProcess::new(format!("n{}", index + 1), dir, client, args)
     };
     Ok((0..count).map(node).collect())
 }
@@ -141,11 +141,11 @@ pub(super) fn provision(nodes: &[NodeProcess]) -> Result<Options, Failure> {
     }
     let user = USER.to_owned();
     let request = UserRequest::AddToken { user, name: None, expires_seconds: None };
-    let answer: UserResponse = client.post("/users", &request)?;
-    committed_version(answer.change)?;
-    let at = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client);
-    let mut options = Options::new(nodes.iter().map(at).collect());
-    options.token = answer.token;
+    let response: UserResponse = client.post("/users", &request)?;
+    committed_version(response.change)?;
+    let address = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client_port);
+    let mut options = Options::new(nodes.iter().map(address).collect());
+    options.token = response.token;
     options.timeout = Duration::from_secs(30);
     Ok(options)
 }
@@ -160,8 +160,8 @@ mod tests {
         let file = dir.path().join("hazelcast.xml");
         fs::write(&file, members(&[1, 2])).unwrap();
         let variables = quorate_io::config::Variables::environment();
-        let (read, _) = quorate_io::config::Hazelcast::load(&file, &variables).unwrap();
-        let (settings, _) = quorate_io::config::Settings::new(Some(read), None).unwrap();
+        let (hazelcast, _) = quorate_io::config::Hazelcast::load(&file, &variables).unwrap();
+        let (settings, _) = quorate_io::config::Settings::new(Some(hazelcast), None).unwrap();
         assert!(settings.multicast.is_none());
         assert_eq!(settings.members.unwrap().list.len(), 2);
     }

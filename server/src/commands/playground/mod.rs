@@ -220,7 +220,9 @@ impl Playground {
     /// # Errors
     /// A message if the node is in the wrong state or the operation fails.
     fn step(&mut self, step: ScriptStep) -> Result<(), String> {
-        let Some(node) = step.node().and_then(|at| self.nodes.get_mut(at)) else { return Ok(()) };
+        let Some(node) = step.node().and_then(|index| self.nodes.get_mut(index)) else {
+            return Ok(());
+        };
         let is_alive = node.process.is_alive();
         if is_alive == matches!(step, ScriptStep::Start(_)) {
             let problem =
@@ -283,7 +285,7 @@ impl Playground {
         let WriterStats { written, errors, lost, .. } = state.stats;
         print_line(&format!(
             "{:8.3} s  {} | {written} written, {errors} errors, {lost} lost, longest {}",
-            self.board.began.elapsed().as_secs_f64(),
+            self.board.started.elapsed().as_secs_f64(),
             nodes.join(" | "),
             screen::format_duration(state.stats.longest)
         ));

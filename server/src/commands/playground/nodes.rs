@@ -52,7 +52,7 @@ pub(super) struct NodeProcess {
     pub(super) name: String,
     pub(super) data: PathBuf,
     /// Its client port.
-    pub(super) client: u16,
+    pub(super) client_port: u16,
     pub(super) process: ProcessState,
     args: Vec<String>,
     log: PathBuf,
@@ -62,10 +62,15 @@ pub(super) struct NodeProcess {
 }
 
 impl NodeProcess {
-    pub(super) fn new(name: String, dir: &std::path::Path, client: u16, args: Vec<String>) -> Self {
+    pub(super) fn new(
+        name: String,
+        dir: &std::path::Path,
+        client_port: u16,
+        args: Vec<String>,
+    ) -> Self {
         let (data, log) = (dir.join(&name), dir.join(format!("{name}.log")));
         let process = ProcessState::Stopped;
-        Self { name, data, client, process, args, log, child: None, thaw_at: None }
+        Self { name, data, client_port, process, args, log, child: None, thaw_at: None }
     }
 
     /// Starts the process.
@@ -133,8 +138,8 @@ impl NodeProcess {
 
     /// Detects an exit and ends an expired freeze. Returns an event message if the state changed.
     pub(super) fn poll(&mut self) -> Option<String> {
-        let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-        if let Some(status) = ended {
+        let exit_status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+        if let Some(status) = exit_status {
             self.child = None;
             self.thaw_at = None;
             if self.process == ProcessState::Leaving {

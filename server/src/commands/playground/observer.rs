@@ -75,7 +75,7 @@ fn poll_node(index: usize, data: &std::path::Path, board: &Board) {
         .and_then(|client| client.get_with_timeout::<Vec<CopyStatusView>>(&path, POLL_TIMEOUT));
     let mut state = board.lock();
     let row = &mut state.rows[index];
-    let own =
+    let node_copy =
         response.ok().and_then(|copies| copies.into_iter().find(|copy| copy.server == row.name));
-    row.lsn = own.map(|own| own.lsn).or(row.lsn);
+    row.lsn = node_copy.map(|node_copy| node_copy.lsn).or(row.lsn);
 }

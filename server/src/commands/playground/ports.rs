@@ -15,9 +15,9 @@ const SPAN: u16 = 10_000;
 /// # Errors
 /// There are not enough free ports, or the OS random number generator failed.
 pub(super) fn free(count: usize) -> Result<Vec<u16>, Failure> {
-    let begin = u16::from_le_bytes(random_bytes().map_err(Failure::refused)?) % SPAN;
-    let all = (0..SPAN).map(|step| FIRST + (begin + step) % SPAN);
-    let free = all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+    let offset = u16::from_le_bytes(random_bytes().map_err(Failure::refused)?) % SPAN;
+    let candidates = (0..SPAN).map(|step| FIRST + (offset + step) % SPAN);
+    let free = candidates.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
     let ports: Vec<u16> = free.take(count).collect();
     if ports.len() == count {
         return Ok(ports);

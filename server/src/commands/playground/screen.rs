@@ -20,8 +20,8 @@ const STATS_HEIGHT: u16 = 6;
 /// Draws the whole screen. `selected` is the selected node.
 pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, selected: usize, note: &str) {
     let state = board.lock();
-    let nodes = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
-    let parts = [Length(nodes), Length(STATS_HEIGHT), Min(3), Length(1)];
+    let nodes_height = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
+    let parts = [Length(nodes_height), Length(STATS_HEIGHT), Min(3), Length(1)];
     let [above, middle, below, keys] = Layout::vertical(parts).areas(frame.area());
     draw_nodes(frame, above, &state, selected);
     draw_stats(frame, middle, &state);
@@ -34,7 +34,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, selected: usize, note: 
 fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &BoardState, selected: usize) {
     let head = ["", "NODE", "PROCESS", "SERVER", "OWNER", "COPY", "LSN", ""];
     let widths = [2, 5, 8, 11, 6, 14, 9].map(Length).into_iter().chain([Min(6)]);
-    let rows = state.rows.iter().enumerate().map(|(at, row)| node_row(row, at == selected));
+    let rows = state.rows.iter().enumerate().map(|(index, row)| node_row(row, index == selected));
     let table = Table::new(rows, widths)
         .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::bordered().title(format!(" quorate playground: database {DATABASE} ")));
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    fn drawn(board: &Board, (columns, lines): (u16, u16)) -> String {
+    fn render(board: &Board, (columns, lines): (u16, u16)) -> String {
         let mut terminal = Terminal::new(TestBackend::new(columns, lines)).unwrap();
         terminal.draw(|frame| draw(frame, board, 1, "")).unwrap();
         terminal.backend().to_string()
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn small_screen_shows_essentials_for_three_and_nine_nodes() {
         for nodes in [3, 9] {
-            let screen = drawn(&board(nodes), (80, 24));
+            let screen = render(&board(nodes), (80, 24));
             for wanted in [
                 "n1    running  ONLINE      X      SYNCHRONIZING  123456",
                 "<- write",
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn drawing_succeeds_at_any_size() {
         for size in [(1, 1), (20, 5), (300, 100)] {
-            let _ = drawn(&board(9), size);
+            let _ = render(&board(9), size);
         }
     }
 
@@ -191,7 +191,7 @@ mod tests {
         for number in 0..100 {
             board.event(format!("event {number}."));
         }
-        let screen = drawn(&board, (80, 24));
+        let screen = render(&board, (80, 24));
         assert!(screen.contains("event 99.") && !screen.contains("event 0."), "{screen}");
     }
 }

@@ -30,8 +30,10 @@ impl ScriptStep {
     /// The index of the affected node.
     pub(super) fn node(self) -> Option<usize> {
         match self {
-            Self::Kill(at) | Self::Stop(at) | Self::Start(at) | Self::Freeze(at, _) => Some(at),
-            Self::Thaw(at) => Some(at),
+            Self::Kill(index) | Self::Stop(index) | Self::Start(index) | Self::Freeze(index, _) => {
+                Some(index)
+            }
+            Self::Thaw(index) => Some(index),
             Self::Wait(_) | Self::Quit => None,
         }
     }
@@ -44,7 +46,7 @@ pub(crate) struct Script(pub(super) Vec<ScriptStep>);
 impl Script {
     /// The highest node number in the script, counting from 1.
     pub(super) fn highest(&self) -> usize {
-        self.0.iter().filter_map(|step| step.node()).map(|at| at + 1).max().unwrap_or(0)
+        self.0.iter().filter_map(|step| step.node()).map(|index| index + 1).max().unwrap_or(0)
     }
 }
 
@@ -88,8 +90,8 @@ fn step(text: &str) -> Result<ScriptStep, ScriptError> {
 
 fn number(text: &str) -> Result<usize, ScriptError> {
     let number = text.trim_start_matches('n').parse::<usize>().ok();
-    let at = number.filter(|number| (1..=9).contains(number)).map(|number| number - 1);
-    at.ok_or_else(|| ScriptError(format!("invalid node number '{text}' (must be 1 to 9)")))
+    let index = number.filter(|number| (1..=9).contains(number)).map(|number| number - 1);
+    index.ok_or_else(|| ScriptError(format!("invalid node number '{text}' (must be 1 to 9)")))
 }
 
 fn seconds(text: &str) -> Result<Duration, ScriptError> {

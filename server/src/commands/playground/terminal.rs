@@ -64,10 +64,10 @@ fn event_loop(playground: &mut Playground, terminal: &mut DefaultTerminal) -> io
         let count = playground.nodes.len();
         match key_action(key, selected, count, playground.nodes[selected].process) {
             KeyAction::Quit => return Ok(()),
-            KeyAction::Select(at) => selected = at,
+            KeyAction::Select(index) => selected = index,
             KeyAction::Run(step) => {
-                let failed = playground.step(step).err();
-                last_error = failed.map(|problem| (Instant::now(), problem));
+                let error = playground.step(step).err();
+                last_error = error.map(|problem| (Instant::now(), problem));
             }
             KeyAction::Ignore => {}
         }
@@ -94,8 +94,8 @@ fn key_action(key: KeyEvent, selected: usize, count: usize, process: ProcessStat
         KeyCode::Down | KeyCode::Right | KeyCode::Tab => KeyAction::Select((selected + 1) % count),
         KeyCode::Char(digit) => {
             let number = digit.to_digit(10).and_then(|digit| usize::try_from(digit).ok());
-            let at = number.filter(|number| (1..=count).contains(number));
-            at.map_or(KeyAction::Ignore, |number| KeyAction::Select(number - 1))
+            let valid = number.filter(|number| (1..=count).contains(number));
+            valid.map_or(KeyAction::Ignore, |number| KeyAction::Select(number - 1))
         }
         _ => KeyAction::Ignore,
     }

@@ -106,8 +106,8 @@ impl Writer {
         }
     }
 
-    fn report(&self, problem: &str, counts: bool) {
-        if !counts {
+    fn report(&self, problem: &str, is_error: bool) {
+        if !is_error {
             return super::print_line(&format!("warning: {problem}"));
         }
         self.board.record_error(problem);

@@ -38,11 +38,12 @@ pub(super) fn servers(layout: &Layout, connected: Option<&str>) -> String {
     let mut output = table(&["SERVER", "ID", "STATUS", "CLIENT ADDRESS", "DATA CENTRES", ""]);
     for server in &layout.servers {
         let status = if server.is_online { "ONLINE" } else { "AWAY" };
-        let at = server.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
+        let client_addr =
+            server.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
         let centers = server.data_centers.join(", ");
         let mark = if connected == Some(server.name.as_str()) { "in use" } else { "" };
         let id = server.node.short();
-        output.add_row([server.name.as_str(), &id, status, &at, &centers, mark]);
+        output.add_row([server.name.as_str(), &id, status, &client_addr, &centers, mark]);
     }
     format!("{}\n", output.trim_fmt())
 }
@@ -100,9 +101,9 @@ pub(super) fn copies(copies: &[CopyStatusView]) -> String {
 fn progress_note(copy: &CopyStatusView) -> String {
     match (&copy.progress, &copy.lacks) {
         (Some(progress), _) => {
-            let left = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
+            let eta = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
             let (done, total) = (HumanBytes(progress.done), HumanBytes(progress.total));
-            format!("{done} of {total} from {}{left}", progress.donor)
+            format!("{done} of {total} from {}{eta}", progress.donor)
         }
         (None, Some(why)) => format!("cannot catch up from the log: {why}"),
         (None, None) if copy.state == "whole" => String::new(),

@@ -34,13 +34,13 @@ pub(super) fn complete(names: &CompletionNames, line: &str) -> (usize, Vec<Strin
         return complete_command(names, line);
     }
     let begin = line.rfind(|c: char| !(c.is_alphanumeric() || c == '_' || c == '.'));
-    let begin = begin.map_or(0, |at| at + line[at..].chars().next().map_or(1, char::len_utf8));
+    let begin = begin.map_or(0, |pos| pos + line[pos..].chars().next().map_or(1, char::len_utf8));
     let word = &line[begin..];
     if let Some((table, column)) = word.rsplit_once('.') {
-        let at = begin + table.len() + 1;
+        let pos = begin + table.len() + 1;
         let tables = names.tables.iter().filter(|(name, _)| name.eq_ignore_ascii_case(table));
         let columns = tables.flat_map(|(_, columns)| columns).map(|name| quoted(name));
-        return (at, columns.filter(|name| has_prefix(name, column)).collect());
+        return (pos, columns.filter(|name| has_prefix(name, column)).collect());
     }
     if word.is_empty() {
         return (begin, Vec::new());
@@ -50,19 +50,19 @@ pub(super) fn complete(names: &CompletionNames, line: &str) -> (usize, Vec<Strin
     let tables = names.tables.iter().map(|(table, _)| table);
     let columns = names.tables.iter().flat_map(|(_, columns)| columns);
     let matching = tables.chain(columns).filter(|name| has_prefix(name, word));
-    let mut found: Vec<String> = matching.map(|name| quoted(name)).collect();
-    found.sort_unstable();
-    found.dedup();
+    let mut candidates: Vec<String> = matching.map(|name| quoted(name)).collect();
+    candidates.sort_unstable();
+    candidates.dedup();
     let lowercase = word.chars().all(|c| !c.is_ascii_uppercase());
     let keywords = KEYWORDS.iter().filter(|keyword| has_prefix(keyword, word));
-    found.extend(keywords.map(|keyword| {
+    candidates.extend(keywords.map(|keyword| {
         if lowercase { keyword.to_ascii_lowercase() } else { (*keyword).to_owned() }
     }));
-    (begin, found)
+    (begin, candidates)
 }
 
 fn complete_command(names: &CompletionNames, line: &str) -> (usize, Vec<String>) {
-    let begin = line.rfind(' ').map_or(0, |at| at + 1);
+    let begin = line.rfind(' ').map_or(0, |pos| pos + 1);
     let word = &line[begin..];
     let matching =
         |all: Vec<String>| (begin, all.into_iter().filter(|n| has_prefix(n, word)).collect());
@@ -104,39 +104,39 @@ mod tests {
         }
     }
 
-    fn offered(line: &str) -> Vec<String> {
+    fn suggest(line: &str) -> Vec<String> {
         complete(&names(), line).1
     }
 
     #[test]
     fn completes_tables_columns_and_keywords_matching_case() {
-        assert_eq!(offered("SELECT * FROM per"), ["person"]);
-        assert_eq!(offered("SEL"), ["SELECT"]);
-        assert_eq!(offered("sel"), ["select"]);
+        assert_eq!(suggest("SELECT * FROM per"), ["person"]);
+        assert_eq!(suggest("SEL"), ["SELECT"]);
+        assert_eq!(suggest("sel"), ["select"]);
         assert_eq!(
-            offered("SELECT i"),
+            suggest("SELECT i"),
             ["id", "if", "in", "index", "inner", "insert", "intersect", "into", "is"]
         );
         assert_eq!(complete(&names(), "SELECT person.na"), (14, vec!["name".to_owned()]));
-        assert_eq!(offered("SELECT x FROM ord"), ["\"order\"", "order"]);
-        assert_eq!(offered("SELECT big"), ["\"big sum\""]);
-        assert!(offered("SELECT ").is_empty());
+        assert_eq!(suggest("SELECT x FROM ord"), ["\"order\"", "order"]);
+        assert_eq!(suggest("SELECT big"), ["\"big sum\""]);
+        assert!(suggest("SELECT ").is_empty());
     }
 
     #[test]
     fn completes_dot_commands_and_their_arguments() {
-        assert_eq!(offered(".da"), [".databases"]);
-        assert_eq!(offered(".use demo/"), ["demo/usa"]);
-        assert_eq!(offered(".mode "), ["table", "json", "csv"]);
-        assert_eq!(offered(".schema p"), ["person"]);
-        assert!(offered(".quit x").is_empty());
+        assert_eq!(suggest(".da"), [".databases"]);
+        assert_eq!(suggest(".use demo/"), ["demo/usa"]);
+        assert_eq!(suggest(".mode "), ["table", "json", "csv"]);
+        assert_eq!(suggest(".schema p"), ["person"]);
+        assert!(suggest(".quit x").is_empty());
     }
 
     #[test]
     fn completion_offset_is_a_char_boundary() {
         for line in ["é", "é.", "SELECT 'é", ".é", ".use é", "a.b.c", "🙂", "."] {
-            let (at, _) = complete(&names(), line);
-            assert!(line.is_char_boundary(at), "{line}");
+            let (pos, _) = complete(&names(), line);
+            assert!(line.is_char_boundary(pos), "{line}");
         }
     }
 }

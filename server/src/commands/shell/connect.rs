@@ -55,7 +55,7 @@ pub(super) async fn connect(args: &Shell) -> Result<ShellConnection, Failure> {
 /// Replaces the database in `url` with the one on the command line.
 fn url_with_database(url: &str, database: &str) -> String {
     let (rest, query) = url.split_at(url.find('?').unwrap_or(url.len()));
-    let (scheme, rest) = rest.split_at(rest.find("://").map_or(0, |at| at + "://".len()));
+    let (scheme, rest) = rest.split_at(rest.find("://").map_or(0, |pos| pos + "://".len()));
     let hosts = rest.split('/').next().unwrap_or_default();
     format!("{scheme}{hosts}/{database}{query}")
 }
@@ -66,10 +66,10 @@ mod tests {
 
     #[test]
     fn database_argument_overrides_url() {
-        let of = |url: &str| url_with_database(url, "demo/usa");
-        assert_eq!(of("quorate://a,b:1"), "quorate://a,b:1/demo/usa");
-        assert_eq!(of("quorate://a/other/x?token=t/t"), "quorate://a/demo/usa?token=t/t");
+        let rewrite = |url: &str| url_with_database(url, "demo/usa");
+        assert_eq!(rewrite("quorate://a,b:1"), "quorate://a,b:1/demo/usa");
+        assert_eq!(rewrite("quorate://a/other/x?token=t/t"), "quorate://a/demo/usa?token=t/t");
         // An invalid URL is left for the parser to reject.
-        assert_eq!(of("a/other"), "a/demo/usa");
+        assert_eq!(rewrite("a/other"), "a/demo/usa");
     }
 }

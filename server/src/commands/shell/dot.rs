@@ -51,9 +51,9 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Option<String>, S
         }
         (".mode", []) => format!("{}\n", session.mode.name()),
         (".mode", [name]) => {
-            let all = OutputMode::NAMES.join(", ");
+            let modes = OutputMode::NAMES.join(", ");
             session.mode = OutputMode::from_name(name)
-                .ok_or_else(|| format!("unknown mode '{name}'; expected one of {all}"))?;
+                .ok_or_else(|| format!("unknown mode '{name}'; expected one of {modes}"))?;
             String::new()
         }
         (".timer", [state @ ("on" | "off")]) => {
@@ -70,12 +70,12 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Option<String>, S
 
 /// Resolves a command name or an unambiguous prefix of one.
 fn resolve_command(input: &str) -> Result<&'static str, String> {
-    let all = || COMMANDS.iter().map(|(name, ..)| *name);
-    if let Some(exact) = all().find(|name| *name == input) {
+    let names = || COMMANDS.iter().map(|(name, ..)| *name);
+    if let Some(exact) = names().find(|name| *name == input) {
         return Ok(exact);
     }
     let matches: Vec<&str> =
-        all().filter(|name| input.len() > 1 && name.starts_with(input)).collect();
+        names().filter(|name| input.len() > 1 && name.starts_with(input)).collect();
     match matches.as_slice() {
         _ if input == ".exit" => Ok(".quit"),
         [one] => Ok(one),

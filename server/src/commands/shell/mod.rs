@@ -125,12 +125,12 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
             }
             continue;
         }
-        for one in statement::split(&text) {
-            let first = statement::first_word(one.text);
+        for stmt in statement::split(&text) {
+            let first = statement::first_word(stmt.text);
             if matches!(first.as_str(), "CREATE" | "DROP" | "ALTER") {
                 names_loaded_at = None;
             }
-            if let Err(problem) = statement(session, one.text) {
+            if let Err(problem) = statement(session, stmt.text) {
                 eprintln!("error: {}", printable(&problem.message));
                 // Later statements may depend on this one.
                 break;
@@ -141,10 +141,10 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
 
 /// Runs a statement and prints its result.
 fn statement(session: &Session, sql: &str) -> Result<(), ShellError> {
-    let (rows, took) = session.run(sql)?;
+    let (rows, elapsed) = session.run(sql)?;
     show(&session.mode.format(&rows))?;
     if session.timer {
-        let ms = took.as_secs_f64() * 1_000.0;
+        let ms = elapsed.as_secs_f64() * 1_000.0;
         show(&format!("took {ms:.1} ms\n"))?;
     }
     Ok(())

@@ -44,7 +44,7 @@ pub(super) fn read(
         let read = read.map_err(|error| format!("line {}: {error}", number + 1))?;
         number += 1;
         let line = String::from_utf8(line).map_err(|_| format!("line {number} is not UTF-8"))?;
-        if line.starts_with('.') && scanner.is_between() {
+        if line.starts_with('.') && scanner.is_complete() {
             buffer.clear();
             let command = ScriptCommand::Dot(line.trim_end().to_owned());
             if !run(number, command)? {
@@ -64,7 +64,7 @@ pub(super) fn read(
             )
             .into());
         }
-        if read == 0 || scanner.is_between() {
+        if read == 0 || scanner.is_complete() {
             for statement in split(&buffer) {
                 let line = start_line + statement.lines_before;
                 let command = ScriptCommand::Sql(statement.text.to_owned());

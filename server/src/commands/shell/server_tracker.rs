@@ -26,20 +26,20 @@ impl ServerTracker {
             self.disconnected = true;
             let problems = view.connection_errors();
             let separator = if problems.is_empty() { "" } else { ": " };
-            let gone = if self.name.is_empty() { "the node" } else { &self.name };
+            let lost_node = if self.name.is_empty() { "the node" } else { &self.name };
             return Some(format!(
-                "{gone} is unavailable; no other node is reachable yet{separator}{problems}"
+                "{lost_node} is unavailable; no other node is reachable yet{separator}{problems}"
             ));
         };
         let disconnected = std::mem::take(&mut self.disconnected);
-        let now = name(view).unwrap_or_else(|| node.short());
-        let before = std::mem::replace(&mut self.name, now.clone());
+        let current = name(view).unwrap_or_else(|| node.short());
+        let previous = std::mem::replace(&mut self.name, current.clone());
         let same = self.node.replace(node) == Some(node);
         match (same, disconnected) {
             (true, false) => None,
-            (true, true) => Some(format!("reconnected to {now}")),
-            (false, _) if before.is_empty() => Some(format!("now using {now}")),
-            (false, _) => Some(format!("{before} is unavailable; now using {now}")),
+            (true, true) => Some(format!("reconnected to {current}")),
+            (false, _) if previous.is_empty() => Some(format!("now using {current}")),
+            (false, _) => Some(format!("{previous} is unavailable; now using {current}")),
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Statement<'a> {
 pub(super) fn is_complete(text: &str) -> bool {
     let mut scanner = Scanner::default();
     scanner.feed(text);
-    scanner.is_between()
+    scanner.is_complete()
 }
 
 /// Splits text into statements, skipping empty ones. The last may be unterminated.
@@ -132,9 +132,9 @@ mod tests {
         for line in text.split_inclusive('\n') {
             scanner.feed(line);
             read += line;
-            assert_eq!(scanner.is_between(), is_complete(&read), "{read}");
+            assert_eq!(scanner.is_complete(), is_complete(&read), "{read}");
         }
-        assert!(scanner.is_between());
+        assert!(scanner.is_complete());
     }
 
     #[test]
@@ -148,8 +148,8 @@ mod tests {
     #[test]
     fn split_handles_arbitrary_input() {
         for text in ["é;ü'", "'", "/", "/*", "-", "--", "[", "🙂;", "\u{0}x;"] {
-            let joined: usize = split(text).iter().map(|statement| statement.text.len()).sum();
-            assert!(joined <= text.len());
+            let total_len: usize = split(text).iter().map(|statement| statement.text.len()).sum();
+            assert!(total_len <= text.len());
         }
     }
 }

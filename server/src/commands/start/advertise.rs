@@ -32,9 +32,9 @@ struct Endpoint {
 impl Endpoint {
     /// Looks up the host. Prefers the current address, then the address family of `bind`.
     async fn resolve(&mut self, bind: IpAddr) -> Result<(), String> {
-        let found = self.address.lookup().await.map_err(|error| error.to_string())?;
+        let addresses = self.address.lookup().await.map_err(|error| error.to_string())?;
         let ipv6_only = bind.is_ipv6() && !bind.is_unspecified();
-        let usable = found.into_iter().filter(|ip| self.is_usable(*ip));
+        let usable = addresses.into_iter().filter(|ip| self.is_usable(*ip));
         let best = usable.min_by_key(|ip| (Some(*ip) != self.resolved, ip.is_ipv6() != ipv6_only));
         let ip =
             best.ok_or("the name has no address that other hosts can reach; check /etc/hosts")?;

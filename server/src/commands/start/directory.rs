@@ -44,7 +44,7 @@ const ALLOWED_ENTRIES: [&str; 17] = [
 /// [`Failure::Refused`] if the owner cannot execute this program.
 pub(crate) fn switch_to_owner(data: &Path) -> Result<(), Failure> {
     let owner = match data.metadata() {
-        Ok(found) if geteuid().is_root() && found.uid() != 0 => found,
+        Ok(meta) if geteuid().is_root() && meta.uid() != 0 => meta,
         _ => {
             // After a re-exec through `/proc/self/exe`, the process would be named `exe`.
             let _ = fs::write("/proc/self/comm", "quorate");

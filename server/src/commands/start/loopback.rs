@@ -50,11 +50,11 @@ pub(super) fn confine(net: &mut NetConfig) {
 /// [`Failure::Usage`] if `cluster` has a member on another host.
 pub(super) fn check_members(cluster: &Configuration, me: NodeId) -> Result<(), Failure> {
     // The host's address may have changed since, so compare with the recorded one as well.
-    let own = cluster.servers.get(&me).map(|server| server.addresses.node.ip());
-    if own.is_some_and(|ip| ip.is_loopback()) {
+    let own_ip = cluster.servers.get(&me).map(|server| server.addresses.node.ip());
+    if own_ip.is_some_and(|ip| ip.is_loopback()) {
         return Ok(());
     }
-    let is_local = |ip: IpAddr| Some(ip) == own || UdpSocket::bind((ip, 0)).is_ok();
+    let is_local = |ip: IpAddr| Some(ip) == own_ip || UdpSocket::bind((ip, 0)).is_ok();
     let remote: Vec<String> = (cluster.servers.values())
         .filter(|server| !is_local(server.addresses.node.ip()))
         .map(|server| format!("{} at {}", server.name, server.addresses.node))

@@ -74,13 +74,13 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
                 "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
             ))
         })?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let _ = tokio::task::spawn_blocking(|| ()).await;
         node(args).await
     });
     // Do not wait for background file work, which can take hours and is redone at the next start.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// Arranges for this process to exit when `parent` does, even if the parent is killed.
@@ -110,10 +110,10 @@ async fn node(args: &Start) -> Result<(), Failure> {
     config.advertise.resolve(config.loopback_default).await?;
     let dir = directory::lock(args)?;
     let data = dir.path().to_owned();
-    let last = SavedPorts::read(&data);
-    config.net.port_preferred = last.node;
-    let listening = listener::bind(&listener::HTTP, args.http, last.http).await?;
-    let client_listener = listener::bind(&listener::CLIENTS, args.client, last.client).await?;
+    let saved = SavedPorts::read(&data);
+    config.net.port_preferred = saved.node;
+    let http_listener = listener::bind(&listener::HTTP, args.http, saved.http).await?;
+    let client_listener = listener::bind(&listener::CLIENTS, args.client, saved.client).await?;
     let (handle, inbox) = runtime::channel();
     let info_file = Arc::new(NodeInfoFile::new(&data));
     shut_down_on_signals(handle.clone(), info_file.clone())?;
@@ -124,7 +124,7 @@ async fn node(args: &Start) -> Result<(), Failure> {
         None => drop(signals::catch(SignalKind::hangup())?),
     }
     let tls = tls.map(|tls| tls.acceptor()).transpose()?;
-    let listeners = Listeners { handle, listening, client_listener, tls };
+    let listeners = Listeners { handle, http_listener, client_listener, tls };
     let result = run_identities(config, dir, (&data, &info_file), listeners, inbox).await;
     // After an error, the file may not have been removed yet.
     info_file.remove();
@@ -135,7 +135,7 @@ async fn node(args: &Start) -> Result<(), Failure> {
 /// open across identity changes.
 struct Listeners {
     handle: Handle,
-    listening: Option<BoundListener>,
+    http_listener: Option<BoundListener>,
     client_listener: Option<BoundListener>,
     tls: Option<TlsAcceptor>,
 }
@@ -149,9 +149,9 @@ async fn run_identities(
     listeners: Listeners,
     mut inbox: Inbox,
 ) -> Result<(), Failure> {
-    let Listeners { handle, mut listening, mut client_listener, tls } = listeners;
-    let (end, ended) = watch::channel(false);
-    let http = listening.as_ref().map(|l| l.address);
+    let Listeners { handle, mut http_listener, mut client_listener, tls } = listeners;
+    let (stop_tx, stop_rx) = watch::channel(false);
+    let http = http_listener.as_ref().map(|l| l.address);
     let client = client_listener.as_ref().map(|l| l.address);
     tokio::spawn(config.advertise.clone().refresh(handle.clone(), http, client));
     let write_failure = |error: std::io::Error| {
@@ -167,7 +167,7 @@ async fn run_identities(
     let reason = loop {
         let mut setup = config.setup(http, client);
         setup.node.import_target = import_into;
-        let on_loopback = client.filter(|at| at.ip().is_loopback());
+        let on_loopback = client.filter(|addr| addr.ip().is_loopback());
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
         report_archives(data, &app);
@@ -179,18 +179,19 @@ async fn run_identities(
         token.write(data).map_err(write_failure)?;
         let info = NodeInfo { pid: std::process::id(), address, http, client, tls: tls.is_some() };
         file.write(&info).map_err(write_failure)?;
-        let port = |at: Option<SocketAddr>| at.map(|at| at.port());
+        let port = |addr: Option<SocketAddr>| addr.map(|addr| addr.port());
         let ports = SavedPorts { node: Some(local.port()), http: port(http), client: port(client) };
         ports.write(data).map_err(write_failure)?;
-        let or_off = |at: Option<SocketAddr>| at.map_or("off".to_owned(), |at| at.to_string());
+        let or_off =
+            |addr: Option<SocketAddr>| addr.map_or("off".to_owned(), |addr| addr.to_string());
         let (http, client) = (or_off(http), or_off(client));
         let (id, name) = (runtime.id(), runtime.name());
         info!(name, %id, %address, listening = %local, http, client, data = %data.display(), "node started");
-        if let Some(listening) = listening.take() {
-            servers.spawn(http::serve(listening, app.clone(), tls.clone(), ended.clone()));
+        if let Some(http_listener) = http_listener.take() {
+            servers.spawn(http::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone()));
         }
-        if let Some(listening) = client_listener.take() {
-            servers.spawn(native::serve(listening, app.clone(), tls.clone(), ended.clone()));
+        if let Some(http_listener) = client_listener.take() {
+            servers.spawn(native::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone()));
         }
         let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
         dir = released;
@@ -218,7 +219,7 @@ async fn run_identities(
     drop(dir);
     inbox.close(reason.clone());
     // Let the pending stop request get its response before the process exits.
-    let _ = end.send(true);
+    let _ = stop_tx.send(true);
     servers.join_all().await;
     exit_result(reason, data)
 }

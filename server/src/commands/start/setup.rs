@@ -282,8 +282,8 @@ mod tests {
         let addresses = |flags: &[&str]| {
             let args = parse_start(&[&["--config", file], flags].concat());
             let members = settings(&args).unwrap().members.unwrap();
-            let found = members.expand().unwrap().addresses;
-            found.iter().map(ToString::to_string).collect::<Vec<_>>()
+            let expanded = members.expand().unwrap().addresses;
+            expanded.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(addresses(&["--port", "7000"])[0], "10.0.0.1:7000");
         assert_eq!(addresses(&["--port", "7000"]).last().unwrap(), "10.0.0.2:99");

@@ -39,21 +39,21 @@ pub(crate) async fn list(
         );
         return Err(error_response(StatusCode::NOT_FOUND, &message));
     }
-    let mut all = copy_views(configuration, &status.copies, &status.unreachable);
-    all.retain(|copy| copy.database == database);
-    add_local_fields(&mut all, configuration, &status);
-    Ok(Json(all).into_response())
+    let mut copies = copy_views(configuration, &status.copies, &status.unreachable);
+    copies.retain(|copy| copy.database == database);
+    add_local_fields(&mut copies, configuration, &status);
+    Ok(Json(copies).into_response())
 }
 
 /// Adds the fields that are known only for this node's copies.
-fn add_local_fields(all: &mut [CopyStatusView], configuration: &Configuration, status: &Status) {
+fn add_local_fields(copies: &mut [CopyStatusView], configuration: &Configuration, status: &Status) {
     let me = configuration.name_of(status.node);
-    for copy in all.iter_mut().filter(|copy| copy.server == me) {
+    for copy in copies.iter_mut().filter(|copy| copy.server == me) {
         let database = configuration.databases.get(&copy.database);
         let shard = database.and_then(|database| database.shards.get(&copy.shard));
-        if let Some(own) = shard.and_then(|shard| status.own_copies.get(&shard.log)) {
-            copy.generation = own.generation;
-            copy.order.clone_from(&own.order);
+        if let Some(local) = shard.and_then(|shard| status.own_copies.get(&shard.log)) {
+            copy.generation = local.generation;
+            copy.order.clone_from(&local.order);
         }
     }
 }

@@ -110,8 +110,8 @@ pub(crate) async fn change(
         if !problems.is_empty() {
             return refused(&problems);
         }
-        let now = preview::moves(&configuration, &command);
-        if shown.as_ref().is_some_and(|shown| *shown != now) {
+        let planned = preview::moves(&configuration, &command);
+        if shown.as_ref().is_some_and(|shown| *shown != planned) {
             return refused(&[
                 "the cluster has changed since the preview, so the request would now have a \
                  different effect; no changes were made. Preview it again"
@@ -168,10 +168,10 @@ fn command(
         None => Err(RequestError::Refused(unknown_database(name).to_string())),
     };
     let invalid = |problem| RequestError::Invalid(StatusCode::BAD_REQUEST, problem);
-    let read = |text: &Option<String>| text.as_deref().map(rules).transpose().map_err(invalid);
+    let parse = |text: &Option<String>| text.as_deref().map(rules).transpose().map_err(invalid);
     Ok(match request.clone() {
         DatabaseRequest::Create { name, config } => {
-            let rules = Box::new(read(&config)?.unwrap_or_else(|| app.rules.clone()));
+            let rules = Box::new(parse(&config)?.unwrap_or_else(|| app.rules.clone()));
             let random = random_bytes().map_err(|error| {
                 RequestError::Invalid(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
             });
@@ -185,7 +185,7 @@ fn command(
                 rules.shards.retain(|shard, _| !drop.contains(shard));
                 rules
             };
-            let rules = Box::new(read(&config)?.unwrap_or_else(current_rules));
+            let rules = Box::new(parse(&config)?.unwrap_or_else(current_rules));
             ConfigCommand::Configure { name, id, rules, drop }
         }
         DatabaseRequest::SetOwner { name, shard, owner } => {
@@ -194,9 +194,9 @@ fn command(
         }
         DatabaseRequest::SetOffline { name, shard, server, offline } => {
             let (_, shard) = (id(&name)?, shard.unwrap_or_else(|| MAIN.to_owned()));
-            let found = find_copy(configuration, (&name, &shard), &server);
+            let copy = find_copy(configuration, (&name, &shard), &server);
             let (log, node) =
-                found.map_err(|rejection| RequestError::Refused(rejection.to_string()))?;
+                copy.map_err(|rejection| RequestError::Refused(rejection.to_string()))?;
             ConfigCommand::SetOffline { log, node, offline }
         }
         DatabaseRequest::Drop { name } => ConfigCommand::DropDatabase { name },
@@ -213,9 +213,9 @@ fn find_copy(
     let node = named.or_else(|| NodeId::parse(server));
     let node = node.filter(|node| configuration.servers.contains_key(node));
     let node = node.ok_or_else(|| Rejection::UnknownServer { server: server.to_owned() })?;
-    let found = configuration.shard(database, name);
+    let shard_ref = configuration.shard(database, name);
     let (database, shard) = (database.to_owned(), name.to_owned());
-    let Some(existing) = found else {
+    let Some(existing) = shard_ref else {
         return Err(Rejection::UnknownShard { database, shard });
     };
     let server = configuration.name_of(node);
@@ -226,7 +226,7 @@ fn find_copy(
 }
 
 fn rules(text: &str) -> Result<DatabaseRules, String> {
-    let read = DatabaseConfig::parse("the configuration", text.as_bytes());
-    let (config, _notes) = read.map_err(|error| error.to_string())?;
+    let parsed = DatabaseConfig::parse("the configuration", text.as_bytes());
+    let (config, _notes) = parsed.map_err(|error| error.to_string())?;
     Ok(config.rules())
 }

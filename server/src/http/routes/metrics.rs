@@ -87,35 +87,35 @@ impl<V: EncodeCounterValue + EncodeGaugeValue + Debug + Send + Sync + 'static> C
     }
 }
 
-fn node_metrics(metrics: &mut Metrics, view: &StatusView, served: &ClientMetrics) {
-    let mut one = |name, help, value: u64| metrics.family(name, help, vec![(vec![], value)]);
-    let coordinates = view.coordinator.as_deref() == Some(view.node.as_str());
+fn node_metrics(metrics: &mut Metrics, view: &StatusView, client_metrics: &ClientMetrics) {
+    let mut scalar = |name, help, value: u64| metrics.family(name, help, vec![(vec![], value)]);
+    let is_coordinator = view.coordinator.as_deref() == Some(view.node.as_str());
     let servers = u64::try_from(view.servers.len()).unwrap_or(u64::MAX);
-    one(
+    scalar(
         "member",
         "1 if this node is a cluster member.",
         (view.state == quorate_core::State::Member).into(),
     );
-    one("coordinator", "1 if this node is the coordinator.", coordinates.into());
-    one("quorum", "1 if the configuration log has a quorum.", view.no_quorum.is_none().into());
-    one("servers", "Number of servers in the cluster.", servers);
-    one("voters", "Number of voters in the configuration log.", view.quorum.voters.into());
-    one("configuration_version", "Version of the cluster configuration.", view.version);
-    one("log_term", "Term of the configuration log.", view.log.term);
-    one("log_last_index", "Last index of the configuration log.", view.log.last);
-    one("log_commit_index", "Commit index of the configuration log.", view.log.commit);
-    one("damaged", "1 if part of the log is unreadable.", view.damaged.into());
+    scalar("coordinator", "1 if this node is the coordinator.", is_coordinator.into());
+    scalar("quorum", "1 if the configuration log has a quorum.", view.no_quorum.is_none().into());
+    scalar("servers", "Number of servers in the cluster.", servers);
+    scalar("voters", "Number of voters in the configuration log.", view.quorum.voters.into());
+    scalar("configuration_version", "Version of the cluster configuration.", view.version);
+    scalar("log_term", "Term of the configuration log.", view.log.term);
+    scalar("log_last_index", "Last index of the configuration log.", view.log.last);
+    scalar("log_commit_index", "Commit index of the configuration log.", view.log.commit);
+    scalar("damaged", "1 if part of the log is unreadable.", view.damaged.into());
     let c = view.counters;
-    one("datagrams_bad_total", "Malformed or foreign datagrams received.", c.datagrams_bad);
+    scalar("datagrams_bad_total", "Malformed or foreign datagrams received.", c.datagrams_bad);
     let other = c.datagrams_other_group;
-    one("datagrams_other_group_total", "Datagrams received from other groups.", other);
-    one("packets_bad_total", "Malformed packets received.", c.packets_bad);
+    scalar("datagrams_other_group_total", "Datagrams received from other groups.", other);
+    scalar("packets_bad_total", "Malformed packets received.", c.packets_bad);
     let dropped = c.messages_dropped;
-    one("messages_dropped_total", "Unexpected Raft messages that were dropped.", dropped);
-    one("handshakes_refused_total", "Handshakes refused.", c.refused);
-    one("campaigns_total", "Elections started.", c.campaigns);
+    scalar("messages_dropped_total", "Unexpected Raft messages that were dropped.", dropped);
+    scalar("handshakes_refused_total", "Handshakes refused.", c.refused);
+    scalar("campaigns_total", "Elections started.", c.campaigns);
     let [clients, requests] =
-        [&served.clients, &served.requests].map(|n| n.load(Ordering::Relaxed));
-    one("clients", "Open connections on the client port.", clients);
-    one("client_requests_total", "Requests received on the client port.", requests);
+        [&client_metrics.clients, &client_metrics.requests].map(|n| n.load(Ordering::Relaxed));
+    scalar("clients", "Open connections on the client port.", clients);
+    scalar("client_requests_total", "Requests received on the client port.", requests);
 }

@@ -64,16 +64,18 @@ async fn lost(app: &App, config: &Configuration, command: &ConfigCommand) -> Vec
     let dropped = moves.into_iter().filter(|moves| moves.presence == ShardPresence::Dropped);
     let mut lost = Vec::new();
     for (number, moves) in dropped.enumerate() {
-        let holds = match number < INSPECTED_SHARDS_MAX {
+        let contents = match number < INSPECTED_SHARDS_MAX {
             true => summarize_shard(app, &moves.database, &moves.shard).await,
             false => "was not inspected".to_owned(),
         };
-        let at = match moves.loses.is_empty() {
+        let servers = match moves.loses.is_empty() {
             true => "no server".to_owned(),
             false => moves.loses.join(", "),
         };
         let (database, shard) = (&moves.database, &moves.shard);
-        lost.push(format!("{database}/{shard} WILL BE DROPPED WITH ITS DATA on {at}; it {holds}"));
+        lost.push(format!(
+            "{database}/{shard} WILL BE DROPPED WITH ITS DATA on {servers}; it {contents}"
+        ));
     }
     lost
 }
@@ -131,14 +133,15 @@ fn notes(config: &Configuration, request: &DatabaseRequest) -> Vec<String> {
     else {
         return Vec::new();
     };
-    let Ok((read, notes)) = DatabaseConfig::parse("the configuration", text.as_bytes()) else {
+    let Ok((parsed, notes)) = DatabaseConfig::parse("the configuration", text.as_bytes()) else {
         return Vec::new();
     };
     let mut notes: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let json: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
     let defaults = &config.defaults;
-    let strategy = read.new_node_strategy != defaults.new_node_strategy;
-    let auto_remove = read.auto_remove.as_ref().is_some_and(|at| at.value != defaults.auto_remove);
+    let strategy = parsed.new_node_strategy != defaults.new_node_strategy;
+    let auto_remove =
+        parsed.auto_remove.as_ref().is_some_and(|setting| setting.value != defaults.auto_remove);
     for (key, differs) in [("newNodeStrategy", strategy), ("autoRemoveOfflineServers", auto_remove)]
     {
         if differs && json.get(key).is_some() {
@@ -151,11 +154,11 @@ fn notes(config: &Configuration, request: &DatabaseRequest) -> Vec<String> {
     if let DatabaseRequest::Configure { name, drop, .. } = request
         && let Some(database_config) = config.databases.get(name)
     {
-        let named = read.rules().shards;
-        let left_out = database_config.shards.keys().filter(|shard| {
+        let named = parsed.rules().shards;
+        let omitted = database_config.shards.keys().filter(|shard| {
             *shard != configuration::MAIN && !named.contains_key(*shard) && !drop.contains(*shard)
         });
-        notes.extend(left_out.map(|shard| {
+        notes.extend(omitted.map(|shard| {
             format!(
                 "shard {shard} is not listed, so it is kept and uses the \"*\" entry; use --drop \
                  {shard} to drop it"

@@ -70,8 +70,8 @@ pub(crate) async fn restore(
     let recovered_from = StuckShard::find(&stuck, &database, &shard);
     let response = app.handle.sql(request).await;
     drop(file);
-    let log = response.as_ref().ok().and_then(|answer| answer.shard).map(|shard| shard.log);
-    match response.map(|answer| answer.reply) {
+    let log = response.as_ref().ok().and_then(|result| result.shard).map(|shard| shard.log);
+    match response.map(|result| result.reply) {
         Ok(Reply::Done { at, .. }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "restore completed");
@@ -79,7 +79,8 @@ pub(crate) async fn restore(
                 let (first, last) = (applied.next().0, at.index.previous().0);
                 warn!(database, shard, first, last, reason, "restore discarded unapplied entries");
             }
-            let version = app.handle.configuration().map_or(ConfigVersion::ZERO, |own| own.version);
+            let version =
+                app.handle.configuration().map_or(ConfigVersion::ZERO, |config| config.version);
             let entry = |log| BarrierScope::Entry { log, index: at.index };
             let scope = log.map_or(BarrierScope::Configuration, entry);
             let pending = barrier::wait(&app, version, scope).await;
@@ -109,14 +110,14 @@ async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
 /// read, so that the client receives the error.
 async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
     let mut parts = body.into_data_stream();
-    let (mut buffered, mut full): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
+    let (mut buffered, mut write_fault): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
     let mut length = 0;
     loop {
         let incomplete =
             |error| rejected(StatusCode::BAD_REQUEST, format!("incomplete upload: {error}"));
         let part = parts.next().await.transpose().map_err(incomplete)?;
         let at_end = part.is_none();
-        if let Some(part) = part.filter(|_| full.is_none()) {
+        if let Some(part) = part.filter(|_| write_fault.is_none()) {
             length += part.len();
             buffered.push(part);
         }
@@ -125,13 +126,13 @@ async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, 
             let chunk = std::mem::take(&mut buffered);
             let write = move || (chunk.iter().try_for_each(|part| file.write(part)), file);
             let (written, returned) = run_blocking(write).await?;
-            (file, full) = (returned, full.or(written.err()));
+            (file, write_fault) = (returned, write_fault.or(written.err()));
         }
         if at_end {
             break;
         }
     }
-    if let Some(fault) = full {
+    if let Some(fault) = write_fault {
         let reason = format!("cannot store the upload: {fault}");
         return Err(rejected(StatusCode::INSUFFICIENT_STORAGE, reason));
     }

@@ -47,8 +47,8 @@ fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> 
         // No log grows this long, and larger indexes would collide with other sessions.
         let in_range = at.index.0 < 1 << 55;
         let session = SessionId { at, number: number.parse().ok()? };
-        let of = (ClusterId::parse(cluster)?, LogId(log.parse().ok()?));
-        in_range.then_some((of, session))
+        let shard = (ClusterId::parse(cluster)?, LogId(log.parse().ok()?));
+        in_range.then_some((shard, session))
     };
     let shown: String = text.chars().take(80).collect();
     parse().ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
@@ -84,9 +84,9 @@ mod tests {
     fn session_id_round_trips_and_rejects_malformed_text() {
         let at = Position { index: Index((1 << 55) - 1), term: Term(u64::MAX) };
         let session = SessionId { at, number: 255 };
-        let of = (ClusterId(u128::MAX - 5), LogId(7));
-        assert_eq!(parse_session(&format_session(of, session)), Ok((of, session)));
-        let cluster = of.0;
+        let shard = (ClusterId(u128::MAX - 5), LogId(7));
+        assert_eq!(parse_session(&format_session(shard, session)), Ok((shard, session)));
+        let cluster = shard.0;
         let parts = ["", "1.2.3", "1.2.3.256", "1.2.3.4.5", "1.36028797018963968.3.4", "1.-2.3.4"];
         for wrong in parts.map(|parts| format!("{cluster}.{parts}")) {
             assert!(parse_session(&wrong).is_err(), "{wrong}");

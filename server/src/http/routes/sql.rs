@@ -115,10 +115,10 @@ pub(crate) async fn run(
         Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
     let request = SqlRequest { database, shard, transaction, kind, timeout };
-    let answer = backend.sql(request).await;
-    match answer.result {
+    let response = backend.sql(request).await;
+    match response.result {
         Ok(Reply::Done { at, rows }) => {
-            let token = answer.shard.map(|shard| token(shard, at));
+            let token = response.shard.map(|shard| token(shard, at));
             let results = rows.into_iter().map(result).collect();
             Json(SqlResponse { lsn: at.index.0, token, results }).into_response()
         }
@@ -156,14 +156,14 @@ fn token(ShardId { database, log, .. }: ShardId, at: Position) -> String {
 
 fn parse_token(text: &str) -> Result<ConsistencyToken, String> {
     let parts: Vec<&str> = text.split('.').collect();
-    let read = || {
+    let parse = || {
         let [database, log, index, term] = parts.as_slice() else { return None };
         let database = DatabaseId(u128::from_str_radix(database, 16).ok()?);
         let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
         Some(ConsistencyToken { database, log: LogId(log.parse().ok()?), at })
     };
     let shown: String = text.chars().take(80).collect();
-    read().ok_or_else(|| {
+    parse().ok_or_else(|| {
         format!("invalid consistency token '{shown}': use the \"token\" of an earlier response")
     })
 }
@@ -201,7 +201,7 @@ fn value(json: serde_json::Value) -> Result<Value, String> {
     use serde_json::Value as Json;
     Ok(match json {
         Json::Null => Value::Null,
-        Json::Bool(truth) => Value::Integer(i64::from(truth)),
+        Json::Bool(flag) => Value::Integer(i64::from(flag)),
         Json::Number(number) => match (number.as_i64(), number.as_f64()) {
             (Some(integer), _) => Value::Integer(integer),
             // Converting to a real would lose precision.
@@ -327,10 +327,10 @@ mod tests {
             (json!({ "base64": "AP8=" }), Value::Blob(vec![0, 255])),
         ];
         for (text, expected) in cases {
-            let read = value(text.clone()).unwrap();
-            assert_eq!(read, expected);
+            let parsed = value(text.clone()).unwrap();
+            assert_eq!(parsed, expected);
             if text != json!(true) {
-                assert_eq!(value_to_json(read), text);
+                assert_eq!(value_to_json(parsed), text);
             }
         }
         for wrong in [json!([1]), json!({ "base64": 1 }), json!({ "base64": "?" }), json!({})] {
@@ -342,8 +342,8 @@ mod tests {
     fn reals_are_parsed_exactly() {
         for text in ["216.67000000000002", "0.9452706955539223"] {
             let sent = format!(r#"{{"sql": "SELECT ?", "args": [{text}]}}"#);
-            let read = transaction(serde_json::from_str(&sent).unwrap()).unwrap();
-            assert_eq!(read.statements[0].args, [Value::Real(text.parse().unwrap())]);
+            let parsed = transaction(serde_json::from_str(&sent).unwrap()).unwrap();
+            assert_eq!(parsed.statements[0].args, [Value::Real(text.parse().unwrap())]);
         }
     }
 
@@ -361,11 +361,11 @@ mod tests {
 
     #[test]
     fn body_requires_at_least_one_statement() {
-        let read = |text: &str| transaction(serde_json::from_str(text).unwrap());
-        assert_eq!(read(r#"{"sql": "SELECT 1"}"#).unwrap().statements.len(), 1);
+        let parse = |text: &str| transaction(serde_json::from_str(text).unwrap());
+        assert_eq!(parse(r#"{"sql": "SELECT 1"}"#).unwrap().statements.len(), 1);
         let several = r#"{"statements": [{"sql": "a"}, {"sql": "b", "args": {"x": 1}}]}"#;
-        assert_eq!(read(several).unwrap().statements[1].named.len(), 1);
-        assert!(read("{}").is_err());
+        assert_eq!(parse(several).unwrap().statements[1].named.len(), 1);
+        assert!(parse("{}").is_err());
         for wrong in ["1", "\"x\"", "true"] {
             let body = format!(r#"{{"sql": "a", "args": {wrong}}}"#);
             let error = serde_json::from_str::<SqlBody>(&body).unwrap_err().to_string();

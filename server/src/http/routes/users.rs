@@ -85,8 +85,8 @@ pub(crate) async fn change(
     };
     let command = ConfigCommand::User { name: user, change: prepared.change };
     let change = barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await;
-    let done = matches!(change, ChangeResponse::Done { .. });
-    let (token, name) = prepared.token.filter(|_| done).unzip();
+    let committed = matches!(change, ChangeResponse::Done { .. });
+    let (token, name) = prepared.token.filter(|_| committed).unzip();
     Json(UserResponse { change, token, name }).into_response()
 }
 
@@ -102,7 +102,7 @@ async fn prepare_change(
     request: UserRequest,
 ) -> Result<PreparedChange, Response> {
     let hash = async |password: Option<Password>| match password {
-        Some(password) => app.access.hash(password).await.map(Some),
+        Some(password) => app.auth.hash(password).await.map(Some),
         None => Ok(None),
     };
     let change = match request {
@@ -220,7 +220,7 @@ mod tests {
             UserResponse { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
         let text = serde_json::to_string(&response).unwrap();
         assert_eq!(text, r#"{"outcome":"done","version":3,"token":"x","name":"t"}"#);
-        let read: UserResponse = serde_json::from_str(&text).unwrap();
-        assert_eq!(read.token.as_deref(), Some("x"));
+        let parsed: UserResponse = serde_json::from_str(&text).unwrap();
+        assert_eq!(parsed.token.as_deref(), Some("x"));
     }
 }

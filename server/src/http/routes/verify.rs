@@ -33,7 +33,7 @@ pub(crate) async fn verify(
         kind: SqlKind::Compare,
         timeout,
     };
-    let copies = match app.handle.sql(request).await.map(|answer| answer.reply) {
+    let copies = match app.handle.sql(request).await.map(|response| response.reply) {
         Ok(Reply::Compared { copies }) => copies,
         Ok(Reply::Failed(error)) => return shard_error_response(&app, &error),
         _ => return shard_error_response(&app, &ShardError::TimedOut),
@@ -121,14 +121,14 @@ mod tests {
     fn majority_hash_decides_and_tie_marks_both_different() {
         let (equal, all) = verdicts(&[Some(1), Some(1), Some(1)]);
         assert!(equal && all.iter().all(|verdict| verdict == "equal"), "{all:?}");
-        let (equal, one) = verdicts(&[Some(1), Some(2), Some(1)]);
+        let (equal, outlier) = verdicts(&[Some(1), Some(2), Some(1)]);
         assert!(!equal);
-        assert_eq!(one.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 1);
-        let (equal, two) = verdicts(&[Some(1), Some(2), None]);
+        assert_eq!(outlier.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 1);
+        let (equal, tie) = verdicts(&[Some(1), Some(2), None]);
         assert!(!equal);
-        assert_eq!(two.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 2);
-        let (equal, gone) = verdicts(&[Some(1), None, Some(1)]);
-        assert!(!equal && gone.iter().any(|v| v == "no answer: unreachable"), "{gone:?}");
+        assert_eq!(tie.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 2);
+        let (equal, missing) = verdicts(&[Some(1), None, Some(1)]);
+        assert!(!equal && missing.iter().any(|v| v == "no answer: unreachable"), "{missing:?}");
         assert!(!verdicts(&[None]).0);
         assert!(!verdicts(&[]).0);
     }

@@ -50,13 +50,13 @@ fn connection() -> (ClientConnection, impl Sized) {
 #[tokio::test]
 async fn response_is_flushed_completely() {
     let (connection, _guards) = connection();
-    let (_end, ended) = watch::channel(false);
+    let (_stop_tx, stop_rx) = watch::channel(false);
     let (server_end, mut requests) = tokio::io::duplex(1024);
     // The pipe is smaller than one response.
     let (inner, client_end) = tokio::io::duplex(1);
     let incoming = MessageReader::<_, ToServer>::new(server_end, REQUEST_BYTES_MAX);
     let writer = BufferedWriter { inner, buffer: BytesMut::new() };
-    tokio::spawn(async move { connection.run(incoming, writer, ended).await });
+    tokio::spawn(async move { connection.run(incoming, writer, stop_rx).await });
     let mut request = BytesMut::new();
     wire::frame(&ToServer::Ping(5), &mut request);
     requests.write_all(&request).await.unwrap();
@@ -92,7 +92,7 @@ async fn idle_timeout_allows_partial_requests_and_backpressure() {
 #[tokio::test]
 async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
     let (mut connection, _guards) = connection();
-    let mut with = |out, last_write| {
+    let mut is_behind = |out, last_write| {
         connection.out.resize(out, 0);
         connection.last_write = last_write;
         connection.is_far_behind()
@@ -100,8 +100,8 @@ async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
     let now = Instant::now();
     let earlier =
         now.checked_sub(SLOW_CLIENT_TIMEOUT).expect("the monotonic clock is far enough from zero");
-    assert!(!with(SLOW_CLIENT_BYTES * 2, now));
-    assert!(with(SLOW_CLIENT_BYTES * 2, earlier));
-    assert!(!with(SLOW_CLIENT_BYTES / 2, earlier), "the backlog is below the limit");
-    assert!(with(SLOW_CLIENT_BYTES * SLOW_CLIENT_FACTOR_MAX, now));
+    assert!(!is_behind(SLOW_CLIENT_BYTES * 2, now));
+    assert!(is_behind(SLOW_CLIENT_BYTES * 2, earlier));
+    assert!(!is_behind(SLOW_CLIENT_BYTES / 2, earlier), "the backlog is below the limit");
+    assert!(is_behind(SLOW_CLIENT_BYTES * SLOW_CLIENT_FACTOR_MAX, now));
 }

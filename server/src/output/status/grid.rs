@@ -44,7 +44,8 @@ impl Grid {
     ) -> Vec<std::ops::Range<usize>> {
         let available = |first: usize| {
             let lead = (0..self.lead.len()).take(if first == 0 { usize::MAX } else { 1 });
-            width.map(|width| width.saturating_sub(lead.map(|at| self.lead_width(at) + GAP).sum()))
+            width
+                .map(|width| width.saturating_sub(lead.map(|col| self.lead_width(col) + GAP).sum()))
         };
         let (mut ranges, mut first) = (Vec::new(), 0);
         while first < headings.len() {
@@ -63,14 +64,14 @@ impl Grid {
         ranges
     }
 
-    fn lead_width(&self, at: usize) -> usize {
-        let cells = self.rows.iter().filter_map(|row| row.lead.get(at));
-        cells.map(|cell| length(cell)).chain([length(self.lead[at])]).max().unwrap_or_default()
+    fn lead_width(&self, col: usize) -> usize {
+        let cells = self.rows.iter().filter_map(|row| row.lead.get(col));
+        cells.map(|cell| length(cell)).chain([length(self.lead[col])]).max().unwrap_or_default()
     }
 
-    fn server_width(&self, headings: &[String], at: usize) -> usize {
-        let cells = self.rows.iter().filter_map(|row| row.cells.get(at)).map(|cell| length(cell));
-        let heading = [length(&headings[at]), length(&self.servers[at].1)];
+    fn server_width(&self, headings: &[String], col: usize) -> usize {
+        let cells = self.rows.iter().filter_map(|row| row.cells.get(col)).map(|cell| length(cell));
+        let heading = [length(&headings[col]), length(&self.servers[col].1)];
         cells.chain(heading).max().unwrap_or_default()
     }
 
@@ -90,22 +91,22 @@ impl Grid {
                 table.force_no_tty();
             }
             let states = self.servers[range.clone()].iter().any(|(_, state)| !state.is_empty());
-            let above = self.lead[..lead].iter().map(|text| (*text).to_owned());
-            let servers = range.clone().map(|at| match states {
-                true => format!("{}\n{}", headings[at], self.servers[at].1),
-                false => headings[at].clone(),
+            let leading = self.lead[..lead].iter().map(|text| (*text).to_owned());
+            let servers = range.clone().map(|col| match states {
+                true => format!("{}\n{}", headings[col], self.servers[col].1),
+                false => headings[col].clone(),
             });
             let centered = |text: String| Cell::new(text).set_alignment(CellAlignment::Center);
             let bold = |cell: Cell| if colors { cell.add_attribute(Attribute::Bold) } else { cell };
-            let header = above.map(Cell::new).chain(servers.map(centered));
+            let header = leading.map(Cell::new).chain(servers.map(centered));
             table.set_header(header.map(bold));
             for row in &self.rows {
-                let above = row.lead[..lead].iter().map(Cell::new);
+                let leading = row.lead[..lead].iter().map(Cell::new);
                 let cells = row.cells[range.clone()].iter().cloned().map(centered);
-                table.add_row(above.chain(cells));
+                table.add_row(leading.chain(cells));
             }
-            for (at, column) in table.column_iter_mut().enumerate() {
-                let gap = if at < lead { GAP } else { gap };
+            for (col, column) in table.column_iter_mut().enumerate() {
+                let gap = if col < lead { GAP } else { gap };
                 column.set_padding((0, u16::try_from(gap).unwrap_or_default()));
             }
             table.trim_fmt()

@@ -238,8 +238,9 @@ fn problems(view: &StatusView) -> Vec<String> {
         ));
     }
     if view.gathered.shards.is_none() {
-        let line =
-            |of: &UnservedShard| format!("UNSERVED: {}/{}: {}.", of.database, of.shard, of.why);
+        let line = |entry: &UnservedShard| {
+            format!("UNSERVED: {}/{}: {}.", entry.database, entry.shard, entry.why)
+        };
         problems.extend(view.unserved.iter().map(line));
     }
     problems.extend(view.stuck.iter().map(|stuck| format!("STUCK: {stuck}.")));
@@ -269,20 +270,20 @@ fn discovery_problems(view: &StatusView) -> Vec<String> {
 /// The problem line for an incomplete copy.
 fn copy_problem(view: &CopyStatusView) -> Option<String> {
     let CopyStatusView { database, shard, server, .. } = view;
-    let of = format!("COPY: {database}/{shard} on {server}");
+    let prefix = format!("COPY: {database}/{shard} on {server}");
     match (&view.progress, &view.lacks) {
         (Some(progress), _) if progress.total == 0 => {
-            Some(format!("{of} is waiting for {} to prepare a snapshot.", progress.donor))
+            Some(format!("{prefix} is waiting for {} to prepare a snapshot.", progress.donor))
         }
         (Some(progress), _) => {
             let bytes = |count| HumanBytes(count).to_string();
-            let left = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
+            let eta = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
             let (done, total) = (bytes(progress.done), bytes(progress.total));
             let (donor, rate) = (&progress.donor, bytes(progress.rate));
-            Some(format!("{of} is syncing from {donor}: {done} of {total} at {rate}/s{left}."))
+            Some(format!("{prefix} is syncing from {donor}: {done} of {total} at {rate}/s{eta}."))
         }
         (None, Some(why)) => Some(format!(
-            "{of} needs a full sync: {why}. It starts as soon as a donor is available."
+            "{prefix} needs a full sync: {why}. It starts as soon as a donor is available."
         )),
         (None, None) => None,
     }

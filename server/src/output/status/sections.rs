@@ -23,7 +23,7 @@ pub(crate) struct Screen {
 
 /// Column headings: each server's name and its state, unless it is healthy.
 fn servers(view: &StatusView) -> Vec<(String, String)> {
-    let silent = |name: &str| view.gathered.unanswered.iter().any(|one| one.server == name);
+    let silent = |name: &str| view.gathered.unanswered.iter().any(|entry| entry.server == name);
     let state = |name: &str, status| match status {
         ServerHealth::Away => "AWAY",
         ServerHealth::Unreachable => "UNREACHABLE",
@@ -117,7 +117,8 @@ pub(super) fn problems(view: &StatusView) -> Vec<String> {
             ));
         }
     }
-    let silent = gathered.unanswered.iter().map(|one| format!("{} ({})", one.server, one.why));
+    let silent =
+        gathered.unanswered.iter().map(|entry| format!("{} ({})", entry.server, entry.why));
     let silent: Vec<String> = silent.collect();
     if !silent.is_empty() {
         let silent = silent.join(", ");
@@ -181,20 +182,20 @@ fn ms(us: u64) -> String {
 /// Renders the traffic between servers.
 pub(super) fn messages(text: &mut String, view: &StatusView, screen: Screen) {
     let Some(pairs) = &view.gathered.messages else { return };
-    let of: BTreeMap<(&str, &str), &PairMessages> =
+    let by_pair: BTreeMap<(&str, &str), &PairMessages> =
         pairs.iter().map(|pair| ((pair.from.as_str(), pair.to.as_str()), pair)).collect();
-    let shown = |cell: &dyn Fn(&PairMessages) -> Option<String>| {
+    let table_of = |cell: &dyn Fn(&PairMessages) -> Option<String>| {
         matrix(view, screen, |from, to| {
-            let pair = of.get(&(from, to));
+            let pair = by_pair.get(&(from, to));
             pair.and_then(|pair| cell(pair)).unwrap_or_else(|| "?".to_owned())
         })
     };
     let total = |counts: &MessageCounts| {
         format!("{}/{}", short(counts.total.messages), short(counts.total.bytes))
     };
-    let sent = shown(&|pair| pair.sent.as_ref().map(|sent| total(&sent.written)));
-    let received = shown(&|pair| pair.received.as_ref().map(total));
-    let links = shown(&|pair| {
+    let sent = table_of(&|pair| pair.sent.as_ref().map(|sent| total(&sent.written)));
+    let received = table_of(&|pair| pair.received.as_ref().map(total));
+    let links = table_of(&|pair| {
         let sent = pair.sent.as_ref()?;
         let (queued, dropped) = (sent.queued.messages, sent.dropped.messages);
         Some(format!("{}/{}/{}", sent.links, short(queued), short(dropped)))
@@ -210,11 +211,11 @@ fn by_kind(pairs: &[PairMessages], screen: Screen) -> String {
     let mut kinds: BTreeMap<&str, [PacketCount; 2]> = BTreeMap::new();
     for pair in pairs {
         let sent = pair.sent.iter().map(|sent| &sent.written);
-        let both = sent.map(|of| (0, of)).chain(pair.received.iter().map(|of| (1, of)));
-        for (which, counts) in both {
+        let both = sent.map(|tally| (0, tally)).chain(pair.received.iter().map(|tally| (1, tally)));
+        for (direction, counts) in both {
             for (kind, count) in &counts.kinds {
                 let sums = kinds.entry(kind).or_default();
-                sums[which] = sums[which] + *count;
+                sums[direction] = sums[direction] + *count;
             }
         }
     }

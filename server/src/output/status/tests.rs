@@ -153,9 +153,9 @@ fn incomplete_copy_shows_reason_or_progress() {
     };
     let text = render(&StatusView { copies: vec![copy, lacking], ..view() }, true, PIPE);
     let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let receives = "COPY: demo/main on db2 is syncing from db3: 50.00 MiB of 200.00 MiB at 10.00 \
+    let syncing = "COPY: demo/main on db2 is syncing from db3: 50.00 MiB of 200.00 MiB at 10.00 \
         MiB/s, 15 s left.";
-    assert!(flat.contains(receives), "{text}");
+    assert!(flat.contains(syncing), "{text}");
     let lacks = "COPY: demo/main on db3 needs a full sync: the database file is missing.";
     assert!(flat.contains(lacks), "{text}");
 }

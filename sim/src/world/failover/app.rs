@@ -54,7 +54,7 @@ pub(super) struct AppRequest {
     pub(super) before: BTreeMap<ShardKey, ShardProgress>,
     /// The positions that this client had observed by then.
     pub(super) bound: SessionBound,
-    pub(super) reading: Option<ReadConsistency>,
+    pub(super) read_level: Option<ReadConsistency>,
     /// The register and operation number in the linearizability history.
     pub(super) history_entry: Option<(i64, u64)>,
     /// Whether it was made in the fault-free phase.
@@ -64,28 +64,28 @@ pub(super) struct AppRequest {
 }
 
 impl FailoverClients {
-    /// Generates an application's next operation. A read uses the level `reading`.
+    /// Generates an application's next operation. A read uses the level `read_level`.
     fn next_operation(
         &mut self,
         app_index: usize,
         is_final_write: bool,
-        reading: ReadConsistency,
+        read_level: ReadConsistency,
     ) -> SqlOperation {
         let app = &mut self.apps[app_index];
-        let task = if is_final_write { AppWorkload::Appends } else { app.plan.task };
+        let kind = if is_final_write { AppWorkload::Appends } else { app.plan.workload };
         if std::mem::take(&mut app.lacks_table) {
-            return workload::create_table(match task {
+            return workload::create_table(match kind {
                 AppWorkload::Registers => REGISTERS,
                 AppWorkload::Appends => APPENDS,
                 AppWorkload::Counters => COUNTERS,
                 AppWorkload::Bank => BANK,
             });
         }
-        match task {
+        match kind {
             AppWorkload::Appends => workload::append(self.unique()),
             AppWorkload::Counters => workload::increment(i64::try_from(app_index % 8).unwrap_or(0)),
             AppWorkload::Bank if self.rng.one_in(3) => {
-                workload::read_bank(consistency(reading, false))
+                workload::read_bank(consistency(read_level, false))
             }
             AppWorkload::Bank => {
                 let amount = 1 + self.rng.integer(9);
@@ -98,7 +98,7 @@ impl FailoverClients {
                 *key += i64::from(self.histories.is_full(*key, self.plan.register_max));
                 let key = *key;
                 let linearizable = self.plan.linearizable.contains(&app.plan.database);
-                match (self.rng.below(5), app.read.filter(|(of, _)| *of == key)) {
+                match (self.rng.below(5), app.last_read.filter(|(read_key, _)| *read_key == key)) {
                     (0 | 1, _) => {
                         let new = self.unique();
                         let sql =
@@ -106,7 +106,7 @@ impl FailoverClients {
                         (Operation::Set(key, new), vec![workload::statement(sql, &[key, new])])
                     }
                     (2, Some((_, old))) => workload::swap(key, old, self.unique()),
-                    _ => workload::read_register(key, consistency(reading, linearizable)),
+                    _ => workload::read_register(key, consistency(read_level, linearizable)),
                 }
             }
         }
@@ -122,14 +122,14 @@ impl World {
         let wait = 1 + failover.rng.long_tailed(every);
         let app = &failover.apps[app_index];
         // Back off, so that a client that cannot be served does not prevent convergence.
-        let after =
+        let delay =
             if fault_free { FINAL_WRITE_INTERVAL << app.consecutive_failures.min(5) } else { wait };
-        let busy = app.open.len() >= app.plan.concurrency;
+        let busy = app.pending.len() >= app.plan.concurrency;
         let done = fault_free && app.final_write.is_ok();
         if !done {
-            self.queue.push(self.now + after, FailoverEvent::Turn(app_index).into());
+            self.queue.push(self.now + delay, FailoverEvent::Turn(app_index).into());
         }
-        let final_write_pending = app.open.values().any(|pending| pending.is_final_write);
+        let final_write_pending = app.pending.values().any(|pending| pending.is_final_write);
         if done || (busy && !fault_free) || final_write_pending {
             return Ok(());
         }
@@ -140,20 +140,21 @@ impl World {
         let is_final_write = self.fault_free.is_some();
         if let Some(failover) = self.failover.as_mut().filter(|_| !is_final_write) {
             let app = &failover.apps[app_index];
-            let transfers = app.plan.task == AppWorkload::Bank && !app.lacks_table;
+            let transfers = app.plan.workload == AppWorkload::Bank && !app.lacks_table;
             if transfers && failover.rng.one_in(4) {
                 return self.begin_app_transfer(app_index);
             }
         }
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let reading = failover.rng.pick(&failover.apps[app_index].plan.readings);
-        let (op, mut statements) = failover.next_operation(app_index, is_final_write, reading);
-        let reading = matches!(op, Operation::Read(..) | Operation::ReadBank(_)).then_some(reading);
+        let read_level = failover.rng.pick(&failover.apps[app_index].plan.read_levels);
+        let (op, mut statements) = failover.next_operation(app_index, is_final_write, read_level);
+        let read_level =
+            matches!(op, Operation::Read(..) | Operation::ReadBank(_)).then_some(read_level);
         let before = self.checks.all_shard_progress();
         let now = self.now;
         let number = failover.next();
         let operation = OPERATION_ID_BIT | number;
-        if let (None, Some(first)) = (reading, statements.first_mut()) {
+        if let (None, Some(first)) = (read_level, statements.first_mut()) {
             // Add a unique, unused argument so that each write can be recognized on the wire. The
             // engine ignores it.
             first.args.push(Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
@@ -175,7 +176,7 @@ impl World {
         let deadline = app.clock.local(now) + timeout;
         let counter = op.counter();
         let bound = app.guarantees.bound();
-        let kind = reading.map_or(RequestKind::Write, RequestKind::Read);
+        let kind = read_level.map_or(RequestKind::Write, RequestKind::Read);
         let request = request(&app.plan, &statements, kind, timeout);
         let pending = AppRequest {
             operation,
@@ -185,7 +186,7 @@ impl World {
             deadline,
             before,
             bound,
-            reading,
+            read_level,
             history_entry,
             is_final_write,
             transfer: None,
@@ -201,7 +202,7 @@ impl World {
             pending.op
         );
         self.counts.add(Count::ClientRequests);
-        app.open.insert(ticket, pending);
+        app.pending.insert(ticket, pending);
         self.deliver_to_client(app_index, Input::Request(ticket, request))
     }
 
@@ -214,11 +215,11 @@ impl World {
     ) -> CheckResult {
         let event = TraceEvent::Response(RequestRef::Ticket(app_index, ticket.0), answer.into());
         trace_event!(self, event, "client {app_index} completes request {}: {answer:?}", ticket.0);
-        let (now, late) = (self.now, Duration::from_micros(self.plan.clocks.lateness_us));
+        let (now, lateness) = (self.now, Duration::from_micros(self.plan.clocks.lateness_us));
         let Some(failover) = &mut self.failover else { return Ok(()) };
-        let of = failover.replying_shard;
+        let shard = failover.replying_shard;
         let app = &mut failover.apps[app_index];
-        let Some(mut pending) = app.open.remove(&ticket) else {
+        let Some(mut pending) = app.pending.remove(&ticket) else {
             let detail = format!(
                 "client {app_index} completes request {} a second time: {answer:?}",
                 ticket.0
@@ -233,9 +234,9 @@ impl World {
         let local = app.clock.local(now);
         // If the clock has just jumped past the deadline, the client had no chance to respond in
         // time.
-        let jumped = now - app.jumped < 60 * MS;
+        let jumped = now - app.jumped_at < 60 * MS;
         // Allow for timer lateness around the deadline.
-        if local > pending.deadline + late + late + SLACK && !jumped {
+        if local > pending.deadline + lateness + lateness + SLACK && !jumped {
             let detail = format!(
                 "client {app_index} completes {:?} {} ms after its deadline: {answer:?}",
                 pending.op,
@@ -257,7 +258,7 @@ impl World {
             }
             Err(_) => Count::ClientFailed,
         });
-        let of = of.map(|of| (of.cluster, of.log));
+        let shard = shard.map(|shard| (shard.cluster, shard.log));
         if let (Operation::Finish { .. }, Ok(_)) = (&pending.op, answer) {
             self.counts.add(Count::ClientTransactionsDone);
         }
@@ -265,15 +266,15 @@ impl World {
             return Ok(());
         }
         let linearizable =
-            of.is_some_and(|(cluster, log)| self.checks.has_linearizable_reads(cluster, log));
+            shard.is_some_and(|(cluster, log)| self.checks.has_linearizable_reads(cluster, log));
         if let (Operation::Read(_, consistency), Some(ReadConsistency::Session), false) =
-            (&mut pending.op, pending.reading, linearizable)
+            (&mut pending.op, pending.read_level, linearizable)
         {
             // The database may have been recreated or reconfigured without linearizable reads.
             (*consistency, pending.history_entry) = (Consistency::AsConfigured, None);
         }
-        self.record_register_outcome(&pending, of, answer);
-        self.check_app_response(app_index, &pending, of, answer)?;
+        self.record_register_outcome(&pending, shard, answer);
+        self.check_app_response(app_index, &pending, shard, answer)?;
         self.update_app(app_index, &pending, answer);
         Ok(())
     }
@@ -281,18 +282,18 @@ impl World {
     fn record_register_outcome(
         &mut self,
         pending: &AppRequest,
-        of: Option<ShardKey>,
+        shard: Option<ShardKey>,
         answer: &ClientResult,
     ) {
         let Some((key, number)) = pending.history_entry else { return };
         let Some(failover) = &mut self.failover else { return };
         let outcome = match answer {
-            Ok(done) => match pending.op {
+            Ok(result) => match pending.op {
                 Operation::Read(..) => {
-                    RegisterOutcome::Value(done.rows.first().and_then(first_integer))
+                    RegisterOutcome::Value(result.rows.first().and_then(first_integer))
                 }
                 Operation::Swap { .. } => {
-                    RegisterOutcome::Swapped(done.rows.iter().any(|rows| rows.affected > 0))
+                    RegisterOutcome::Swapped(result.rows.iter().any(|rows| rows.affected > 0))
                 }
                 _ => RegisterOutcome::Done,
             },
@@ -300,7 +301,7 @@ impl World {
             Err(ClientError::OutcomeUnknown { .. }) => RegisterOutcome::Unknown,
             Err(_) => RegisterOutcome::NotApplied,
         };
-        failover.histories.record_response(key, number, outcome, of);
+        failover.histories.record_response(key, number, outcome, shard);
     }
 
     /// Checks a response against the shard's history and the client's session guarantees.
@@ -308,11 +309,11 @@ impl World {
         &mut self,
         app_index: usize,
         pending: &AppRequest,
-        of: Option<ShardKey>,
+        shard: Option<ShardKey>,
         answer: &ClientResult,
     ) -> CheckResult {
         let reply = match answer {
-            Ok(done) => Reply::Done { at: done.position, rows: done.rows.clone() },
+            Ok(result) => Reply::Done { at: result.position, rows: result.rows.clone() },
             Err(ClientError::Shard(error)) => Reply::Failed(error.clone()),
             Err(ClientError::OutcomeUnknown { .. }) => Reply::Failed(ShardError::OutcomeUnknown),
             Err(_) => Reply::Failed(ShardError::TimedOut),
@@ -335,13 +336,13 @@ impl World {
         if let (true, Some(failover)) = (token_rejected, &mut self.failover) {
             failover.apps[app_index].guarantees.reset();
         }
-        let Some((cluster, log)) = of else {
+        let Some((cluster, log)) = shard else {
             return match answer {
                 // If the shard is gone, so is the transaction, and a rollback succeeds trivially.
                 Ok(_) if matches!(pending.op, Operation::Abandon(_)) => Ok(()),
-                Ok(done) => {
+                Ok(result) => {
                     let detail =
-                        format!("{:?} succeeded with {done:?}, but no shard replied", pending.op);
+                        format!("{:?} succeeded with {result:?}, but no shard replied", pending.op);
                     Err(Violation::new("success-without-shard", detail))
                 }
                 Err(_) => Ok(()),
@@ -362,14 +363,14 @@ impl World {
             return Ok(());
         }
         let Some(at) = reply.applied_at() else { return Ok(()) };
-        let known = self.checks.shard(cluster, log).map(|ledger| &ledger.content);
+        let model = self.checks.shard(cluster, log).map(|ledger| &ledger.content);
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let guarantees = &mut failover.apps[app_index].guarantees;
-        let is_read = pending.reading.is_some();
-        let counts =
-            pending.reading != Some(ReadConsistency::Local) && pending.bound.is_current(guarantees);
+        let is_read = pending.read_level.is_some();
+        let is_bounded = pending.read_level != Some(ReadConsistency::Local)
+            && pending.bound.is_current(guarantees);
         let describe = || format!("client {app_index}, {:?}", pending.op);
-        if counts && let Some(content) = known {
+        if is_bounded && let Some(content) = model {
             pending.bound.check_reply(describe, (cluster, log), at.index, content, is_read)?;
         }
         guarantees.record_reply((cluster, log), at.index, is_read);
@@ -380,11 +381,11 @@ impl World {
         let Some(failover) = &mut self.failover else { return };
         let app = &mut failover.apps[app_index];
         match answer {
-            Ok(done) => {
+            Ok(result) => {
                 if let (Operation::Read(key, _), Some(value)) =
-                    (&pending.op, done.rows.first().and_then(first_integer))
+                    (&pending.op, result.rows.first().and_then(first_integer))
                 {
-                    app.read = Some((*key, value));
+                    app.last_read = Some((*key, value));
                 }
                 if pending.is_final_write && matches!(pending.op, Operation::Append(_)) {
                     app.final_write = Ok(());
@@ -428,8 +429,8 @@ pub(super) fn request(
 }
 
 /// The consistency level that the position-based check should expect of a read.
-fn consistency(reading: ReadConsistency, linearizable: bool) -> Consistency {
-    match reading {
+fn consistency(read_level: ReadConsistency, linearizable: bool) -> Consistency {
+    match read_level {
         ReadConsistency::Linearizable => Consistency::Linearizable,
         ReadConsistency::Session | ReadConsistency::Since(_) if linearizable => {
             Consistency::Linearizable

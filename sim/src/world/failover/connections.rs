@@ -39,7 +39,7 @@ pub(super) struct Connection {
     /// The host's index.
     pub(super) host: usize,
     /// The process that accepted the connection.
-    pub(super) run: Option<ProcessId>,
+    pub(super) process: Option<ProcessId>,
     /// Whether the client considers the connection open.
     client_open: bool,
     /// Whether the host considers the connection open.
@@ -50,7 +50,7 @@ pub(super) struct Connection {
     dead: bool,
     /// The earliest time for the next arrival at the client and at the host, which keeps messages
     /// in order.
-    horizon: [u64; 2],
+    next_arrival: [u64; 2],
     to_host: VecDeque<(ToServer, Option<MessageId>)>,
     to_client: VecDeque<(ToClient, Option<MessageId>)>,
     stalled_since: [u64; 2],
@@ -128,33 +128,33 @@ impl World {
         let Some(connection) = self.connection(number) else {
             return Ok(());
         };
-        let (app, host, nowhere) = (connection.app, connection.host, connection.dead);
+        let (app, host, no_listener) = (connection.app, connection.host, connection.dead);
         if !connection.client_open {
             self.remove_connection(number);
             return Ok(());
         }
-        let late = self.give_up_after();
+        let timeout = self.give_up_after();
         let open =
             self.is_client_path_open(app, host, true) && self.is_client_path_open(app, host, false);
         let delay = self.connection_delay(app, host);
-        if nowhere || !open || !self.hosts[host].is_up() {
+        if no_listener || !open || !self.hosts[host].is_up() {
             self.counts.add(Count::ClientDialsFailed);
             let Some(failover) = &mut self.failover else { return Ok(()) };
             // If only the process is down, the OS refuses the connection at once. If the machine is
             // down too, the dial times out.
             let silent = !open || failover.rng.one_in(4);
-            let after = if silent { late } else { delay };
+            let wait = if silent { timeout } else { delay };
             if let Some(connection) = failover.connections.get_mut(&number) {
                 connection.dead = true;
             }
-            self.schedule_in(after, FailoverEvent::ClosedAtClient(number));
+            self.schedule_in(wait, FailoverEvent::ClosedAtClient(number));
             return Ok(());
         }
-        let run = self.process_of(host);
+        let process = self.process_of(host);
         if let Some(connection) =
             self.failover.as_mut().and_then(|f| f.connections.get_mut(&number))
         {
-            (connection.run, connection.host_open) = (Some(run), true);
+            (connection.process, connection.host_open) = (Some(process), true);
         }
         self.counts.add(Count::ClientConnections);
         self.on_client_accepted(number);
@@ -234,13 +234,13 @@ impl World {
         let mut at = self.now + self.connection_delay(app, host);
         let fault_free = self.fault_free.is_some();
         let Some(failover) = &mut self.failover else { return at };
-        let late = failover.plan.late_ppm;
-        if !fault_free && failover.rng.chance(late) {
+        let ppm = failover.plan.late_ppm;
+        if !fault_free && failover.rng.chance(ppm) {
             at += failover.rng.between(100 * MS, 1_000 * MS);
         }
         if let Some(connection) = failover.connections.get_mut(&number) {
-            at = at.max(connection.horizon[direction]);
-            connection.horizon[direction] = at + 1;
+            at = at.max(connection.next_arrival[direction]);
+            connection.next_arrival[direction] = at + 1;
         }
         at
     }
@@ -259,7 +259,7 @@ impl World {
 
     /// Breaks a connection, losing the messages in flight. Each end notices after its own delay.
     pub(super) fn reset_connection(&mut self, number: u64) {
-        let late = self.give_up_after();
+        let timeout = self.give_up_after();
         let Some(failover) = &mut self.failover else { return };
         let half_open = failover.rng.one_in(4);
         let soon = [failover.rng.below(5 * MS), failover.rng.below(5 * MS)];
@@ -272,7 +272,7 @@ impl World {
         connection.to_host.clear();
         connection.to_client.clear();
         self.counts.add(Count::ClientConnectionsLost);
-        let at = self.now + if half_open { late } else { soon[0] };
+        let at = self.now + if half_open { timeout } else { soon[0] };
         self.queue.push(at, FailoverEvent::ClosedAtClient(number).into());
         self.schedule_in(soon[1], FailoverEvent::ClosedAtHost(number));
     }
@@ -281,7 +281,7 @@ impl World {
         &mut self,
         number: u64,
         direction: usize,
-        keep: impl FnOnce(&mut Connection),
+        enqueue: impl FnOnce(&mut Connection),
     ) {
         let now = self.now;
         let Some(failover) = &mut self.failover else { return };
@@ -295,10 +295,10 @@ impl World {
         };
         if first {
             connection.stalled_since[direction] = now;
-            let again = FailoverEvent::Retransmit(number, direction == TO_HOST);
-            self.queue.push(now + wait, again.into());
+            let retry = FailoverEvent::Retransmit(number, direction == TO_HOST);
+            self.queue.push(now + wait, retry.into());
         }
-        keep(connection);
+        enqueue(connection);
         if waiting >= STALLED_MAX {
             self.reset_connection(number);
         }
@@ -332,8 +332,8 @@ impl World {
         } else if waited > give_up {
             self.reset_connection(number);
         } else {
-            let again = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
-            self.queue.push(again, FailoverEvent::Retransmit(number, to_host).into());
+            let retry = now + (waited / 2).clamp(100 * MS, 2_000 * MS);
+            self.queue.push(retry, FailoverEvent::Retransmit(number, to_host).into());
         }
     }
 
@@ -346,16 +346,17 @@ impl World {
         connection.to_host.clear();
         let (host, host_notices) = (connection.host, connection.host_open && !connection.dead);
         if !host_notices {
-            if connection.run.is_some() && !connection.host_open {
+            if connection.process.is_some() && !connection.host_open {
                 self.remove_connection(number);
             }
             return;
         }
         let delay = self.connection_delay(app, host);
-        let after =
+        let wait =
             if self.is_client_path_open(app, host, true) { delay } else { self.give_up_after() };
-        let horizon = self.connection(number);
-        let at = horizon.map_or(0, |connection| connection.horizon[TO_HOST]).max(self.now + after);
+        let entry = self.connection(number);
+        let at =
+            entry.map_or(0, |connection| connection.next_arrival[TO_HOST]).max(self.now + wait);
         self.queue.push(at, FailoverEvent::ClosedAtHost(number).into());
     }
 
@@ -371,8 +372,8 @@ impl World {
         let app = &failover.apps[app_index];
         let is_known = app.connections.contains_key(&id);
         let broken = connection.is_some_and(|connection| connection.dead && connection.client_open);
-        let late = connection.is_none_or(|connection| !connection.after_close);
-        let lost = app.reported_closed.contains(&id) || broken || (!is_known && late);
+        let drops_late = connection.is_none_or(|connection| !connection.after_close);
+        let lost = app.reported_closed.contains(&id) || broken || (!is_known && drops_late);
         let outcome = if lost { DeliveryOutcome::NoReceiver } else { DeliveryOutcome::Arrived };
         self.trace.record_delivery(self.now, trace_id, Lane::Failover(app_index), outcome);
         if lost {
@@ -412,7 +413,7 @@ impl World {
     /// Closes the host's end of a connection. The client notices after a network delay or, if
     /// `silent` or partitioned, after a timeout.
     pub(super) fn host_close(&mut self, number: u64, silent: bool) {
-        let late = self.give_up_after();
+        let timeout = self.give_up_after();
         let Some(connection) = self.connection(number) else {
             return;
         };
@@ -429,8 +430,12 @@ impl World {
             // The connection was already broken, so the client's notification is already scheduled.
             return;
         }
-        let after = self.now + if client_notices { delay } else { late };
-        let at = if connection.dead { after } else { after.max(connection.horizon[TO_CLIENT]) };
+        let notice_at = self.now + if client_notices { delay } else { timeout };
+        let at = if connection.dead {
+            notice_at
+        } else {
+            notice_at.max(connection.next_arrival[TO_CLIENT])
+        };
         self.queue.push(at, FailoverEvent::ClosedAtClient(number).into());
     }
 }

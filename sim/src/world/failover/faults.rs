@@ -69,7 +69,7 @@ impl World {
                 } else {
                     clock.set_rate(now, drift);
                 }
-                failover.apps[app].jumped = now;
+                failover.apps[app].jumped_at = now;
                 self.set_client_timer(app);
             }
             _ => {}

@@ -88,7 +88,7 @@ impl World {
             deadline: app.clock.local(now) + timeout,
             before,
             bound: app.guarantees.bound(),
-            reading: None,
+            read_level: None,
             history_entry: None,
             is_final_write: false,
             transfer: Some(Box::new(transfer)),
@@ -102,7 +102,7 @@ impl World {
             ticket.0
         );
         self.counts.add(Count::ClientRequests);
-        app.open.insert(ticket, pending);
+        app.pending.insert(ticket, pending);
         self.deliver_to_client(app_index, Input::Request(ticket, request))
     }
 
@@ -120,7 +120,7 @@ impl World {
         };
         let mut transfer = transfer.clone();
         let balances: Vec<i64> = match answer {
-            Ok(done) => done.rows.iter().filter_map(first_integer).collect(),
+            Ok(result) => result.rows.iter().filter_map(first_integer).collect(),
             Err(ClientError::Shard(ShardError::Sql(_))) if transfer.stage == Stage::AddKey => {
                 Vec::new()
             }
@@ -134,7 +134,7 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(true) };
         let next: (fn(TransactionId) -> RequestKind, _, _) = match transfer.stage {
             Stage::Begin => {
-                transfer.transaction = answer.as_ref().ok().and_then(|done| done.transaction);
+                transfer.transaction = answer.as_ref().ok().and_then(|result| result.transaction);
                 transfer.stage = Stage::Read;
                 (RequestKind::Step, Operation::Step, read_balances(transfer.accounts))
             }
@@ -164,10 +164,10 @@ impl World {
                 }
             }
         };
-        let (Some(of), (kind, op, statements)) = (transfer.transaction, next) else {
+        let (Some(id), (kind, op, statements)) = (transfer.transaction, next) else {
             return Ok(true);
         };
-        self.send_transfer_step(app_index, transfer, kind(of), op, statements).map(|()| true)
+        self.send_transfer_step(app_index, transfer, kind(id), op, statements).map(|()| true)
     }
 
     /// Drops a transfer after an error. It was never committed, so its key must stay absent.

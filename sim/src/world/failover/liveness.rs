@@ -62,8 +62,8 @@ impl World {
         }
         let host = app.current_server.and_then(|node| self.host_of(node))?;
         let on_host = self.node(host)?.layout()?;
-        let machine = app.client.as_ref()?;
-        let seen = machine.layout();
+        let client = app.client.as_ref()?;
+        let seen = client.layout();
         let mut connections =
             app.connections.values().filter_map(|connection| failover.connections.get(connection));
         if !connections.any(|connection| connection.host == host && connection.host_open) {
@@ -75,15 +75,16 @@ impl World {
             known.map_or(seen.version > on_host.version, |known| known.term >= shard.term)
         });
         // The client may be ahead of a host that has not rejoined its cluster.
-        let newest = seen.cluster == on_host.cluster && seen.version >= on_host.version && owners;
-        if !newest {
+        let is_current =
+            seen.cluster == on_host.cluster && seen.version >= on_host.version && owners;
+        if !is_current {
             return Some(ClientStall::Unexpected(format!(
                 "client {app_index} has layout version {} of {:?}, but its server on host {host} \
                  has version {} of {:?} (owners up to date: {owners})",
                 seen.version, seen.cluster, on_host.version, on_host.cluster
             )));
         }
-        let (on_host, seen) = (&failover.host_ends[host].copies, machine.copies());
+        let (on_host, seen) = (&failover.servers[host].copies, client.copies());
         (on_host != seen).then(|| {
             ClientStall::Unexpected(format!(
                 "client {app_index} has copy statuses {seen:?}, but its server on host {host} \
@@ -97,7 +98,7 @@ impl World {
         let Some(app) = self.failover.as_ref().map(|failover| &failover.apps[app_index]) else {
             return false;
         };
-        let layout = app.client.as_ref().map(|machine| machine.layout());
+        let layout = app.client.as_ref().map(|client| client.layout());
         let listed = layout.into_iter().flat_map(|layout| &layout.servers);
         let listed: Vec<_> = listed.filter_map(|server| server.address).collect();
         self.running().any(|(host, node)| {

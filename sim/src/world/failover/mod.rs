@@ -88,13 +88,13 @@ struct App {
     client: Option<Client>,
     clock: Clock,
     /// The simulated time of the last clock fault.
-    jumped: u64,
+    jumped_at: u64,
     /// The generation of the current timer.
     generation: u64,
     /// When the current timer fires, in simulated time.
     due: Option<u64>,
     /// The application's pending requests.
-    open: BTreeMap<TicketId, app::AppRequest>,
+    pending: BTreeMap<TicketId, app::AppRequest>,
     /// The connections that the client considers open.
     connections: BTreeMap<ConnectionId, u64>,
     /// Connections reported to the client as closed. No more messages are delivered on them.
@@ -107,7 +107,7 @@ struct App {
     /// Whether the application has to create its table next.
     lacks_table: bool,
     /// The register that it last read, and the value.
-    read: Option<(i64, i64)>,
+    last_read: Option<(i64, i64)>,
     /// The server that the client used most recently.
     current_server: Option<quorate_core::NodeId>,
     layouts: LayoutHistory,
@@ -125,8 +125,8 @@ pub(crate) struct FailoverClients {
     rng: SimRng,
     apps: Vec<App>,
     connections: BTreeMap<u64, Connection>,
-    last: u64,
-    host_ends: Vec<server::HostEnd>,
+    last_id: u64,
+    servers: Vec<server::HostConnections>,
     /// Client requests that are pending at nodes, by command id.
     pending: BTreeMap<u64, server::ServerRequest>,
     /// The base delay between each client and each host.
@@ -145,11 +145,11 @@ pub(crate) struct FailoverClients {
 impl FailoverClients {
     /// Creates the failover clients of a plan, if it has any.
     pub(crate) fn of(plan: &Plan) -> Option<Self> {
-        let drawn = plan.failover.clone()?;
+        let config = plan.failover.clone()?;
         let mut rng = SimRng::new(plan.seed ^ 0xc11e, RngStream::Failover);
         let mut base_delay = Vec::new();
         let mut apps = Vec::new();
-        for app in &drawn.apps {
+        for app in &config.apps {
             let (low, high) = (plan.network.delay_min_us, plan.network.delay_max_us);
             base_delay.push(std::array::from_fn(|_| rng.between(low, high) * 1_000));
             apps.push(App {
@@ -157,15 +157,15 @@ impl FailoverClients {
                 client: None,
                 clock: Clock::new(rng.below(1 << 50), app.drift_ppm),
                 generation: 0,
-                jumped: 0,
+                jumped_at: 0,
                 due: None,
-                open: BTreeMap::new(),
+                pending: BTreeMap::new(),
                 connections: BTreeMap::new(),
                 reported_closed: BTreeSet::new(),
                 session_requests: BTreeMap::new(),
                 had_session: false,
                 lacks_table: true,
-                read: None,
+                last_read: None,
                 current_server: None,
                 layouts: LayoutHistory::default(),
                 guarantees: SessionGuarantees::default(),
@@ -178,12 +178,12 @@ impl FailoverClients {
         }
         let hosts = plan.hosts.len();
         Some(Self {
-            plan: drawn,
+            plan: config,
             rng,
             apps,
             connections: BTreeMap::new(),
-            last: 0,
-            host_ends: (0..hosts).map(|_| server::HostEnd::default()).collect(),
+            last_id: 0,
+            servers: (0..hosts).map(|_| server::HostConnections::default()).collect(),
             pending: BTreeMap::new(),
             base_delay,
             partitions: Vec::new(),
@@ -200,8 +200,8 @@ impl FailoverClients {
     }
 
     fn next(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+        self.last_id += 1;
+        self.last_id
     }
 
     /// Returns a unique key or value, disjoint from those of direct clients.
@@ -272,9 +272,9 @@ impl World {
             data_center: plan.data_center.map(str::to_owned),
             requests_max: plan.requests_max,
             ping_interval: plan.ping,
-            idle_timeout: plan.silence,
-            dial_stagger: plan.silence / 5,
-            backoff_max: plan.retry_max,
+            idle_timeout: plan.idle_timeout,
+            dial_stagger: plan.idle_timeout / 5,
+            backoff_max: plan.backoff_max,
             ..ClientConfig::new(seeds)
         };
         app.client = Some(Client::new(config, seed, app.clock.local(self.now)));
@@ -289,8 +289,8 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let app = &mut failover.apps[app_index];
         let local = app.clock.local(self.now);
-        let Some(machine) = app.client.as_mut() else { return Ok(()) };
-        machine.handle(local, input);
+        let Some(client) = app.client.as_mut() else { return Ok(()) };
+        client.handle(local, input);
         self.fingerprint.word(0x700 + app_index as u64);
         self.drain_client_outputs(app_index)
     }
@@ -298,8 +298,8 @@ impl World {
     fn drain_client_outputs(&mut self, app_index: usize) -> CheckResult {
         let mut outputs = 0;
         loop {
-            let machine = self.failover.as_mut().and_then(|f| f.apps[app_index].client.as_mut());
-            let Some(output) = machine.and_then(Client::poll_output) else { break };
+            let client = self.failover.as_mut().and_then(|f| f.apps[app_index].client.as_mut());
+            let Some(output) = client.and_then(Client::poll_output) else { break };
             outputs += 1;
             self.execute_client_output(app_index, output)?;
         }
@@ -336,8 +336,8 @@ impl World {
     fn check_client_bounds(&self, app_index: usize) -> CheckResult {
         let Some(failover) = &self.failover else { return Ok(()) };
         let app = &failover.apps[app_index];
-        let Some(machine) = &app.client else { return Ok(()) };
-        let usage = machine.usage();
+        let Some(client) = &app.client else { return Ok(()) };
+        let usage = client.usage();
         let requests_limit = app.plan.requests_max;
         let bounds = [
             ("requests", usage.requests, requests_limit),
@@ -348,12 +348,12 @@ impl World {
             ("sessions", usage.sessions, 3 * requests_limit + 8),
         ];
         match bounds.iter().find(|(_, length, bound)| length > bound) {
-            None if app.open.len() == usage.requests => Ok(()),
+            None if app.pending.len() == usage.requests => Ok(()),
             None => {
                 let detail = format!(
                     "client {app_index} tracks {} requests, but its application is waiting for {}",
                     usage.requests,
-                    app.open.len()
+                    app.pending.len()
                 );
                 Err(Violation::new("request-unanswered", detail))
             }
@@ -435,8 +435,8 @@ impl World {
         );
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let app = &mut failover.apps[app_index];
-        let once = match kind {
-            SqlKind::IdempotentWrite(once) | SqlKind::Finish(_, Some(once)) => once,
+        let key = match kind {
+            SqlKind::IdempotentWrite(key) | SqlKind::Finish(_, Some(key)) => key,
             SqlKind::OpenSession => {
                 if std::mem::replace(&mut app.had_session, true) {
                     self.counts.add(Count::ClientSessionsReopened);
@@ -445,8 +445,8 @@ impl World {
             }
             _ => return Ok(()),
         };
-        let request = app.open.values_mut().find(|request| match (kind, &request.transfer) {
-            (SqlKind::Finish(of, _), Some(steps)) => steps.transaction == Some(*of),
+        let request = app.pending.values_mut().find(|request| match (kind, &request.transfer) {
+            (SqlKind::Finish(txn, _), Some(transfer)) => transfer.transaction == Some(*txn),
             (SqlKind::Finish(..), None) | (_, Some(_)) => false,
             (_, None) => request.statements == transaction.statements,
         });
@@ -456,16 +456,16 @@ impl World {
             );
             return Err(Violation::new("sent-without-request", detail));
         };
-        let name = (once.cluster, once.log, once.session, once.sequence);
-        let first = app.session_requests.entry(name).or_insert((request.operation, id));
+        let request_id = (key.cluster, key.log, key.session, key.sequence);
+        let first = app.session_requests.entry(request_id).or_insert((request.operation, id));
         ensure(first.0 == request.operation, "sequence-used-twice", || {
-            format!("client {app_index} reuses {name:?} for a different request: {message:?}")
+            format!("client {app_index} reuses {request_id:?} for a different request: {message:?}")
         })?;
         if first.1 != id {
             self.counts.add(Count::ClientReplays);
         }
         let intent = OperationIntent { operation: request.operation, counter: request.counter };
-        self.checks.record_send(once, intent);
+        self.checks.record_send(key, intent);
         Ok(())
     }
 }

@@ -36,7 +36,7 @@ pub(in crate::world) fn is_failover_request(id: CommandId) -> bool {
 
 /// The client connections of one host.
 #[derive(Debug, Default)]
-pub(super) struct HostEnd {
+pub(super) struct HostConnections {
     services: BTreeMap<u64, Service>,
     /// Messages, and new connections (`None`), that arrived while the process was paused.
     inbox: Vec<(u64, Option<ToServer>)>,
@@ -51,7 +51,7 @@ pub(super) struct HostEnd {
 /// A failover client's request that is pending at a node.
 #[derive(Debug)]
 pub(super) struct ServerRequest {
-    by: ProcessId,
+    process: ProcessId,
     connection: u64,
     id: u64,
     kind: SqlKind,
@@ -69,89 +69,91 @@ impl FailoverClients {
 }
 
 impl World {
-    fn host_end(&mut self, host: usize) -> Option<&mut HostEnd> {
-        self.failover.as_mut().map(|failover| &mut failover.host_ends[host])
+    fn host_connections(&mut self, host: usize) -> Option<&mut HostConnections> {
+        self.failover.as_mut().map(|failover| &mut failover.servers[host])
     }
 
     /// Handles a connection that a host has accepted.
-    pub(super) fn on_client_accepted(&mut self, number: u64) {
-        let Some(connection) = self.connection(number) else {
+    pub(super) fn on_client_accepted(&mut self, conn: u64) {
+        let Some(connection) = self.connection(conn) else {
             return;
         };
         let host = connection.host;
         if self.hosts[host].paused {
             self.counts.add(Count::ClientFrozen);
-            if let Some(end) = self.host_end(host) {
-                end.inbox.push((number, None));
+            if let Some(state) = self.host_connections(host) {
+                state.inbox.push((conn, None));
             }
             return;
         }
-        self.greet_client(host, number);
+        self.greet_client(host, conn);
     }
 
-    fn greet_client(&mut self, host: usize, number: u64) {
+    fn greet_client(&mut self, host: usize, conn: u64) {
         let Some(node) = &self.hosts[host].node else { return };
         let failover = self.failover.as_ref();
-        let connection = failover.and_then(|failover| failover.connections.get(&number));
+        let connection = failover.and_then(|failover| failover.connections.get(&conn));
         let app = connection.and_then(|connection| Some(&failover?.apps[connection.app]));
         if app.is_some_and(|app| app.plan.unknown_user) {
             let reason = "there is no such user".to_owned();
-            self.send_to_client(number, ToClient::Refused { reason, permanent: true });
+            self.send_to_client(conn, ToClient::Refused { reason, permanent: true });
             return;
         }
         let (welcome, layout) = (greeting(node.id()), node.layout());
-        if let Some(end) = self.host_end(host) {
-            end.services.insert(number, Service::default());
+        if let Some(state) = self.host_connections(host) {
+            state.services.insert(conn, Service::default());
         }
-        let copies = self.host_end(host).map(|end| end.copies.clone()).unwrap_or_default();
-        self.send_to_client(number, welcome);
+        let copies =
+            self.host_connections(host).map(|state| state.copies.clone()).unwrap_or_default();
+        self.send_to_client(conn, welcome);
         if let Some(layout) = layout {
-            self.send_to_client(number, ToClient::Layout(layout));
+            self.send_to_client(conn, ToClient::Layout(layout));
         }
         if !copies.is_empty() {
-            self.send_to_client(number, ToClient::Copies(copies));
+            self.send_to_client(conn, ToClient::Copies(copies));
         }
     }
 
     /// Handles a client message that arrives at a host.
     pub(super) fn on_message_at_host(
         &mut self,
-        number: u64,
+        conn: u64,
         message: ToServer,
         trace_id: Option<MessageId>,
     ) -> CheckResult {
-        let Some(connection) = self.connection(number) else {
+        let Some(connection) = self.connection(conn) else {
             return Ok(());
         };
-        let (host, run) = (connection.host, connection.run);
-        let is_listening = connection.host_open && run.is_some_and(|run| self.is_alive(run));
+        let (host, process) = (connection.host, connection.process);
+        let is_listening =
+            connection.host_open && process.is_some_and(|process| self.is_alive(process));
         self.record_arrival(trace_id, host, is_listening);
         if !is_listening {
             return Ok(());
         }
         if self.hosts[host].paused {
             self.counts.add(Count::ClientFrozen);
-            if let Some(end) = self.host_end(host) {
-                end.inbox.push((number, Some(message)));
+            if let Some(state) = self.host_connections(host) {
+                state.inbox.push((conn, Some(message)));
             }
             return Ok(());
         }
-        self.serve_client_message(host, number, message)
+        self.serve_client_message(host, conn, message)
     }
 
-    fn serve_client_message(&mut self, host: usize, number: u64, message: ToServer) -> CheckResult {
-        let Some(end) = self.host_end(host) else { return Ok(()) };
-        let Some(service) = end.services.get_mut(&number) else { return Ok(()) };
+    fn serve_client_message(&mut self, host: usize, conn: u64, message: ToServer) -> CheckResult {
+        let Some(state) = self.host_connections(host) else { return Ok(()) };
+        let Some(service) = state.services.get_mut(&conn) else { return Ok(()) };
         match service.on_message(message, AccessLevel::Write) {
-            Ok(ServiceAction::Send(answer)) => self.send_to_client(number, answer),
+            Ok(ServiceAction::Send(answer)) => self.send_to_client(conn, answer),
             Ok(ServiceAction::Execute(id, request)) => {
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 let command = FIRST_COMMAND_ID + failover.next();
-                let by = ProcessId { host, run: self.hosts[host].run };
+                let process = ProcessId { host, boot: self.hosts[host].boot };
                 let kind = request.kind;
-                let watermark = self.watermark_request(by, &request);
+                let watermark = self.watermark_request(process, &request);
                 let Some(failover) = &mut self.failover else { return Ok(()) };
-                let pending = ServerRequest { by, connection: number, id, kind, watermark };
+                let pending = ServerRequest { process, connection: conn, id, kind, watermark };
                 failover.pending.insert(command, pending);
                 ensure(failover.pending.len() <= PENDING_MAX, "queue-unbounded", || {
                     format!("{} client requests are pending at the nodes", failover.pending.len())
@@ -161,13 +163,13 @@ impl World {
                     self,
                     host,
                     Requests,
-                    "host {host} receives request {command} on connection {number}: {kind:?}"
+                    "host {host} receives request {command} on connection {conn}: {kind:?}"
                 );
                 let input = Input::Sql { id: CommandId(command), request };
                 return self.deliver(host, input, false);
             }
             Err(error) => {
-                let detail = format!("host {host}, connection {number}: {error}");
+                let detail = format!("host {host}, connection {conn}: {error}");
                 return Err(Violation::new("protocol-broken-by-client", detail));
             }
         }
@@ -175,14 +177,18 @@ impl World {
     }
 
     /// Captures the context for the read watermark check of a request.
-    fn watermark_request(&self, by: ProcessId, request: &SqlRequest) -> Option<WatermarkRequest> {
-        let config = self.node(by.host)?.configuration()?;
+    fn watermark_request(
+        &self,
+        process: ProcessId,
+        request: &SqlRequest,
+    ) -> Option<WatermarkRequest> {
+        let config = self.node(process.host)?.configuration()?;
         let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
-        let of = (config.cluster, shard?.shard.log);
-        let watermark = self.clients.watermarks.get(by, of.0, of.1);
+        let shard_key = (config.cluster, shard?.shard.log);
+        let watermark = self.clients.watermarks.get(process, shard_key.0, shard_key.1);
         let as_configured = request.kind == SqlKind::Read(Consistency::AsConfigured);
         let (at, timeout) = (self.now, request.timeout);
-        Some(WatermarkRequest { by, of, at, timeout, watermark, as_configured })
+        Some(WatermarkRequest { process, shard: shard_key, at, timeout, watermark, as_configured })
     }
 
     /// Checks a node's reply to a failover client's request and sends it to the client.
@@ -191,12 +197,18 @@ impl World {
         host: usize,
         id: CommandId,
         reply: Reply,
-        of: Option<ShardId>,
+        shard: Option<ShardId>,
     ) -> CheckResult {
-        trace_host!(self, host, Requests, "host {host} replies to {} for {of:?}: {reply:?}", id.0);
-        let run = self.process_of(host);
+        trace_host!(
+            self,
+            host,
+            Requests,
+            "host {host} replies to {} for {shard:?}: {reply:?}",
+            id.0
+        );
+        let process = self.process_of(host);
         let pending = self.failover.as_mut().and_then(|failover| failover.pending.remove(&id.0));
-        let Some(pending) = pending.filter(|pending| pending.by == run) else {
+        let Some(pending) = pending.filter(|pending| pending.process == process) else {
             let detail = format!(
                 "host {host} replies to command {} with {reply:?}, but no such request is pending",
                 id.0
@@ -207,10 +219,11 @@ impl World {
         if let Some(watermark) = pending.watermark {
             self.track_watermark(watermark, &reply);
         }
-        self.queue_reply_checks(host, &pending, &reply, of);
-        let Some(end) = self.host_end(host) else { return Ok(()) };
-        let service = end.services.get_mut(&pending.connection);
-        if let Some(answer) = service.and_then(|service| service.on_reply(pending.id, reply, of)) {
+        self.queue_reply_checks(host, &pending, &reply, shard);
+        let Some(state) = self.host_connections(host) else { return Ok(()) };
+        let service = state.services.get_mut(&pending.connection);
+        if let Some(answer) = service.and_then(|service| service.on_reply(pending.id, reply, shard))
+        {
             self.send_to_client(pending.connection, answer);
         }
         Ok(())
@@ -222,53 +235,53 @@ impl World {
         host: usize,
         pending: &ServerRequest,
         reply: &Reply,
-        of: Option<ShardId>,
+        shard: Option<ShardId>,
     ) {
-        let Some(of) = of else { return };
+        let Some(shard) = shard else { return };
         let ack_kind = AckKind::of(pending.kind);
-        self.defer(DeferredCheck::WriteQuorum(of.log, ack_kind, reply.clone()));
-        let key = (of.cluster, of.log);
+        self.defer(DeferredCheck::WriteQuorum(shard.log, ack_kind, reply.clone()));
+        let shard_key = (shard.cluster, shard.log);
         if let Reply::Session { .. } = reply {
             self.counts.add(Count::SessionsOpened);
-            let (cluster, log, before) = (of.cluster, of.log, ShardProgress::default());
+            let (cluster, log, before) = (shard.cluster, shard.log, ShardProgress::default());
             let opened = RequestRecord { cluster, log, operation: Operation::OpenSession, before };
             self.defer(DeferredCheck::ClientReply(Box::new(opened), reply.clone()));
         }
-        let Some(once) = pending.kind.idempotency_key() else { return };
-        let sent = (once.session.key(), once.sequence);
-        if reply.is_final() && (once.cluster, once.log) == key {
-            self.defer(DeferredCheck::SessionReply(key, sent, reply.clone()));
+        let Some(idempotency) = pending.kind.idempotency_key() else { return };
+        let request_key = (idempotency.session.key(), idempotency.sequence);
+        if reply.is_final() && (idempotency.cluster, idempotency.log) == shard_key {
+            self.defer(DeferredCheck::SessionReply(shard_key, request_key, reply.clone()));
         }
         if *reply == Reply::Failed(ShardError::SessionExpired) {
             self.counts.add(Count::SessionsExpired);
-            let ends = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
+            let ttl = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
             let node = self.hosts[host].node.as_ref();
-            let here = node.and_then(|node| node.cluster()) == Some(once.cluster);
-            if here && once.log == of.log && ends == Some(UNLIMITED_SESSION_TTL) {
-                self.defer(DeferredCheck::SessionExpired(key, once.session));
+            let in_cluster = node.and_then(|node| node.cluster()) == Some(idempotency.cluster);
+            if in_cluster && idempotency.log == shard.log && ttl == Some(UNLIMITED_SESSION_TTL) {
+                self.defer(DeferredCheck::SessionExpired(shard_key, idempotency.session));
             }
         }
     }
 
     /// Notes that a node reported a change that may affect the layout.
     pub(in crate::world) fn mark_layout_stale(&mut self, host: usize) {
-        if let Some(end) = self.host_end(host) {
-            end.stale = true;
+        if let Some(state) = self.host_connections(host) {
+            state.stale = true;
         }
     }
 
     /// Pushes the layout to a host's clients if it has changed.
     pub(in crate::world) fn push_layout(&mut self, host: usize) {
         let Some(failover) = &mut self.failover else { return };
-        let end = &mut failover.host_ends[host];
-        if !std::mem::take(&mut end.stale) {
+        let state = &mut failover.servers[host];
+        if !std::mem::take(&mut state.stale) {
             return;
         }
         let layout = self.hosts[host].node.as_ref().and_then(|node| node.layout());
-        if layout == end.last_layout {
+        if layout == state.last_layout {
             return;
         }
-        end.last_layout.clone_from(&layout);
+        state.last_layout.clone_from(&layout);
         if let Some(layout) = layout {
             self.send_to_clients(host, &ToClient::Layout(layout));
         }
@@ -280,13 +293,14 @@ impl World {
         host: usize,
         copies: &[(LogId, NodeId, CopyReport)],
     ) {
-        let Some(end) = self.host_end(host) else { return };
-        end.copies = copies.to_vec();
+        let Some(state) = self.host_connections(host) else { return };
+        state.copies = copies.to_vec();
         self.send_to_clients(host, &ToClient::Copies(copies.to_vec()));
     }
 
     fn send_to_clients(&mut self, host: usize, message: &ToClient) {
-        let connections = self.host_end(host).map(|end| end.services.keys().copied().collect());
+        let connections =
+            self.host_connections(host).map(|state| state.services.keys().copied().collect());
         let connections: Vec<u64> = connections.unwrap_or_default();
         for connection in connections {
             self.send_to_client(connection, message.clone());
@@ -295,16 +309,18 @@ impl World {
 
     /// Processes the connections and messages that arrived while a process was paused.
     pub(in crate::world) fn resume_client_connections(&mut self, host: usize) -> CheckResult {
-        let run = self.hosts[host].run;
-        let inbox =
-            self.host_end(host).map(|end| std::mem::take(&mut end.inbox)).unwrap_or_default();
-        for (number, message) in inbox {
-            if self.hosts[host].run != run || !self.hosts[host].is_up() {
+        let boot = self.hosts[host].boot;
+        let inbox = self
+            .host_connections(host)
+            .map(|state| std::mem::take(&mut state.inbox))
+            .unwrap_or_default();
+        for (conn, message) in inbox {
+            if self.hosts[host].boot != boot || !self.hosts[host].is_up() {
                 return Ok(());
             }
             match message {
-                None => self.greet_client(host, number),
-                Some(message) => self.serve_client_message(host, number, message)?,
+                None => self.greet_client(host, conn),
+                Some(message) => self.serve_client_message(host, conn, message)?,
             }
         }
         Ok(())
@@ -312,27 +328,28 @@ impl World {
 
     /// Closes all client connections of a process that has stopped.
     pub(in crate::world) fn close_client_connections(&mut self, host: usize, silent: bool) {
-        let by = self.process_of(host);
+        let process = self.process_of(host);
         let Some(failover) = &mut self.failover else { return };
-        failover.host_ends[host] = HostEnd::default();
-        failover.pending.retain(|_, pending| pending.by != by);
-        let open = failover.connections.iter().filter(|(_, c)| c.run == Some(by) && c.host_open);
-        let connections: Vec<u64> = open.map(|(number, _)| *number).collect();
+        failover.servers[host] = HostConnections::default();
+        failover.pending.retain(|_, pending| pending.process != process);
+        let open =
+            failover.connections.iter().filter(|(_, c)| c.process == Some(process) && c.host_open);
+        let connections: Vec<u64> = open.map(|(conn, _)| *conn).collect();
         for connection in connections {
             self.host_close(connection, silent);
         }
     }
 
     /// Handles a host noticing that a connection has closed.
-    pub(super) fn on_closed_at_host(&mut self, number: u64) {
+    pub(super) fn on_closed_at_host(&mut self, conn: u64) {
         let Some(failover) = &mut self.failover else { return };
-        let Some(connection) = failover.connections.get_mut(&number) else { return };
+        let Some(connection) = failover.connections.get_mut(&conn) else { return };
         connection.host_open = false;
         let (host, app, id) = (connection.host, connection.app, connection.id);
-        failover.host_ends[host].services.remove(&number);
-        failover.host_ends[host].inbox.retain(|(of, _)| *of != number);
+        failover.servers[host].services.remove(&conn);
+        failover.servers[host].inbox.retain(|(queued, _)| *queued != conn);
         if !failover.apps[app].connections.contains_key(&id) {
-            failover.connections.remove(&number);
+            failover.connections.remove(&conn);
         }
     }
 
@@ -349,10 +366,10 @@ impl World {
             ToClient::Reply { shard, .. } => *shard,
             _ => None,
         };
-        if let (ToClient::Layout(layout), Some(machine)) =
+        if let (ToClient::Layout(layout), Some(client)) =
             (&message, &failover.apps[app_index].client)
         {
-            let known = machine.layout();
+            let known = client.layout();
             if known.cluster == layout.cluster && layout.version < known.version {
                 self.counts.add(Count::ClientLayoutsOlder);
             }

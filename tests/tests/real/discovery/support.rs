@@ -121,7 +121,9 @@ pub(super) fn wait_for_addresses(node: &Node, count: usize) {
 
 #[track_caller]
 pub(super) fn wait_for_error(node: &Node, message: &str) {
-    wait_for_source(node, message, |it| it["error"].as_str().is_some_and(|e| e.contains(message)));
+    wait_for_source(node, message, |source| {
+        source["error"].as_str().is_some_and(|e| e.contains(message))
+    });
 }
 
 /// Checks that each probe shows its message in `quorate status`, logs it once although it retries,
@@ -207,7 +209,7 @@ pub(super) fn change_addresses(
     assert_eq!(lab.await_cluster(&*nodes).cluster, before.cluster);
     lab.wait_until(&nodes[0], "lists the new addresses", |view| {
         let mut servers = view.servers.iter().zip(&addresses);
-        servers.all(|(it, ip)| it.address.starts_with(&format!("{ip}:")))
+        servers.all(|(server, ip)| server.address.starts_with(&format!("{ip}:")))
     });
     for node in nodes {
         eventually("the data is back", DEADLINE, || {

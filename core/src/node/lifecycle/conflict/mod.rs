@@ -73,7 +73,7 @@ fn has_ended(record: Option<Absorption>) -> bool {
 
 fn is_upgraded(config: &Configuration) -> bool {
     let mut servers = config.servers.values();
-    servers.all(|s| s.incarnation.is_some_and(|start| start.protocol >= Protocol::MERGE))
+    servers.all(|s| s.incarnation.is_some_and(|inc| inc.protocol >= Protocol::MERGE))
 }
 
 impl Node {
@@ -97,7 +97,7 @@ impl Node {
         let config = config.ok_or(not_member.clone())?;
         let other = self.remote_clusters().remove(&into).ok_or(MergeError::Unreachable)?;
         let (coordinator, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
-        let no_quorum = self.no_quorum().filter(|lost| !lost.missing.is_empty());
+        let no_quorum = self.no_quorum().filter(|quorum| !quorum.missing.is_empty());
         let abandoned = no_quorum.is_some() && other.our_status == Some(Absorption::Abandoned);
         if abandoned {
             // The cluster was recovered without this node and can commit nothing. Its log may be
@@ -277,7 +277,7 @@ impl Node {
             || members.any(|(peer, _)| {
                 let advertised = self.links.address(*peer);
                 let leads_to_peer =
-                    |at| advertised == Some(at) || self.dialer.node_at(at) == Some(*peer);
+                    |addr| advertised == Some(addr) || self.dialer.node_at(addr) == Some(*peer);
                 targets.iter().copied().any(leads_to_peer)
             })
     }
@@ -326,7 +326,7 @@ impl Node {
         let source =
             other.coordinator.and_then(|c| self.merge.resolver.poll_source(now, cluster, c));
         let Some((node, address)) = source else { return };
-        let (id, names) = (self.next_request(), config.databases.keys().cloned().collect());
+        let (id, names) = (self.next_request_id(), config.databases.keys().cloned().collect());
         if self.send_merge(node, MergeMessage::Inspect { id, names, check_rows }) {
             self.merge.resolver.on_sent(now, cluster, id, other.version);
         } else {
@@ -425,8 +425,8 @@ fn check_compatible(config: &Configuration, remote: &ClusterSummary) -> Result<(
         servers.find(|(id, name, _)| is_online(name) && !config.servers.contains_key(id));
     let rejection = if let Some((_, name, holder)) = duplicate {
         Rejection::DuplicateName { name: name.clone(), holder: *holder }
-    } else if let Some((cluster, awaited)) = config.reservations.iter().next() {
-        Rejection::ImportPending { server: awaited.name.clone(), cluster: *cluster }
+    } else if let Some((cluster, reserved)) = config.reservations.iter().next() {
+        Rejection::ImportPending { server: reserved.name.clone(), cluster: *cluster }
     } else if config.servers.len() + remote.servers.len() > max {
         Rejection::ClusterFull { max }
     } else {

@@ -218,7 +218,7 @@ impl Resolver {
 
     pub(super) fn on_summary(&mut self, now: Time, from: NodeId, id: u64, summary: ClusterSummary) {
         let Some(remote) = self.remotes.get_mut(&summary.cluster) else { return };
-        let Some((_, version)) = remote.in_flight.take_if(|(sent, _)| *sent == id) else { return };
+        let Some((_, version)) = remote.in_flight.take_if(|(req, _)| *req == id) else { return };
         remote.next_request = now + SUMMARY_INTERVAL;
         if summary.version < version {
             (remote.source, remote.summary) = (None, None);
@@ -237,12 +237,12 @@ impl Resolver {
 
     /// Compares `local` with the last summary of `cluster`, and makes, confirms or drops the plan.
     pub(super) fn compare(&mut self, now: Time, cluster: ClusterId, mut local: ClusterSummary) {
-        let several = local.servers.len() > 1;
+        let multi_server = local.servers.len() > 1;
         local.mode = match local.mode {
             MergeMode::Starting { .. } if self.declined.contains(&cluster) => {
                 MergeMode::Established
             }
-            MergeMode::Established if several && self.shrink_failed => MergeMode::Disabled,
+            MergeMode::Established if multi_server && self.shrink_failed => MergeMode::Disabled,
             mode => mode,
         };
         if !policy::could_give_way(&local) {
@@ -272,19 +272,19 @@ impl Resolver {
             }
             Decision::GiveWay(_) if self.plan().is_some_and(|plan| plan.into != cluster) => {}
             Decision::GiveWay(replacements) => {
-                self.adopt(MergePlan { into: cluster, replacements }, (now, id), several);
+                self.adopt(MergePlan { into: cluster, replacements }, (now, id), multi_server);
             }
         }
     }
 
-    fn adopt(&mut self, plan: MergePlan, confirmed: (Time, u64), several: bool) {
+    fn adopt(&mut self, plan: MergePlan, confirmed: (Time, u64), multi_server: bool) {
         let request = self.request.as_mut().filter(|request| request.into == plan.into);
         let changed = request.is_some_and(|request| {
             *request.replacements.get_or_insert_with(|| plan.replacements.clone())
                 != plan.replacements
         });
         let shrinking = self.active.take().and_then(|active| active.shrinking);
-        let shrinking = shrinking.or(several.then_some(confirmed.0));
+        let shrinking = shrinking.or(multi_server.then_some(confirmed.0));
         self.active = Some(ActivePlan { plan, confirmed, shrinking });
         if changed {
             self.fail(MergeError::DatabasesChanged);

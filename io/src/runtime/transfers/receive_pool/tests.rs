@@ -14,8 +14,8 @@ const LARGE: LogId = LogId(1);
 const OTHER: LogId = LogId(2);
 
 fn receivers(dir: &Path) -> (ReceivePool, UnboundedReceiver<CopyResponse>) {
-    let (answers, responses) = unbounded_channel();
-    (ReceivePool::new(CopyFiles::new(dir), answers).unwrap(), responses)
+    let (tx, responses) = unbounded_channel();
+    (ReceivePool::new(CopyFiles::new(dir), tx).unwrap(), responses)
 }
 
 /// Creates an uploaded file as a FIFO, so that reading it blocks until the test releases it.
@@ -31,9 +31,9 @@ fn stage(number: u64) -> StageId {
     StageId { term: Term(1), number }
 }
 
-fn is_staged(answer: Option<CopyResponse>, log: LogId, number: u64) -> bool {
-    matches!(answer, Some((of, CopyResult::Staged { stage: which, result: Err(_) }))
-        if of == log && which == stage(number))
+fn is_staged(response: Option<CopyResponse>, log: LogId, number: u64) -> bool {
+    matches!(response, Some((from_log, CopyResult::Staged { stage: staged, result: Err(_) }))
+        if from_log == log && staged == stage(number))
 }
 
 #[test]
@@ -65,15 +65,15 @@ fn shutdown_finishes_all_jobs_and_leaves_no_state() {
     let shape = ChunkLayout { bytes: 10, chunk: 10 };
     receivers.call(OTHER, CopyCall::Receive { transfer: 1, shape, stage: None });
     receivers.shutdown().into_iter().for_each(|thread| thread.join().unwrap());
-    let mut fits = BTreeMap::new();
-    while let Ok((log, answer)) = responses.try_recv() {
-        match answer {
-            CopyResult::SpaceChecked { .. } => *fits.entry(log).or_insert(0) += 1,
+    let mut checks = BTreeMap::new();
+    while let Ok((log, response)) = responses.try_recv() {
+        match response {
+            CopyResult::SpaceChecked { .. } => *checks.entry(log).or_insert(0) += 1,
             CopyResult::Receiving { transfer, .. } => assert_eq!((log, transfer), (OTHER, 1)),
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(fits, logs().map(|log| (log, 3)).collect());
+    assert_eq!(checks, logs().map(|log| (log, 3)).collect());
     let work = receivers.shared.work();
     assert!(work.jobs.is_empty() && work.ready.is_empty() && work.transfers.is_empty());
 }

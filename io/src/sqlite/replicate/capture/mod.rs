@@ -63,7 +63,7 @@ struct BlobWrite {
     rowid: i64,
     /// The old values, encoded as in effects.
     old: Vec<Vec<u8>>,
-    check: u32,
+    checksum: u32,
 }
 
 /// The effects of the batch that is being executed.
@@ -89,7 +89,7 @@ pub(crate) struct Capture {
     inserted: bool,
     /// The tables whose `…_data` shadow table the current transaction wrote. Full-text indexes
     /// store their segments there.
-    indexes: Vec<String>,
+    fts_tables: Vec<String>,
     scratch: Vec<u8>,
     /// See [`effects::Segment::StoredChecksums`].
     stored_checksums: Vec<u32>,
@@ -117,7 +117,7 @@ impl Capture {
         self.needs_normalizing = false;
         self.capture_error = None;
         self.blob_write = None;
-        self.indexes.clear();
+        self.fts_tables.clear();
         self.mode = CaptureMode::Off;
     }
 
@@ -148,7 +148,7 @@ impl Capture {
     pub(crate) fn begin_transaction(&mut self) -> CaptureMark {
         self.transaction_start = self.bytes.len();
         self.checksums_begin = self.stored_checksums.len();
-        self.indexes.clear();
+        self.fts_tables.clear();
         self.current_mark()
     }
 
@@ -212,7 +212,7 @@ impl Capture {
 
     /// If the current transaction alone exceeds the limit, the tables whose `…_data` it wrote.
     pub(crate) fn oversized_fts_tables(&self) -> Vec<String> {
-        if self.transaction_bytes() > self.limit { self.indexes.clone() } else { Vec::new() }
+        if self.transaction_bytes() > self.limit { self.fts_tables.clone() } else { Vec::new() }
     }
 
     pub(crate) fn capture_error(&self) -> Option<&CaptureError> {
@@ -302,21 +302,21 @@ impl Capture {
         }
         let table = self.table(row)?;
         if let Some(index) = row.table.strip_suffix("_data")
-            && !self.indexes.iter().any(|known| known == index)
+            && !self.fts_tables.iter().any(|known| known == index)
         {
-            self.indexes.push(index.to_owned());
+            self.fts_tables.push(index.to_owned());
         }
         if row.is_blob_write() {
-            let mut check = Vec::new();
+            let mut checksum = Vec::new();
             let mut old = Vec::with_capacity(table.columns.len());
             for column in &table.columns {
                 let value =
                     old_value(row, column).map_err(|ValueUnavailable| CaptureError::Memory)?;
-                effects::put_check_value(&mut check, value);
+                effects::put_checksum_value(&mut checksum, value);
                 old.push(encoded(value));
             }
-            let check = crc32c::crc32c(&check);
-            self.blob_write = Some(BlobWrite { table, rowid: row.old_rowid, old, check });
+            let checksum = crc32c::crc32c(&checksum);
+            self.blob_write = Some(BlobWrite { table, rowid: row.old_rowid, old, checksum });
             return Ok(());
         }
         self.write(row, &table).map_err(|ValueUnavailable| CaptureError::Memory)
@@ -330,7 +330,7 @@ impl Capture {
     }
 
     fn record_blob_write(&mut self, conn: &Connection) -> Result<(), CaptureError> {
-        let Some(BlobWrite { table, rowid, old, check }) = self.blob_write.take() else {
+        let Some(BlobWrite { table, rowid, old, checksum }) = self.blob_write.take() else {
             return Ok(());
         };
         let sql = format!("{} WHERE {}", table.select(), table.row_condition(1));
@@ -345,16 +345,16 @@ impl Capture {
                 CaptureError::Table(message)
             })?;
         let changed: Vec<usize> =
-            (0..old.len()).filter(|place| old[*place] != new[*place]).collect();
+            (0..old.len()).filter(|index| old[*index] != new[*index]).collect();
         if changed.is_empty() {
             return Ok(());
         }
         let number = self.table_number(&table);
         self.add(|out| {
-            effects::put_update(out, number, &RowKey::Rowid(rowid), check, None, changed.len());
-            for place in changed {
-                effects::put_number(out, place as u64);
-                out.extend_from_slice(&new[place]);
+            effects::put_update(out, number, &RowKey::Rowid(rowid), checksum, None, changed.len());
+            for index in changed {
+                effects::put_varint(out, index as u64);
+                out.extend_from_slice(&new[index]);
             }
         });
         Ok(())
@@ -382,13 +382,15 @@ impl Capture {
             stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes);
         let checksum = stored_checksum(row, table)?;
         let (before, declared) = (self.bytes.len(), self.declared.len());
-        let over = self.exceeds_limit();
-        let number = if over { 0 } else { self.table_number(table) };
-        let mut out = std::mem::take(if over { &mut self.scratch } else { &mut self.bytes });
+        let over_limit = self.exceeds_limit();
+        let number = if over_limit { 0 } else { self.table_number(table) };
+        let mut out = std::mem::take(if over_limit { &mut self.scratch } else { &mut self.bytes });
         let start = out.len();
         let result = match row.change {
             ChangeKind::Insert => put_insert(&mut out, number, row, table),
-            ChangeKind::Delete if over => put_delete(&mut out, &mut Vec::new(), number, row, table),
+            ChangeKind::Delete if over_limit => {
+                put_delete(&mut out, &mut Vec::new(), number, row, table)
+            }
             ChangeKind::Delete => put_delete(&mut out, &mut self.scratch, number, row, table),
             // SQLite updates an index on a generated column only if one of its inputs is assigned.
             ChangeKind::Update => put_update(&mut out, number, row, table, stale),
@@ -396,7 +398,7 @@ impl Capture {
         if out.len() > start {
             self.stored_checksums.extend(checksum);
         }
-        if over {
+        if over_limit {
             self.skipped += out.len() - start;
             out.clear();
             self.scratch = out;

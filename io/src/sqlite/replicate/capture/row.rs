@@ -28,7 +28,7 @@ pub(super) fn put_delete(
 ) -> Result<(), ValueUnavailable> {
     scratch.clear();
     for column in &table.columns {
-        effects::put_check_value(scratch, old_value(row, column)?);
+        effects::put_checksum_value(scratch, old_value(row, column)?);
     }
     effects::put_delete(out, number, &key(row, table)?, crc32c::crc32c(scratch));
     scratch.clear();
@@ -44,11 +44,11 @@ pub(super) fn put_update(
 ) -> Result<(), ValueUnavailable> {
     let mut old_row = Vec::with_capacity(64);
     let mut changed = Vec::new();
-    for (place, column) in table.columns.iter().enumerate() {
+    for (index, column) in table.columns.iter().enumerate() {
         let (old, new) = (old_value(row, column)?, row.new_value(column.number)?);
-        effects::put_check_value(&mut old_row, old);
+        effects::put_checksum_value(&mut old_row, old);
         if all_columns || !same(old, new) {
-            changed.push((place, new));
+            changed.push((index, new));
         }
     }
     let sets_rowid = all_columns || row.old_rowid != row.new_rowid;
@@ -56,10 +56,10 @@ pub(super) fn put_update(
     if changed.is_empty() && rowid.is_none() {
         return Ok(());
     }
-    let check = crc32c::crc32c(&old_row);
-    effects::put_update(out, number, &key(row, table)?, check, rowid, changed.len());
-    for (place, value) in changed {
-        effects::put_number(out, place as u64);
+    let checksum = crc32c::crc32c(&old_row);
+    effects::put_update(out, number, &key(row, table)?, checksum, rowid, changed.len());
+    for (index, value) in changed {
+        effects::put_varint(out, index as u64);
         effects::put_value(out, value);
     }
     Ok(())
@@ -76,7 +76,7 @@ pub(super) fn stored_checksum(
     }
     let mut bytes = Vec::new();
     for column in &table.stored {
-        effects::put_check_value(&mut bytes, old_value(row, column)?);
+        effects::put_checksum_value(&mut bytes, old_value(row, column)?);
     }
     Ok(Some(crc32c::crc32c(&bytes)))
 }

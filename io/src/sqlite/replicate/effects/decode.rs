@@ -47,13 +47,13 @@ impl<'a> Decoder<'a> {
         let segment = match tag {
             TABLE => self.table()?,
             INSERT => {
-                let (table, shape) = self.shape()?;
-                let rowid = if shape.key_columns == 0 { Some(self.signed()?) } else { None };
+                let (table, shape) = self.table_ref()?;
+                let rowid = if shape.key_columns == 0 { Some(self.zigzag()?) } else { None };
                 Segment::Insert { table, rowid, values: self.values(shape.columns)? }
             }
             DELETE => {
-                let (table, shape) = self.shape()?;
-                Segment::Delete { table, key: self.key(shape)?, check: self.check()? }
+                let (table, shape) = self.table_ref()?;
+                Segment::Delete { table, key: self.key(shape)?, checksum: self.checksum()? }
             }
             UPDATE => self.update()?,
             SCRIPT => {
@@ -83,10 +83,10 @@ impl<'a> Decoder<'a> {
     }
 
     fn update(&mut self) -> Result<Segment<'a>, DecodeError> {
-        let (table, shape) = self.shape()?;
+        let (table, shape) = self.table_ref()?;
         let key = self.key(shape)?;
-        let check = self.check()?;
-        let rowid = if self.flag()? { Some(self.signed()?) } else { None };
+        let checksum = self.checksum()?;
+        let rowid = if self.flag()? { Some(self.zigzag()?) } else { None };
         let changed = self.size()?;
         if changed > shape.columns {
             return Err(DecodeError("an update changes more columns than the table has"));
@@ -99,7 +99,7 @@ impl<'a> Decoder<'a> {
             }
             values.push((column, self.value()?));
         }
-        Ok(Segment::Update { table, key, check, rowid, values })
+        Ok(Segment::Update { table, key, checksum, rowid, values })
     }
 
     fn sequences(&mut self) -> Result<Segment<'a>, DecodeError> {
@@ -109,7 +109,7 @@ impl<'a> Decoder<'a> {
             let name = self.value()?;
             let mut rows = Vec::new();
             for _ in 0..self.size()? {
-                rows.push((self.signed()?, self.value()?));
+                rows.push((self.zigzag()?, self.value()?));
             }
             names.push((name, rows));
         }
@@ -120,20 +120,20 @@ impl<'a> Decoder<'a> {
         let mut tables = Vec::new();
         for _ in 0..self.size()? {
             let table = self.text()?;
-            let (rows, columns) = (self.size()?, self.size()?);
+            let (row_count, columns) = (self.size()?, self.size()?);
             if columns > COLUMNS_MAX {
                 return Err(DecodeError("a table exceeds the maximum number of columns"));
             }
-            let mut read = Vec::new();
-            for _ in 0..rows {
-                read.push((self.signed()?, self.values(columns)?));
+            let mut decoded = Vec::new();
+            for _ in 0..row_count {
+                decoded.push((self.zigzag()?, self.values(columns)?));
             }
-            tables.push(Statistics { table, rows: read });
+            tables.push(Statistics { table, rows: decoded });
         }
         Ok(Segment::Statistics(tables))
     }
 
-    fn shape(&mut self) -> Result<(usize, TableShape), DecodeError> {
+    fn table_ref(&mut self) -> Result<(usize, TableShape), DecodeError> {
         let table = self.size()?;
         let shape =
             self.tables.get(table).ok_or(DecodeError("a row refers to an undeclared table"));
@@ -142,7 +142,7 @@ impl<'a> Decoder<'a> {
 
     fn key(&mut self, shape: TableShape) -> Result<RowKey<'a>, DecodeError> {
         if shape.key_columns == 0 {
-            Ok(RowKey::Rowid(self.signed()?))
+            Ok(RowKey::Rowid(self.zigzag()?))
         } else {
             Ok(RowKey::Columns(self.values(shape.key_columns)?))
         }
@@ -158,7 +158,7 @@ impl<'a> Decoder<'a> {
     fn value(&mut self) -> Result<ValueRef<'a>, DecodeError> {
         Ok(match self.byte()? {
             0 => ValueRef::Null,
-            1 => ValueRef::Integer(self.signed()?),
+            1 => ValueRef::Integer(self.zigzag()?),
             2 => ValueRef::Real(f64::from_le_bytes(self.array()?)),
             3 => ValueRef::Text(self.bytes()?),
             4 => ValueRef::Blob(self.bytes()?),
@@ -183,7 +183,7 @@ impl<'a> Decoder<'a> {
         Ok(*bytes)
     }
 
-    fn check(&mut self) -> Result<u32, DecodeError> {
+    fn checksum(&mut self) -> Result<u32, DecodeError> {
         self.array().map(u32::from_le_bytes)
     }
 
@@ -200,15 +200,15 @@ impl<'a> Decoder<'a> {
     }
 
     fn size(&mut self) -> Result<usize, DecodeError> {
-        usize::try_from(self.number()?).map_err(|_| TRUNCATED)
+        usize::try_from(self.varint()?).map_err(|_| TRUNCATED)
     }
 
-    fn signed(&mut self) -> Result<i64, DecodeError> {
-        let number = self.number()?;
+    fn zigzag(&mut self) -> Result<i64, DecodeError> {
+        let number = self.varint()?;
         Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
     }
 
-    fn number(&mut self) -> Result<u64, DecodeError> {
+    fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;

@@ -51,12 +51,12 @@ pub(crate) enum Segment<'a> {
     /// Inserts a row. If it has no rowid, its key is among the values.
     Insert { table: usize, rowid: Option<i64>, values: Vec<ValueRef<'a>> },
     /// Deletes a row. The checksum covers its old values.
-    Delete { table: usize, key: RowKey<'a>, check: u32 },
+    Delete { table: usize, key: RowKey<'a>, checksum: u32 },
     /// Changes some columns of a row, or its rowid.
     Update {
         table: usize,
         key: RowKey<'a>,
-        check: u32,
+        checksum: u32,
         rowid: Option<i64>,
         values: Vec<(usize, ValueRef<'a>)>,
     },
@@ -85,7 +85,7 @@ pub(crate) struct Statistics<'a> {
     pub(crate) rows: Vec<(i64, Vec<ValueRef<'a>>)>,
 }
 
-pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push((number & 0x7f) as u8 | 0x80);
         number >>= 7;
@@ -93,12 +93,12 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.push((number & 0x7f) as u8);
 }
 
-pub(crate) fn put_signed(out: &mut Vec<u8>, number: i64) {
-    put_number(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
+pub(crate) fn put_zigzag(out: &mut Vec<u8>, number: i64) {
+    put_varint(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_number(out, bytes.len() as u64);
+    put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn put_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
         ValueRef::Null => out.push(0),
         ValueRef::Integer(number) => {
             out.push(1);
-            put_signed(out, number);
+            put_zigzag(out, number);
         }
         ValueRef::Real(number) => {
             out.push(2);
@@ -127,7 +127,7 @@ pub(crate) fn put_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
 
 /// Encodes a value for a checksum. SQLite may store an integral REAL as an integer and reports
 /// either type depending on the API, so this always uses the integer.
-pub(crate) fn put_check_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
+pub(crate) fn put_checksum_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
     const EXACT: f64 = 9_007_199_254_740_992.0;
     match value {
         #[expect(clippy::cast_possible_truncation, reason = "integral and within 2^53")]
@@ -141,24 +141,24 @@ pub(crate) fn put_check_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
 pub(crate) fn put_table(out: &mut Vec<u8>, name: &str, columns: usize, key_columns: usize) {
     out.push(TABLE);
     put_bytes(out, name.as_bytes());
-    put_number(out, columns as u64);
-    put_number(out, key_columns as u64);
+    put_varint(out, columns as u64);
+    put_varint(out, key_columns as u64);
 }
 
 /// Starts an insert. The caller appends the values.
 pub(crate) fn put_insert(out: &mut Vec<u8>, table: usize, rowid: Option<i64>) {
     out.push(INSERT);
-    put_number(out, table as u64);
+    put_varint(out, table as u64);
     if let Some(rowid) = rowid {
-        put_signed(out, rowid);
+        put_zigzag(out, rowid);
     }
 }
 
-pub(crate) fn put_delete(out: &mut Vec<u8>, table: usize, key: &RowKey<'_>, check: u32) {
+pub(crate) fn put_delete(out: &mut Vec<u8>, table: usize, key: &RowKey<'_>, checksum: u32) {
     out.push(DELETE);
-    put_number(out, table as u64);
+    put_varint(out, table as u64);
     put_key(out, key);
-    out.extend_from_slice(&check.to_le_bytes());
+    out.extend_from_slice(&checksum.to_le_bytes());
 }
 
 /// Starts an update. The caller appends `changed` pairs of column number and value.
@@ -166,24 +166,24 @@ pub(crate) fn put_update(
     out: &mut Vec<u8>,
     table: usize,
     key: &RowKey<'_>,
-    check: u32,
+    checksum: u32,
     rowid: Option<i64>,
     changed: usize,
 ) {
     out.push(UPDATE);
-    put_number(out, table as u64);
+    put_varint(out, table as u64);
     put_key(out, key);
-    out.extend_from_slice(&check.to_le_bytes());
+    out.extend_from_slice(&checksum.to_le_bytes());
     out.push(u8::from(rowid.is_some()));
     if let Some(rowid) = rowid {
-        put_signed(out, rowid);
+        put_zigzag(out, rowid);
     }
-    put_number(out, changed as u64);
+    put_varint(out, changed as u64);
 }
 
 fn put_key(out: &mut Vec<u8>, key: &RowKey<'_>) {
     match key {
-        RowKey::Rowid(rowid) => put_signed(out, *rowid),
+        RowKey::Rowid(rowid) => put_zigzag(out, *rowid),
         RowKey::Columns(values) => values.iter().for_each(|value| put_value(out, *value)),
     }
 }
@@ -221,12 +221,12 @@ pub(crate) fn put_sequences(
     names: &[(ValueRef<'_>, Vec<SequenceRow<'_>>)],
 ) {
     out.extend([SEQUENCES, u8::from(all)]);
-    put_number(out, names.len() as u64);
+    put_varint(out, names.len() as u64);
     for (name, rows) in names {
         put_value(out, *name);
-        put_number(out, rows.len() as u64);
+        put_varint(out, rows.len() as u64);
         for (rowid, value) in rows {
-            put_signed(out, *rowid);
+            put_zigzag(out, *rowid);
             put_value(out, *value);
         }
     }
@@ -235,11 +235,11 @@ pub(crate) fn put_sequences(
 /// Starts a statistics segment. Add each table with [`put_statistics_table`].
 pub(crate) fn put_statistics(out: &mut Vec<u8>, tables: usize) {
     out.push(STATISTICS);
-    put_number(out, tables as u64);
+    put_varint(out, tables as u64);
 }
 
 pub(crate) fn put_statistics_table(out: &mut Vec<u8>, name: &str, rows: usize, columns: usize) {
     put_bytes(out, name.as_bytes());
-    put_number(out, rows as u64);
-    put_number(out, columns as u64);
+    put_varint(out, rows as u64);
+    put_varint(out, columns as u64);
 }

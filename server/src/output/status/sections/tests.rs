@@ -19,8 +19,8 @@ fn view(count: u16) -> StatusView {
 }
 
 fn shard(name: &str, owner: usize, marks: &[&str]) -> ShardRow {
-    let cell = |(at, mark): (usize, &&str)| CopyCell {
-        server: format!("db{}", at + 1),
+    let cell = |(index, mark): (usize, &&str)| CopyCell {
+        server: format!("db{}", index + 1),
         mark: (*mark).to_owned(),
         status: String::new(),
         progress: None,
@@ -50,18 +50,19 @@ fn rendered(view: &StatusView, width: Option<usize>) -> String {
 #[test]
 fn shard_table_shows_owners_copies_and_legend() {
     let mut view = view(4);
-    let refuses = ShardRow {
+    let unwritable = ShardRow {
         owner: None,
         writes: WriteAvailability::No,
         why: Some("no owner, because 2 of its 3 masters are missing: db3, db4".to_owned()),
         ..shard("west", 0, &["", "42%", "-", "?"])
     };
-    let inserts = ShardRow {
+    let no_inserts = ShardRow {
         writes: WriteAvailability::NoInserts,
         awaited: vec!["db9".to_owned()],
         ..shard("index", 1, &["X", "b", "off", ""])
     };
-    view.gathered.shards = Some(vec![shard("main", 1, &["X", "o", "-", "?"]), refuses, inserts]);
+    view.gathered.shards =
+        Some(vec![shard("main", 1, &["X", "o", "-", "?"]), unwritable, no_inserts]);
     let expected = "\
 database shop
 SHARD  WRITES      W    R    db1  db2   db3    db4
@@ -110,8 +111,8 @@ fn unknown_latency_is_not_shown_as_a_number() {
     };
     let measured = |average_us, worst_us, waiting_us, behind| {
         let acknowledged = u64::from(average_us > 0);
-        let given = |us| (acknowledged > 0).then_some(us);
-        let (average_us, worst_us) = (given(average_us), given(worst_us));
+        let if_acked = |us| (acknowledged > 0).then_some(us);
+        let (average_us, worst_us) = (if_acked(average_us), if_acked(worst_us));
         Some(LatencyView { acknowledged, average_us, worst_us, waiting_us, behind })
     };
     view.gathered.latency = Some(vec![
