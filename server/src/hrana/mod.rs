@@ -32,6 +32,7 @@ mod holder;
 mod proto;
 mod route;
 mod snapshot;
+mod stored_sql;
 mod stream;
 mod streams;
 mod transaction;

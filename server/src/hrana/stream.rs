@@ -1,6 +1,5 @@
 //! A Hrana stream, which behaves like one SQLite connection to one database.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::engine::{ConnectionState, Rows, SqlErrorKind, Statement, Value};
@@ -10,6 +9,7 @@ use super::classify::{BeginMode, StatementKind};
 use super::execute::first_result;
 use super::holder::StreamHolder;
 use super::proto::{Error, SqlText, Stmt, StmtResult, StreamRequest, StreamResponse};
+use super::stored_sql::StoredSql;
 use super::transaction::TransactionState;
 use super::{BODY_BYTES_MAX, batch, classify, transaction};
 use crate::auth::RequiredRole;
@@ -18,9 +18,8 @@ use crate::http::routes::sql::SQL_BYTES_MAX;
 
 /// Timeout for each backend request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// Limits on a stream's stored SQL: number of texts and total bytes. The JavaScript driver stores
-/// 30 texts of up to 5000 UTF-16 units each.
-const STORED_MAX: usize = 128;
+/// Maximum total size of a stream's stored SQL. The JavaScript driver stores 30 texts of up to 5000
+/// UTF-16 units each.
 const STORED_BYTES_MAX: usize = 512 * 1024;
 /// Once a response exceeds this size, further statements are rejected. A single result is at most 4
 /// MiB.
@@ -35,7 +34,7 @@ pub(super) struct Stream {
     pub(super) seen: Option<ConsistencyToken>,
     /// The state that SQLite would keep for this stream's connection.
     pub(super) connection: ConnectionState,
-    stored: BTreeMap<i32, String>,
+    pub(super) stored: StoredSql,
     /// The stream's `PRAGMA foreign_keys` override. `None` uses the database's setting.
     pub(super) foreign_keys: Option<bool>,
     pub(super) transaction: TransactionState,
@@ -52,7 +51,7 @@ impl Stream {
             database,
             seen: None,
             connection: ConnectionState::default(),
-            stored: BTreeMap::new(),
+            stored: StoredSql::default(),
             foreign_keys: None,
             transaction: TransactionState::Autocommit,
             has_written: false,
@@ -84,30 +83,11 @@ impl Stream {
 
     /// Resolves inline or stored SQL text.
     fn sql<'s>(&'s self, source: &'s SqlText) -> Result<&'s str, Error> {
-        match (&source.sql, source.sql_id) {
-            (Some(sql), None) => Ok(sql),
-            (None, Some(id)) => match self.stored.get(&id) {
-                Some(sql) => Ok(sql),
-                None => Err(Error::malformed(format!("no SQL is stored under \"sql_id\" {id}"))),
-            },
-            _ => Err(Error::malformed("specify exactly one of \"sql\" and \"sql_id\"")),
-        }
+        self.stored.resolve(source)
     }
 
     fn store(&mut self, id: i32, sql: String) -> Result<(), Error> {
-        if self.stored.contains_key(&id) {
-            return Err(Error::malformed(format!("\"sql_id\" {id} is in use: close it first")));
-        }
-        let bytes: usize = self.stored.values().map(String::len).sum();
-        if self.stored.len() >= STORED_MAX || bytes + sql.len() > STORED_BYTES_MAX {
-            let message = format!(
-                "stored SQL limit exceeded ({STORED_MAX} texts and {STORED_BYTES_MAX} bytes \
-                     per stream); send this SQL inline instead"
-            );
-            return Err(Error::new("SQL_STORE_TOO_LARGE", message));
-        }
-        self.stored.insert(id, sql);
-        Ok(())
+        self.stored.store(id, sql, STORED_BYTES_MAX)
     }
 
     /// Builds a statement with its arguments, checking that it is a single statement within the
@@ -242,7 +222,7 @@ impl<'r> StreamExecutor<'r> {
                 self.stream.store(sql_id, sql).map(|()| StreamResponse::StoreSql)?
             }
             StreamRequest::CloseSql { sql_id } => {
-                self.stream.stored.remove(&sql_id);
+                self.stream.stored.close(sql_id);
                 StreamResponse::CloseSql
             }
             StreamRequest::GetAutocommit => {
@@ -437,7 +417,7 @@ impl Stream {
     }
 
     pub(super) fn store_test_sql(&mut self) {
-        self.stored.insert(1, "SELECT 1".to_owned());
+        self.store(1, "SELECT 1".to_owned()).unwrap();
     }
 
     pub(super) fn lose_transaction(&mut self) {
@@ -472,7 +452,7 @@ mod tests {
         stream.store(1, "SELECT 1".to_owned()).unwrap();
         assert_eq!(stream.sql(&by_id(1)).unwrap(), "SELECT 1");
         assert_eq!(stream.store(1, "SELECT 2".to_owned()).unwrap_err().code, "HRANA_PROTO_ERROR");
-        stream.stored.remove(&1);
+        stream.stored.close(1);
         assert_eq!(stream.sql(&by_id(1)).unwrap_err().code, "HRANA_PROTO_ERROR");
         let both = SqlText { sql: Some("SELECT 1".to_owned()), sql_id: Some(1) };
         assert!(stream.sql(&both).is_err());

@@ -1,0 +1,55 @@
+//! SQL texts that a client has stored and refers to by ID.
+
+use std::collections::BTreeMap;
+
+use super::proto::{Error, SqlText};
+
+/// Maximum number of stored texts.
+const TEXTS_MAX: usize = 128;
+
+/// The stored SQL of one HTTP stream or one WebSocket connection.
+#[derive(Default)]
+pub(super) struct StoredSql(BTreeMap<i32, String>);
+
+impl StoredSql {
+    /// Stores `sql`, unless the total size would exceed `bytes_max`.
+    pub(super) fn store(&mut self, id: i32, sql: String, bytes_max: usize) -> Result<(), Error> {
+        if self.0.contains_key(&id) {
+            return Err(Error::malformed(format!("\"sql_id\" {id} is in use: close it first")));
+        }
+        if self.0.len() >= TEXTS_MAX || self.bytes() + sql.len() > bytes_max {
+            let message = format!(
+                "stored SQL limit exceeded ({TEXTS_MAX} texts and {bytes_max} bytes); send this \
+                 SQL inline instead"
+            );
+            return Err(Error::new("SQL_STORE_TOO_LARGE", message));
+        }
+        self.0.insert(id, sql);
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self, id: i32) {
+        self.0.remove(&id);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Total size of the texts.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.values().map(String::len).sum()
+    }
+
+    /// Resolves inline or stored SQL text.
+    pub(super) fn resolve<'s>(&'s self, source: &'s SqlText) -> Result<&'s str, Error> {
+        match (&source.sql, source.sql_id) {
+            (Some(sql), None) => Ok(sql),
+            (None, Some(id)) => match self.0.get(&id) {
+                Some(sql) => Ok(sql),
+                None => Err(Error::malformed(format!("no SQL is stored under \"sql_id\" {id}"))),
+            },
+            _ => Err(Error::malformed("specify exactly one of \"sql\" and \"sql_id\"")),
+        }
+    }
+}
