@@ -1,4 +1,5 @@
-//! Hrana cursors: the results of a batch as newline-delimited JSON.
+//! Hrana cursors: the results of a batch as a sequence of entries, which HTTP sends as
+//! newline-delimited JSON.
 //!
 //! The batch runs to completion before the first line is sent. Its results are bounded, and this
 //! way two requests never use the same baton at once.
@@ -10,10 +11,10 @@ use serde::Serialize;
 use super::batch::StepOutcome;
 use super::proto::{Col, CursorResponse, Error, ResponseValue, cols, response_row};
 
-/// A response line after the first.
+/// One entry of a cursor.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-enum CursorEntry<'e> {
+pub(super) enum CursorEntry<'e> {
     StepBegin { step: usize, cols: Vec<Col<'e>> },
     Row { row: Vec<ResponseValue<'e>> },
     StepEnd { affected_row_count: u64, last_insert_rowid: Option<String> },
@@ -30,27 +31,31 @@ pub(super) fn response(baton: Option<String>, steps: Result<Vec<StepOutcome>, Er
 fn lines(baton: Option<String>, steps: &Result<Vec<StepOutcome>, Error>) -> Vec<u8> {
     let mut out = Vec::new();
     write_line(&mut out, &CursorResponse { baton, base_url: None });
-    match steps {
-        Err(error) => write_line(&mut out, &CursorEntry::Error { error }),
-        Ok(steps) => {
-            steps.iter().enumerate().for_each(|(number, step)| write_step(&mut out, number, step));
-        }
-    }
+    for_each_entry(steps, |entry| write_line(&mut out, &entry));
     out
 }
 
-fn write_step(out: &mut Vec<u8>, step: usize, outcome: &StepOutcome) {
-    match outcome {
-        StepOutcome::Skipped => {}
-        StepOutcome::Failed(error) => write_line(out, &CursorEntry::StepError { step, error }),
-        StepOutcome::Done(result) => {
-            write_line(out, &CursorEntry::StepBegin { step, cols: cols(&result.rows.columns) });
-            let rows = if result.without_rows { &[] } else { result.rows.rows.as_slice() };
-            rows.iter()
-                .for_each(|row| write_line(out, &CursorEntry::Row { row: response_row(row) }));
-            let last_insert_rowid = result.rows.last_insert_rowid.map(|id| id.to_string());
-            let affected_row_count = result.rows.affected;
-            write_line(out, &CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
+/// Calls `emit` with each entry for the outcome of a batch.
+pub(super) fn for_each_entry(
+    steps: &Result<Vec<StepOutcome>, Error>,
+    mut emit: impl FnMut(CursorEntry<'_>),
+) {
+    let steps = match steps {
+        Ok(steps) => steps,
+        Err(error) => return emit(CursorEntry::Error { error }),
+    };
+    for (step, outcome) in steps.iter().enumerate() {
+        match outcome {
+            StepOutcome::Skipped => {}
+            StepOutcome::Failed(error) => emit(CursorEntry::StepError { step, error }),
+            StepOutcome::Done(result) => {
+                emit(CursorEntry::StepBegin { step, cols: cols(&result.rows.columns) });
+                let rows = if result.without_rows { &[] } else { result.rows.rows.as_slice() };
+                rows.iter().for_each(|row| emit(CursorEntry::Row { row: response_row(row) }));
+                let last_insert_rowid = result.rows.last_insert_rowid.map(|id| id.to_string());
+                let affected_row_count = result.rows.affected;
+                emit(CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Hrana 1, 2 and 3 over HTTP with JSON, so that libSQL drivers work unchanged against any node.
+//! Hrana 1, 2 and 3 with JSON, so that libSQL drivers work unchanged against any node.
 //!
 //! | Path, optionally under `/db/{db}` | Method | Purpose |
 //! |---|---|---|
@@ -6,6 +6,7 @@
 //! | `/v1/execute`, `/v1/batch` | POST | one statement or batch on a temporary stream |
 //! | `/v2/pipeline`, `/v3/pipeline` | POST | requests on a stream |
 //! | `/v3/cursor` | POST | a batch on a stream, with line-delimited results |
+//! | `/` | GET | upgrade to a connection with many streams; see [`websocket`] |
 //!
 //! Without `/db/{db}`, requests use `--default-database` or else the only database. They always use
 //! the shard `main`.
@@ -36,6 +37,7 @@ mod stored_sql;
 mod stream;
 mod streams;
 mod transaction;
+mod websocket;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +60,7 @@ use self::proto::{
     BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamResult, V1Response,
 };
 use self::route::{DatabaseSelector, Endpoint};
-pub(crate) use self::route::{HranaRoute, parse_route};
+pub(crate) use self::route::{HranaRoute, match_route};
 use self::stream::{Stream, StreamExecutor, TIMEOUT};
 use self::streams::{StreamLease, StreamRegistry};
 use crate::auth::{Peer, RequiredRole};
@@ -104,30 +106,49 @@ pub(crate) async fn serve(
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Response {
-    let admit = async |headers: &HeaderMap, selector| {
-        RequestContext::for_node(&app, peer, headers, selector).await
-    };
-    respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
+    let response = respond(Gateway::Node(app, peer), route, request).await;
+    response.unwrap_or_else(HranaRejection::into_response)
 }
 
 /// Handles a Hrana request on a proxy.
 pub(crate) async fn serve_proxied(
-    proxy: &proxy::Proxy,
+    proxy: proxy::Proxy,
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Response {
-    let admit = async |headers: &HeaderMap, selector| {
-        RequestContext::for_proxy(proxy, headers, selector).await
-    };
-    respond(admit, route, request).await.unwrap_or_else(HranaRejection::into_response)
+    let response = respond(Gateway::Proxy(proxy), route, request).await;
+    response.unwrap_or_else(HranaRejection::into_response)
 }
 
-async fn respond<'a>(
-    admit: impl AsyncFnOnce(&HeaderMap, DatabaseSelector) -> Result<RequestContext<'a>, HranaRejection>,
+/// The node or proxy that a client is connected to.
+enum Gateway {
+    Node(App, Peer),
+    Proxy(proxy::Proxy),
+}
+
+impl Gateway {
+    /// Authenticates the client and resolves its database.
+    async fn admit(
+        &self,
+        headers: &HeaderMap,
+        selector: DatabaseSelector,
+    ) -> Result<RequestContext<'_>, HranaRejection> {
+        match self {
+            Self::Node(app, peer) => RequestContext::for_node(app, *peer, headers, selector).await,
+            Self::Proxy(proxy) => RequestContext::for_proxy(proxy, headers, selector).await,
+        }
+    }
+}
+
+async fn respond(
+    gateway: Gateway,
     HranaRoute { selector, endpoint }: HranaRoute,
     request: Request<BodyReadTimeout>,
 ) -> Result<Response, HranaRejection> {
     let (parts, body) = request.into_parts();
+    if endpoint == Endpoint::WebSocket {
+        return websocket::accept(gateway, selector, parts).await;
+    }
     let is_probe = endpoint == Endpoint::Probe;
     let method_allowed = match is_probe {
         true => matches!(parts.method, Method::GET | Method::HEAD),
@@ -144,14 +165,14 @@ async fn respond<'a>(
         let plain = [(header::CONTENT_TYPE, "text/plain")];
         return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
     }
-    let context = admit(&parts.headers, selector).await?;
+    let context = gateway.admit(&parts.headers, selector).await?;
     let body = read_body(body).await?;
     context.reauthorize()?;
     match endpoint {
         Endpoint::Execute => context.execute(body).await,
         Endpoint::Batch => context.batch(body).await,
         Endpoint::Cursor => context.cursor(body).await,
-        Endpoint::Pipeline | Endpoint::Probe => context.pipeline(body).await,
+        Endpoint::Pipeline | Endpoint::Probe | Endpoint::WebSocket => context.pipeline(body).await,
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use axum::http::{Request, header};
 use percent_encoding::percent_decode_str;
 
 /// A Hrana endpoint.
@@ -20,6 +21,8 @@ pub(super) enum Endpoint {
     Pipeline,
     /// `POST v3/cursor`.
     Cursor,
+    /// A WebSocket handshake at the URL of the database itself.
+    WebSocket,
 }
 
 /// How a path selects the database.
@@ -34,15 +37,40 @@ pub(super) enum DatabaseSelector {
     NameDropped,
 }
 
-/// Parses a path. Returns `None` if it is not a Hrana path.
-pub(crate) fn parse_route(path: &str) -> Option<HranaRoute> {
-    let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+/// Returns the route of a request, or `None` if it is not a Hrana request.
+pub(crate) fn match_route<B>(request: &Request<B>) -> Option<HranaRoute> {
+    let path = request.uri().path();
+    match request.headers().get(header::UPGRADE) {
+        Some(protocol) if protocol.as_bytes().eq_ignore_ascii_case(b"websocket") => {
+            parse_websocket_route(path)
+        }
+        _ => parse_route(path),
+    }
+}
+
+fn parse_websocket_route(path: &str) -> Option<HranaRoute> {
+    let selector = match segments(path).as_slice() {
+        [] => DatabaseSelector::Default,
+        ["db", name] => named_database(name),
+        _ => return None,
+    };
+    Some(HranaRoute { selector, endpoint: Endpoint::WebSocket })
+}
+
+fn segments(path: &str) -> Vec<&str> {
+    path.split('/').filter(|part| !part.is_empty()).collect()
+}
+
+fn named_database(segment: &str) -> DatabaseSelector {
+    let name = percent_decode_str(segment).decode_utf8().unwrap_or(Cow::Borrowed(segment));
+    DatabaseSelector::Named(name.into_owned())
+}
+
+fn parse_route(path: &str) -> Option<HranaRoute> {
+    let parts = segments(path);
     let (selector, rest) = match parts.as_slice() {
         ["db", rest @ ..] if endpoint(rest).is_some() => (DatabaseSelector::NameDropped, rest),
-        ["db", name, rest @ ..] => {
-            let name = percent_decode_str(name).decode_utf8().unwrap_or(Cow::Borrowed(name));
-            (DatabaseSelector::Named(name.into_owned()), rest)
-        }
+        ["db", name, rest @ ..] => (named_database(name), rest),
         rest => (DatabaseSelector::Default, rest),
     };
     Some(HranaRoute { selector, endpoint: endpoint(rest)? })

@@ -41,6 +41,16 @@ impl StoredSql {
         self.0.values().map(String::len).sum()
     }
 
+    /// Copies the texts that `sources` refer to.
+    pub(super) fn subset<'s>(&self, sources: impl IntoIterator<Item = &'s SqlText>) -> Self {
+        let mut subset = BTreeMap::new();
+        for (id, sql) in sources.into_iter().filter_map(|text| self.0.get_key_value(&text.sql_id?))
+        {
+            subset.entry(*id).or_insert_with(|| sql.clone());
+        }
+        Self(subset)
+    }
+
     /// Resolves inline or stored SQL text.
     pub(super) fn resolve<'s>(&'s self, source: &'s SqlText) -> Result<&'s str, Error> {
         match (&source.sql, source.sql_id) {

@@ -141,7 +141,7 @@ fn value_size(value: &Value) -> usize {
     }
 }
 
-/// Executes one HTTP request on a stream.
+/// Executes one HTTP or WebSocket request on a stream.
 pub(super) struct StreamExecutor<'r> {
     pub(super) backend: &'r Backend,
     pub(super) stream: &'r mut Stream,

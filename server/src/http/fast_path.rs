@@ -90,7 +90,7 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
             let database = database.to_owned();
             return Box::pin(self.clone().transaction(request, database, access));
         }
-        if let Some(route) = hrana::parse_route(request.uri().path()) {
+        if let Some(route) = hrana::match_route(&request) {
             let serve = hrana::serve(self.app.clone(), self.peer, route, request);
             return Box::pin(async { Ok(serve.await) });
         }

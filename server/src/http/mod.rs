@@ -50,6 +50,7 @@ mod layout_feed;
 pub(crate) mod routes;
 pub(crate) mod server;
 mod tls;
+pub(crate) mod upgrade;
 mod write_timeout;
 
 use std::io;

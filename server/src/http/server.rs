@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::http::Request;
+use axum::http::{Request, StatusCode, header};
 use axum::response::Response;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -22,6 +22,7 @@ use super::body_timeout::{BODY_READ_TIMEOUT, BodyReadTimeout};
 use super::fast_path::FastPath;
 use super::header_timeout::{HeaderReadTimeout, RequestInProgress};
 use super::tls::accept;
+use super::upgrade::UpgradeTracker;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use super::{App, router};
 use crate::auth::Peer;
@@ -183,7 +184,7 @@ async fn reject_plain_http(mut stream: TcpStream) {
 }
 
 async fn http(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: impl HttpService,
     mut stop_rx: watch::Receiver<bool>,
     grace: Duration,
@@ -192,24 +193,36 @@ async fn http(
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(16 * 1024);
     let in_progress = RequestInProgress::default();
     let stream = HeaderReadTimeout::new(stream, in_progress.clone(), HEADER_TIMEOUT);
-    let service = service_fn(move |request: Request<_>| {
+    let upgrades = UpgradeTracker::new(stop_rx.clone());
+    let (stream, tracker) = (upgrades.limit_reads(stream), upgrades.clone());
+    let service = service_fn(move |mut request: Request<_>| {
         in_progress.store(true, Ordering::Relaxed);
+        if request.headers().contains_key(header::UPGRADE) {
+            request.extensions_mut().insert(tracker.guard());
+        }
         let response =
             service.call(request.map(|body| BodyReadTimeout::new(body, BODY_READ_TIMEOUT)));
         let in_progress = in_progress.clone();
         async move {
-            let response = response.await;
-            in_progress.store(false, Ordering::Relaxed);
-            response
+            let Ok(response) = response.await;
+            // No more headers follow an upgrade, so the header timeout stays off.
+            let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            in_progress.store(is_upgrade, Ordering::Relaxed);
+            Ok::<_, Infallible>(response)
         }
     });
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
-    let mut connection = std::pin::pin!(connection);
     // An error, such as a disconnect or oversized headers, affects only this connection.
-    tokio::select! {
-        result = connection.as_mut() => return result,
-        _ = stop_rx.wait_for(|e| *e) => connection.as_mut().graceful_shutdown(),
-    }
-    let _ = tokio::time::timeout(grace, connection).await;
-    Ok(())
+    let served = async {
+        let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            served = connection.as_mut() => return served,
+            _ = stop_rx.wait_for(|e| *e) => connection.as_mut().graceful_shutdown(),
+        }
+        let _ = tokio::time::timeout(grace, connection).await;
+        Ok(())
+    };
+    let served = served.await;
+    upgrades.finished().await;
+    served
 }

@@ -182,6 +182,12 @@ impl ProxyCaller {
         Err(to_rejection(&BackendError::TimedOut(self.unreachable_message(&client))))
     }
 
+    /// Whether the cluster is known to reject this token.
+    pub(crate) fn is_rejected(&self) -> bool {
+        let client = self.proxy.pool.existing(self.token_key);
+        client.is_some_and(|client| client.watch().borrow().rejection_reason.is_some())
+    }
+
     /// Waits until `deadline` for a connection to a server. Returns the reason if there is none.
     pub(super) async fn disconnected_reason(&self, deadline: Instant) -> Option<String> {
         let client = self.client(deadline).await.ok()?;

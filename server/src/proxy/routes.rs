@@ -32,8 +32,8 @@ pub(super) async fn dispatch(
     router: TowerToHyperService<Router>,
     request: Request<BodyReadTimeout>,
 ) -> Result<Response, Infallible> {
-    match hrana::parse_route(request.uri().path()) {
-        Some(route) => Ok(hrana::serve_proxied(&proxy, route, request).await),
+    match hrana::match_route(&request) {
+        Some(route) => Ok(hrana::serve_proxied(proxy, route, request).await),
         None => router.call(request).await,
     }
 }

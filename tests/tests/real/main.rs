@@ -55,3 +55,4 @@ mod tls;
 mod transactions;
 mod users;
 mod verify;
+mod websocket;

@@ -20,7 +20,7 @@ use super::databases::restart_killed;
 const WRITERS: usize = 8;
 
 /// The value of `--to`, with `nodes` as seeds.
-fn seed_url(nodes: &[Node], database: &str) -> String {
+pub(super) fn seed_url(nodes: &[Node], database: &str) -> String {
     let seeds: Vec<String> =
         nodes.iter().map(|node| node.client().expect("a client address")).collect();
     format!("quorate://{}{database}", seeds.join(","))
@@ -115,11 +115,20 @@ fn http_writes_apply_exactly_once_without_errors_during_faults() {
 
 #[test]
 fn javascript_driver_sees_no_errors_during_faults() {
+    run_javascript_writers_during_faults("http");
+}
+
+#[test]
+fn javascript_driver_sees_no_errors_over_websocket_during_faults() {
+    run_javascript_writers_during_faults("ws");
+}
+
+fn run_javascript_writers_during_faults(scheme: &str) {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
     let (program, script) = script(Language::JavaScript, "writers.mjs");
-    let url = format!("http://{}/db/demo/", proxy.address);
+    let url = format!("{scheme}://{}/db/demo/", proxy.address);
     let mut command = lab.program_command(1, &program);
     command.arg(script).args([&url, &token, &WRITERS.to_string()]);
     let mut driver =

@@ -210,7 +210,7 @@ fn archiving_handles_lost_and_found_and_a_backup_on_another_device() {
 
 /// `sudo quorate recover` must not lock out a node that runs as another user.
 #[test]
-#[ignore = "requires root; run by tests/system.sh"]
+#[ignore = "needs root; run by tests/system.sh"]
 fn files_written_by_root_inherit_the_directory_owner() {
     use std::os::unix::fs::{MetadataExt, chown};
     let temp = tempfile::tempdir().expect("a scratch directory");

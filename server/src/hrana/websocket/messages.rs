@@ -1,0 +1,90 @@
+//! JSON messages of Hrana over WebSocket. Statements and results are the same as over HTTP.
+
+use axum::extract::ws::Message;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::hrana::proto::{Batch, Error, SqlText, Stmt, StreamResponse};
+
+/// A message from the client.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum ClientMessage {
+    Hello { jwt: Option<String> },
+    Request { request_id: i32, request: SocketRequest },
+}
+
+/// The part of a malformed request that is needed to respond to it.
+#[derive(Deserialize)]
+pub(super) struct RequestEnvelope {
+    pub(super) request_id: i32,
+}
+
+/// A request. The client chooses all IDs.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum SocketRequest {
+    OpenStream { stream_id: i32 },
+    CloseStream { stream_id: i32 },
+    Execute { stream_id: i32, stmt: Stmt },
+    Batch { stream_id: i32, batch: Batch },
+    Sequence(StreamSql),
+    Describe(StreamSql),
+    GetAutocommit { stream_id: i32 },
+    StoreSql { sql_id: i32, sql: String },
+    CloseSql { sql_id: i32 },
+    OpenCursor { stream_id: i32, cursor_id: i32, batch: Batch },
+    FetchCursor { cursor_id: i32, max_count: usize },
+    CloseCursor { cursor_id: i32 },
+}
+
+/// SQL text for a stream.
+#[derive(Deserialize)]
+pub(super) struct StreamSql {
+    pub(super) stream_id: i32,
+    #[serde(flatten)]
+    pub(super) text: SqlText,
+}
+
+/// A message from the server.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum ServerMessage {
+    HelloOk,
+    HelloError { error: Error },
+    ResponseOk { request_id: i32, response: SocketResponse },
+    ResponseError { request_id: i32, error: Error },
+}
+
+impl ServerMessage {
+    pub(super) fn response(request_id: i32, result: Result<SocketResponse, Error>) -> Self {
+        match result {
+            Ok(response) => Self::ResponseOk { request_id, response },
+            Err(error) => Self::ResponseError { request_id, error },
+        }
+    }
+}
+
+impl From<ServerMessage> for Message {
+    fn from(message: ServerMessage) -> Self {
+        // Cannot fail: the output is in memory and all map keys are strings.
+        Self::text(serde_json::to_string(&message).unwrap_or_default())
+    }
+}
+
+/// The successful response to a [`SocketRequest`].
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub(super) enum SocketResponse {
+    OpenStream,
+    CloseStream,
+    OpenCursor,
+    FetchCursor {
+        entries: Vec<Box<RawValue>>,
+        done: bool,
+    },
+    CloseCursor,
+    /// A response that is the same over HTTP.
+    #[serde(untagged)]
+    Common(StreamResponse),
+}

@@ -1,0 +1,309 @@
+//! Hrana over WebSocket: many streams on one connection.
+//!
+//! This module owns the socket: the handshake, authentication, keepalive and closing. The
+//! [`Dispatcher`] passes each request to the task of its stream, which runs it with the same code
+//! as an HTTP request. As over HTTP, all request types are accepted in every protocol version.
+//!
+//! The token arrives in the `hello` message, so the handshake itself is open to any client,
+//! including any web page. Each `hello` is checked like an HTTP request with that token and the
+//! handshake's `Origin` and `Host` headers. Nothing runs before a `hello` has passed.
+
+mod dispatcher;
+mod messages;
+mod worker;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::FromRequestParts as _;
+use axum::extract::ws::{CloseFrame, Message, Utf8Bytes, WebSocket, WebSocketUpgrade, close_code};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::Response;
+use tokio::time::{Instant, MissedTickBehavior, timeout};
+
+use self::dispatcher::Dispatcher;
+use self::messages::{ClientMessage, RequestEnvelope, ServerMessage};
+use super::errors::HranaRejection;
+use super::holder::StreamHolder;
+use super::proto::Error;
+use super::route::DatabaseSelector;
+use super::{BODY_BYTES_MAX, Gateway, RequestContext};
+use crate::auth::RequiredRole;
+use crate::http::backend::Backend;
+use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
+use crate::http::upgrade::UpgradeGuard;
+
+/// The supported subprotocols, in order of preference. A client that offers none speaks Hrana 1.
+const SUBPROTOCOLS: [&str; 3] = ["hrana3", "hrana2", "hrana1"];
+/// Bytes that a client may send until its first `hello` is complete. This keeps unauthenticated
+/// clients from filling memory with large messages.
+const HELLO_BYTES_MAX: u64 = 64 * 1024;
+/// Initial size of each connection's read buffer.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// Interval between checks for revoked access and silent clients.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A client is pinged after this long without traffic, and disconnected after [`IDLE_TIMEOUT`].
+const PING_AFTER: Duration = Duration::from_secs(30);
+/// Time allowed for the client to acknowledge a close frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of the reason in a close frame (RFC 6455).
+const CLOSE_REASON_BYTES_MAX: usize = 123;
+
+/// Responds to a WebSocket handshake and serves the connection on a new task.
+pub(super) async fn accept(
+    gateway: Gateway,
+    selector: DatabaseSelector,
+    mut parts: Parts,
+) -> Result<Response, HranaRejection> {
+    let upgrade = WebSocketUpgrade::from_request_parts(&mut parts, &()).await.map_err(|error| {
+        HranaRejection::malformed(format!("invalid WebSocket handshake: {error}"))
+    })?;
+    let upgrade = upgrade.protocols(SUBPROTOCOLS);
+    if upgrade.selected_protocol().is_none() && upgrade.requested_protocols().next().is_some() {
+        let message = format!("unsupported subprotocol: use one of {}", SUBPROTOCOLS.join(", "));
+        return Err(HranaRejection::malformed(message));
+    }
+    let Some(guard) = parts.extensions.remove::<UpgradeGuard>() else {
+        return Err(HranaRejection::malformed("this connection cannot be upgraded"));
+    };
+    let mut headers = parts.headers;
+    headers.remove(header::AUTHORIZATION);
+    let upgrade = upgrade
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .max_frame_size(BODY_BYTES_MAX)
+        .max_message_size(BODY_BYTES_MAX);
+    Ok(upgrade.on_upgrade(|socket| Connection { socket, guard, gateway, headers, selector }.run()))
+}
+
+/// The identity and database that a `hello` has established.
+struct Login {
+    backend: Backend,
+    holder: StreamHolder,
+    database: String,
+}
+
+impl Login {
+    fn is_revoked(&self) -> bool {
+        match &self.backend {
+            Backend::Node(_) => !self.holder.is_allowed(RequiredRole::Query, &self.backend),
+            Backend::Cluster(caller) => caller.is_rejected(),
+        }
+    }
+}
+
+/// The reason a connection ends.
+enum Disconnect {
+    /// The client closed the connection, or it broke.
+    ByClient,
+    /// The server closes the connection with this code and reason.
+    ByServer(u16, String),
+}
+
+impl Disconnect {
+    fn shutdown() -> Self {
+        Self::ByServer(close_code::AWAY, "the server is shutting down".to_owned())
+    }
+
+    fn revoked() -> Self {
+        Self::ByServer(close_code::POLICY, "access was revoked or has expired".to_owned())
+    }
+
+    fn protocol_error(reason: impl Into<String>) -> Self {
+        Self::ByServer(close_code::PROTOCOL, reason.into())
+    }
+}
+
+/// One WebSocket connection.
+struct Connection {
+    socket: WebSocket,
+    guard: UpgradeGuard,
+    gateway: Gateway,
+    /// The headers of the handshake, without credentials.
+    headers: HeaderMap,
+    selector: DatabaseSelector,
+}
+
+impl Connection {
+    async fn run(mut self) {
+        let mut dispatcher = Dispatcher::new();
+        let disconnect = match self.first_hello().await {
+            Ok(login) => {
+                let Err(disconnect) = self.serve(login, &mut dispatcher).await;
+                disconnect
+            }
+            Err(disconnect) => disconnect,
+        };
+        if let Disconnect::ByServer(code, mut reason) = disconnect {
+            // Respond to the accepted requests, so that the client learns their outcome.
+            dispatcher.close_streams();
+            while dispatcher.has_requests_in_flight() {
+                let response = dispatcher.next_response().await;
+                if self.send(response).await.is_err() {
+                    break;
+                }
+            }
+            tracing::debug!(code, reason, "closing a WebSocket connection");
+            reason.truncate(reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX));
+            let _ =
+                self.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await;
+            // Closing a socket with unread data sends a reset, which could discard the close frame.
+            // The rest of an oversized message cannot be read, so give the client time instead.
+            if code == close_code::SIZE {
+                tokio::time::sleep(CLOSE_TIMEOUT).await;
+            }
+        }
+        // Reading to the end completes the closing handshake.
+        let handshake = async { while let Some(Ok(_)) = self.socket.recv().await {} };
+        let _ = tokio::join!(dispatcher.stop(), timeout(CLOSE_TIMEOUT, handshake));
+    }
+
+    /// Waits for the `hello` that must be the first message.
+    async fn first_hello(&mut self) -> Result<Arc<Login>, Disconnect> {
+        self.guard.set_read_limit(Some(HELLO_BYTES_MAX));
+        let first_text = async {
+            loop {
+                if let Some(text) = receive(&mut self.socket).await? {
+                    return Ok(text);
+                }
+            }
+        };
+        let text = tokio::select! {
+            text = timeout(HEADER_TIMEOUT, first_text) => text.unwrap_or_else(|_| {
+                Err(Disconnect::ByServer(close_code::POLICY, "no hello received".to_owned()))
+            })?,
+            () = self.guard.shutdown() => return Err(Disconnect::shutdown()),
+        };
+        let Ok(ClientMessage::Hello { jwt }) = serde_json::from_str(&text) else {
+            return Err(Disconnect::protocol_error("the first message must be a valid hello"));
+        };
+        let login = self.hello(jwt).await?;
+        self.guard.set_read_limit(None);
+        Ok(login)
+    }
+
+    /// Responds to a `hello`. A failure ends the connection.
+    async fn hello(&mut self, token: Option<String>) -> Result<Arc<Login>, Disconnect> {
+        let mut headers = self.headers.clone();
+        if let Some(token) = token {
+            // A token that cannot be a header value is rejected as an empty, malformed header.
+            let value = HeaderValue::try_from(format!("Bearer {token}"));
+            headers.insert(header::AUTHORIZATION, value.unwrap_or(HeaderValue::from_static("")));
+        }
+        match self.gateway.admit(&headers, self.selector.clone()).await {
+            Ok(RequestContext { backend, holder, database, .. }) => {
+                // The default database may change, but the connection's must not.
+                self.selector = DatabaseSelector::Named(database.clone());
+                self.send(ServerMessage::HelloOk).await?;
+                Ok(Arc::new(Login { backend, holder, database }))
+            }
+            Err(HranaRejection { error, .. }) => {
+                let reason = error.code.clone();
+                self.send(ServerMessage::HelloError { error }).await?;
+                Err(Disconnect::ByServer(close_code::POLICY, reason))
+            }
+        }
+    }
+
+    /// Serves requests until the connection must end.
+    async fn serve(
+        &mut self,
+        mut login: Arc<Login>,
+        dispatcher: &mut Dispatcher,
+    ) -> Result<std::convert::Infallible, Disconnect> {
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_traffic = Instant::now();
+        loop {
+            tokio::select! {
+                text = receive(&mut self.socket), if dispatcher.has_capacity() => {
+                    if let Some(text) = text? {
+                        self.handle_message(&text, &mut login, dispatcher).await?;
+                    }
+                    last_traffic = Instant::now();
+                }
+                response = dispatcher.next_response() => {
+                    self.send(response).await?;
+                    last_traffic = Instant::now();
+                }
+                _ = checks.tick() => {
+                    if login.is_revoked() {
+                        return Err(Disconnect::revoked());
+                    }
+                    // While reading is paused, the client's pongs would not be seen.
+                    if dispatcher.has_capacity() {
+                        self.keep_alive(last_traffic.elapsed()).await?;
+                    }
+                }
+                () = self.guard.shutdown() => return Err(Disconnect::shutdown()),
+            }
+        }
+    }
+
+    async fn handle_message(
+        &mut self,
+        text: &str,
+        login: &mut Arc<Login>,
+        dispatcher: &mut Dispatcher,
+    ) -> Result<(), Disconnect> {
+        match serde_json::from_str(text) {
+            Ok(ClientMessage::Hello { jwt }) => *login = self.hello(jwt).await?,
+            Ok(ClientMessage::Request { request_id, .. }) if login.is_revoked() => {
+                let message = "permission denied: access was revoked; no changes were made";
+                let error = Error::new("AUTH_FORBIDDEN", message);
+                self.send(ServerMessage::ResponseError { request_id, error }).await?;
+                return Err(Disconnect::revoked());
+            }
+            Ok(ClientMessage::Request { request_id, request }) => {
+                if let Some(result) = dispatcher.dispatch(request_id, request, text.len(), login) {
+                    self.send(ServerMessage::response(request_id, result)).await?;
+                }
+            }
+            // If the request can be identified, only that request fails.
+            Err(error) => {
+                let Ok(RequestEnvelope { request_id }) = serde_json::from_str(text) else {
+                    return Err(Disconnect::protocol_error(format!("malformed message: {error}")));
+                };
+                let error =
+                    Error::malformed(format!("malformed request: {error}; no changes were made"));
+                self.send(ServerMessage::ResponseError { request_id, error }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Pings or disconnects a client after a long `silence`.
+    async fn keep_alive(&mut self, silence: Duration) -> Result<(), Disconnect> {
+        if silence >= IDLE_TIMEOUT {
+            return Err(Disconnect::ByServer(close_code::AWAY, "no response to pings".to_owned()));
+        }
+        if silence >= PING_AFTER {
+            self.send(Message::Ping(Default::default())).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a message. The listener's write timeout applies.
+    async fn send(&mut self, message: impl Into<Message>) -> Result<(), Disconnect> {
+        self.socket.send(message.into()).await.map_err(|_| Disconnect::ByClient)
+    }
+}
+
+/// Receives the next text message, or `None` for a ping or pong. Safe to cancel.
+async fn receive(socket: &mut WebSocket) -> Result<Option<Utf8Bytes>, Disconnect> {
+    match socket.recv().await {
+        Some(Ok(Message::Text(text))) => Ok(Some(text)),
+        Some(Ok(Message::Ping(_) | Message::Pong(_))) => Ok(None),
+        Some(Ok(Message::Binary(_))) => {
+            Err(Disconnect::protocol_error("binary messages are not supported; send JSON as text"))
+        }
+        Some(Ok(Message::Close(_))) | None => Err(Disconnect::ByClient),
+        Some(Err(error)) => Err(match error.into_inner().downcast_ref() {
+            Some(tungstenite::Error::Capacity(_)) => Disconnect::ByServer(
+                close_code::SIZE,
+                format!("message is longer than {BODY_BYTES_MAX} bytes; split it"),
+            ),
+            _ => Disconnect::ByClient,
+        }),
+    }
+}
