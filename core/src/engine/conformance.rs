@@ -65,14 +65,14 @@ pub fn cases<B: EngineHarness>() -> Vec<Case<B>> {
         ("rollback leaves no trace", rollback_leaves_no_trace::<B>),
         ("a batch without changes leaves no transaction open", no_changes_leave_nothing_open::<B>),
         ("commit requires an open transaction and a higher position", commit_advances::<B>),
-        ("no call is allowed between execute and commit", no_call_between_execute_and_commit::<B>),
+        ("an uncommitted batch blocks execute and apply", open_batch_blocks_writes::<B>),
         ("apply and execute produce the same content", apply_matches_execute::<B>),
         ("entries at or before the position are skipped", old_entries_are_skipped::<B>),
         ("a conflict aborts the whole batch of entries", conflict_aborts_batch::<B>),
         ("undecodable effects are reported with their position", undecodable_effects::<B>),
         ("a restart keeps only committed changes", restart_keeps_only_commits::<B>),
         ("oversized effects are deferred or rejected", effect_size_is_limited::<B>),
-        ("a caretaker may update but not insert", caretaker_cannot_insert::<B>),
+        ("a stand-in owner may update but not insert", caretaker_cannot_insert::<B>),
         ("a reader cannot write and reports its position", reader_cannot_write::<B>),
         ("the hash depends only on the content", hash_depends_only_on_content::<B>),
         ("metadata is committed atomically with its entry", metadata_is_atomic::<B>),
@@ -119,6 +119,7 @@ fn expect_ok<T>(result: Result<T, Fault>) -> T {
     result.unwrap_or_else(|fault| panic!("the engine failed: {fault}"))
 }
 
+/// Returns the rows. Panics if the transaction failed.
 fn rows(outcome: &Outcome) -> &[Rows] {
     outcome.as_ref().unwrap_or_else(|error| panic!("the transaction failed: {error}"))
 }
@@ -220,7 +221,7 @@ fn commit_advances<B: EngineHarness>(harness: &mut B) {
     assert_eq!(expect_ok(copy.sync()), at(9));
 }
 
-fn no_call_between_execute_and_commit<B: EngineHarness>(harness: &mut B) {
+fn open_batch_blocks_writes<B: EngineHarness>(harness: &mut B) {
     let (mut copy, log) = filled(harness);
     execute(&mut copy, &[insert(3, 30)]);
     assert_misuse(copy.execute(&[insert(4, 40)], &SqlLimits::default()));
@@ -385,12 +386,13 @@ fn metadata_is_atomic<B: EngineHarness>(harness: &mut B) {
     execute(&mut copy, &[insert(1, 1)]);
     expect_ok(copy.rollback());
     execute(&mut copy, &[insert(1, 1)]);
+    // An empty value deletes the key.
     expect_ok(copy.commit(at(3), &[record(7, b"d"), record(8, b"")]));
     expect_ok(copy.apply(&[nothing(2), nothing(3)], &[record(7, b"e")]));
     let expected = [record(7, b"d"), record(largest, b"b")];
     assert_eq!(expect_ok(copy.metadata()), expected);
-    let conflicting = Effect { at: at(4), effects: Bytes::from_static(&[0xff; 9]) };
-    assert!(copy.apply(&[conflicting], &[record(7, b"f")]).is_err());
+    let undecodable = Effect { at: at(4), effects: Bytes::from_static(&[0xff; 9]) };
+    assert!(copy.apply(&[undecodable], &[record(7, b"f")]).is_err());
     let mut copy = harness.restart(copy);
     assert_eq!(expect_ok(copy.metadata()), expected);
     // Deleting a missing key is allowed.

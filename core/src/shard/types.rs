@@ -88,13 +88,13 @@ pub struct VerifyMark {
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum HashUnavailable {
     /// Its server is unreachable.
-    #[error("unreachable")]
+    #[error("the server is unreachable")]
     Unreachable,
     /// It did not reach the mark or finish hashing in time.
-    #[error("timed out")]
+    #[error("the copy was not hashed in time")]
     TimedOut,
     /// The server has no such copy, or has too many comparisons in progress.
-    #[error("busy, or holds no copy")]
+    #[error("the server is busy or holds no copy")]
     Busy,
     /// The copy cannot be read.
     #[error("{0}")]

@@ -246,7 +246,10 @@ fn router(app: App) -> Router {
 async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {
     match tokio::time::timeout(HANDLER_TIMEOUT, next.run(request)).await {
         Ok(response) => response,
-        Err(_) => error_response(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the node"),
+        Err(_) => error_response(
+            StatusCode::GATEWAY_TIMEOUT,
+            "timed out waiting for the node; a requested change may still take effect",
+        ),
     }
 }
 

@@ -80,7 +80,7 @@ impl Checks {
                 let Some(shadow) = directory.written(*log_id) else { return Ok(()) };
                 check_snapshot_advances(directory, shadow, snapshot.index)
             }
-            // Dropping a shard's log is checked against the configuration in `check_log_drop`.
+            // The configuration log must never be dropped. `check_log_drop` checks shard logs.
             StorageOp::DropLog { log: LogId::CONFIGURATION } if log.cluster.is_some() => {
                 let detail = format!(
                     "{:?} deletes its configuration log of {:?}",

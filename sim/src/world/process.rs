@@ -190,7 +190,7 @@ impl World {
 
     /// Kills a host's process. A random prefix of its pending writes survives. If `down` is given,
     /// the host restarts after that many nanoseconds.
-    pub(super) fn kill(&mut self, host: usize, power: bool, down: Option<u64>) -> CheckResult {
+    pub(super) fn kill(&mut self, host: usize, power_loss: bool, down: Option<u64>) -> CheckResult {
         if !self.hosts[host].is_up() {
             return Ok(());
         }
@@ -209,27 +209,27 @@ impl World {
             self,
             TraceEvent::Crashed(host),
             "host {host} crashes, {survive} of {outstanding} pending writes survive, power loss \
-             {power}"
+             {power_loss}"
         );
-        self.end_process(host, survive, power);
+        self.end_process(host, survive, power_loss);
         if let Some(down) = down {
             self.schedule_start(host, down);
         }
         Ok(())
     }
 
-    fn end_process(&mut self, host: usize, survive: usize, power: bool) {
+    fn end_process(&mut self, host: usize, survive: usize, power_loss: bool) {
         let process = self.process_of(host);
         for (link, side) in self.network.links.of_process(process) {
             self.clients.forget_link(link.id(side));
-            self.network.close(&mut self.queue, self.now, link, side, power);
+            self.network.close(&mut self.queue, self.now, link, side, power_loss);
         }
         if let Some(dir) = self.hosts[host].dir {
             self.disks.get_mut(dir).crash(survive);
             self.checks.record_durable_logs(self.disks.get(dir));
         }
-        self.crash_engines(host, power);
-        self.close_client_connections(host, power);
+        self.crash_engines(host, power_loss);
+        self.close_client_connections(host, power_loss);
         let host_state = &mut self.hosts[host];
         host_state.node = None;
         host_state.inbox.clear();
@@ -432,8 +432,8 @@ impl World {
         match self.hosts[host].pending_crash.take() {
             Some(PendingCrash { moment: CrashPoint::Swap(step), down, .. }) => {
                 self.counts.add(crash_counter(step));
-                let power = self.rng.engine.one_in(2);
-                self.kill(host, power, Some(down))
+                let power_loss = self.rng.engine.one_in(2);
+                self.kill(host, power_loss, Some(down))
             }
             Some(PendingCrash { down, .. }) => self.kill(host, false, Some(down)),
             None => Ok(()),

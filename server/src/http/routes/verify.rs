@@ -128,7 +128,10 @@ mod tests {
         assert!(!equal);
         assert_eq!(tie.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 2);
         let (equal, missing) = verdicts(&[Some(1), None, Some(1)]);
-        assert!(!equal && missing.iter().any(|v| v == "no answer: unreachable"), "{missing:?}");
+        assert!(
+            !equal && missing.iter().any(|v| v == "no answer: the server is unreachable"),
+            "{missing:?}"
+        );
         assert!(!verdicts(&[None]).0);
         assert!(!verdicts(&[]).0);
     }
