@@ -30,6 +30,7 @@
 //!   immediately, even inside a transaction, and stays in effect on every copy. A new database
 //!   enforces foreign keys. `PRAGMA defer_foreign_keys` lasts until its transaction ends.
 //! - `PRAGMA user_version` and `application_id` are replicated as SQL.
+//! - Pragmas that only tune SQLite are answered without being executed.
 //!
 //! `INSERT INTO b SELECT * FROM a` always runs row by row, so that each row is captured. If the
 //! tables have generated columns it must therefore list the other columns, like any other `INSERT`.
@@ -38,7 +39,7 @@
 //!
 //! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM`,
 //! `ATTACH` and `DETACH`; temporary tables; other virtual tables, including `dbstat`; pragmas that
-//! change the file or a connection; tables whose columns hide the rowid; and objects named
+//! change the results of statements; tables whose columns hide the rowid; and objects named
 //! `_quorate…` or foreign keys that refer to them.
 //!
 //! # `DESCRIBE`

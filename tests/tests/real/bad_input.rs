@@ -58,7 +58,7 @@ fn check_sql_errors(node: &Node) {
         ("", "no SQL statement"),
         ("SELECT 1; SELECT 2", "more than one statement"),
         ("BEGIN", "already form one transaction"),
-        ("PRAGMA journal_mode = DELETE", "journal_mode"),
+        ("PRAGMA recursive_triggers = ON", "recursive_triggers"),
         ("ATTACH '/tmp/x' AS x", "ATTACH"),
         ("DELETE FROM _quorate_meta", "is reserved for Quorate"),
     ];

@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
+use super::pragmas::{self, PragmaReply};
+
 /// The tables that ANALYZE fills.
 pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 
@@ -19,27 +21,6 @@ pub(crate) const RESERVED_PREFIX: &str = "_quorate";
 
 /// Virtual table modules that store their content in ordinary tables, or have no content.
 pub(crate) const MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
-
-/// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
-#[rustfmt::skip]
-const QUERY_PRAGMAS: [&str; 21] = [
-    "collation_list", "compile_options", "data_version", "database_list", "foreign_key_check",
-    "foreign_key_list", "freelist_count", "function_list", "index_info", "index_list",
-    "index_xinfo", "integrity_check", "module_list", "page_count", "pragma_list", "quick_check",
-    "stats", "table_info", "table_list", "table_xinfo", "optimize",
-];
-
-/// Pragmas that are read-only without an argument, but change a setting with one.
-#[rustfmt::skip]
-const SETTING_PRAGMAS: [&str; 32] = [
-    "analysis_limit", "application_id", "auto_vacuum", "automatic_index", "busy_timeout",
-    "cache_size", "cache_spill", "case_sensitive_like", "cell_size_check", "checkpoint_fullfsync",
-    "defer_foreign_keys", "encoding", "foreign_keys", "fullfsync", "ignore_check_constraints",
-    "journal_mode", "journal_size_limit", "legacy_alter_table", "locking_mode", "max_page_count",
-    "mmap_size", "page_size", "query_only", "read_uncommitted", "recursive_triggers",
-    "schema_version", "secure_delete", "synchronous", "temp_store", "trusted_schema",
-    "user_version", "wal_autocheckpoint",
-];
 
 /// The properties of a statement that matter for replication.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -72,6 +53,8 @@ pub(crate) struct StatementInfo {
     pub(crate) analyzes: bool,
     /// The pragma's name and argument, if the statement is a pragma.
     pub(crate) pragma: Option<(String, Option<String>)>,
+    /// The reply to a pragma that is accepted without being executed.
+    pub(crate) pragma_reply: Option<PragmaReply>,
 }
 
 #[derive(Default)]
@@ -129,6 +112,13 @@ impl Authorizer {
             && is_reserved(table_name)
         {
             // A database-wide ANALYZE skips internal tables.
+            return Authorization::Ignore;
+        }
+        if let AuthAction::Pragma { pragma_name, pragma_value } = context.action
+            && let Some(reply) = pragmas::reply(&pragma_name.to_ascii_lowercase(), pragma_value)
+        {
+            // Many pragmas take effect while they are compiled. `Ignore` compiles a no-op instead.
+            state.info.pragma_reply = Some(reply);
             return Authorization::Ignore;
         }
         let by_trigger = context.accessor.is_some();
@@ -305,20 +295,9 @@ fn check_function(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a pragma is read-only regardless of its argument.
-pub(crate) fn is_read_only_pragma(pragma: &str) -> bool {
-    pragma != "optimize" && QUERY_PRAGMAS.contains(&pragma)
-}
-
 fn pragma(name: &str, value: Option<&str>, info: &mut StatementInfo) -> Result<(), String> {
     let name = name.to_ascii_lowercase();
-    let known = |list: &[&str]| list.contains(&name.as_str());
-    let allowed = known(&QUERY_PRAGMAS)
-        || match value {
-            None => known(&SETTING_PRAGMAS),
-            Some(value) => is_allowed_setting(&name, value),
-        };
-    if !allowed {
+    if !pragmas::is_executed(&name, value) {
         let argument = value.map_or_else(String::new, |value| format!(" = {value}"));
         return Err(format!(
             "PRAGMA {name}{argument} cannot be replicated because it changes the file or a single \
@@ -328,17 +307,4 @@ fn pragma(name: &str, value: Option<&str>, info: &mut StatementInfo) -> Result<(
     info.analyzes |= name == "optimize";
     info.pragma.get_or_insert((name, value.map(str::to_owned)));
     Ok(())
-}
-
-/// Whether a pragma with this argument is replicated to every copy, or has no effect.
-fn is_allowed_setting(name: &str, value: &str) -> bool {
-    match name {
-        "application_id" | "user_version" | "foreign_keys" | "defer_foreign_keys" => true,
-        // A no-op, since the mode is already WAL. Many programs start with this statement.
-        "journal_mode" => value.eq_ignore_ascii_case("wal"),
-        "read_uncommitted" => {
-            ["0", "off", "no", "false"].iter().any(|off| value.eq_ignore_ascii_case(off))
-        }
-        _ => false,
-    }
 }

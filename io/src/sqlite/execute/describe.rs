@@ -8,7 +8,8 @@
 use quorate_core::engine::{Column, Rows, Value};
 use rusqlite::Statement;
 
-use super::authorizer::{self, StatementInfo};
+use super::authorizer::StatementInfo;
+use super::pragmas;
 
 /// The text after `DESCRIBE`, if `sql` starts with that keyword.
 pub(crate) fn strip_describe(sql: &str) -> Option<&str> {
@@ -30,6 +31,8 @@ pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows 
     let mut rows = vec![vec![text("statement"), text(kind), Value::Null]];
     let columns = statement.columns();
     rows.extend(columns.map(|c| vec![text("column"), text(c.name()), optional(c.decl_type())]));
+    let replied = info.pragma_reply.iter().flat_map(|reply| reply.to_rows().columns);
+    rows.extend(replied.map(|c| vec![text("column"), text(&c.name), Value::Null]));
     rows.extend((1..=statement.parameter_count()).map(|number| {
         vec![text("parameter"), optional(statement.parameter_name(number)), Value::Null]
     }));
@@ -41,7 +44,7 @@ pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows 
 /// Whether a statement changes anything. SQLite reports some setting pragmas as read-only.
 pub(crate) fn writes(statement: &Statement<'_>, info: &StatementInfo) -> bool {
     let sets = info.pragma.as_ref().is_some_and(|(name, value)| {
-        (name == "optimize" || value.is_some()) && !authorizer::is_read_only_pragma(name)
+        (name == "optimize" || value.is_some()) && !pragmas::is_read_only(name)
     });
     sets || (statement.is_explain() == 0 && !statement.readonly())
 }

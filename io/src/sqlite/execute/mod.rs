@@ -6,6 +6,7 @@ pub(crate) mod describe;
 pub(crate) mod executor;
 pub(crate) mod functions;
 pub(crate) mod interactive;
+pub(crate) mod pragmas;
 pub(crate) mod reader;
 pub(crate) mod savepoints;
 pub(crate) mod statement;

@@ -126,6 +126,9 @@ impl SqliteReader {
             ));
         }
         bind(&mut prepared, statement, limits)?;
+        if let Some(reply) = &info.pragma_reply {
+            return Ok(reply.to_rows());
+        }
         let rows = self
             .counters
             .track(&self.conn, false, || self.statements.run(&mut prepared, budget))?;

@@ -209,11 +209,13 @@ fn refine_info(
     let begins = |word: &str| Statement::first_word(sql).eq_ignore_ascii_case(word);
     if !begins("pragma") {
         info.pragma = None;
+        info.pragma_reply = None;
     }
     // Connecting to a virtual table may compile inserts into its shadow tables.
     let inserts = begins("insert") || begins("replace") || begins("with");
     info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
-    if statement.is_explain() != 0 || (statement.readonly() && info.pragma.is_none()) {
+    let is_pragma = info.pragma.is_some() || info.pragma_reply.is_some();
+    if statement.is_explain() != 0 || (statement.readonly() && !is_pragma) {
         return Ok(StatementInfo::default());
     }
     Ok(info)

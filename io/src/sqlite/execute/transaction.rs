@@ -353,6 +353,9 @@ impl Executor {
             ));
         }
         bind(&mut prepared, statement, limits)?;
+        if let Some(reply) = &info.pragma_reply {
+            return Ok(reply.to_rows());
+        }
         flags.inserts |= info.inserts;
         flags.sequences |= info.writes_sequences;
         flags.writes |= info.writes;

@@ -11,6 +11,7 @@ mod generated;
 mod interactive;
 mod limits;
 mod pinned;
+mod pragmas;
 mod readers;
 mod recomputed;
 mod refusals;

@@ -96,24 +96,19 @@ fn pragma_optimize_in_a_query_is_refused() {
 fn unreplicable_pragmas_are_refused_and_others_work() {
     let mut copies = table();
     for pragma in [
-        "journal_mode = DELETE",
-        "page_size = 8192",
-        "auto_vacuum = 1",
         "encoding = 'UTF-16'",
         "writable_schema = ON",
         "ignore_check_constraints = 1",
         "recursive_triggers = 1",
         "locking_mode = EXCLUSIVE",
-        "synchronous = OFF",
         "query_only = 1",
         "schema_version = 7",
         "legacy_alter_table = ON",
-        "wal_checkpoint",
-        "incremental_vacuum",
         "max_page_count = 3",
-        "temp_store = 2",
         "trusted_schema = 0",
-        "cache_size = 3",
+        "secure_delete = ON",
+        "key = 'secret'",
+        "hard_heap_limit = 1",
         "case_sensitive_like = 1",
     ] {
         assert_unsupported(&mut copies, &format!("PRAGMA {pragma}"), "PRAGMA");

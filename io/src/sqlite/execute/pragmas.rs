@@ -1,0 +1,156 @@
+//! Decides whether a client's pragma is executed, answered without being executed, or refused.
+//!
+//! Clients share a copy's connections, whose settings replication and durability depend on. A
+//! pragma that only tunes performance, or that sets the value already in effect, gets SQLite's
+//! reply and changes nothing. A pragma that would change the results of statements is refused.
+//!
+//! All names are in lower case.
+
+use quorate_core::engine::{Column, Rows, Value};
+
+/// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
+#[rustfmt::skip]
+const QUERY_PRAGMAS: [&str; 21] = [
+    "collation_list", "compile_options", "data_version", "database_list", "foreign_key_check",
+    "foreign_key_list", "freelist_count", "function_list", "index_info", "index_list",
+    "index_xinfo", "integrity_check", "module_list", "page_count", "pragma_list", "quick_check",
+    "stats", "table_info", "table_list", "table_xinfo", "optimize",
+];
+
+/// Pragmas that are read-only without an argument, but change a setting with one.
+#[rustfmt::skip]
+const SETTING_PRAGMAS: [&str; 34] = [
+    "analysis_limit", "application_id", "auto_vacuum", "automatic_index", "busy_timeout",
+    "cache_size", "cache_spill", "case_sensitive_like", "cell_size_check", "checkpoint_fullfsync",
+    "defer_foreign_keys", "encoding", "foreign_keys", "fullfsync", "ignore_check_constraints",
+    "journal_mode", "journal_size_limit", "legacy_alter_table", "locking_mode", "max_page_count",
+    "mmap_size", "page_size", "query_only", "read_uncommitted", "recursive_triggers",
+    "schema_version", "secure_delete", "soft_heap_limit", "synchronous", "temp_store", "threads",
+    "trusted_schema", "user_version", "wal_autocheckpoint",
+];
+
+/// Settings that affect only speed, durability or file layout, and that return no row when set.
+#[rustfmt::skip]
+const SILENT_TUNING_PRAGMAS: [&str; 10] = [
+    "auto_vacuum", "automatic_index", "cache_size", "cache_spill", "cell_size_check",
+    "checkpoint_fullfsync", "fullfsync", "page_size", "synchronous", "temp_store",
+];
+
+/// Flags that are always off for clients.
+#[rustfmt::skip]
+const DISABLED_FLAGS: [&str; 11] = [
+    "case_sensitive_like", "count_changes", "empty_result_callbacks", "full_column_names",
+    "ignore_check_constraints", "legacy_alter_table", "query_only", "read_uncommitted",
+    "recursive_triggers", "reverse_unordered_selects", "writable_schema",
+];
+
+/// Flags that are always on for clients.
+const ENABLED_FLAGS: [&str; 2] = ["short_column_names", "trusted_schema"];
+
+/// SQLite's remaining pragmas, and those with which a client would expect to encrypt the file.
+#[rustfmt::skip]
+const REFUSED_PRAGMAS: [&str; 9] = [
+    "data_store_directory", "default_cache_size", "hard_heap_limit", "lock_proxy_file",
+    "temp_store_directory", "hexkey", "hexrekey", "key", "rekey",
+];
+
+/// SQLite's default upper limits for `mmap_size` and `threads`.
+const MMAP_BYTES_MAX: i64 = 0x7fff_0000;
+const THREADS_MAX: i64 = 8;
+
+/// The result of a pragma that is not executed: the columns of its single row, or none.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct PragmaReply(Vec<(String, ReplyValue)>);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ReplyValue {
+    Integer(i64),
+    Text(&'static str),
+}
+
+impl PragmaReply {
+    pub(crate) fn to_rows(&self) -> Rows {
+        let columns = self.0.iter().map(|(name, _)| Column { name: name.clone(), decltype: None });
+        let values = self.0.iter().map(|(_, value)| match *value {
+            ReplyValue::Integer(number) => Value::Integer(number),
+            ReplyValue::Text(text) => Value::Text(text.to_owned()),
+        });
+        let rows = if self.0.is_empty() { Vec::new() } else { vec![values.collect()] };
+        Rows { columns: columns.collect(), rows, ..Rows::default() }
+    }
+}
+
+/// The reply to a pragma that is accepted without being executed. `None` for any other pragma.
+pub(crate) fn reply(name: &str, value: Option<&str>) -> Option<PragmaReply> {
+    match name {
+        "wal_checkpoint" => {
+            let zero = |column: &str| (column.to_owned(), ReplyValue::Integer(0));
+            Some(PragmaReply(["busy", "log", "checkpointed"].map(zero).to_vec()))
+        }
+        "incremental_vacuum" | "shrink_memory" => Some(PragmaReply::default()),
+        // SQLite ignores unknown pragmas.
+        _ if !is_known(name) => Some(PragmaReply::default()),
+        _ => setting_reply(name, value?),
+    }
+}
+
+fn setting_reply(name: &str, value: &str) -> Option<PragmaReply> {
+    use ReplyValue::{Integer, Text};
+    let is = |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
+    let (on, off) = (is(&["1", "on", "yes", "true"]), is(&["0", "off", "no", "false"]));
+    let number = value.trim().parse::<i64>().unwrap_or(0);
+    let row = |column: &str, value| Some(PragmaReply(vec![(column.to_owned(), value)]));
+    let no_row = |accepted: bool| accepted.then(PragmaReply::default);
+    match name {
+        "busy_timeout" => row("timeout", Integer(number.max(0))),
+        "analysis_limit" | "soft_heap_limit" | "wal_autocheckpoint" => {
+            row(name, Integer(number.max(0)))
+        }
+        "journal_size_limit" => row(name, Integer(number.max(-1))),
+        "mmap_size" => row(name, Integer(number.clamp(0, MMAP_BYTES_MAX))),
+        "threads" => row(name, Integer(number.clamp(0, THREADS_MAX))),
+        // SQLite also reports the current mode when it cannot switch to the requested one.
+        "journal_mode" => row(name, Text("wal")),
+        "locking_mode" if is(&["normal"]) => row(name, Text("normal")),
+        "secure_delete" if off => row(name, Integer(0)),
+        "encoding" => no_row(is(&["utf-8", "utf8"])),
+        _ if DISABLED_FLAGS.contains(&name) => no_row(off),
+        _ if ENABLED_FLAGS.contains(&name) => no_row(on),
+        _ => no_row(SILENT_TUNING_PRAGMAS.contains(&name)),
+    }
+}
+
+fn is_known(name: &str) -> bool {
+    let lists: [&[&str]; 5] =
+        [&QUERY_PRAGMAS, &SETTING_PRAGMAS, &DISABLED_FLAGS, &ENABLED_FLAGS, &REFUSED_PRAGMAS];
+    lists.iter().any(|list| list.contains(&name))
+}
+
+/// Whether a pragma may be executed, because it only reads or because its effect is replicated.
+pub(crate) fn is_executed(name: &str, value: Option<&str>) -> bool {
+    let replicated = ["application_id", "defer_foreign_keys", "foreign_keys", "user_version"];
+    QUERY_PRAGMAS.contains(&name)
+        || replicated.contains(&name)
+        || (value.is_none() && SETTING_PRAGMAS.contains(&name))
+}
+
+/// Whether a pragma is read-only regardless of its argument.
+pub(crate) fn is_read_only(name: &str) -> bool {
+    name != "optimize" && QUERY_PRAGMAS.contains(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_known;
+    use crate::sqlite::open_plain;
+
+    /// A pragma that a new version of SQLite adds must not be ignored as unknown.
+    #[test]
+    fn every_pragma_of_sqlite_is_classified() {
+        let conn = open_plain(":memory:");
+        let mut list = conn.prepare("PRAGMA pragma_list").unwrap();
+        let names = list.query_map([], |row| row.get::<_, String>(0)).unwrap();
+        let others: Vec<_> = names.map(Result::unwrap).filter(|name| !is_known(name)).collect();
+        assert_eq!(others, ["incremental_vacuum", "shrink_memory", "wal_checkpoint"]);
+    }
+}
