@@ -42,7 +42,13 @@ impl Protocol {
     /// Clusters with conflicting databases can merge: [`crate::wire::Packet::Merge`].
     pub const MERGE: Self = Self(4);
     /// The version of this release.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self(5);
+}
+
+impl Default for Protocol {
+    fn default() -> Self {
+        Self::NEWEST
+    }
 }
 
 impl fmt::Display for Protocol {

@@ -15,6 +15,7 @@ use crate::engine::{
     SqlError, SqlLimits, StepResult, Transaction, WriteRights,
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
+use crate::protocol::Protocol;
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
@@ -47,6 +48,8 @@ pub struct ShardPolicy {
     pub preferred: Option<NodeId>,
     /// The widest content hash scope that every copy of the shard supports.
     pub hash_scope: HashScope,
+    /// The oldest protocol version among the servers that hold a copy of the shard.
+    pub protocol: Protocol,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a
