@@ -41,6 +41,8 @@ impl Protocol {
     pub const BARRIER: Self = Self(4);
     /// Clusters with conflicting databases can merge: [`crate::wire::Packet::Merge`].
     pub const MERGE: Self = Self(4);
+    /// SQL messages may exceed the packet size: [`crate::wire::Packet::Fragment`].
+    pub const FRAGMENTS: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

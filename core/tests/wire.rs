@@ -130,6 +130,7 @@ fn other_samples() -> Vec<Packet> {
         Packet::Barrier { id: 1, version: ConfigVersion(2), scope: BarrierScope::Membership },
         Packet::BarrierReached { id: 1 },
         Packet::Merge(MergeMessage::RequestLeadership),
+        Packet::Fragment { last: true, bytes: vec![1, 2].into() },
     ]);
     all
 }

@@ -51,7 +51,7 @@ pub enum Value {
     /// TEXT.
     Text(String),
     /// BLOB.
-    Blob(Vec<u8>),
+    Blob(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// One SQL statement with its parameters.

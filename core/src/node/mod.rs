@@ -316,6 +316,17 @@ impl Node {
         if accepted && !foreign {
             self.detector.record_heard(peer, self.now);
         }
+        let packet = match packet {
+            Packet::Fragment { last, bytes } => match link_state.fragments.add(&bytes, last) {
+                Ok(Some(message)) => message,
+                Ok(None) => return,
+                Err(_) => {
+                    self.counters.packets_bad += 1;
+                    return self.close(link);
+                }
+            },
+            whole => whole,
+        };
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
         let routine = match &packet {
@@ -386,6 +397,7 @@ impl Node {
                 let request = (log, transaction, kind, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(sql_context!(self), (link, peer, id), request);
             }
+            Packet::Fragment { .. } => unreachable!("fragments were reassembled above"),
             Packet::SqlReply { id, reply } => {
                 self.sql.on_peer_reply(sql_context!(self), link, id, reply)
             }

@@ -12,7 +12,7 @@ use super::types::{
 use crate::configuration::QuorumRule;
 use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, HashScope, MetadataRecord, Outcome, Position, Rows,
-    SqlError, SqlLimits, StepResult, Transaction, WriteRights,
+    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, WriteRights,
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::protocol::Protocol;
@@ -369,7 +369,17 @@ impl Reply {
     }
 }
 
+/// Starts the message of [`ShardError::request_too_large`]. Part of the protocol.
+const REQUEST_TOO_LARGE: &str = "request is longer than ";
+
 impl ShardError {
+    /// Not run: the request exceeds the `max` bytes that one server accepts.
+    #[must_use]
+    pub fn request_too_large(max: usize, advice: &str) -> Self {
+        let message = format!("{REQUEST_TOO_LARGE}{max} bytes; {advice}");
+        Self::Sql(SqlError { kind: SqlErrorKind::TooLarge, code: 0, message, statement: 0 })
+    }
+
     /// The entry as which the request was committed despite this error, if any.
     #[must_use]
     pub fn applied_at(&self) -> Option<Position> {
@@ -384,6 +394,10 @@ impl ShardError {
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
+            // Another server may have a higher limit and may have run an earlier attempt.
+            Self::Sql(error) if error.kind == SqlErrorKind::TooLarge => {
+                !error.message.starts_with(REQUEST_TOO_LARGE)
+            }
             Self::Sql(_)
             | Self::CommittedBelowQuorum { .. }
             | Self::AlreadyDone { .. }

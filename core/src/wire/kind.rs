@@ -18,7 +18,7 @@ impl PacketKind {
             5 => Self::Alive,
             6 | 7 | 21..=23 => Self::Requests,
             8 => Self::Batches,
-            9 | 12 => Self::Sql,
+            9 | 12 | 24 => Self::Sql,
             10 | 11 | 17 => Self::Copies,
             13 | 14 => Self::Comparisons,
             15 | 16 => Self::Measures,
@@ -60,6 +60,7 @@ impl Packet {
             Self::Merge(_) | Self::Request { request: Request::Yield { .. }, .. } => {
                 Protocol::MERGE
             }
+            Self::Fragment { .. } => Protocol::FRAGMENTS,
             _ => Protocol::FIRST,
         }
     }
@@ -93,7 +94,7 @@ impl Packet {
             | Self::BarrierReached { .. }
             | Self::Merge(_) => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
-            Self::Sql { .. } | Self::SqlReply { .. } => PacketKind::Sql,
+            Self::Sql { .. } | Self::SqlReply { .. } | Self::Fragment { .. } => PacketKind::Sql,
             Self::Copy { .. } | Self::Copies { .. } | Self::RelayedConfig(_) => PacketKind::Copies,
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
             Self::StatsRequest { .. } | Self::StatsResponse { .. } => PacketKind::Measures,

@@ -4,6 +4,7 @@
 //! to [`DATAGRAM_BYTES_MAX`], and the decoder never reserves more elements than the input could
 //! contain. Input with trailing bytes is rejected.
 
+pub(crate) mod fragments;
 mod kind;
 mod merge;
 
@@ -28,6 +29,7 @@ use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
 
 pub use crate::packet_kind::PacketKind;
+pub use fragments::MESSAGE_BYTES_MAX;
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
 /// Maximum packet size, in bytes.
@@ -199,6 +201,14 @@ pub enum Packet {
     },
     /// A step in merging two clusters that both hold databases.
     Merge(MergeMessage),
+    /// Part of an encoded [`Packet::Sql`] or [`Packet::SqlReply`] that exceeds
+    /// [`PACKET_BYTES_MAX`].
+    Fragment {
+        /// Whether this part completes the message.
+        last: bool,
+        /// The next bytes of the message.
+        bytes: bytes::Bytes,
+    },
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

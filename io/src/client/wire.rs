@@ -23,11 +23,14 @@ pub const PORT: u16 = 2424;
 pub const MAGIC: [u8; 5] = *b"QRTC\x01";
 /// Maximum size of a [`Hello`] in bytes.
 pub const HELLO_BYTES_MAX: usize = 4096;
-/// Maximum size of a request in bytes.
-pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
+/// Maximum size of a request in bytes. A node may be configured with a lower limit.
+pub const REQUEST_BYTES_MAX: usize = quorate_core::wire::MESSAGE_BYTES_MAX;
 /// Maximum size of a message from a node in bytes. Large enough for a 4 MiB result or a layout with
 /// many servers.
 pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// A connection does not keep the memory of a larger message.
+const RETAINED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The first message that a client sends.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -91,6 +94,11 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
                 }));
             }
         };
+        if frame.len() > RETAINED_BYTES_MAX {
+            // The buffer shares the frame's allocation and would keep it alive.
+            let buffer = self.frames.read_buffer_mut();
+            *buffer = BytesMut::from(&buffer[..]);
+        }
         Some(match postcard::take_from_bytes(&frame) {
             Ok((message, [])) => Ok(message),
             Ok(_) | Err(_) => Err(WireError::Malformed),

@@ -16,6 +16,7 @@ use crate::api_client::{add_credentials, local_node_options};
 use crate::cli::{DATA_DEFAULT, Target};
 use crate::exit::Failure;
 use crate::http::Tls;
+use crate::http::request_body::RequestSizeArgs;
 use crate::listener::{bind_exact, raise_open_files};
 use crate::proxy;
 use crate::proxy::ProxyState;
@@ -76,6 +77,8 @@ pub(crate) struct ProxyArgs {
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
     #[command(flatten)]
+    request_size: RequestSizeArgs,
+    #[command(flatten)]
     log: LogArgs,
 }
 
@@ -87,6 +90,7 @@ pub(crate) fn run(args: &ProxyArgs) -> Result<(), Failure> {
     let (options, database) = client_options(args)?;
     let _logging = logging::start(&args.log)?;
     raise_open_files();
+    args.request_size.apply();
     // Single-threaded, because a request costs less than waking another thread.
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {

@@ -12,12 +12,11 @@ use quorate_core::shard::ShardError;
 use super::classify;
 use super::classify::{BeginMode, StatementKind};
 use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
-use super::stream::{StreamExecutor, is_read_only, read_only_error, size, too_big};
+use super::stream::{StreamExecutor, is_read_only, read_only_error};
 use crate::http::backend::BackendError;
-use crate::http::routes::sql::SQL_BYTES_MAX;
 
 /// Maximum number of steps in a batch.
-const STEPS_MAX: usize = 16 * 1024;
+const STEPS_MAX: usize = crate::http::routes::sql::STATEMENTS_MAX;
 
 /// The outcome of one step.
 #[derive(Debug)]
@@ -283,10 +282,6 @@ async fn transaction(
     let statements: Vec<Statement> = body.into_iter().map(|step| step.statement).collect();
     if statements.is_empty() {
         return Ok(TransactionOutcome::Done(Vec::new()));
-    }
-    let bytes: usize = statements.iter().map(size).sum();
-    if bytes > SQL_BYTES_MAX {
-        return Err(too_big(bytes));
     }
     if let Some(index) = write {
         let result = executor.run_atomically(statements, true).await;

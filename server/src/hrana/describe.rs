@@ -6,9 +6,8 @@ use quorate_core::shard::{Consistency, SqlKind};
 use super::classify;
 use super::execute::first_result;
 use super::proto::{DescribedColumn, Description, Error, Parameter, SqlText};
-use super::stream::{StreamExecutor, is_prepare_error, no_statement, too_big};
+use super::stream::{StreamExecutor, is_prepare_error, no_statement};
 use super::transaction::TransactionState;
-use crate::http::routes::sql::SQL_BYTES_MAX;
 
 impl StreamExecutor<'_> {
     /// Returns a statement's parameters, columns and kind without running it.
@@ -19,9 +18,6 @@ impl StreamExecutor<'_> {
         // that one.
         let sql = classify::statements(sql).first().map(|first| (*first).to_owned());
         let sql = sql.ok_or_else(no_statement)?;
-        if sql.len() > SQL_BYTES_MAX {
-            return Err(too_big(sql.len()));
-        }
 
         if classify::kind(&sql).controls_transaction() || classify::is_savepoint_statement(&sql) {
             return Ok(Description { is_readonly: true, ..Description::default() });

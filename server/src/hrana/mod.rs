@@ -17,7 +17,7 @@
 //! failed request in a pipeline returns an error in its position, and the other requests still run.
 //!
 //! Limits:
-//! - Request body, and the SQL that it references: [`BODY_BYTES_MAX`].
+//! - Request body: [`request_body::request_bytes_max`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
 //! - Response size: [`stream::RESPONSE_BYTES_MAX`] plus one result.
 //! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or
@@ -48,7 +48,6 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use http_body_util::BodyExt as _;
 use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
@@ -67,13 +66,9 @@ use crate::auth::{Peer, RequiredRole};
 use crate::http::App;
 use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
+use crate::http::request_body::{self, BodyError};
 use crate::{auth, proxy};
 
-/// Maximum request body size in bytes. Allows for base64-encoded BLOBs.
-const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// An oversized body is read and discarded up to this size, so that the client receives the error
-/// response.
-const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of requests in a pipeline.
 const REQUESTS_MAX: usize = 4096;
 /// Interval between checks for expired streams.
@@ -166,7 +161,7 @@ async fn respond(
         return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
     }
     let context = gateway.admit(&parts.headers, selector).await?;
-    let body = read_body(body).await?;
+    let (body, _memory) = request_body::read(body).await?;
     context.reauthorize()?;
     match endpoint {
         Endpoint::Execute => context.execute(body).await,
@@ -270,7 +265,7 @@ impl<'a> RequestContext<'a> {
     }
 
     async fn pipeline(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let PipelineRequest { baton, requests } = json(&body)?;
+        let PipelineRequest { baton, requests } = json(&body).await?;
         if requests.len() > REQUESTS_MAX {
             return Err(HranaRejection::malformed(format!(
                 "pipeline has {} requests, but the limit is {REQUESTS_MAX}; no changes were made",
@@ -291,7 +286,7 @@ impl<'a> RequestContext<'a> {
     }
 
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let proto::CursorRequest { baton, batch } = json(&body)?;
+        let proto::CursorRequest { baton, batch } = json(&body).await?;
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let steps = batch::run(&mut executor, batch).await;
@@ -300,7 +295,7 @@ impl<'a> RequestContext<'a> {
     }
 
     async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let ExecuteRequest { stmt } = json(&body)?;
+        let ExecuteRequest { stmt } = json(&body).await?;
         let mut lease = self.lease_stream(None, &body)?;
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let result = executor.execute(stmt).await;
@@ -309,7 +304,7 @@ impl<'a> RequestContext<'a> {
     }
 
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
-        let BatchRequest { batch } = json(&body)?;
+        let BatchRequest { batch } = json(&body).await?;
         let mut lease = self.lease_stream(None, &body)?;
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let steps = batch::run(&mut executor, batch).await;
@@ -357,37 +352,20 @@ fn database(
     Err(HranaRejection::new(code, "UNKNOWN_DATABASE", format!("{problem}{hint}")))
 }
 
-/// Reads the whole request body, up to the size limit.
-async fn read_body(mut body: BodyReadTimeout) -> Result<Bytes, HranaRejection> {
-    let mut buffer = Vec::new();
-    let mut length = 0_usize;
-    while let Some(frame) = body.frame().await {
-        let Ok(frame) = frame else {
-            return Err(HranaRejection::malformed("incomplete request body; no changes were made"));
+impl From<BodyError> for HranaRejection {
+    fn from(error: BodyError) -> Self {
+        let code = match error {
+            BodyError::Incomplete => "HRANA_PROTO_ERROR",
+            BodyError::TooLarge => "REQUEST_TOO_LARGE",
+            BodyError::Overloaded => "BUSY",
         };
-        let Ok(data) = frame.into_data() else { continue };
-        length += data.len();
-        if length <= BODY_BYTES_MAX {
-            buffer.extend_from_slice(&data);
-        } else if length > DRAIN_BYTES_MAX {
-            break;
-        } else {
-            buffer = Vec::new();
-        }
+        Self::new(error.status(), code, error.to_string())
     }
-    if length > BODY_BYTES_MAX {
-        let message = format!(
-            "request is longer than {BODY_BYTES_MAX} bytes; split it. No changes were made"
-        );
-        let status = StatusCode::PAYLOAD_TOO_LARGE;
-        return Err(HranaRejection::new(status, "REQUEST_TOO_LARGE", message));
-    }
-    Ok(buffer.into())
 }
 
 /// Parses a body as JSON, ignoring its content type.
-fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, HranaRejection> {
-    serde_json::from_slice(body).map_err(|error| {
+async fn json<T: DeserializeOwned + Send + 'static>(body: &Bytes) -> Result<T, HranaRejection> {
+    request_body::parse_with(body, |body| serde_json::from_slice(body)).await.map_err(|error| {
         HranaRejection::malformed(format!("malformed request: {error}; no changes were made"))
     })
 }

@@ -11,16 +11,17 @@ use super::holder::StreamHolder;
 use super::proto::{Error, SqlText, Stmt, StmtResult, StreamRequest, StreamResponse};
 use super::stored_sql::StoredSql;
 use super::transaction::TransactionState;
-use super::{BODY_BYTES_MAX, batch, classify, transaction};
+use super::{batch, classify, transaction};
 use crate::auth::RequiredRole;
 use crate::http::backend::{Backend, BackendError};
-use crate::http::routes::sql::SQL_BYTES_MAX;
 
 /// Timeout for each backend request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum total size of a stream's stored SQL. The JavaScript driver stores 30 texts of up to 5000
 /// UTF-16 units each.
 const STORED_BYTES_MAX: usize = 512 * 1024;
+/// Maximum total size of the stored SQL that one request uses.
+const STORED_USE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Once a response exceeds this size, further statements are rejected. A single result is at most 4
 /// MiB.
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -90,8 +91,7 @@ impl Stream {
         self.stored.store(id, sql, STORED_BYTES_MAX)
     }
 
-    /// Builds a statement with its arguments, checking that it is a single statement within the
-    /// size limit.
+    /// Builds a statement with its arguments, checking that it is a single statement.
     fn statement(&self, stmt: Stmt) -> Result<Statement, Error> {
         let sql = self.sql(&stmt.text)?.to_owned();
         let args: Vec<Value> = stmt.args.unwrap_or_default().into_iter().map(|v| v.0).collect();
@@ -106,31 +106,12 @@ impl Stream {
                 return Err(Error::new("SQL_MANY_STATEMENTS", message));
             }
         }
-        let bytes = size(&statement);
-        if bytes > SQL_BYTES_MAX {
-            return Err(too_big(bytes));
-        }
         Ok(statement)
     }
 }
 
 pub(super) fn no_statement() -> Error {
     Error::new("SQL_NO_STATEMENT", "the text contains no SQL statement")
-}
-
-pub(super) fn too_big(bytes: usize) -> Error {
-    let message = format!(
-        "request has {bytes} bytes of SQL and arguments, but the limit is {SQL_BYTES_MAX}; split \
-         it. No changes were made"
-    );
-    Error::new("SQLITE_TOOBIG", message)
-}
-
-/// Approximate size of a statement and its arguments in bytes.
-pub(super) fn size(statement: &Statement) -> usize {
-    let named = statement.named.iter().map(|(name, value)| name.len() + value_size(value));
-    let values = statement.args.iter().map(value_size).chain(named);
-    statement.sql.len() + values.sum::<usize>()
 }
 
 fn value_size(value: &Value) -> usize {
@@ -167,18 +148,21 @@ impl<'r> StreamExecutor<'r> {
         self.holder.is_allowed(RequiredRole::Write, self.backend)
     }
 
-    /// Resolves SQL text and counts it against the request's size limit. Stored SQL counts on every
-    /// use, so that a small request cannot cause more work than one with the SQL inline.
+    /// Resolves SQL text. Each use of stored SQL counts against a limit, so that a small request
+    /// cannot cause unbounded work.
     ///
     /// # Errors
     /// The text does not exist or exceeds the limit. This is checked before the text is processed.
     pub(super) fn sql<'s>(&'s mut self, source: &'s SqlText) -> Result<&'s str, Error> {
         let sql = self.stream.sql(source)?;
+        if source.sql.is_some() {
+            return Ok(sql);
+        }
         self.sql_bytes = self.sql_bytes.saturating_add(sql.len());
-        if self.sql_bytes > BODY_BYTES_MAX {
+        if self.sql_bytes > STORED_USE_BYTES_MAX {
             let message = format!(
-                "request references more than {BODY_BYTES_MAX} bytes of SQL, counting each use of \
-                 stored SQL; this statement was not executed. Send it in another request"
+                "request references more than {STORED_USE_BYTES_MAX} bytes of stored SQL, counting each \
+                 use; this statement was not executed. Send it in another request"
             );
             return Err(Error::new("SQLITE_TOOBIG", message));
         }
@@ -244,9 +228,6 @@ impl<'r> StreamExecutor<'r> {
     async fn sequence(&mut self, source: &SqlText) -> Result<(), Error> {
         let script = self.sql(source)?.to_owned();
         for statement in classify::statements(&script) {
-            if statement.len() > SQL_BYTES_MAX {
-                return Err(too_big(statement.len()));
-            }
             self.statement(Statement::new(statement)).await?;
         }
         Ok(())
@@ -489,13 +470,13 @@ mod tests {
             };
             let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
             let mut codes = Vec::new();
-            for _ in 0..40 {
+            for _ in 0..160 {
                 let request = serde_json::from_value(request.clone()).unwrap();
                 let result = executor.request(request).await;
                 codes.push(result.err().map_or(String::new(), |error| error.code));
             }
             assert_eq!(
-                (codes[0].as_str(), codes[39].as_str()),
+                (codes[0].as_str(), codes[159].as_str()),
                 (first_code, "SQLITE_TOOBIG"),
                 "{kind}"
             );
@@ -505,8 +486,8 @@ mod tests {
         let step = json!({ "condition": never, "stmt": { "sql_id": 2 } });
         let batch = |count: usize| serde_json::from_value(json!({ "steps": vec![&step; count] }));
         let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
-        assert_eq!(batch::run(&mut executor, batch(20).unwrap()).await.unwrap().len(), 20);
-        let error = batch::run(&mut executor, batch(20).unwrap()).await.unwrap_err();
+        assert_eq!(batch::run(&mut executor, batch(80).unwrap()).await.unwrap().len(), 80);
+        let error = batch::run(&mut executor, batch(80).unwrap()).await.unwrap_err();
         assert_eq!(error.code, "SQLITE_TOOBIG", "earlier references in the request also count");
     }
 
@@ -526,19 +507,9 @@ mod tests {
     }
 
     #[test]
-    fn oversized_statement_is_rejected_before_execution() {
-        let stream = stream();
-        let stmt = |sql: String, base64: String| -> Stmt {
-            let args = serde_json::json!([{ "type": "blob", "base64": base64 }]);
-            serde_json::from_value(serde_json::json!({ "sql": sql, "args": args })).unwrap()
-        };
-        let padding = "-".repeat(10_000_000);
-        let error =
-            stream.statement(stmt(format!("SELECT 1 {padding}"), String::new())).unwrap_err();
-        assert!(error.code == "SQLITE_TOOBIG" && error.message.contains("10000017"), "{error:?}");
-        let error = stream.statement(stmt("SELECT ?".to_owned(), "AAAA".repeat(3_000_000)));
-        assert_eq!(error.unwrap_err().code, "SQLITE_TOOBIG");
-        let error = stream.statement(stmt(" -- nothing\n;".to_owned(), String::new()));
+    fn text_without_a_statement_is_rejected() {
+        let stmt = serde_json::from_value(json!({ "sql": " -- nothing\n;" })).unwrap();
+        let error = stream().statement(stmt);
         assert_eq!(error.unwrap_err().code, "SQL_NO_STATEMENT");
     }
 }

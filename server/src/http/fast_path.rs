@@ -2,7 +2,7 @@
 //! dispatches libSQL (Hrana) requests, whose irregular slashes the router cannot match.
 //!
 //! An SQL request takes the fast path only in its simplest form: it can be authorized without
-//! waiting, has no query string, and has a valid body of known length. Everything else, including
+//! waiting, has no query string, and has a small, valid body of known length. Everything else, including
 //! requests that will be rejected, goes through the router, so that each error is produced in one
 //! place.
 
@@ -21,8 +21,9 @@ use hyper_util::service::TowerToHyperService;
 
 use super::backend::Backend;
 use super::body_timeout::BodyReadTimeout;
+use super::request_body::SMALL_BYTES_MAX;
 use super::routes::sql;
-use super::routes::sql::{SQL_BYTES_MAX, SqlAccess};
+use super::routes::sql::SqlAccess;
 use super::{App, error_response};
 use crate::api::sql::SqlBody;
 use crate::auth::Peer;
@@ -80,7 +81,7 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
 
     fn call(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
         let length = request.body().size_hint().exact();
-        let bounded = length.is_some_and(|bytes| bytes <= SQL_BYTES_MAX as u64);
+        let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
         let is_authorized = |access: SqlAccess| {
             auth::is_authorized_now(&self.app, self.peer, request.headers(), access.required_role())
         };

@@ -37,7 +37,7 @@
 //!   request within [`server::IDLE_TIMEOUT`].
 //! - A request body may stall for [`body_timeout::BODY_READ_TIMEOUT`], and a response for
 //!   [`write_timeout::WRITE_TIMEOUT`].
-//! - Body size: [`BODY_BYTES_MAX`], [`routes::sql::SQL_BYTES_MAX`] for SQL, or
+//! - Body size: [`BODY_BYTES_MAX`], [`request_body::request_bytes_max`] for SQL, or
 //!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
@@ -47,6 +47,7 @@ pub(crate) mod body_timeout;
 mod fast_path;
 mod header_timeout;
 mod layout_feed;
+pub(crate) mod request_body;
 pub(crate) mod routes;
 pub(crate) mod server;
 mod tls;
@@ -73,7 +74,6 @@ use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
 use self::layout_feed::LayoutFeed;
-use self::routes::sql::SQL_BYTES_MAX;
 pub(crate) use self::server::serve;
 pub(crate) use self::tls::{Tls, accept, certificates};
 pub(crate) use self::write_timeout::WRITE_TIMEOUT;
@@ -85,6 +85,8 @@ use crate::hrana::HranaState;
 
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of a request that may contain a database configuration, in bytes.
+const DATABASE_BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of concurrent `/events` subscribers.
 pub(crate) const EVENTS_MAX: usize = 2048;
 /// Timeout for the status and health routes.
@@ -216,12 +218,11 @@ fn router(app: App) -> Router {
         .layer(require(RequiredRole::View));
     let query = Router::new()
         .route("/db/{db}/query", post(routes::sql::query))
-        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX))
         .layer(require(RequiredRole::Query));
     let write = Router::new()
         .route("/db/{db}/execute", post(routes::sql::execute))
         .route("/db/{db}/session", post(routes::session::open))
-        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(require(RequiredRole::Write));
     let databases = Router::new()
         .route("/admin/db", post(routes::databases::change))
@@ -230,7 +231,7 @@ fn router(app: App) -> Router {
         .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/backup", get(routes::copies::backup))
         .route("/db/{db}/restore", post(routes::restore::restore))
-        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX));
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX));
     let admin = Router::new()
         .route("/admin/stop", post(routes::admin::stop))
         .route("/admin/merge", post(routes::admin::merge))

@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
 use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Reply, ShardError};
 use quorate_io::client::wire;
 use quorate_io::client::wire::{
     HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 use super::layouts::{LayoutFrames, LayoutReceiver};
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::auth::{Peer, Principal, authenticate_client, client_rights};
+use crate::http::request_body::{SMALL_BYTES_MAX, request_bytes_max};
 use crate::http::{App, WRITE_TIMEOUT};
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
@@ -100,7 +102,11 @@ pub(super) async fn serve(
         Err((reason, permanent)) => return Ok(refuse(&mut writer, &reason, permanent).await?),
     };
     let Ok(status) = app.handle.status().await else { return Ok(()) };
-    let incoming = incoming.switch_to::<ToServer>(REQUEST_BYTES_MAX);
+    // A client that cannot run SQL must not make the server buffer large messages.
+    let may_query =
+        client_rights(&app, &principal).is_some_and(|rights| rights >= AccessLevel::Read);
+    let bytes_max = if may_query { REQUEST_BYTES_MAX } else { SMALL_BYTES_MAX };
+    let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
     wire::frame(&client::greeting(status.node), &mut connection.out);
     let _client_guard = app.client_metrics.track_connection();
@@ -251,6 +257,16 @@ impl ClientConnection {
     ) -> Result<Option<(u64, SqlRequest)>, DuplicateRequestId> {
         let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
         match self.service.on_message(message, rights)? {
+            client::ServiceAction::Execute(id, request)
+                if request.transaction.bytes() > request_bytes_max() =>
+            {
+                let advice = "split it or raise --max-request-size";
+                let error = ShardError::request_too_large(request_bytes_max(), advice);
+                if let Some(message) = self.service.on_reply(id, Reply::Failed(error), None) {
+                    wire::frame(&message, &mut self.out);
+                }
+                Ok(None)
+            }
             client::ServiceAction::Execute(id, request) => {
                 self.app.client_metrics.requests.fetch_add(1, Ordering::Relaxed);
                 Ok(Some((id, request)))

@@ -3,13 +3,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::extract::rejection::JsonRejection;
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{Path, Query, State};
 use axum::http::{Request, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Extension, Json, Router, middleware};
+use axum::{Extension, Router, middleware};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
@@ -18,9 +17,10 @@ use crate::api::sql::SqlBody;
 use crate::hrana;
 use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
+use crate::http::request_body::LargeJson;
 use crate::http::routes::readiness::readiness_response;
 use crate::http::routes::sql;
-use crate::http::routes::sql::{SQL_BYTES_MAX, ShardParam, SqlAccess};
+use crate::http::routes::sql::{ShardParam, SqlAccess};
 use crate::http::{error_response, healthy};
 
 /// How long `/readyz` waits for a server.
@@ -43,7 +43,6 @@ pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
     let authenticated = Router::new()
         .route("/db/{db}/query", post(query))
         .route("/db/{db}/execute", post(execute))
-        .layer(DefaultBodyLimit::max(SQL_BYTES_MAX))
         .route("/layout", get(layout::show))
         .route("/events", get(layout::events))
         .layer(middleware::from_fn_with_state(proxy.clone(), identify_caller));
@@ -72,18 +71,18 @@ async fn query(
     Extension(caller): Extension<ProxyCaller>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
-    body: Result<Json<SqlBody>, JsonRejection>,
+    LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    sql::parse_and_run(&Backend::Cluster(caller), database, params, body, SqlAccess::Read).await
+    sql::run(&Backend::Cluster(caller), database, params.shard, body, SqlAccess::Read).await
 }
 
 async fn execute(
     Extension(caller): Extension<ProxyCaller>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
-    body: Result<Json<SqlBody>, JsonRejection>,
+    LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    sql::parse_and_run(&Backend::Cluster(caller), database, params, body, SqlAccess::Write).await
+    sql::run(&Backend::Cluster(caller), database, params.shard, body, SqlAccess::Write).await
 }
 
 /// Reports whether any server is reachable. A server that rejects anonymous clients counts, because

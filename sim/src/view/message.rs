@@ -119,7 +119,7 @@ impl From<&Packet> for MessageInfo {
             Packet::Response { .. } => Self::of(19),
             Packet::Logs { messages, .. } => summarize_batch(messages),
             Packet::Sql { log, .. } => with_log(21, log),
-            Packet::SqlReply { .. } => Self::of(22),
+            Packet::SqlReply { .. } | Packet::Fragment { .. } => Self::of(22),
             Packet::Copy { log, .. } => with_log(23, log),
             Packet::Copies { copies, .. } => Self { count: Some(copies.len()), ..Self::of(24) },
             Packet::Verify { log, .. } => with_log(25, log),

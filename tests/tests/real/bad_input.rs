@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_exact_ids, await_rows, await_verified,
-    eventually, ids, list_dir, with_database,
+    eventually, ids, list_dir, with_database_on,
 };
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ fn assert_rejected(node: &Node, path: &str, body: &Value, expected: u16, fragmen
 #[test]
 fn invalid_input_is_rejected_with_a_specific_error_and_no_data_loss() {
     let lab = Lab::loopback();
-    let mut nodes = with_database(&lab, 3);
+    let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--max-request-size", "4"]));
     for statement in [
         "CREATE TABLE strict (id INTEGER PRIMARY KEY, n INTEGER NOT NULL CHECK (n > 0)) STRICT",
         "CREATE TABLE child (id INTEGER PRIMARY KEY, \
@@ -121,16 +121,8 @@ fn check_invalid_names(lab: &Lab, node: &Node) {
 fn check_size_limits(node: &Node) {
     let path = "/db/demo/execute";
     let huge =
-        json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(100_000_000)] });
-    // The server rejects the request early and closes the connection, so the response may be lost.
-    match node.post(path, &huge) {
-        Ok((413, output)) => {
-            let error = output["error"].as_str().unwrap_or_default();
-            assert!(error.contains("longer than 4194304 bytes"), "{output}");
-        }
-        Ok(other) => panic!("{other:?}"),
-        Err(reason) => assert!(reason.contains("no answer"), "{reason}"),
-    }
+        json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(10_000_000)] });
+    assert_rejected(node, path, &huge, 413, "longer than 4000000 bytes");
     let large =
         json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(3_500_000)] });
     assert_rejected(node, path, &large, 413, "exceed the maximum log entry size");
@@ -145,8 +137,8 @@ fn check_size_limits(node: &Node) {
         .assert(1, &["exceed the maximum log entry size"]);
     let body = json!({ "sql": "SELECT zeroblob(5000000)" });
     assert_rejected(node, "/db/demo/query", &body, 413, "results");
-    let many: Vec<Value> = (0..1025).map(|_| json!({ "sql": "SELECT 1" })).collect();
-    assert_rejected(node, path, &json!({ "statements": many }), 400, "at most 1024 statements");
+    let many: Vec<Value> = (0..131_073).map(|_| json!({ "sql": "SELECT 1" })).collect();
+    assert_rejected(node, path, &json!({ "statements": many }), 400, "at most 131072 statements");
 }
 
 /// Invalid or unsatisfiable database configurations.

@@ -105,9 +105,6 @@ fn authentication_and_permission_errors_are_not_retried() {
         );
         let error = client.query("INSERT INTO t VALUES (1, 1, 1)", ()).await.unwrap_err();
         assert!(matches!(&error, Error::Sql(_)), "{error}");
-        let long = "x".repeat(10 << 20);
-        let error = client.query("SELECT ?", (long,)).await.unwrap_err();
-        assert!(matches!(&error, Error::TooLarge { .. }), "{error}");
     });
 }
 

@@ -23,7 +23,8 @@ struct Cluster {
 impl Cluster {
     fn new(count: usize) -> Self {
         let lab = Lab::loopback();
-        let nodes = lab.cluster(count);
+        let mut nodes = lab.nodes_with(count, ["--max-request-size", "8"]);
+        lab.start(&mut nodes);
         let run = |args: &[&str]| nodes[0].run_ok(args).trim().to_owned();
         run(&["db", "create", "demo"]);
         for (name, role) in [("ada", "admin"), ("bob", "writer"), ("eve", "reader")] {
@@ -321,7 +322,7 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
         { "stmt": { "sql": "DELETE FROM t" } },
         { "stmt": { "sql": "SELECT 1" }, "condition": { "type": "ok", "step": 1 } },
     ]);
-    let large = format!("SELECT '{}'", "x".repeat(5_000_000));
+    let large = format!("SELECT 1 -- {}", "x".repeat(5_000_000));
     let requests = json!([
         execute("INSERT INTO t VALUES (1)"),
         { "type": "batch", "batch": { "steps": forward_reference } },
@@ -349,7 +350,7 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
     for index in [1, 2, 3, 5] {
         expected[index] = proto_error;
     }
-    [expected[9], expected[11], expected[16]] = ["SQLITE_TOOBIG", "SQLITE_ERROR", "STREAM_CLOSED"];
+    [expected[11], expected[16]] = ["SQLITE_ERROR", "STREAM_CLOSED"];
     assert_eq!(codes, expected, "{response}");
     assert_eq!((first_value(&response, 6), first_value(&response, 14)), (&json!("1"), &json!("3")));
     let described = &response["results"][10]["response"]["result"];

@@ -29,6 +29,7 @@ mod http;
 mod import;
 mod interrupted_sync;
 mod join_rejection;
+mod large_requests;
 mod lifecycle;
 mod local_failover;
 mod membership_flags;

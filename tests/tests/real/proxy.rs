@@ -313,7 +313,8 @@ fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
 fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "/demo")]);
+    let flags = ["--to", &seed_url(&nodes, "/demo"), "--max-request-size", "8"];
+    let proxy = Proxy::start(&lab, "proxy", &flags);
     let authorization = bearer(&token);
     let long = "x".repeat(10_000_000);
     let long_sql = json!({ "sql": format!("SELECT '{long}'") }).to_string();

@@ -6,7 +6,7 @@ use std::process::Command;
 use quorate_tests::drivers::{Language, script};
 use quorate_tests::{
     CheckOutput as _, Lab, Node, Piped, Proxy, SETTLE_TIMEOUT, add_token, add_user_with_token,
-    add_writer, await_copies_online, eventually, with_user,
+    add_writer, await_copies_online, eventually, with_database_on, with_user,
 };
 
 use super::proxy::seed_url;
@@ -35,10 +35,12 @@ fn urls(nodes: &[Node], proxy: &Proxy) -> Vec<String> {
 /// Runs a scenario at each of `count` nodes, of which only one is the owner, and at a proxy.
 fn run_everywhere(name: &str, count: usize) {
     let lab = Lab::loopback();
-    let (nodes, writer) = with_user(&lab, count);
+    let [flag, megabytes] = ["--max-request-size", "8"];
+    let nodes = with_database_on(&lab, lab.nodes_with(count, [flag, megabytes]));
+    let writer = add_writer(&nodes);
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
     await_copies_online(&nodes);
-    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, ""), flag, megabytes]);
     for url in urls(&nodes, &proxy) {
         assert_passes(scenario(&lab, &[name, &url, &writer, &reader]));
     }

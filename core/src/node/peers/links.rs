@@ -20,6 +20,7 @@ use crate::node::{Event, Node, Output, StopReason};
 use crate::protocol::Protocol;
 use crate::storage::StorageOp;
 use crate::time::Time;
+use crate::wire::fragments::Reassembly;
 use crate::wire::{Acknowledged, Hello, Packet, PeerInfo, StaleReason};
 use crate::{faults, wire};
 
@@ -48,6 +49,7 @@ pub(crate) struct Link {
     pub config_sent: ConfigVersion,
     pub opened_at: Time,
     pub last_heard: Time,
+    pub fragments: Reassembly,
 }
 
 impl Link {
@@ -194,6 +196,7 @@ impl Node {
             config_sent: ConfigVersion::ZERO,
             opened_at: self.now,
             last_heard: self.now,
+            fragments: Reassembly::default(),
         };
         self.links.all.insert(link, state);
         self.send_hello(link);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use bytes::Bytes;
 use rand_core::Rng as _;
 
 use super::read_watermark::ReadWatermarks;
@@ -27,7 +28,7 @@ use crate::shard::{
 };
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::time::Time;
-use crate::wire::{PACKET_BYTES_MAX, Packet};
+use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
 use crate::{faults, wire};
 
 /// The retry interval for a request that found no server to run it.
@@ -256,7 +257,6 @@ impl SqlRouter {
     fn dispatch(&mut self, cx: &mut SqlContext, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
         let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
-        let transaction = pending.transaction.clone();
         let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
         let snapshot = pending.snapshot_request();
         let holder = snapshot.and_then(SnapshotRequest::holder);
@@ -279,6 +279,7 @@ impl SqlRouter {
             _ => deadline,
         };
         if forwarded || holder.map_or_else(|| can_run_locally(cx, log, kind), |h| h == cx.id()) {
+            let transaction = pending.transaction.clone();
             self.set_location(id, SqlLocation::Local);
             if let (Some(request), SqlKind::Read(consistency)) = (snapshot, kind) {
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
@@ -335,18 +336,26 @@ impl SqlRouter {
             }
             return;
         };
+        // Forward one large request at a time, because a link's write queue is bounded.
+        let is_large = |transaction: &Transaction| transaction.bytes() > PACKET_BYTES_MAX;
+        let on_link = |p: &PendingSql| p.location == Some(SqlLocation::Remote(link));
+        if is_large(&pending.transaction)
+            && self
+                .pending
+                .iter()
+                .any(|(other, p)| *other != id && on_link(p) && is_large(&p.transaction))
+        {
+            return self.retry_later(now, id);
+        }
+        let transaction = pending.transaction.clone();
         self.set_location(id, SqlLocation::Remote(link));
         let left_ms = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
         let packet = Packet::Sql { id: id.0, log, transaction, kind, timeout_ms };
-        let bytes = wire::encode_packet(&packet);
-        if bytes.len() > PACKET_BYTES_MAX {
-            // An oversized packet would close the link, so redirect the client instead.
-            let owner = cx.links.all.get(&link).map(|link| link.peer);
-            return self.fail(cx, id, ShardError::NotOwner { owner });
+        if let Err(error) = send_sql(cx, link, &packet) {
+            self.fail(cx, id, error);
         }
-        cx.out.push_back(Output::Packet { link, bytes: bytes.into() });
     }
 
     /// The pending requests that match `filter`, with their kinds.
@@ -514,7 +523,14 @@ impl SqlRouter {
                 cx.out.push_back(Output::SqlReply { id, reply, shard });
             }
             SqlRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
-                cx.send_packet(link, &Packet::SqlReply { id, reply });
+                let applied_at = reply.applied_at();
+                if send_sql(cx, link, &Packet::SqlReply { id, reply }).is_err() {
+                    let reply = Reply::Failed(match applied_at {
+                        Some(at) => ShardError::AlreadyDone { at },
+                        None => ShardError::OutcomeUnknown,
+                    });
+                    cx.send_packet(link, &Packet::SqlReply { id, reply });
+                }
             }
             SqlRequester::Peer { .. } => {
                 if let Reply::Began { transaction } = reply {
@@ -651,6 +667,27 @@ impl SqlRouter {
             }
         }
     }
+}
+
+/// Sends a request or reply, in fragments if it exceeds the packet size.
+///
+/// # Errors
+/// The message is too large for the peer. Nothing was sent.
+fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), ShardError> {
+    let bytes = Bytes::from(wire::encode_packet(packet));
+    let (max, advice) = match cx.links.supports(link, Protocol::FRAGMENTS) {
+        true => (MESSAGE_BYTES_MAX, "split it"),
+        false => (PACKET_BYTES_MAX, "split it or finish the upgrade"),
+    };
+    if bytes.len() > max {
+        return Err(ShardError::request_too_large(max, advice));
+    }
+    if bytes.len() <= PACKET_BYTES_MAX {
+        cx.out.push_back(Output::Packet { link, bytes });
+    } else {
+        cx.out.extend(wire::fragments::split(bytes).map(|bytes| Output::Packet { link, bytes }));
+    }
+    Ok(())
 }
 
 /// The consistency level to use after a copy failed to reach a read's position. A default read

@@ -12,6 +12,7 @@ use quorate_io::config::PublicAddress;
 
 use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
+use crate::http::request_body::RequestSizeArgs;
 use crate::listener::Listen;
 
 /// Arguments of `quorate start`.
@@ -96,6 +97,8 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",
         value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(super) copy_rate: Option<u64>,
+    #[command(flatten)]
+    pub(super) request_size: RequestSizeArgs,
     /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
     /// Use this after a StaleDisk error
     #[arg(long)]

@@ -60,6 +60,7 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     }
     let _logging = logging::start(&args.log)?;
     raise_open_files();
+    args.request_size.apply();
     // The node, its links and HTTP share one thread, because handling a write costs less than
     // waking another thread. Disk I/O and slow work (log store, SQLite, transfers) have their own
     // threads.

@@ -10,7 +10,6 @@ use tokio::task::JoinSet;
 use super::Login;
 use super::messages::{SocketRequest, SocketResponse, StreamSql};
 use super::worker::{self, Completion, Job, Operation};
-use crate::hrana::BODY_BYTES_MAX;
 use crate::hrana::proto::{Error, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
 use crate::hrana::stream::{Stream, TIMEOUT};
@@ -21,7 +20,7 @@ const STREAMS_MAX: usize = 256;
 /// requests per stream, so that streams waiting for the write lock do not keep its holder's
 /// `COMMIT` from being read.
 const IN_FLIGHT_MAX: usize = 4 * STREAMS_MAX;
-const IN_FLIGHT_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
+const IN_FLIGHT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum total size of stored SQL. The JavaScript driver stores 100 texts of up to 5000 UTF-16
 /// units each.
 const STORED_BYTES_MAX: usize = 2 * 1024 * 1024;

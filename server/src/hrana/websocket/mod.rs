@@ -28,9 +28,10 @@ use super::errors::HranaRejection;
 use super::holder::StreamHolder;
 use super::proto::Error;
 use super::route::DatabaseSelector;
-use super::{BODY_BYTES_MAX, Gateway, RequestContext};
+use super::{Gateway, RequestContext};
 use crate::auth::RequiredRole;
 use crate::http::backend::Backend;
+use crate::http::request_body::{parse_with, request_bytes_max};
 use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
 use crate::http::upgrade::UpgradeGuard;
 
@@ -71,8 +72,8 @@ pub(super) async fn accept(
     headers.remove(header::AUTHORIZATION);
     let upgrade = upgrade
         .read_buffer_size(READ_BUFFER_BYTES)
-        .max_frame_size(BODY_BYTES_MAX)
-        .max_message_size(BODY_BYTES_MAX);
+        .max_frame_size(request_bytes_max())
+        .max_message_size(request_bytes_max());
     Ok(upgrade.on_upgrade(|socket| Connection { socket, guard, gateway, headers, selector }.run()))
 }
 
@@ -242,11 +243,11 @@ impl Connection {
 
     async fn handle_message(
         &mut self,
-        text: &str,
+        text: &Utf8Bytes,
         login: &mut Arc<Login>,
         dispatcher: &mut Dispatcher,
     ) -> Result<(), Disconnect> {
-        match serde_json::from_str(text) {
+        match parse_with(&text.clone().into(), |text| serde_json::from_slice(text)).await {
             Ok(ClientMessage::Hello { jwt }) => *login = self.hello(jwt).await?,
             Ok(ClientMessage::Request { request_id, .. }) if login.is_revoked() => {
                 let message = "permission denied: access was revoked; no changes were made";
@@ -301,7 +302,7 @@ async fn receive(socket: &mut WebSocket) -> Result<Option<Utf8Bytes>, Disconnect
         Some(Err(error)) => Err(match error.into_inner().downcast_ref() {
             Some(tungstenite::Error::Capacity(_)) => Disconnect::ByServer(
                 close_code::SIZE,
-                format!("message is longer than {BODY_BYTES_MAX} bytes; split it"),
+                format!("message is longer than {} bytes; split it", request_bytes_max()),
             ),
             _ => Disconnect::ByClient,
         }),

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -21,16 +20,14 @@ use crate::api::sql::{
 };
 use crate::auth::RequiredRole;
 use crate::http::backend::{Backend, BackendError};
-use crate::http::body::rejection_response;
+use crate::http::request_body::LargeJson;
 use crate::http::{App, error_response};
 
-/// Maximum body size of an SQL request in bytes.
-pub(crate) const SQL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Default and maximum timeout of a transaction.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of statements in a transaction.
-const STATEMENTS_MAX: usize = 1024;
+pub(crate) const STATEMENTS_MAX: usize = 128 * 1024;
 
 /// The `?shard=` query parameter.
 #[derive(Debug, Deserialize)]
@@ -61,38 +58,18 @@ pub(crate) async fn execute(
     State(app): State<App>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
-    body: Result<Json<SqlBody>, JsonRejection>,
+    LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    parse_and_run(&Backend::Node(app), database, params, body, SqlAccess::Write).await
+    run(&Backend::Node(app), database, params.shard, body, SqlAccess::Write).await
 }
 
 pub(crate) async fn query(
     State(app): State<App>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
-    body: Result<Json<SqlBody>, JsonRejection>,
+    LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    parse_and_run(&Backend::Node(app), database, params, body, SqlAccess::Read).await
-}
-
-/// Runs the transaction in `body`, or returns the parse error.
-pub(crate) async fn parse_and_run(
-    backend: &Backend,
-    database: String,
-    params: ShardParam,
-    body: Result<Json<SqlBody>, JsonRejection>,
-    access: SqlAccess,
-) -> Response {
-    match body {
-        Ok(Json(body)) => run(backend, database, params.shard, body, access).await,
-        Err(rejection) if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE => {
-            let problem = format!(
-                "request is longer than {SQL_BYTES_MAX} bytes; split it. No changes were made"
-            );
-            error_response(StatusCode::PAYLOAD_TOO_LARGE, &problem)
-        }
-        Err(rejection) => rejection_response(&rejection),
-    }
+    run(&Backend::Node(app), database, params.shard, body, SqlAccess::Read).await
 }
 
 /// Runs a transaction and builds the response.

@@ -82,7 +82,6 @@ async function errors(client) {
     await rejects(client.execute("VACUUM"), "NOT_SUPPORTED", /VACUUM/);
     await rejects(client.execute("COMMIT"), "SQLITE_ERROR", /no transaction is active/);
     await rejects(client.execute(`SELECT '${"x".repeat(10_000_000)}'`), "REQUEST_TOO_LARGE", /split it/);
-    await rejects(client.execute(`SELECT '${"x".repeat(5_000_000)}'`), "SQLITE_TOOBIG", /split it/);
     await client.execute("DELETE FROM js");
 }
 
