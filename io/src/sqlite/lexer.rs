@@ -1,5 +1,8 @@
 //! A minimal SQL lexer, used to split scripts into statements.
 
+use std::borrow::Cow;
+use std::ops::Range;
+
 /// A token, at the granularity of SQLite's `sqlite3_complete`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Token<'s> {
@@ -165,4 +168,54 @@ impl<'s> Iterator for Tokens<'s> {
         self.0 = rest;
         Some(token)
     }
+}
+
+/// A token other than whitespace, with its position in the text.
+#[derive(Clone, Debug)]
+pub(crate) struct Lexeme<'s> {
+    pub(crate) token: Token<'s>,
+    pub(crate) span: Range<usize>,
+}
+
+impl<'s> Lexeme<'s> {
+    /// The word or quoted name without its quotes. Empty for any other token.
+    pub(crate) fn name(&self) -> Cow<'s, str> {
+        match self.token {
+            Token::Word(word) => word.into(),
+            Token::Quoted(text) if missing_delimiter(text).is_none() => {
+                let (quote, inner) = (&text[..1], &text[1..text.len() - 1]);
+                if quote != "[" && inner.contains(quote) {
+                    inner.replace(&quote.repeat(2), quote).into()
+                } else {
+                    inner.into()
+                }
+            }
+            _ => "".into(),
+        }
+    }
+
+    /// Whether this is `name`, quoted or not, ignoring case.
+    pub(crate) fn names(&self, name: &str) -> bool {
+        self.name().eq_ignore_ascii_case(name)
+    }
+}
+
+/// Splits `sql` into lexemes. Unlike in [`Tokens`], a doubled quote does not end a quoted token.
+pub(crate) fn lexemes(sql: &str) -> Vec<Lexeme<'_>> {
+    let (mut lexemes, mut rest) = (Vec::<Lexeme<'_>>::new(), sql);
+    while let Some((token, tail)) = token(rest) {
+        let span = sql.len() - rest.len()..sql.len() - tail.len();
+        rest = tail;
+        if let (Token::Quoted(text), Some(last)) = (token, lexemes.last_mut())
+            && last.span.end == span.start
+            && !text.starts_with('[')
+            && sql[last.span.clone()].starts_with(&text[..1])
+        {
+            last.span.end = span.end;
+            last.token = Token::Quoted(&sql[last.span.clone()]);
+        } else if token != Token::Space {
+            lexemes.push(Lexeme { token, span });
+        }
+    }
+    lexemes
 }

@@ -12,6 +12,7 @@ use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use super::pragmas::{self, PragmaReply};
+use super::visible_schema;
 
 /// The tables that ANALYZE fills.
 pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
@@ -69,8 +70,9 @@ struct AuthorizerState {
 pub(crate) struct Authorizer(Arc<Mutex<AuthorizerState>>);
 
 impl Authorizer {
-    /// Installs an authorizer on `conn`.
+    /// Installs an authorizer on `conn`, and the listings that hide internal tables.
     pub(crate) fn install(conn: &mut Connection) -> rusqlite::Result<Self> {
+        visible_schema::install(conn)?;
         let authorizer = Self(Arc::default());
         let callback = authorizer.clone();
         conn.authorizer(Some(move |context: AuthContext<'_>| callback.decide(&context)))?;
@@ -121,6 +123,13 @@ impl Authorizer {
             state.info.pragma_reply = Some(reply);
             return Authorization::Ignore;
         }
+        if let AuthAction::Pragma { pragma_value: Some(table), .. } = context.action
+            && is_reserved(table)
+        {
+            // Like a table that does not exist.
+            state.info.pragma_reply = Some(PragmaReply::default());
+            return Authorization::Ignore;
+        }
         let by_trigger = context.accessor.is_some();
         if let AuthAction::Insert { table_name } = context.action {
             state.info.inserts_directly |= !by_trigger && !is_schema_table(table_name);
@@ -164,6 +173,7 @@ fn authorize(
     info: &mut StatementInfo,
 ) -> Result<(), String> {
     match action {
+        AuthAction::Read { table_name, .. } if visible_schema::is_filtered_listing(table_name) => {}
         AuthAction::Read { table_name, .. } => {
             if table_name.eq_ignore_ascii_case("dbstat") {
                 return Err("dbstat is not supported because it can read the whole file in one \

@@ -36,6 +36,16 @@ pub(crate) fn describe(statement: &Statement<'_>, info: &StatementInfo) -> Rows 
     rows.extend((1..=statement.parameter_count()).map(|number| {
         vec![text("parameter"), optional(statement.parameter_name(number)), Value::Null]
     }));
+    with_header(rows)
+}
+
+/// The `DESCRIBE` result for a write that has neither result columns nor parameters.
+pub(crate) fn describe_write() -> Rows {
+    let text = |text: &str| Value::Text(text.to_owned());
+    with_header(vec![vec![text("statement"), text("write"), Value::Null]])
+}
+
+fn with_header(rows: Vec<Vec<Value>>) -> Rows {
     let column = |name: &str| Column { name: name.to_owned(), decltype: None };
     let columns = ["what", "name", "decltype"].map(column).to_vec();
     Rows { columns, rows, ..Rows::default() }

@@ -11,5 +11,6 @@ pub(crate) mod reader;
 pub(crate) mod savepoints;
 pub(crate) mod statement;
 pub(crate) mod transaction;
+pub(crate) mod visible_schema;
 pub(crate) mod watch;
 pub(crate) mod watchdog;

@@ -19,6 +19,7 @@ use super::watch::StatementWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, read_meta, run};
+use crate::sqlite::replicate::alter_column::AlterColumn;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
@@ -118,12 +119,15 @@ impl SqliteReader {
         if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
         }
+        let read_only = || {
+            refusal(SqlErrorKind::ReadOnly, "the statement writes, but this request is read-only")
+        };
+        if AlterColumn::parse(&statement.sql).is_some() {
+            return Err(read_only());
+        }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
         if writes(&prepared, &info) {
-            return Err(refusal(
-                SqlErrorKind::ReadOnly,
-                "the statement writes, but this request is read-only",
-            ));
+            return Err(read_only());
         }
         bind(&mut prepared, statement, limits)?;
         if let Some(reply) = &info.pragma_reply {

@@ -9,12 +9,14 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};
 
 use super::authorizer::{Authorizer, StatementInfo};
-use super::describe::describe;
+use super::describe::{describe, describe_write};
+use super::visible_schema;
 use super::watch::StatementWatch;
 use crate::sqlite::errors::{ExecError, TOO_LARGE, exec_error, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
 use crate::sqlite::lexer;
+use crate::sqlite::replicate::alter_column::AlterColumn;
 
 /// SQLite's own limit on the length of a value.
 const LENGTH_MAX: u64 = 1_000_000_000;
@@ -59,6 +61,20 @@ impl StatementCache {
 
     /// Compiles a client statement under the authorizer, or takes it from the cache.
     pub(crate) fn prepare<'c>(
+        &mut self,
+        conn: &'c Connection,
+        sql: &str,
+        limits: &SqlLimits,
+    ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
+        // If the rewritten statement is invalid, the original gives the error that SQLite would.
+        let filtered = visible_schema::rewrite(sql);
+        match filtered.map(|filtered| self.prepare_verbatim(conn, &filtered, limits)) {
+            Some(Ok(prepared)) => Ok(prepared),
+            _ => self.prepare_verbatim(conn, sql, limits),
+        }
+    }
+
+    fn prepare_verbatim<'c>(
         &mut self,
         conn: &'c Connection,
         sql: &str,
@@ -115,6 +131,9 @@ impl StatementCache {
         limits: &SqlLimits,
     ) -> Result<Rows, ExecError> {
         check_sql(sql, limits)?;
+        if AlterColumn::parse(sql).is_some() {
+            return Ok(describe_write());
+        }
         self.authorizer.reset();
         let statement = conn.prepare(sql).map_err(|error| self.map_error(&error))?;
         let info = refine_info(&statement, self.authorizer.info(), sql)?;
@@ -303,7 +322,7 @@ fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
     statement
         .columns()
         .map(|column| Column {
-            name: column.name().to_owned(),
+            name: visible_schema::original_name(column.name()),
             decltype: column.decl_type().map(str::to_owned),
         })
         .collect()

@@ -19,6 +19,7 @@ use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
 use crate::sqlite::lexer::{Token, Tokens};
+use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
 use crate::sqlite::replicate::effects;
 use crate::sqlite::replicate::fts_merge::with_fts_advice;
@@ -344,6 +345,10 @@ impl Executor {
         self.set_capture_mode(CaptureMode::All);
         if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
+        }
+        if let Some(alter) = AlterColumn::parse(&statement.sql) {
+            flags.schema = true;
+            return self.alter_column(&alter);
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
         if info.adds_rows && limits.rights == WriteRights::Caretaker {

@@ -76,6 +76,16 @@ impl StatementWatch {
         self.set_deadline(u64::MAX);
     }
 
+    /// Runs cleanup that must not be interrupted, even if the deadline has passed.
+    pub(crate) fn suspended<T>(&self, cleanup: impl FnOnce() -> T) -> T {
+        let deadline = self.deadline.load(Ordering::Relaxed);
+        self.end();
+        let result = cleanup();
+        self.set_deadline(deadline);
+        watchdog::wake();
+        result
+    }
+
     fn set_deadline(&self, deadline: u64) {
         let _guard = self.interrupt_lock.lock();
         self.deadline.store(deadline, Ordering::Relaxed);

@@ -9,6 +9,7 @@ pub(super) mod file;
 pub(super) mod functions;
 pub(super) mod memory;
 pub(super) mod preupdate;
+pub(super) mod query_table;
 pub(super) mod temp;
 
 use std::ffi::c_int;

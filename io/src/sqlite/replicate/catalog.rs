@@ -12,7 +12,8 @@ pub(crate) const RELOAD: &str = "PRAGMA writable_schema = RESET";
 
 /// Makes other connections reload the schema. `PRAGMA schema_version` can only set an absolute
 /// value, and the current value differs between copies.
-const BUMP_VERSION: &str = "CREATE VIEW _quorate_alter AS SELECT 1; DROP VIEW _quorate_alter";
+pub(super) const BUMP_VERSION: &str =
+    "CREATE VIEW _quorate_alter AS SELECT 1; DROP VIEW _quorate_alter";
 
 /// The schema before or after an `ALTER TABLE`.
 pub(crate) struct Catalog {
@@ -45,16 +46,24 @@ impl Catalog {
             return None;
         }
         let changed = self.objects.iter().zip(&after.objects).filter(|(old, new)| old != new);
-        let updates: Vec<String> = changed
-            .map(|(_, object)| {
-                let [kind, name, sql] = object.each_ref().map(|text| literal(text));
-                format!(
-                    "UPDATE sqlite_schema SET sql = {sql} WHERE type = {kind} AND name = {name};"
-                )
-            })
-            .collect();
-        Some(format!("{BUMP_VERSION}; PRAGMA writable_schema = ON; {} {RELOAD}", updates.concat()))
+        Some(edit_script(changed.map(|(_, object)| object.each_ref().map(Vec::as_slice))))
     }
+}
+
+/// The script that replaces the definition of `table`, with a final semicolon.
+pub(super) fn replace_table_sql(table: &str, sql: &str) -> String {
+    edit_script([["table", table, sql].map(str::as_bytes)].into_iter()) + ";"
+}
+
+/// The script that stores new SQL text for objects, each given as type, name and text.
+fn edit_script<'o>(objects: impl Iterator<Item = [&'o [u8]; 3]>) -> String {
+    let updates: Vec<String> = objects
+        .map(|object| {
+            let [kind, name, sql] = object.map(literal);
+            format!("UPDATE sqlite_schema SET sql = {sql} WHERE type = {kind} AND name = {name};")
+        })
+        .collect();
+    format!("{BUMP_VERSION}; PRAGMA writable_schema = ON; {} {RELOAD}", updates.concat())
 }
 
 /// An SQL expression whose value is exactly this text.

@@ -1,5 +1,6 @@
 //! Captures the effects of transactions at the owner and applies them to other copies.
 
+pub(crate) mod alter_column;
 pub(crate) mod apply;
 pub(crate) mod capture;
 pub(crate) mod catalog;

@@ -233,7 +233,7 @@ impl Executor {
     }
 
     /// Checks all schema names, because ALTER can introduce names that the authorizer does not see.
-    fn check_names(&self) -> Result<(), ExecError> {
+    pub(super) fn check_names(&self) -> Result<(), ExecError> {
         let forbidden =
             find_forbidden_name(&self.conn).map_err(|error| self.statements.map_error(&error))?;
         forbidden.map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
@@ -253,7 +253,7 @@ impl Executor {
     }
 
     /// Runs internal statements within a client transaction, with the authorizer's checks disabled.
-    fn as_internal<T>(
+    pub(super) fn as_internal<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ExecError>,
     ) -> Result<T, ExecError> {
@@ -263,7 +263,7 @@ impl Executor {
         result
     }
 
-    fn try_sql<T>(
+    pub(super) fn try_sql<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> rusqlite::Result<T>,
     ) -> Result<T, ExecError> {

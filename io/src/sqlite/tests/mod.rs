@@ -1,5 +1,6 @@
 //! Tests of the SQLite engine on real files.
 
+mod alter_column;
 mod apply;
 mod caretaker;
 mod conformance;
@@ -18,6 +19,7 @@ mod refusals;
 mod rows;
 mod schema;
 mod transactions;
+mod visible_schema;
 
 use bytes::Bytes;
 use quorate_core::engine::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
@@ -172,6 +174,27 @@ fn dump(copy: &SqliteEngine) -> Vec<String> {
     }
     lines.sort_unstable();
     lines
+}
+
+/// The result of a query on a plain SQLite connection.
+fn plain_rows(conn: &rusqlite::Connection, sql: &str) -> Rows {
+    use rusqlite::types::Value as Plain;
+    let mut statement = conn.prepare(sql).unwrap();
+    let column = |column: rusqlite::Column<'_>| quorate_core::engine::Column {
+        name: column.name().to_owned(),
+        decltype: column.decl_type().map(str::to_owned),
+    };
+    let columns: Vec<_> = statement.columns().map(column).collect();
+    let value = |row: &rusqlite::Row<'_>, at: usize| match row.get(at).unwrap() {
+        Plain::Null => Value::Null,
+        Plain::Integer(number) => Value::Integer(number),
+        Plain::Real(number) => Value::Real(number),
+        Plain::Text(text) => Value::Text(text),
+        Plain::Blob(bytes) => Value::Blob(bytes),
+    };
+    let rows = statement.query_map([], |r| Ok((0..columns.len()).map(|at| value(r, at)).collect()));
+    let rows = rows.unwrap().map(Result::unwrap).collect();
+    Rows { columns, rows, ..Rows::default() }
 }
 
 /// Replaces an engine with a new one on the same file.
