@@ -43,6 +43,8 @@ impl Protocol {
     pub const MERGE: Self = Self(4);
     /// SQL messages may exceed the packet size: [`crate::wire::Packet::Fragment`].
     pub const FRAGMENTS: Self = Self(5);
+    /// The schema may use FTS3, FTS4, Geopoly, `REGEXP`, and the percentile and vector functions.
+    pub const SQL_EXTENSIONS: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

@@ -131,7 +131,7 @@ fn sqlite_has_the_required_options_without_cargo_configuration() {
     assert_eq!(option_env!("LIBSQLITE3_FLAGS"), None);
     let lab = Lab::unprivileged();
     let query = "SELECT sqlite_compileoption_used('ENABLE_PREUPDATE_HOOK'), \
-        sqlite_compileoption_used('OMIT_XFER_OPT'), sqlite_compileoption_used('MAX_COLUMN=2001'), \
+        sqlite_compileoption_used('ENABLE_GEOPOLY'), sqlite_compileoption_used('MAX_COLUMN=2001'), \
         sqrt(4) = 2;";
     expect_everywhere(&lab, &cluster(&lab, 1), query, "1,1,1,1");
 }

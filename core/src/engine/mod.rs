@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{Index, Term};
+use crate::protocol::Protocol;
 
 pub use connection::ConnectionState;
 
@@ -219,6 +220,8 @@ pub enum WriteRights {
 pub struct SqlLimits {
     /// The kinds of write that are allowed.
     pub rights: WriteRights,
+    /// The oldest protocol among the shard's servers. Statements that need a later one are refused.
+    pub protocol: Protocol,
     /// Time limit of one transaction, in milliseconds. For an interactive transaction it runs from
     /// begin to finish.
     pub time_ms: u64,
@@ -240,6 +243,7 @@ impl Default for SqlLimits {
     fn default() -> Self {
         Self {
             rights: WriteRights::Owner,
+            protocol: Protocol::NEWEST,
             time_ms: 10_000,
             batch_ms: 10_000,
             memory_bytes: 256 * 1024 * 1024,

@@ -446,8 +446,9 @@ pub enum EngineCallKind {
     },
     /// [`crate::engine::Engine::execute`].
     Execute(Vec<Transaction>, SqlLimits),
-    /// [`crate::engine::Engine::begin`], with a time limit that starts when the call runs.
-    Begin(WriteRights, Duration),
+    /// [`crate::engine::Engine::begin`], with a time limit that starts when the call runs, and
+    /// [`SqlLimits::protocol`].
+    Begin(WriteRights, Duration, Protocol),
     /// [`crate::engine::Engine::step`].
     Step(Transaction),
     /// [`crate::engine::Engine::finish`].

@@ -252,7 +252,8 @@ impl Shard {
         let (running, waiting) = (Some(RunningCall::Begin(write)), VecDeque::new());
         let open = InteractiveTransaction { id, rights, begun, idle_since, running, waiting };
         self.writer.interactive = Some(open);
-        let call = EngineCallKind::Begin(rights, self.limits.interactive_timeout);
+        let call =
+            EngineCallKind::Begin(rights, self.limits.interactive_timeout, self.policy.protocol);
         self.submit(PendingEngineCall::Begin(id), call);
     }
 

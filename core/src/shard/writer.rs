@@ -156,7 +156,13 @@ impl Shard {
             _ => defaults.time_ms,
         };
         let batch_ms = ms(self.limits.batch_time);
-        SqlLimits { rights: self.rights(), time_ms, batch_ms, ..defaults }
+        SqlLimits {
+            rights: self.rights(),
+            protocol: self.policy.protocol,
+            time_ms,
+            batch_ms,
+            ..defaults
+        }
     }
 
     /// The leader's log time in milliseconds. It continues from its value at the start of the term

@@ -260,9 +260,9 @@ impl WriterState {
                 let executed = self.execute(&batch, &limits)?;
                 EngineResponse::Executed(self.check_disk_space(executed)?)
             }
-            EngineCallKind::Begin(rights, time) => {
+            EngineCallKind::Begin(rights, time, protocol) => {
                 let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-                let limits = SqlLimits { rights, time_ms, ..SqlLimits::default() };
+                let limits = SqlLimits { rights, protocol, time_ms, ..SqlLimits::default() };
                 engine.begin(&limits).map(|()| EngineResponse::Begun)?
             }
             EngineCallKind::Step(statements) => {

@@ -115,6 +115,14 @@ impl UploadFile {
         synced.map_err(|error| AdoptError::Failed(io_fault(&self.path, &error)))?;
         adopt(&self.path, self.foreign_keys)
     }
+
+    /// Checks that servers with `protocol` can use the file. Call after [`Self::check`].
+    ///
+    /// # Errors
+    /// [`AdoptError`].
+    pub fn check_protocol(&self, protocol: quorate_core::Protocol) -> Result<(), AdoptError> {
+        crate::sqlite::check_protocol(&self.path, protocol)
+    }
 }
 
 impl Drop for UploadFile {

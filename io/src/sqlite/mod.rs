@@ -23,7 +23,7 @@
 //! - **`sqlite_sequence`** is read before and after a transaction, and the difference is
 //!   replicated.
 //! - **ANALYZE** depends on the physical layout, so the resulting statistics tables are replicated.
-//! - **Virtual tables** (`fts5`, `rtree`) are replicated through the rows of their shadow tables.
+//! - **Virtual tables** (full-text indexes, R-Trees) are replicated through their shadow tables.
 //!   If merging a full-text index would make a write too large, the merge runs first and is
 //!   replicated as SQL.
 //! - **`PRAGMA foreign_keys`** is a property of the database, not of a connection. It takes effect
@@ -38,7 +38,7 @@
 //! Interactive transactions support nested savepoints.
 //!
 //! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM`,
-//! `ATTACH` and `DETACH`; temporary tables; other virtual tables, including `dbstat`; pragmas that
+//! `ATTACH` and `DETACH`; temporary tables; virtual tables of other modules; pragmas that
 //! change the results of statements; tables whose columns hide the rowid; and objects named
 //! `_quorate…` or foreign keys that refer to them.
 //!
@@ -95,7 +95,7 @@ pub(crate) use execute::reader::check_copy_integrity;
 pub(crate) use execute::statement::PANIC_SQL;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
 pub use files::adopt::{AdoptError, adopt};
-pub(crate) use files::adopt::{check_adopted, write_position};
+pub(crate) use files::adopt::{check_adopted, check_protocol, write_position};
 pub(crate) use files::open::{checkpoint_all, io_fault};
 pub use files::pinned::PinnedFile;
 pub use files::snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};

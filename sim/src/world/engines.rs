@@ -491,7 +491,7 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         EngineCallKind::Execute(batch, limits) => {
             EngineResponse::Executed(memory.execute(batch, limits)?)
         }
-        EngineCallKind::Begin(rights, _) => {
+        EngineCallKind::Begin(rights, ..) => {
             memory.begin(&SqlLimits { rights: *rights, ..SqlLimits::default() })?;
             EngineResponse::Begun
         }

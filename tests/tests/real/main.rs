@@ -34,6 +34,7 @@ mod lifecycle;
 mod local_failover;
 mod membership_flags;
 mod merge;
+mod modules;
 mod packaging;
 mod partitioned_writes;
 mod partitions;

@@ -183,7 +183,7 @@ impl Machine {
                 Ok(EngineResponse::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
             }
             EngineCallKind::CloseSnapshot(_) => unreachable!("handled above"),
-            EngineCallKind::Begin(rights, _) => {
+            EngineCallKind::Begin(rights, ..) => {
                 let limits = SqlLimits { rights: *rights, ..SqlLimits::default() };
                 engine.begin(&limits).map(|()| EngineResponse::Begun)
             }

@@ -687,7 +687,7 @@ fn run_engine_call(
         EngineCallKind::Execute(batch, SqlLimits { rights, .. }) => {
             EngineResponse::Executed(engine.execute(&batch, &SqlLimits { rights, ..*sql })?)
         }
-        EngineCallKind::Begin(rights, _) => {
+        EngineCallKind::Begin(rights, ..) => {
             engine.begin(&SqlLimits { rights, ..*sql }).map(|()| EngineResponse::Begun)?
         }
         EngineCallKind::Step(statements) => EngineResponse::Stepped(engine.step(&statements)?),

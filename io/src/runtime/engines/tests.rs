@@ -187,7 +187,11 @@ fn false_corruption_report_fails_only_the_statement() {
 
     let response = fixture.call(query(1, "SELECT y FROM g WHERE g MATCH 'one' OR rowid = 3"));
     assert!(matches!(response, EngineResponse::Queried(_, Ok(_))), "{response:?}");
-    fixture.call(EngineCallKind::Begin(WriteRights::Owner, Duration::from_secs(9)));
+    fixture.call(EngineCallKind::Begin(
+        WriteRights::Owner,
+        Duration::from_secs(9),
+        quorate_core::Protocol::NEWEST,
+    ));
     let response = fixture.call(EngineCallKind::Step(transaction(&[write])));
     let EngineResponse::Stepped(stepped) = response else { panic!("{response:?}") };
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");

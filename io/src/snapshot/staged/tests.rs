@@ -164,7 +164,17 @@ fn unsupported_schema_is_rejected_with_the_reason() {
     let cases = [
         ("CREATE TABLE _Quorate_x (a)", "_Quorate_x"),
         ("CREATE TABLE h (rowid, oid, _rowid_)", "table h"),
-        ("CREATE VIRTUAL TABLE old USING fts4(x)", "the module fts4"),
+        (
+            "PRAGMA writable_schema = ON; INSERT INTO sqlite_schema
+             VALUES ('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING vec0(e float[2])')",
+            "vector indexes (vec0)",
+        ),
+        (
+            "CREATE TABLE t (e); CREATE INDEX i ON t(abs(e)); INSERT INTO t VALUES (1);
+             PRAGMA writable_schema = ON;
+             UPDATE sqlite_schema SET sql = replace(sql, 'abs', 'libsql_vector_idx')",
+            "index i: vector indexes (libsql_vector_idx)",
+        ),
         ("PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)", "UTF-16le"),
         ("CREATE TABLE _quorate_meta (a)", "is not a valid Quorate internal table"),
         ("CREATE VIEW _quorate_meta AS SELECT 1 AS id, 2 AS format", "_quorate_meta"),

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
+use super::extensions::vector_index_refusal;
 use super::pragmas::{self, PragmaReply};
 use super::visible_schema;
 
@@ -21,7 +22,11 @@ pub(crate) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 pub(crate) const RESERVED_PREFIX: &str = "_quorate";
 
 /// Virtual table modules that store their content in ordinary tables, or have no content.
-pub(crate) const MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
+#[rustfmt::skip]
+const MODULES: [&str; 10] = [
+    "dbstat", "fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "geopoly", "rtree",
+    "rtree_i32",
+];
 
 /// The properties of a statement that matter for replication.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -63,6 +68,13 @@ struct AuthorizerState {
     enforcing: bool,
     info: StatementInfo,
     denial: Option<String>,
+    /// Set during [`Authorizer::observe_created_tables`].
+    table_observer: Option<TableObserver>,
+}
+
+struct TableObserver {
+    callback: Box<dyn Fn(&str) + Send>,
+    called: bool,
 }
 
 /// The authorizer of one connection, and what it has recorded about the current statement.
@@ -101,6 +113,19 @@ impl Authorizer {
         self.state().denial.take()
     }
 
+    /// Calls `run`, and meanwhile `callback` just before FTS3 creates a `…_stat` table. Returns
+    /// whether it was called.
+    pub(crate) fn observe_created_tables<T>(
+        &self,
+        callback: impl Fn(&str) + Send + 'static,
+        run: impl FnOnce() -> T,
+    ) -> (T, bool) {
+        self.state().table_observer =
+            Some(TableObserver { callback: Box::new(callback), called: false });
+        let result = run();
+        (result, self.state().table_observer.take().is_some_and(|observer| observer.called))
+    }
+
     fn state(&self) -> MutexGuard<'_, AuthorizerState> {
         lock(&self.0)
     }
@@ -129,6 +154,13 @@ impl Authorizer {
             // Like a table that does not exist.
             state.info.pragma_reply = Some(PragmaReply::default());
             return Authorization::Ignore;
+        }
+        if let AuthAction::CreateTable { table_name } = context.action
+            && table_name.ends_with("_stat")
+            && let Some(observer) = &mut state.table_observer
+        {
+            (observer.callback)(table_name);
+            observer.called = true;
         }
         let by_trigger = context.accessor.is_some();
         if let AuthAction::Insert { table_name } = context.action {
@@ -175,12 +207,6 @@ fn authorize(
     match action {
         AuthAction::Read { table_name, .. } if visible_schema::is_filtered_listing(table_name) => {}
         AuthAction::Read { table_name, .. } => {
-            if table_name.eq_ignore_ascii_case("dbstat") {
-                return Err("dbstat is not supported because it can read the whole file in one \
-                     uninterruptible step; use PRAGMA page_count and page_size to get the \
-                     database size"
-                    .into());
-            }
             if table_name.eq_ignore_ascii_case("pragma_optimize") {
                 // SQLite considers this query read-only.
                 return Err(
@@ -255,12 +281,7 @@ fn check_schema_change(
             reject_reserved(table_name)
         }
         A::CreateVtable { table_name, module_name } => {
-            if !MODULES.iter().any(|module| module_name.eq_ignore_ascii_case(module)) {
-                return Err(format!(
-                    "virtual table {table_name}: the module {module_name} cannot be replicated; \
-                     supported modules are fts5, fts5vocab, rtree and rtree_i32"
-                ));
-            }
+            check_module(table_name, module_name)?;
             reject_reserved(table_name)
         }
         A::AlterTable { table_name, .. } => {
@@ -290,6 +311,21 @@ fn check_schema_change(
     }
 }
 
+/// Returns the reason why the virtual table `table` cannot use `module`, if it cannot.
+pub(crate) fn check_module(table: &str, module: &str) -> Result<(), String> {
+    if MODULES.iter().any(|known| module.eq_ignore_ascii_case(known)) {
+        return Ok(());
+    }
+    if module.eq_ignore_ascii_case("vec0") {
+        return Err(format!("virtual table {table}: {}", vector_index_refusal("vec0")));
+    }
+    Err(format!(
+        "virtual table {table}: the module {module} is not available, and loadable extensions are \
+         not supported; supported modules are {}",
+        MODULES.join(", ")
+    ))
+}
+
 const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not supported because \
     they exist on only one connection of one node; use an ordinary table, or WITH within a single \
     statement";
@@ -298,9 +334,19 @@ const TRANSACTION_CONTROL: &str = "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEAS
     interactive transaction: on a driver's connection, send BEGIN first";
 
 fn check_function(name: &str) -> Result<(), String> {
-    if ["load_extension", "fts3_tokenizer"].iter().any(|denied| name.eq_ignore_ascii_case(denied)) {
+    if name.eq_ignore_ascii_case("load_extension") {
+        return Err("load_extension() is not allowed: loadable extensions are not supported".into());
+    }
+    if name.eq_ignore_ascii_case("fts3_tokenizer") {
         let reason = "it accesses resources outside the database";
         return Err(format!("{name}() is not allowed because {reason}"));
+    }
+    if name.eq_ignore_ascii_case("optimize") {
+        return Err(
+            "optimize() is not supported because it writes during a query; use INSERT INTO \
+             t(t) VALUES('optimize')"
+                .into(),
+        );
     }
     Ok(())
 }

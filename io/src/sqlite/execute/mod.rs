@@ -1,9 +1,11 @@
 //! Runs client SQL under the authorizer and the resource limits.
 
 pub(crate) mod authorizer;
+pub(crate) mod compatibility;
 pub(crate) mod counters;
 pub(crate) mod describe;
 pub(crate) mod executor;
+pub(crate) mod extensions;
 pub(crate) mod functions;
 pub(crate) mod interactive;
 pub(crate) mod pragmas;

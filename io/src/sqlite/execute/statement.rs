@@ -10,6 +10,7 @@ use rusqlite::{CachedStatement, Connection, Error};
 
 use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::{describe, describe_write};
+use super::extensions;
 use super::visible_schema;
 use super::watch::StatementWatch;
 use crate::sqlite::errors::{ExecError, TOO_LARGE, exec_error, refusal};
@@ -155,6 +156,9 @@ impl StatementCache {
                 failure.message =
                     "the transaction timed out: it ran longer than its time limit".into();
             }
+        } else if let Some(reason) = extensions::explain_missing(&failure.message) {
+            failure.kind = SqlErrorKind::Unsupported;
+            failure.message = reason;
         } else if matches!(error, Error::MultipleStatement) {
             failure.message = MULTIPLE_STATEMENTS.into();
         }

@@ -10,6 +10,7 @@ use quorate_core::engine::{
 };
 use rusqlite::config::DbConfig;
 
+use super::compatibility;
 use super::describe::strip_describe;
 use super::executor::Executor;
 use super::statement::{ResultBudget, bind, set_length_limit};
@@ -347,6 +348,7 @@ impl Executor {
             return self.statements.describe(&self.conn, sql, limits);
         }
         if let Some(alter) = AlterColumn::parse(&statement.sql) {
+            compatibility::check_statement(&statement.sql, limits.protocol)?;
             flags.schema = true;
             return self.alter_column(&alter);
         }
@@ -378,8 +380,10 @@ impl Executor {
             self.align_changes()?;
         }
         let run = || self.statements.run(&mut prepared, budget);
-        let result = self.counters.track(&self.conn, info.writes, run);
+        let run = || self.counters.track(&self.conn, info.writes, run);
+        let (result, created_table) = self.capturing_stat_tables(run);
         drop(prepared);
+        self.schema_changed |= created_table;
         let mut rows = result?;
         self.check_capture()?;
         if self.conn.is_autocommit() {

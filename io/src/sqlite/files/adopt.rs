@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
+use quorate_core::Protocol;
 use quorate_core::engine::{Fault, MetadataRecord, Position};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
@@ -19,7 +20,7 @@ use super::open::{
     write_meta, write_records,
 };
 use crate::sqlite::errors::fault;
-use crate::sqlite::execute::authorizer::MODULES;
+use crate::sqlite::execute::{authorizer, compatibility, extensions};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::replicate::schema::find_forbidden_name;
 use crate::sqlite::replicate::tables::{TableError, TableInfo};
@@ -71,6 +72,12 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
              into a new file"
         )));
     }
+    // The integrity check would fail on a vector index, with a less helpful message.
+    check_definitions(&conn, |sql| {
+        let mut functions = compatibility::functions_of(sql);
+        let index = functions.find(|name| name.eq_ignore_ascii_case(extensions::VECTOR_INDEX));
+        index.map(extensions::vector_index_refusal)
+    })?;
     check_integrity(&conn)?;
     check_schema(&conn)?;
     let meta = ensure_meta(&conn, foreign_keys)?;
@@ -83,6 +90,31 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     write_meta(&conn, &Meta { at: Position::default(), ..meta })?;
     conn.execute_batch("COMMIT")?;
     close(conn, path).map_err(AdoptError::Failed)
+}
+
+/// Checks that servers with `protocol` can use the schema of an adopted file.
+///
+/// # Errors
+/// They cannot, or the file cannot be read.
+pub(crate) fn check_protocol(path: &Path, protocol: Protocol) -> Result<(), AdoptError> {
+    check_definitions(&open_standalone(path)?, |sql| compatibility::schema_refusal(sql, protocol))
+}
+
+/// Fails if `refusal` returns a reason for the SQL text of a schema object.
+fn check_definitions(
+    conn: &Connection,
+    refusal: impl Fn(&str) -> Option<String>,
+) -> Result<(), AdoptError> {
+    let mut statement =
+        conn.prepare("SELECT type, name, CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL")?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        if let Some(reason) = refusal(&String::from_utf8_lossy(&row.get::<_, Vec<u8>>(2)?)) {
+            let (kind, name): (String, String) = (row.get(0)?, row.get(1)?);
+            return Err(AdoptError::Unsupported(format!("{kind} {name}: {reason}")));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a staged file is a valid copy.
@@ -122,6 +154,7 @@ fn open_standalone(path: &Path) -> rusqlite::Result<Connection> {
     let _ = memory::install();
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = Connection::open_with_flags(path, flags)?;
+    extensions::install(&conn)?;
     conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, open::COLUMNS_MAX)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
@@ -206,32 +239,13 @@ fn check_schema(conn: &Connection) -> Result<(), AdoptError> {
     find_forbidden_name(conn)?.map_or(Ok(()), |reason| Err(AdoptError::Unsupported(reason)))
 }
 
-/// Checks that a virtual table uses a supported module. The schema stores it as `CREATE VIRTUAL
-/// TABLE <name as written> USING <module>`.
+/// Checks that a virtual table uses a supported module.
 fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
-    let spellings = [
-        name.to_owned(),
-        format!("\"{}\"", name.replace('"', "\"\"")),
-        format!("`{}`", name.replace('`', "``")),
-        format!("'{}'", name.replace('\'', "''")),
-        format!("[{name}]"),
-    ];
-    let rest = sql.strip_prefix("CREATE VIRTUAL TABLE ").map(str::trim_start);
-    let rest =
-        rest.and_then(|sql| spellings.iter().find_map(|spelling| sql.strip_prefix(spelling)));
-    let mut words = rest.unwrap_or_default().split_whitespace();
-    let using = words.next().is_some_and(|word| word.eq_ignore_ascii_case("using"));
-    let module = words.next().filter(|_| using).unwrap_or_default();
-    let module = module.split('(').next().unwrap_or_default();
-    if MODULES.iter().any(|known| module.eq_ignore_ascii_case(known)) {
-        return Ok(());
-    }
-    let problem = match module {
-        "" => "its module name cannot be parsed".to_owned(),
-        module => format!("the module {module} cannot be replicated"),
-    };
-    let supported = "supported modules are fts5, fts5vocab, rtree and rtree_i32";
-    Err(AdoptError::Unsupported(format!("virtual table {name}: {problem}; {supported}")))
+    let module = compatibility::module_of(sql)
+        .ok_or_else(|| format!("virtual table {name}: its module name cannot be parsed"));
+    module
+        .and_then(|module| authorizer::check_module(name, module))
+        .map_err(AdoptError::Unsupported)
 }
 
 /// Reads the copy's metadata, first creating the internal tables if this is a plain database.

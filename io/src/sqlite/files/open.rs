@@ -19,6 +19,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use crate::sqlite::errors::fault;
+use crate::sqlite::execute::extensions;
 use crate::sqlite::ffi::{functions, memory};
 
 /// The internal table whose single row holds the copy's format, log position and settings.
@@ -171,6 +172,7 @@ pub(crate) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<
 fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
     conn.busy_timeout(BUSY_TIMEOUT)?;
     functions::install(conn)?;
+    extensions::install(conn)?;
     if role != ConnectionRole::Applier {
         // The applier has no limit: it must evaluate whatever another version's executor accepted.
         conn.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, LIKE_BYTES_MAX)?;

@@ -6,6 +6,8 @@
 //! replicated as its SQL statement, not as rows, because its result depends only on the index,
 //! which is byte-identical on all copies. A write that still does not fit runs with automatic
 //! merging disabled, and its segments are merged before a later write.
+//!
+//! FTS3 and FTS4 are treated the same way, except that their automatic merging cannot be disabled.
 
 use std::time::Instant;
 
@@ -13,7 +15,9 @@ use quorate_core::engine::{Fault, SqlError, SqlErrorKind, SqlLimits};
 use rusqlite::OptionalExtension as _;
 
 use super::capture::CaptureMode;
+use super::catalog::RELOAD;
 use super::tables::quoted;
+use super::virtual_tables::is_shadow_table;
 use crate::sqlite::errors::{ExecError, exec_error, fault, too_large};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::ffi::memory;
@@ -23,9 +27,6 @@ use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
 const STEP_PAGES: u32 = 4_000;
 /// The largest `crisismerge` value: the number of segments on a level that forces a merge.
 const SEGMENTS_MAX: i64 = 1_999;
-/// Makes the connection reopen its indexes. FTS5 notices changes by other connections, but not rows
-/// that the same connection wrote to its shadow tables.
-const REOPEN_INDEXES: &str = "PRAGMA writable_schema = RESET";
 
 impl Executor {
     /// If the current transaction failed for being too large, the tables it wrote that may be
@@ -38,25 +39,27 @@ impl Executor {
         }
     }
 
-    /// Keeps the names that are full-text indexes, which have a `…_data` shadow table.
+    /// Keeps the names that are full-text indexes.
     pub(crate) fn filter_fts_indexes(&self, names: Vec<String>) -> Result<Vec<String>, Fault> {
-        let has_shadow = "SELECT EXISTS (SELECT 1 FROM pragma_table_list(?1 || '_data')
-                       WHERE schema = 'main' AND type = 'shadow')";
         let mut indexes = Vec::new();
         for name in names {
-            let found = self.conn.query_row(has_shadow, [&name], |row| row.get(0));
-            if found.map_err(fault)? {
+            let is_fts5 = is_shadow_table(&self.conn, &format!("{name}_data")).map_err(fault)?;
+            if is_fts5 || self.is_fts4(&name).map_err(fault)? {
                 indexes.push(name);
             }
         }
         Ok(indexes)
     }
 
+    fn is_fts4(&self, name: &str) -> rusqlite::Result<bool> {
+        is_shadow_table(&self.conn, &format!("{name}_segments"))
+    }
+
     /// Runs one merge step in the open batch, for the first index that needs it. Returns whether
     /// anything was merged.
     pub(crate) fn merge(&mut self, indexes: &[String], limits: &SqlLimits) -> Result<bool, Fault> {
         for index in indexes {
-            if self.merge_one(&quoted(index), limits)? {
+            if self.merge_one(index, limits)? {
                 return Ok(true);
             }
         }
@@ -64,20 +67,30 @@ impl Executor {
     }
 
     fn merge_one(&mut self, index: &str, limits: &SqlLimits) -> Result<bool, Fault> {
-        let sql = format!("INSERT INTO main.{index}({index}, rank) VALUES('merge', {STEP_PAGES})");
+        let (is_fts4, index) = (self.is_fts4(index).map_err(fault)?, quoted(index));
+        let sql = if is_fts4 {
+            format!("INSERT INTO main.{index}({index}) VALUES('merge={STEP_PAGES},2')")
+        } else {
+            format!("INSERT INTO main.{index}({index}, rank) VALUES('merge', {STEP_PAGES})")
+        };
         self.run_internal(SAVEPOINT).map_err(fault)?;
+        self.reconnect_virtual_tables().map_err(fault)?;
         self.set_capture_mode(CaptureMode::Ignore);
         let before = self.conn.total_changes();
         let result = memory::limited(limits.memory_bytes, || self.conn.execute(&sql, []));
         self.set_capture_mode(CaptureMode::Off);
-        // As documented for FTS5, fewer than two changes mean that there was nothing to merge.
+        // As documented for both modules, fewer than two changes mean that nothing was merged.
         let merged = result.is_ok() && self.conn.total_changes() - before >= 2;
         if !merged {
             self.run_internal(ROLLBACK_TO).map_err(fault)?;
         }
         self.run_internal(RELEASE).map_err(fault)?;
         if merged {
-            self.capture().script(&format!("{REOPEN_INDEXES}; {sql}"));
+            // The first merge of an FTS3 table creates a shadow table.
+            self.schema_changed |= is_fts4;
+            // FTS5 notices changes by other connections, but not rows that the same connection
+            // wrote to its shadow tables, as the applier does.
+            self.capture().script(&format!("{RELOAD}; {sql}"));
         }
         Ok(merged)
     }
@@ -114,6 +127,9 @@ impl Executor {
     ) -> Result<Vec<SavedMergeSettings>, ExecError> {
         let mut saved = Vec::with_capacity(indexes.len());
         for index in indexes {
+            if self.is_fts4(index).map_err(|error| exec_error(&error))? {
+                continue;
+            }
             let config = quoted(&format!("{index}_config"));
             let sql = format!("SELECT v FROM main.{config} WHERE k = ?1");
             let configured = |key: &str, default: i64| {
@@ -185,9 +201,9 @@ pub(crate) fn with_fts_advice(mut error: SqlError, indexes: &[String]) -> SqlErr
             "transaction is too large: its changes, including those to the full-text index \
              {index}, exceed the maximum log entry size; split it into smaller transactions. \
              Instead of 'optimize', merge in steps, one per transaction: INSERT INTO \
-             {name}({name}, rank) VALUES('merge', -300). Instead of 'rebuild', index one range of \
-             rows per transaction: INSERT INTO {name}(rowid, …) SELECT rowid, … WHERE rowid \
-             BETWEEN … AND …"
+             {name}({name}, rank) VALUES('merge', -300), or for FTS4 {name}({name}) \
+             VALUES('merge=300,2'). Instead of 'rebuild', index one range of rows per \
+             transaction: INSERT INTO {name}(rowid, …) SELECT rowid, … WHERE rowid BETWEEN … AND …"
         );
     }
     error

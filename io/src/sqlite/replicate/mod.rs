@@ -12,3 +12,4 @@ pub(crate) mod normalize;
 pub(crate) mod schema;
 pub(crate) mod sequences;
 pub(crate) mod tables;
+pub(crate) mod virtual_tables;

@@ -13,6 +13,7 @@ use super::sequences::Sequences;
 use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::errors::{ExecError, refusal};
 use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
+use crate::sqlite::execute::compatibility;
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
@@ -30,10 +31,17 @@ impl Executor {
         limits: &SqlLimits,
         budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
+        // Followers evaluate no part of the query in `CREATE TABLE … AS SELECT`.
+        if info.created.is_none() || !info.selects {
+            compatibility::check_statement(&statement.sql, limits.protocol)?;
+        }
         let (before, mode) = self.as_internal(|executor| {
             // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
             if executor.has_virtual_tables {
                 executor.flush_virtual_tables()?;
+                if !info.analyzes {
+                    executor.try_sql(Self::reconnect_virtual_tables)?;
+                }
             }
             // Followers reproduce the statement's row changes by running it. The exception is a
             // DROP that changes other tables through foreign keys, which is rejected.
@@ -100,7 +108,8 @@ impl Executor {
                 None => {
                     let catalogs = before.zip(self.catalog(info)?);
                     let edit = catalogs.and_then(|(before, after)| before.script_to(&after));
-                    self.capture().script(edit.as_deref().unwrap_or(sql));
+                    let script = edit.unwrap_or_else(|| self.reconnecting_script(sql));
+                    self.capture().script(&script);
                 }
             }
             self.check_names()?;
@@ -332,7 +341,7 @@ fn find_shadow_table_clash(conn: &Connection) -> rusqlite::Result<Option<String>
     conn.prepare_cached(
         "SELECT t.name FROM pragma_table_list AS t, pragma_table_info(t.name) AS c
          WHERE t.schema = 'main' AND t.type = 'shadow' AND t.name GLOB '*_content'
-           AND c.name <> 'id' AND c.name NOT GLOB '[cl][0-9]*' LIMIT 1",
+           AND c.name NOT IN ('id', 'docid', 'langid') AND c.name NOT GLOB '[cl][0-9]*' LIMIT 1",
     )?
     .query_row([], |row| {
         let table: String = row.get(0)?;

@@ -6,7 +6,9 @@ mod caretaker;
 mod conformance;
 mod describing;
 mod effects;
+mod extensions;
 mod faults;
+mod fts4;
 mod functions;
 mod generated;
 mod interactive;
@@ -68,6 +70,21 @@ impl Copies {
         let mut copies = Self::new();
         copies.run(statements);
         copies
+    }
+
+    /// Creates the owner and the follower from a plain SQLite file that `script` has filled.
+    #[track_caller]
+    fn restored(script: &str) -> Self {
+        let dir = TempDir::new().unwrap();
+        let paths = ["owner.db", "follower.db"].map(|name| dir.path().join(name));
+        let conn = open_plain(&paths[0]);
+        super::execute::extensions::install(&conn).unwrap();
+        conn.execute_batch(script).unwrap();
+        drop(conn);
+        super::adopt(&paths[0], true).unwrap();
+        std::fs::copy(&paths[0], &paths[1]).unwrap();
+        let [owner, follower] = paths.map(|path| SqliteEngine::open(&path).unwrap());
+        Self { dir, owner, follower, log: Vec::new(), limits: SqlLimits::default() }
     }
 
     /// Executes a transaction on the owner without committing it.
@@ -153,6 +170,7 @@ impl Copies {
 /// The schema and every column of every row, read without the engine's own code.
 fn dump(copy: &SqliteEngine) -> Vec<String> {
     let conn = open_plain(copy.path());
+    super::execute::extensions::install(&conn).unwrap();
     let mut tables = conn
         .prepare(
             "SELECT format('SELECT %s* FROM \"%w\" NOT INDEXED', iif(wr, '', '_rowid_, '), name)

@@ -140,9 +140,14 @@ fn temporary_objects_are_refused() {
 #[test]
 fn unsupported_virtual_tables_and_extensions_are_refused() {
     let mut copies = table();
-    assert_unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING fts4(a)", "fts4");
-    assert_unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING dbstat", "dbstat");
-    assert_unsupported(&mut copies, "SELECT count(*) FROM dbstat('main', 1)", "page_count");
+    assert_unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING csv(a)", "module csv");
+    for (sql, name) in [
+        ("CREATE VIRTUAL TABLE x USING vec0(e float[2])", "vec0"),
+        ("CREATE INDEX i ON t(libsql_vector_idx(a))", "libsql_vector_idx"),
+        ("SELECT * FROM vector_top_k('i', '[1,0]', 3)", "vector_top_k"),
+    ] {
+        assert_unsupported(&mut copies, sql, &format!("vector indexes ({name})"));
+    }
     assert_unsupported(&mut copies, "SELECT load_extension('x')", "load_extension");
     copies.finish();
 }

@@ -87,7 +87,7 @@ pub(crate) struct Capture {
     stray: Option<String>,
     blob_write: Option<BlobWrite>,
     inserted: bool,
-    /// The tables whose `…_data` shadow table the current transaction wrote. Full-text indexes
+    /// The tables whose `…_data` or `…_segments` table the current transaction wrote. FTS5 and FTS4
     /// store their segments there.
     fts_tables: Vec<String>,
     scratch: Vec<u8>,
@@ -210,7 +210,7 @@ impl Capture {
         self.skipped > 0 || self.bytes.len() + checksums > self.limit
     }
 
-    /// If the current transaction alone exceeds the limit, the tables whose `…_data` it wrote.
+    /// If the current transaction alone exceeds the limit, the possible indexes that it wrote.
     pub(crate) fn oversized_fts_tables(&self) -> Vec<String> {
         if self.transaction_bytes() > self.limit { self.fts_tables.clone() } else { Vec::new() }
     }
@@ -301,7 +301,7 @@ impl Capture {
             self.record_blob_write(&conn)?;
         }
         let table = self.table(row)?;
-        if let Some(index) = row.table.strip_suffix("_data")
+        if let Some(index) = row.table.strip_suffix("_data").or(row.table.strip_suffix("_segments"))
             && !self.fts_tables.iter().any(|known| known == index)
         {
             self.fts_tables.push(index.to_owned());

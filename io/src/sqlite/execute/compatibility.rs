@@ -1,0 +1,102 @@
+//! Refuses schema that a server of an earlier release could not use, while one holds the shard.
+//!
+//! Releases before [`Protocol::SQL_EXTENSIONS`] bundle the same version of SQLite, but lack some
+//! functions and modules. Such a server could not apply the statement, or later the rows of the
+//! table. The check reads the SQL text, because SQLite does not resolve the functions of a view, a
+//! trigger or an added column when it creates them.
+
+use quorate_core::Protocol;
+use quorate_core::engine::SqlErrorKind;
+
+use super::extensions;
+use crate::sqlite::errors::{ExecError, refusal};
+use crate::sqlite::lexer::{Token, Tokens};
+
+/// The modules that all releases support.
+const EARLIER_MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
+/// The functions of `SQLITE_ENABLE_PERCENTILE`.
+const PERCENTILES: [&str; 4] = ["median", "percentile", "percentile_cont", "percentile_disc"];
+/// Reserved words after which a name is that of a table, an index or a column.
+const BEFORE_NAMES: [&str; 7] = ["add", "exists", "index", "into", "references", "table", "to"];
+/// The same for pairs of words, of which the second could also be the name of a column.
+const PAIRS_BEFORE_NAMES: [[&str; 2]; 4] =
+    [["add", "column"], ["create", "view"], ["drop", "column"], ["rename", "column"]];
+
+/// Fails if the schema statement `sql` needs a later protocol than `protocol`.
+pub(crate) fn check_statement(sql: &str, protocol: Protocol) -> Result<(), ExecError> {
+    schema_refusal(sql, protocol)
+        .map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
+}
+
+/// The error message if the schema statement `sql` needs a later protocol than `protocol`.
+pub(crate) fn schema_refusal(sql: &str, protocol: Protocol) -> Option<String> {
+    if protocol >= Protocol::SQL_EXTENSIONS {
+        return None;
+    }
+    let module = module_of(sql)
+        .filter(|module| !EARLIER_MODULES.iter().any(|known| module.eq_ignore_ascii_case(known)));
+    let feature = match module {
+        Some(module) => format!("the module {module}"),
+        None => format!("a schema that uses {}()", functions_of(sql).find(|name| is_new(name))?),
+    };
+    Some(upgrade_refusal(&feature, protocol))
+}
+
+/// The error message for a `feature` that a server with `protocol` lacks.
+pub(crate) fn upgrade_refusal(feature: &str, protocol: Protocol) -> String {
+    format!(
+        "{feature} is refused while a server of an earlier release (protocol {protocol}) holds a \
+         copy of the shard; no changes were made. Finish the upgrade, or use `quorate server \
+         remove` for a server that will not return"
+    )
+}
+
+fn is_new(function: &str) -> bool {
+    let name = function.to_ascii_lowercase();
+    extensions::provides(&name) || PERCENTILES.contains(&&*name) || name.starts_with("geopoly_")
+}
+
+/// The module that a `CREATE VIRTUAL TABLE` statement names.
+pub(crate) fn module_of(sql: &str) -> Option<&str> {
+    let mut tokens = significant_tokens(sql);
+    if !(tokens.next()?.is("create") && tokens.next()?.is("virtual")) {
+        return None;
+    }
+    tokens.find(|token| token.is("using"))?;
+    name(tokens.next()?)
+}
+
+/// The names in a schema statement that may be calls of functions, including the `REGEXP` operator.
+pub(crate) fn functions_of(sql: &str) -> impl Iterator<Item = &str> {
+    let mut tokens: Vec<Token<'_>> = significant_tokens(sql).collect();
+    if tokens.iter().take(3).any(|token| token.is("index")) {
+        // In an index, unlike in a join, `ON` is followed by the name of a table.
+        let table = tokens.iter().position(|token| token.is("on")).map_or(0, |on| on + 2);
+        tokens.drain(..table.min(tokens.len()));
+    }
+    (1..tokens.len()).filter_map(move |at| {
+        let (before, token, after) = (tokens[at - 1], tokens[at], *tokens.get(at + 1)?);
+        let is_name = BEFORE_NAMES.iter().any(|word| before.is(word))
+            || at > 1
+                && PAIRS_BEFORE_NAMES
+                    .iter()
+                    .any(|[first, second]| tokens[at - 2].is(first) && before.is(second));
+        let is_operator = token.is("regexp")
+            && !matches!(before, Token::Other('(' | ','))
+            && !matches!(after, Token::Other(')' | ','));
+        name(token).filter(|_| !is_name && (is_operator || after == Token::Other('(')))
+    })
+}
+
+fn significant_tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
+    Tokens(sql).filter(|token| !matches!(token, Token::Space | Token::Semicolon))
+}
+
+/// The text of an identifier, without its quotes.
+fn name(token: Token<'_>) -> Option<&str> {
+    match token {
+        Token::Word(word) => Some(word),
+        Token::Quoted(text) => text.get(1..text.len() - 1),
+        _ => None,
+    }
+}
