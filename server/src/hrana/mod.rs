@@ -31,6 +31,7 @@ mod errors;
 mod execute;
 mod holder;
 mod proto;
+mod replica;
 mod route;
 mod snapshot;
 mod stored_sql;
@@ -144,6 +145,9 @@ async fn respond(
     if endpoint == Endpoint::WebSocket {
         return websocket::accept(gateway, selector, parts).await;
     }
+    if endpoint == Endpoint::Replica {
+        return Ok(replica::refuse(&parts.headers));
+    }
     let is_probe = endpoint == Endpoint::Probe;
     let method_allowed = match is_probe {
         true => matches!(parts.method, Method::GET | Method::HEAD),
@@ -167,7 +171,9 @@ async fn respond(
         Endpoint::Execute => context.execute(body).await,
         Endpoint::Batch => context.batch(body).await,
         Endpoint::Cursor => context.cursor(body).await,
-        Endpoint::Pipeline | Endpoint::Probe | Endpoint::WebSocket => context.pipeline(body).await,
+        Endpoint::Pipeline | Endpoint::Probe | Endpoint::WebSocket | Endpoint::Replica => {
+            context.pipeline(body).await
+        }
     }
 }
 

@@ -23,6 +23,8 @@ pub(super) enum Endpoint {
     Cursor,
     /// A WebSocket handshake at the URL of the database itself.
     WebSocket,
+    /// A request of an embedded replica, which is refused.
+    Replica,
 }
 
 /// How a path selects the database.
@@ -69,7 +71,10 @@ fn named_database(segment: &str) -> DatabaseSelector {
 fn parse_route(path: &str) -> Option<HranaRoute> {
     let parts = segments(path);
     let (selector, rest) = match parts.as_slice() {
-        ["db", rest @ ..] if endpoint(rest).is_some() => (DatabaseSelector::NameDropped, rest),
+        // `/db/info` describes the database named `info`.
+        ["db", rest @ ..] if endpoint(rest).is_some_and(|found| found != Endpoint::Replica) => {
+            (DatabaseSelector::NameDropped, rest)
+        }
         ["db", name, rest @ ..] => (named_database(name), rest),
         rest => (DatabaseSelector::Default, rest),
     };
@@ -90,6 +95,7 @@ fn endpoint(parts: &[&str]) -> Option<Endpoint> {
         ["v1", "batch"] => Some(Endpoint::Batch),
         ["v2" | "v3", "pipeline"] => Some(Endpoint::Pipeline),
         ["v3", "cursor"] => Some(Endpoint::Cursor),
+        ["info"] | ["wal_log.ReplicationLog" | "proxy.Proxy", _] => Some(Endpoint::Replica),
         _ => None,
     }
 }
