@@ -39,3 +39,10 @@ if ! is_installed conda "${conda_packages[@]}"; then
         "${conda_packages[@]}"
     echo "${conda_packages[*]}" >"$directory/conda/.installed"
 fi
+
+if ! is_installed prometheus prometheus=2.34.0; then
+    rm -rf "$directory/prometheus"
+    micromamba create --quiet --yes --prefix "$directory/prometheus" --channel conda-forge \
+        prometheus=2.34.0
+    echo prometheus=2.34.0 >"$directory/prometheus/.installed"
+fi

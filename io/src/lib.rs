@@ -12,6 +12,7 @@ pub mod config;
 #[cfg(feature = "node")]
 pub mod discovery;
 pub mod log_store;
+pub mod metrics;
 pub mod net;
 #[cfg(feature = "node")]
 pub mod runtime;

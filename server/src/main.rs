@@ -15,6 +15,7 @@ mod native;
 mod output;
 mod proxy;
 mod random;
+mod request_stats;
 #[cfg(test)]
 mod test_support;
 

@@ -41,7 +41,11 @@ pub(crate) fn layout(count: u128, away: u128, owner: u128, copies: &[CopyStatus]
 pub(crate) fn app() -> (App, Inbox) {
     let (handle, inbox) = channel();
     let admin = AdminToken::load_or_generate(tempfile::tempdir().unwrap().path()).unwrap();
-    (AppState::new(handle, admin, Vec::new(), Default::default(), None).unwrap(), inbox)
+    let stats = crate::request_stats::RequestStats::new(None);
+    (
+        AppState::new(handle, admin, Vec::new(), Default::default(), None, stats, None).unwrap(),
+        inbox,
+    )
 }
 
 /// A proxy with no reachable server. `token` is used for requests without one.

@@ -19,6 +19,23 @@ pub fn quorate() -> &'static Path {
     })
 }
 
+/// The path of a program that `tests/install-cloud-tools.sh` installs.
+///
+/// # Panics
+/// If the program is not installed.
+#[must_use]
+pub fn tool_path(program: &str) -> PathBuf {
+    let directory = std::env::var_os("QUORATE_CLOUD_TOOLS").map_or_else(
+        || std::env::home_dir().expect("a home directory").join(".cache/quorate/cloud-tools"),
+        PathBuf::from,
+    );
+    let directories = ["python/bin", "conda/bin", "prometheus/bin", "/usr/sbin"];
+    let mut paths = directories.into_iter().map(|bin| directory.join(bin).join(program));
+    paths
+        .find(|path| path.exists())
+        .unwrap_or_else(|| panic!("{program} is missing; run tests/install-cloud-tools.sh"))
+}
+
 /// Builds the simulator in release mode and returns its path.
 pub fn simulator() -> &'static Path {
     static PATHS: OnceLock<[PathBuf; 1]> = OnceLock::new();

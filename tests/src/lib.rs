@@ -37,7 +37,7 @@ mod view;
 mod wait;
 mod watchdog;
 
-pub use binary::quorate;
+pub use binary::{quorate, tool_path};
 pub use cli::CheckOutput;
 pub use demo::*;
 pub use files::{SmallDisk, copy_dir, files_under, list_dir};

@@ -104,7 +104,10 @@ impl StoreFile for File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.sync_data()
+        let start = std::time::Instant::now();
+        let result = self.sync_data();
+        crate::metrics::FSYNC_SECONDS.observe(start.elapsed().as_secs_f64());
+        result
     }
 
     fn size(&self) -> io::Result<u64> {

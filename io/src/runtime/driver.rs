@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_core::configuration::{Addresses, Configuration};
@@ -23,6 +24,7 @@ use super::handle::{Inbox, NodeRequest, SnapshotError, SqlResponse};
 use super::log_reader::{EntryReader, LogReadResponse};
 use super::readers::TaggedResponse;
 use super::transfers::{CopyResponse, Transfers};
+use super::usage::{CommitTimer, UsageProbe};
 use crate::discovery::{self, SeedUpdate, Sources};
 use crate::log_store::{Completion, DataDir, Options, Store, StoreError};
 use crate::net::{NetConfig, NetEvent, NetNotice, StartError, Transport};
@@ -79,6 +81,8 @@ pub enum RuntimeError {
 pub struct Runtime {
     node: Node,
     event_logger: EventLogger,
+    commit_timer: CommitTimer,
+    data: PathBuf,
     clock: Clock,
     store: Store,
     completions: mpsc::UnboundedReceiver<Completion>,
@@ -181,6 +185,7 @@ impl Runtime {
         let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
         CopyFiles::new(dir.path()).reserve_log_space();
+        let data = dir.path().to_owned();
         let (store, recovered) = dir.open(Options::default(), complete)?;
         let (entries_tx, entries) = mpsc::unbounded_channel();
         let entry_reader =
@@ -199,6 +204,8 @@ impl Runtime {
         let node = Node::new(config, recovered, seed, clock.now());
         Ok(Self {
             event_logger: EventLogger::new(id),
+            commit_timer: CommitTimer::default(),
+            data,
             node,
             clock,
             store,
@@ -399,6 +406,7 @@ impl Runtime {
                 Err(error) => Input::StorageFailed { reason: error.to_string() },
             }),
             RuntimeEvent::Engine((log, epoch, response)) => {
+                self.commit_timer.on_response(log, &response);
                 Some(Input::Engine { log, epoch, answer: response })
             }
             RuntimeEvent::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
@@ -447,6 +455,9 @@ impl Runtime {
             }
             NodeRequest::Stats(reply_tx) => {
                 _ = reply_tx.send(self.node.stats(self.clock.now(), self.transport.traffic()));
+            }
+            NodeRequest::Usage(reply_tx) => {
+                _ = reply_tx.send(UsageProbe::new(&self.node, self.data.clone()));
             }
             NodeRequest::Snapshot { database, shard, reply_tx } => {
                 match self.backup_source(&database, &shard) {
@@ -547,10 +558,14 @@ impl Runtime {
                         self.unclaimed.push(rollback);
                     }
                 }
-                Output::Engine { log, call } => self.engines.call(log, call),
+                Output::Engine { log, call } => {
+                    self.commit_timer.on_call(log, &call.kind);
+                    self.engines.call(log, call);
+                }
                 Output::ReadLog { log, read } => self.entry_reader.request_read(log, read),
                 Output::Copy { log, call } => self.transfers.call(log, call),
                 Output::CloseEngine { log } => {
+                    self.commit_timer.forget(log);
                     if let Some(threads) = self.engines.close(log) {
                         self.transfers.wait_for_threads(log, threads);
                     }
@@ -576,7 +591,10 @@ impl Runtime {
                 layout.coordinator = node;
                 layout.term = term;
             }),
-            Event::Owner { log, node, term } => owners.push((log, (node, term))),
+            Event::Owner { log, node, term } => {
+                crate::metrics::OWNER_ELECTIONS.inc();
+                owners.push((log, (node, term)));
+            }
             Event::LocalPeers(peers) => inbox.publish(|layout| layout.local_peers = peers),
             Event::Copies(copies) => inbox.publish(|layout| layout.copies = copies),
             _ => {}

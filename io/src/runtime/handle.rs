@@ -17,6 +17,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::snapshot::Snapshot;
+use super::usage::{Usage, UsageProbe};
 use crate::snapshot::UploadFile;
 
 /// Capacity of the request channel. Further callers wait.
@@ -61,6 +62,7 @@ pub(super) enum NodeRequest {
     Status(oneshot::Sender<Status>),
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
     Stats(oneshot::Sender<NodeStats>),
+    Usage(oneshot::Sender<UsageProbe>),
     Command(Box<Command>, oneshot::Sender<Reply>),
     Sql(Box<SqlRequest>, oneshot::Sender<SqlResponse>),
     Snapshot { database: String, shard: String, reply_tx: oneshot::Sender<SnapshotResult> },
@@ -174,6 +176,15 @@ impl Handle {
     /// [`Stopped`] if the node has stopped.
     pub async fn stats(&self) -> Result<NodeStats, Stopped> {
         self.request(NodeRequest::Stats).await
+    }
+
+    /// Returns the size and lag of this node's copies, and the free disk space.
+    ///
+    /// # Errors
+    /// [`Stopped`] if the node has stopped.
+    pub async fn usage(&self) -> Result<Usage, Stopped> {
+        let probe = self.request(NodeRequest::Usage).await?;
+        tokio::task::spawn_blocking(|| probe.measure()).await.map_err(|_| Stopped)
     }
 
     /// Runs an SQL request, locally or by forwarding it to another node, and waits for the

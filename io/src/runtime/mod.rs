@@ -24,7 +24,9 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod usage;
 
 pub use driver::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
 pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
 pub use snapshot::Snapshot;
+pub use usage::{CopyUsage, Usage};

@@ -86,6 +86,18 @@ impl IntoResponse for HranaRejection {
     }
 }
 
+/// The code that a libSQL driver receives for `error`.
+pub(crate) fn error_code(error: &ShardError) -> String {
+    match error {
+        ShardError::Sql(error) => Error::from_sql(error).code,
+        other => cluster_code(&other.clone().into()),
+    }
+}
+
+fn cluster_code(error: &BackendError) -> String {
+    sql::classify(error).2.to_ascii_uppercase().replace('-', "_")
+}
+
 impl Error {
     pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
         Self { message: message.into(), code: code.to_owned() }
@@ -108,10 +120,7 @@ impl Error {
             ),
             BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
             BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
-            other => {
-                let code = sql::classify(other).2.to_ascii_uppercase().replace('-', "_");
-                Self::new(&code, backend.describe_error(other))
-            }
+            other => Self::new(&cluster_code(other), backend.describe_error(other)),
         }
     }
 

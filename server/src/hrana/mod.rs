@@ -55,6 +55,7 @@ use tokio::sync::OnceCell;
 
 pub(crate) use self::classify::sets_foreign_keys;
 use self::errors::HranaRejection;
+pub(crate) use self::errors::error_code;
 use self::holder::StreamHolder;
 use self::proto::{
     BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamResult, V1Response,

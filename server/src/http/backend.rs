@@ -52,7 +52,7 @@ impl Backend {
         match self {
             Self::Cluster(caller) => caller.sql(request).await,
             Self::Node(app) => {
-                let (result, shard) = match app.handle.sql(request).await {
+                let (result, shard) = match app.sql(request).await {
                     Ok(SqlResponse { reply: Reply::Failed(error), shard }) => (Err(error), shard),
                     Ok(SqlResponse { reply, shard }) => (Ok(reply), shard),
                     Err(_) if is_read => {

@@ -69,7 +69,7 @@ use quorate_core::configuration::DatabaseRules;
 use quorate_core::engine::{Statement, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, SqlKind};
-use quorate_io::runtime::{Handle, Stopped};
+use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
@@ -82,6 +82,7 @@ use crate::api::view::{LayoutView, StatusView};
 use crate::auth::admin_token::AdminToken;
 use crate::auth::{Authenticator, RequiredRole, guard};
 use crate::hrana::HranaState;
+use crate::request_stats::RequestStats;
 
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -107,6 +108,9 @@ pub(crate) struct AppState {
     subscriber_slots: Arc<Semaphore>,
     layout_feed: LayoutFeed,
     pub(crate) client_metrics: ClientMetrics,
+    request_stats: RequestStats,
+    /// The certificate of the HTTP and client ports, if TLS is enabled.
+    tls: Option<Arc<Tls>>,
     /// The permanent archives found when the node last started or joined.
     pub(crate) archives: watch::Sender<Vec<ArchiveView>>,
 }
@@ -143,6 +147,8 @@ impl AppState {
         warnings: Vec<String>,
         rules: DatabaseRules,
         database: Option<String>,
+        request_stats: RequestStats,
+        tls: Option<Arc<Tls>>,
     ) -> io::Result<App> {
         Ok(Arc::new(Self {
             auth: Authenticator::new(admin)?,
@@ -152,9 +158,16 @@ impl AppState {
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             layout_feed: LayoutFeed::spawn(handle.clone()),
             client_metrics: ClientMetrics::default(),
+            request_stats,
+            tls,
             archives: watch::Sender::default(),
             handle,
         }))
+    }
+
+    /// Runs a client's SQL request, and counts it in the metrics and the slow-query log.
+    pub(crate) async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
+        self.request_stats.run(&self.handle, request).await
     }
 
     async fn status(&self) -> Result<Status, Response> {

@@ -17,6 +17,7 @@ use tokio_rustls::rustls::{InconsistentKeys, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, rustls};
 use tracing::{info, warn};
+use x509_cert::der::Decode as _;
 
 use crate::exit::Failure;
 
@@ -90,6 +91,13 @@ impl Tls {
         let mut config = config.with_no_client_auth().with_cert_resolver(self.clone());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+
+    /// When the current certificate expires, in Unix seconds.
+    pub(crate) fn expiry(&self) -> Option<u64> {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let certificate = x509_cert::Certificate::from_der(current.cert.first()?).ok()?;
+        Some(certificate.tbs_certificate.validity.not_after.to_unix_duration().as_secs())
     }
 
     /// Spawns a task that reloads the files when they change and on SIGHUP. If they are invalid,

@@ -225,8 +225,8 @@ impl ClientConnection {
                     let Some(message) = message else { return Ok(()) };
                     self.last_read = Instant::now();
                     if let Some((id, request)) = self.handle_message(message?)? {
-                        let handle = self.app.handle.clone();
-                        in_flight.push(async move { (id, handle.sql(request).await) });
+                        let app = self.app.clone();
+                        in_flight.push(async move { (id, app.sql(request).await) });
                     }
                 }
                 changed = self.layouts.changed(), if self.out.is_empty() && close_deadline.is_none() => {

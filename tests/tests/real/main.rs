@@ -39,6 +39,7 @@ mod packaging;
 mod partitioned_writes;
 mod partitions;
 mod playground;
+mod prometheus;
 mod proxy;
 mod readiness;
 mod readme;

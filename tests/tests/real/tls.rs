@@ -92,6 +92,14 @@ fn all_commands_work_over_tls() {
     // The shell also trusts the node's certificate through `--data`.
     let (code, output, errors) = node.run_with(&["shell", "demo"], &[], "SELECT id FROM t;\n");
     assert!(code == 0 && output.contains("4711"), "{code} {output} {errors}");
+    let get = "import ssl, sys, urllib.request as r; tls = ssl.create_default_context(cafile=sys.argv[2]); \
+               print(r.build_opener(r.ProxyHandler({}), r.HTTPSHandler(context=tls)).open(sys.argv[1]).read())";
+    lab.run_program(
+        1,
+        "python3".as_ref(),
+        &["-c", get, &format!("{url}/metrics"), &authority.file],
+    )
+    .assert(0, &["quorate_tls_certificate_expiry_timestamp_seconds 4102358400"]);
     node.run_ok(&["user", "add", "ada", "--role", "admin"]);
     let token = node.run_ok(&["user", "token", "add", "ada"]);
     let flags = ["status", "--http", &url, "--tls-ca", &authority.file, "--data", "none"];

@@ -105,6 +105,10 @@ pub(crate) struct Start {
     pub(super) new_identity: bool,
     #[command(flatten)]
     pub(super) membership: Membership,
+    /// Log SQL requests that take at least this many milliseconds, without their parameters and
+    /// literals. 0 disables the log
+    #[arg(long, env = "QUORATE_SLOW_QUERY_MS", value_name = "MS", default_value_t = 1000)]
+    pub(super) slow_query_ms: u64,
     /// Exit when this parent process exits. Used by the playground
     #[arg(long, hide = true, value_name = "PID")]
     pub(super) ends_with: Option<u32>,

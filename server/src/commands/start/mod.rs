@@ -37,6 +37,7 @@ use crate::exit::Failure;
 use crate::http::{App, AppState, Tls};
 use crate::listener::{BoundListener, raise_open_files};
 use crate::output::terminal::shell_quote;
+use crate::request_stats::RequestStats;
 use crate::{http, listener, native};
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
@@ -124,8 +125,9 @@ async fn node(args: &Start) -> Result<(), Failure> {
         // There are no certificates to reload, but SIGHUP must not end the process.
         None => drop(signals::catch(SignalKind::hangup())?),
     }
-    let tls = tls.map(|tls| tls.acceptor()).transpose()?;
-    let listeners = Listeners { handle, http_listener, client_listener, tls };
+    let certificate = tls;
+    let tls = certificate.as_ref().map(Tls::acceptor).transpose()?;
+    let listeners = Listeners { handle, http_listener, client_listener, tls, certificate };
     let result = run_identities(config, dir, (&data, &info_file), listeners, inbox).await;
     // After an error, the file may not have been removed yet.
     info_file.remove();
@@ -139,6 +141,7 @@ struct Listeners {
     http_listener: Option<BoundListener>,
     client_listener: Option<BoundListener>,
     tls: Option<TlsAcceptor>,
+    certificate: Option<std::sync::Arc<Tls>>,
 }
 
 /// Runs the node. If its cluster dissolves into another, moves its data aside and continues as a
@@ -150,7 +153,7 @@ async fn run_identities(
     listeners: Listeners,
     mut inbox: Inbox,
 ) -> Result<(), Failure> {
-    let Listeners { handle, mut http_listener, mut client_listener, tls } = listeners;
+    let Listeners { handle, mut http_listener, mut client_listener, tls, certificate } = listeners;
     let (stop_tx, stop_rx) = watch::channel(false);
     let http = http_listener.as_ref().map(|l| l.address);
     let client = client_listener.as_ref().map(|l| l.address);
@@ -161,7 +164,8 @@ async fn run_identities(
     let token = AdminToken::load_or_generate(data).map_err(write_failure)?;
     let warnings = config.warnings.clone();
     let (rules, database) = (config.rules.clone(), config.default_database.clone());
-    let app = AppState::new(handle, token.clone(), warnings, rules, database)
+    let stats = RequestStats::new(config.slow_query);
+    let app = AppState::new(handle, token.clone(), warnings, rules, database, stats, certificate)
         .map_err(Failure::refused)?;
     let mut servers = JoinSet::new();
     let mut import_into = None;

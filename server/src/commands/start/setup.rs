@@ -4,6 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
 use quorate_core::shard::ShardLimits;
@@ -37,6 +38,8 @@ pub(super) struct StartupConfig {
     pub(super) rules: DatabaseRules,
     /// The default database for libSQL drivers.
     pub(super) default_database: Option<String>,
+    /// Requests that take at least this long are logged.
+    pub(super) slow_query: Option<Duration>,
 }
 
 /// Reads and validates the configuration without starting or writing anything.
@@ -97,6 +100,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         warnings,
         rules,
         default_database,
+        slow_query: (args.slow_query_ms > 0).then(|| Duration::from_millis(args.slow_query_ms)),
     })
 }
 

@@ -2,6 +2,7 @@
 //! node reports its own side.
 
 mod peers;
+mod storage;
 
 use std::fmt;
 use std::fmt::Debug;
@@ -15,20 +16,41 @@ use prometheus_client::encoding::{
     DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, NoLabelSet, prometheus_text,
 };
 use prometheus_client::metrics::MetricType;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Registry, Unit};
+use quorate_io::metrics::{COMMIT_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS};
 
 use crate::api::view::StatusView;
 use crate::http::{App, ClientMetrics, unavailable};
 
 pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> {
     let view = app.view().await?;
-
+    let usage = app.handle.usage().await.map_err(unavailable)?;
     let stats = app.handle.stats().await.map_err(unavailable)?;
     let configuration = app.handle.configuration();
     let mut metrics = Metrics::new();
     node_metrics(&mut metrics, &view, &app.client_metrics);
     peers::peer_metrics(&mut metrics, configuration.as_deref(), &stats);
+    storage::storage_metrics(&mut metrics, &usage);
+    metrics.family(
+        "copies",
+        "Number of shard copies on this node.",
+        vec![(vec![], usage.copies.len())],
+    );
+    let expiry = app.tls.as_ref().and_then(|tls| tls.expiry()).map(|expiry| (vec![], expiry));
+    let help = "When the TLS certificate expires, in Unix time.";
+    metrics.family("tls_certificate_expiry_timestamp_seconds", help, Vec::from_iter(expiry));
+    app.request_stats.register(&mut metrics.0);
+    register_io_metrics(&mut metrics.0);
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.encode()).into_response())
+}
+
+fn register_io_metrics(registry: &mut Registry) {
+    let help = "Time from executing a batch until a quorum has it";
+    registry.register_with_unit("commit_duration", help, Unit::Seconds, COMMIT_SECONDS.clone());
+    let help = "Duration of syncs of the log";
+    registry.register_with_unit("fsync_duration", help, Unit::Seconds, FSYNC_SECONDS.clone());
+    let help = "Elections and transfers of shard owners that this node has seen complete";
+    registry.register("owner_elections", help, OWNER_ELECTIONS.clone());
 }
 
 /// The samples of one metric family, as labels and value.

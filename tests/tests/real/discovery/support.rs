@@ -1,11 +1,10 @@
 //! The network, the servers and the scenarios that the tests of all providers share.
 
 use std::fs;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_tests::{HttpClient, Lab, Node, Process, eventually, holds_for};
+use quorate_tests::{HttpClient, Lab, Node, Process, eventually, holds_for, tool_path};
 use serde_json::{Value, json};
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(180);
@@ -25,16 +24,7 @@ pub(super) fn addresses(count: usize, generation: usize) -> Vec<String> {
 
 /// A command for an installed tool, to be run on the server host in the scratch directory.
 pub(super) fn tool(lab: &Lab, program: &str, args: &str) -> Command {
-    let directory = std::env::var_os("QUORATE_CLOUD_TOOLS").map_or_else(
-        || std::env::home_dir().expect("a home directory").join(".cache/quorate/cloud-tools"),
-        PathBuf::from,
-    );
-    let path = [directory.join("python/bin"), directory.join("conda/bin"), "/usr/sbin".into()]
-        .map(|bin| bin.join(program))
-        .into_iter()
-        .find(|path| path.exists())
-        .unwrap_or_else(|| panic!("{program} is missing; run tests/install-cloud-tools.sh"));
-    let mut command = lab.program_command(SERVER_HOST, &path);
+    let mut command = lab.program_command(SERVER_HOST, &tool_path(program));
     // The developer's own credentials, kubeconfig and proxy must not apply.
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", lab.path(""));
     command.current_dir(lab.path("")).args(args.split_whitespace()).stdin(Stdio::null());

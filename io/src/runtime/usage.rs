@@ -1,0 +1,103 @@
+//! Measurements of this node's copies and their disk.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use quorate_core::shard::{EngineCallKind, EngineResponse};
+use quorate_core::{LogId, Node};
+
+use crate::metrics::COMMIT_SECONDS;
+use crate::snapshot::CopyFiles;
+
+/// The size and lag of one local copy.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CopyUsage {
+    /// The database's name.
+    pub database: String,
+    /// The shard's name.
+    pub shard: String,
+    /// Size of the SQLite file and its WAL, in bytes.
+    pub bytes: u64,
+    /// Committed entries that the copy has not applied yet.
+    pub apply_lag: u64,
+    /// On the owner: committed entries that the slowest member has not acknowledged.
+    pub replication_lag: Option<u64>,
+}
+
+/// The local copies and the file system that holds them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Usage {
+    /// The copies, sorted by database and shard.
+    pub copies: Vec<CopyUsage>,
+    /// The free and total bytes of the data directory's file system, if they can be determined.
+    pub disk: Option<(u64, u64)>,
+}
+
+/// The part of [`Usage`] that the node knows without accessing the disk.
+pub(super) struct UsageProbe {
+    data: PathBuf,
+    copies: Vec<(CopyUsage, PathBuf)>,
+}
+
+impl UsageProbe {
+    pub(super) fn new(node: &Node, data: PathBuf) -> Self {
+        let files = CopyFiles::new(&data);
+        let listed = node.configuration().into_iter().flat_map(|config| config.shards());
+        let copies = listed.filter_map(|listed| {
+            let local = node.shard(listed.shard.log)?;
+            let (raft, commit) = (local.log(), local.log().commit().0);
+            let acknowledged = listed.shard.copies.keys().filter_map(|node| raft.matched(*node));
+            let slowest = acknowledged.min().map_or(commit, |index| index.0);
+            let usage = CopyUsage {
+                database: listed.database_name.to_owned(),
+                shard: listed.name.to_owned(),
+                bytes: 0,
+                apply_lag: commit.saturating_sub(local.applied().0),
+                replication_lag: raft.is_leader().then(|| commit.saturating_sub(slowest)),
+            };
+            Some((usage, files.copy(listed.shard.log, local.generation()?)))
+        });
+        Self { copies: copies.collect(), data }
+    }
+
+    /// Reads the sizes from the file system. Blocks.
+    pub(super) fn measure(self) -> Usage {
+        let size = |path: &PathBuf| path.metadata().map_or(0, |metadata| metadata.len());
+        let copies = self.copies.into_iter().map(|(usage, file)| {
+            let mut wal = file.clone().into_os_string();
+            wal.push("-wal");
+            CopyUsage { bytes: size(&file) + size(&wal.into()), ..usage }
+        });
+        let disk = rustix::fs::statvfs(&self.data).ok().map(|disk| {
+            [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)).into()
+        });
+        Usage { copies: copies.collect(), disk }
+    }
+}
+
+/// Measures commit latency: an owner commits in its engine as soon as Raft has committed the batch.
+#[derive(Default)]
+pub(super) struct CommitTimer {
+    executed: BTreeMap<LogId, Instant>,
+}
+
+impl CommitTimer {
+    pub(super) fn on_response(&mut self, log: LogId, response: &EngineResponse) {
+        if let EngineResponse::Executed(_) = response {
+            self.executed.insert(log, Instant::now());
+        }
+    }
+
+    pub(super) fn on_call(&mut self, log: LogId, call: &EngineCallKind) {
+        if let EngineCallKind::Commit(..) = call
+            && let Some(executed) = self.executed.remove(&log)
+        {
+            COMMIT_SECONDS.observe(executed.elapsed().as_secs_f64());
+        }
+    }
+
+    pub(super) fn forget(&mut self, log: LogId) {
+        self.executed.remove(&log);
+    }
+}

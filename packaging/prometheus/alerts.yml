@@ -1,0 +1,63 @@
+# Prometheus alert rules for Quorate. They assume that the scrape job is named `quorate`.
+# See docs/operations/monitoring.md.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateNodeDown
+        expr: up{job="quorate"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is down. The cluster tolerates one failure fewer."
+      - alert: QuorateNoQuorum
+        expr: quorate_quorum == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a quorum. Run `quorate status`."
+      - alert: QuorateWritesRefused
+        expr: quorate_shards_refusing_writes > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} shards on {{ $labels.instance }} refuse writes. Run `quorate status --all`."
+      - alert: QuorateLogDamaged
+        expr: quorate_damaged == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The log of {{ $labels.instance }} is damaged. It must rejoin with a new identity."
+      - alert: QuorateFrequentElections
+        # Each shard elects an owner, so the threshold is per local copy.
+        expr: increase(quorate_owner_elections_total[15m]) > 5 * clamp_min(quorate_copies, 1)
+        labels: { severity: warning }
+        annotations:
+          summary: "Shard owners change often, as seen by {{ $labels.instance }}. Check the network and CPU load."
+      - alert: QuorateReplicationLag
+        expr: quorate_database_replication_lag_entries > 10000 or quorate_database_apply_lag_entries > 10000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A copy of {{ $labels.database }} is {{ $value }} entries behind."
+      - alert: QuorateSlowDisk
+        expr: histogram_quantile(0.99, rate(quorate_fsync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "One in a hundred log syncs on {{ $labels.instance }} takes {{ $value | humanizeDuration }} or more."
+      - alert: QuorateRequestsFailing
+        expr: sum without (code) (rate(quorate_request_errors_total{code=~"NO_QUORUM|NO_OWNER|TIMED_OUT|UNAVAILABLE|OUTCOME_UNKNOWN|BUSY"}[5m])) > 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Requests to {{ $labels.instance }} fail for reasons other than their SQL."
+      - alert: QuorateDiskAlmostFull
+        expr: quorate_disk_free_bytes / quorate_disk_size_bytes < 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free."
+      - alert: QuorateCertificateExpiring
+        expr: quorate_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The TLS certificate of {{ $labels.instance }} expires within two weeks."

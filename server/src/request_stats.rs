@@ -1,0 +1,147 @@
+//! Latency and error metrics of SQL requests, and the slow-query log.
+
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::{Registry, Unit};
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Reply, ShardError, SqlKind};
+use quorate_io::metrics::latency_histogram;
+use quorate_io::runtime::{Handle, SqlResponse, Stopped};
+use quorate_io::sqlite::lexer::{Token, Tokens};
+use tracing::warn;
+
+use crate::hrana;
+
+/// The slow-query log shows at most this many bytes of a request's SQL.
+const LOGGED_SQL_BYTES_MAX: usize = 1000;
+
+type Label<V> = [(&'static str, V); 1];
+
+/// Statistics of the SQL requests that clients sent to this node, on any interface.
+#[derive(Debug)]
+pub(crate) struct RequestStats {
+    seconds: Family<Label<&'static str>, Histogram, fn() -> Histogram>,
+    errors: Family<Label<String>, Counter>,
+    slow: Counter,
+    /// Requests that take at least this long are logged.
+    slow_after: Option<Duration>,
+}
+
+impl RequestStats {
+    pub(crate) fn new(slow_after: Option<Duration>) -> Self {
+        let seconds: Family<_, _, fn() -> Histogram> =
+            Family::new_with_constructor(latency_histogram);
+        Self { seconds, errors: Family::default(), slow: Counter::default(), slow_after }
+    }
+
+    /// Runs a request on the node and records its duration and outcome.
+    pub(crate) async fn run(
+        &self,
+        node: &Handle,
+        request: SqlRequest,
+    ) -> Result<SqlResponse, Stopped> {
+        let (kind, start) = (kind_label(&request.kind), Instant::now());
+        let summary = self.slow_after.map(|_| (request.database.clone(), sql_prefix(&request)));
+        let response = node.sql(request).await?;
+        let elapsed = start.elapsed();
+        self.seconds.get_or_create(&[("kind", kind)]).observe(elapsed.as_secs_f64());
+        let code = match &response.reply {
+            Reply::Failed(error) => Some(hrana::error_code(error)),
+            Reply::Stepped { error: Some(error), .. } => {
+                Some(hrana::error_code(&ShardError::Sql(error.clone())))
+            }
+            _ => None,
+        };
+        if let Some((database, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after) {
+            self.slow.inc();
+            let (ms, sql) = (elapsed.as_millis(), redact(&sql));
+            warn!(?database, kind, ms, error = code, ?sql, "slow query");
+        }
+        if let Some(code) = code {
+            self.errors.get_or_create(&[("code", code)]).inc();
+        }
+        Ok(response)
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        let help = "Duration of SQL requests from this node's clients";
+        registry.register_with_unit("request_duration", help, Unit::Seconds, self.seconds.clone());
+        registry.register("request_errors", "Failed SQL requests", self.errors.clone());
+        registry.register("slow_requests", "Requests in the slow-query log", self.slow.clone());
+    }
+}
+
+fn kind_label(kind: &SqlKind) -> &'static str {
+    match kind {
+        SqlKind::Read(_) => "read",
+        SqlKind::Write | SqlKind::IdempotentWrite(_) => "write",
+        SqlKind::Begin => "begin",
+        SqlKind::Step(_) => "step",
+        SqlKind::Finish(..) => "commit",
+        SqlKind::Rollback(_) => "rollback",
+        _ => "other",
+    }
+}
+
+/// The start of the request's SQL. Parameter values are never copied.
+fn sql_prefix(request: &SqlRequest) -> Vec<String> {
+    let mut remaining = LOGGED_SQL_BYTES_MAX;
+    let texts = request.transaction.statements.iter().map(|statement| statement.sql.as_str());
+    let prefixes = texts.filter(|sql| !is_marker(sql)).map_while(|sql| {
+        let prefix = (remaining > 0).then(|| &sql[..sql.floor_char_boundary(remaining)])?;
+        remaining = remaining.saturating_sub(sql.len() + 1);
+        Some(prefix.to_owned())
+    });
+    prefixes.collect()
+}
+
+/// Whether Quorate added this statement to carry the state of a stream.
+fn is_marker(sql: &str) -> bool {
+    sql.starts_with("QUORATE_") || sql.ends_with("/* quorate: connection state */")
+}
+
+/// Joins statements, replaces their literals with `?` and removes their comments.
+fn redact(statements: &[String]) -> String {
+    let mut text = String::new();
+    for statement in statements {
+        if !text.is_empty() {
+            text.push_str("; ");
+        }
+        for token in Tokens(statement.trim()) {
+            match token {
+                Token::Space if text.ends_with(' ') => {}
+                Token::Space => text.push(' '),
+                Token::Semicolon => text.push(';'),
+                Token::Other(symbol) => text.push(symbol),
+                Token::Quoted(name) if !name.starts_with('\'') => text.push_str(name),
+                Token::Word(word) if !word.starts_with(|c: char| c.is_ascii_digit()) => {
+                    text.push_str(word);
+                }
+                // The lexer splits a string at each escaped quote.
+                Token::Quoted(_) | Token::Word(_) if text.ends_with('?') => {}
+                Token::Quoted(_) | Token::Word(_) => text.push('?'),
+            }
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn literals_and_comments_are_removed_even_from_truncated_text() {
+        let statements = [
+            "UPDATE \"t 1\"\n  SET a = 'it''s', b = x'00ff' /* user=ada */ WHERE c2 = 4111 + :n",
+            "SELECT 'cut off in the mid",
+        ];
+        assert_eq!(
+            redact(&statements.map(str::to_owned)),
+            "UPDATE \"t 1\" SET a = ?, b = x? WHERE c2 = ? + :n; SELECT ?"
+        );
+    }
+}
