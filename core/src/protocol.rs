@@ -45,6 +45,9 @@ impl Protocol {
     pub const FRAGMENTS: Self = Self(5);
     /// The schema may use FTS3, FTS4, Geopoly, `REGEXP`, and the percentile and vector functions.
     pub const SQL_EXTENSIONS: Self = Self(5);
+    /// Forwarded requests report progress and can be cancelled:
+    /// [`crate::wire::Packet::SqlProgress`].
+    pub const SQL_PROGRESS: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

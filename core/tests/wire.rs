@@ -131,6 +131,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::BarrierReached { id: 1 },
         Packet::Merge(MergeMessage::RequestLeadership),
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
+        Packet::SqlProgress { id },
+        Packet::SqlCancel { id },
     ]);
     all
 }

@@ -18,6 +18,7 @@ mod random;
 mod request_stats;
 #[cfg(test)]
 mod test_support;
+mod timeouts;
 
 use std::process::ExitCode;
 

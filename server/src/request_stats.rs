@@ -42,10 +42,11 @@ impl RequestStats {
         &self,
         node: &Handle,
         request: SqlRequest,
+        on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<SqlResponse, Stopped> {
         let (kind, start) = (kind_label(&request.kind), Instant::now());
         let summary = self.slow_after.map(|_| (request.database.clone(), sql_prefix(&request)));
-        let response = node.sql(request).await?;
+        let response = node.sql_with_progress(request, on_progress).await?;
         let elapsed = start.elapsed();
         self.seconds.get_or_create(&[("kind", kind)]).observe(elapsed.as_secs_f64());
         let code = match &response.reply {

@@ -43,7 +43,16 @@ pub(crate) fn app() -> (App, Inbox) {
     let admin = AdminToken::load_or_generate(tempfile::tempdir().unwrap().path()).unwrap();
     let stats = crate::request_stats::RequestStats::new(None);
     (
-        AppState::new(handle, admin, Vec::new(), Default::default(), None, stats, None).unwrap(),
+        AppState::new(
+            handle,
+            admin,
+            Vec::new(),
+            Default::default(),
+            Default::default(),
+            stats,
+            None,
+        )
+        .unwrap(),
         inbox,
     )
 }
@@ -52,7 +61,7 @@ pub(crate) fn app() -> (App, Inbox) {
 pub(crate) fn proxy(token: Option<&str>) -> Proxy {
     let mut options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
     options.token = token.map(str::to_owned);
-    ProxyState::new(options, None, watch::channel(false).1).unwrap()
+    ProxyState::new(options, None, Default::default(), watch::channel(false).1).unwrap()
 }
 
 /// A cluster of one server, without users.

@@ -141,7 +141,7 @@ pub struct Request {
     pub transaction: Transaction,
     /// The operation.
     pub kind: RequestKind,
-    /// Total time allowed, including retries.
+    /// Total time allowed, including retries. Extended while the server reports progress.
     pub timeout: Duration,
 }
 
@@ -213,6 +213,9 @@ pub enum ToServer {
     },
     /// Liveness check. The server echoes the number in [`ToClient::Pong`].
     Ping(u64),
+    /// The client no longer awaits this request, which still gets its response. Sent only in answer
+    /// to [`ToClient::progress`], which shows that the server understands it.
+    Cancel(u64),
 }
 
 /// A message from a server to a client.
@@ -254,6 +257,24 @@ pub enum ToClient {
     },
     /// Response to [`ToServer::Ping`].
     Pong(u64),
+}
+
+/// Marks a [`ToClient::Pong`] as a progress report. Ping numbers never have this bit.
+const PROGRESS_BIT: u64 = 1 << 63;
+
+impl ToClient {
+    /// Reports that request `id` is making progress, so that its response may come after its
+    /// timeout. It is encoded as a pong, which clients of earlier releases ignore.
+    #[must_use]
+    pub fn progress(id: u64) -> Self {
+        Self::Pong(PROGRESS_BIT | id)
+    }
+
+    /// The request whose progress a pong with this number reports, if any.
+    #[must_use]
+    pub fn progress_of(pong: u64) -> Option<u64> {
+        pong.checked_sub(PROGRESS_BIT)
+    }
 }
 
 /// An input to the client state machine.

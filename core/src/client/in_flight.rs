@@ -12,7 +12,7 @@ use super::api::{ConnectionId, Output, RequestKind, TicketId, ToServer};
 use super::requests::{Requests, ShardKey};
 use crate::engine::{SqlLimits, Transaction};
 use crate::marks::sometimes;
-use crate::shard::SqlKind;
+use crate::shard::{PROGRESS_GRACE, SqlKind};
 use crate::time::Time;
 
 /// The purpose of an in-flight message: an application request, or opening a session.
@@ -56,6 +56,22 @@ impl Client {
         self.requests.in_flight.insert(id, InFlight { connection, kind: flight, deadline });
         self.out.push_back(Output::Send(connection, message));
         id
+    }
+
+    /// Handles a progress report: extends the request's deadlines, or cancels it if it is no longer
+    /// awaited.
+    pub(super) fn on_request_progress(&mut self, connection: ConnectionId, id: u64) {
+        let until = self.now + PROGRESS_GRACE + self.config.idle_timeout;
+        match self.requests.in_flight.get_mut(&id).filter(|sent| sent.connection == connection) {
+            Some(sent) => {
+                sent.deadline = sent.deadline.max(until);
+                if let InFlightKind::Request(ticket) = sent.kind {
+                    // Leave time to fail over if the server turns out to be hung.
+                    self.requests.extend_deadline(ticket, until + self.config.attempt_timeout());
+                }
+            }
+            None => self.out.push_back(Output::Send(connection, ToServer::Cancel(id))),
+        }
     }
 
     /// Removes and returns the in-flight message with this ID, if it was sent on `connection`.
@@ -140,8 +156,8 @@ impl Client {
     }
 }
 
-/// How long a request may keep running after its server-side timeout: the default time limit of a
-/// statement. Statements that are allowed to run longer are interrupted at the timeout itself.
+/// How long a request may keep running after its server-side timeout without a progress report,
+/// which servers of earlier releases do not send.
 fn max_overrun(kind: SqlKind) -> Duration {
     match kind {
         SqlKind::OpenSession | SqlKind::Begin | SqlKind::Finish(..) | SqlKind::Rollback(_) => {

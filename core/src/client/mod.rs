@@ -164,7 +164,11 @@ impl Client {
                 self.on_reply(id, wire_id, reply, shard)
             }
             ToClient::Denied { id: wire_id, reason } => self.on_denied(id, wire_id, &reason),
-            ToClient::Pong(_) => {}
+            ToClient::Pong(number) => {
+                if let Some(wire_id) = ToClient::progress_of(number) {
+                    self.on_request_progress(id, wire_id);
+                }
+            }
         }
     }
 

@@ -56,6 +56,14 @@ pub(super) struct PendingRequest {
     avoid: Option<ConnectionId>,
 }
 
+impl PendingRequest {
+    /// How long before its deadline a request stops waiting for the write lock. The server's reply
+    /// must arrive in time, or the outcome would be unknown.
+    fn reply_margin(&self) -> Duration {
+        (self.request.timeout / 8).min(Duration::from_secs(1))
+    }
+}
+
 /// The client's pending requests, sessions and observed log positions.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
@@ -83,6 +91,14 @@ impl Requests {
     pub(super) fn next_wire_id(&mut self) -> u64 {
         self.last_wire_id += 1;
         self.last_wire_id
+    }
+
+    /// Postpones a request's deadline to `until`, unless it is later already.
+    pub(super) fn extend_deadline(&mut self, ticket: TicketId, until: Time) {
+        if let Some(pending) = self.pending.get_mut(&ticket).filter(|p| p.deadline < until) {
+            self.due.remove(&(std::mem::replace(&mut pending.deadline, until), ticket));
+            self.due.insert((until, ticket));
+        }
     }
 
     /// Removes a session entry that is not open and has no waiters. The shard may not even exist,
@@ -254,12 +270,15 @@ impl Client {
         let Some(pending) = self.requests.pending.get(&ticket) else { return true };
         let Request { database, shard, transaction, .. } = pending.request.clone();
         let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
+        let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
         let timeout = match kind {
+            // The owner is reachable, so wait in its queue for as long as possible.
+            _ if pending.last_error == Some(ShardError::Busy) => until_margin,
             // A step of a transaction cannot be retried on another server, so it gets all of the
             // remaining time.
             SqlKind::Step(_) => timeout,
             // So does a statement that cannot be split, such as `CREATE INDEX`.
-            _ if transaction.is_indivisible() => timeout,
+            _ if transaction.is_indivisible() => until_margin,
             // `Begin` waits in the owner's queue, and a retry would lose its place. Allow half of
             // the remaining time, and keep the rest for another server in case this one is
             // partitioned or hung.
@@ -578,7 +597,12 @@ impl Client {
         }
         pending.failures = pending.failures.saturating_add(1);
         let is_final = !pending.in_doubt || error.is_final();
-        match retry_decision(&error, is_quorum_lost, behind) {
+        let is_last_attempt = self.now + pending.reply_margin() * 2 >= pending.deadline;
+        let decision = match error {
+            ShardError::Busy if is_last_attempt => RetryDecision::Fail,
+            _ => retry_decision(&error, is_quorum_lost, behind),
+        };
+        match decision {
             RetryDecision::Fail if is_final => {
                 if let Some(at) = error.applied_at() {
                     self.record_position(shard.clone(), shard_id, at);
@@ -685,6 +709,9 @@ impl Client {
         let error = match pending.last_error.as_ref().filter(is_final) {
             _ if sent || pending.in_doubt => ClientError::OutcomeUnknown { last },
             Some(error) => ClientError::Shard(error.clone()),
+            None if pending.last_error == Some(ShardError::Busy) => {
+                ClientError::Shard(ShardError::Busy)
+            }
             None => ClientError::TimedOut { last },
         };
         self.complete(ticket, Err(error));

@@ -52,6 +52,8 @@ pub enum ServiceAction {
     Execute(u64, SqlRequest),
     /// Send this message to the client.
     Send(ToClient),
+    /// Cancel this request, if it is in flight.
+    Cancel(u64),
 }
 
 /// Protocol violation: the client reused the ID of a request in flight. The connection must be
@@ -86,6 +88,7 @@ impl Service {
     ) -> Result<ServiceAction, DuplicateRequestId> {
         let (id, database, shard, transaction, kind, timeout_ms) = match message {
             ToServer::Ping(number) => return Ok(ServiceAction::Send(ToClient::Pong(number))),
+            ToServer::Cancel(id) => return Ok(ServiceAction::Cancel(id)),
             ToServer::Sql { id, database, shard, transaction, kind, timeout_ms } => {
                 (id, database, shard, transaction, kind, timeout_ms)
             }
@@ -116,6 +119,12 @@ impl Service {
     pub fn on_reply(&mut self, id: u64, reply: Reply, shard: Option<ShardId>) -> Option<ToClient> {
         self.bytes -= self.in_flight.remove(&id)?;
         Some(ToClient::Reply { id, reply, shard })
+    }
+
+    /// Whether this request has no response yet.
+    #[must_use]
+    pub fn is_in_flight(&self, id: u64) -> bool {
+        self.in_flight.contains_key(&id)
     }
 
     /// The number of requests in flight.

@@ -222,8 +222,8 @@ pub struct SqlLimits {
     pub rights: WriteRights,
     /// The oldest protocol among the shard's servers. Statements that need a later one are refused.
     pub protocol: Protocol,
-    /// Time limit of one transaction, in milliseconds. For an interactive transaction it runs from
-    /// begin to finish.
+    /// Time limit of one transaction, in milliseconds. For an interactive transaction it applies
+    /// to each [`Engine::step`].
     pub time_ms: u64,
     /// After this many milliseconds, [`Engine::execute`] starts no further transaction and leaves
     /// the rest of the batch for the next call.

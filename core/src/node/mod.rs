@@ -234,6 +234,7 @@ impl Node {
                 | Input::Packet { .. }
                 | Input::Persisted { .. }
                 | Input::Sql { .. }
+                | Input::CancelSql { .. }
                 | Input::Engine { .. }
                 | Input::LogRead { .. }
                 | Input::Copy { .. }
@@ -269,6 +270,7 @@ impl Node {
             }
             Input::Command { id, command } => self.on_command(id, command),
             Input::Sql { id, request } => self.sql.on_sql(sql_context!(self), id, request),
+            Input::CancelSql { id } => self.sql.on_cancel(context!(self), id),
             Input::Engine { log, epoch, answer } => {
                 if let Some(shard) = self.shards.touch(log) {
                     shard.on_engine_response(self.now, epoch, answer);
@@ -337,6 +339,8 @@ impl Node {
             Packet::Logs { .. }
             | Packet::Sql { .. }
             | Packet::SqlReply { .. }
+            | Packet::SqlProgress { .. }
+            | Packet::SqlCancel { .. }
             | Packet::Copy { .. }
             | Packet::Copies { .. }
             | Packet::Verify { .. }
@@ -398,6 +402,8 @@ impl Node {
                 self.sql.on_peer_sql(sql_context!(self), (link, peer, id), request);
             }
             Packet::Fragment { .. } => unreachable!("fragments were reassembled above"),
+            Packet::SqlProgress { id } => self.sql.on_peer_progress(context!(self), link, id),
+            Packet::SqlCancel { id } => self.sql.on_peer_cancel(context!(self), link, id),
             Packet::SqlReply { id, reply } => {
                 self.sql.on_peer_reply(sql_context!(self), link, id, reply)
             }

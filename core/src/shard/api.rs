@@ -273,8 +273,8 @@ pub enum ShardError {
          request timed out)"
     )]
     OutcomeUnknown,
-    /// Not run: a queue or table is full.
-    #[error("shard is busy: too many requests are queued")]
+    /// Not run: another transaction held the write lock until the deadline, or a queue is full.
+    #[error("database is locked: another transaction is writing, or too many requests are queued")]
     Busy,
     /// Not run: the deadline passed first.
     #[error("request timed out before it could run")]
@@ -446,7 +446,7 @@ pub enum EngineCallKind {
     },
     /// [`crate::engine::Engine::execute`].
     Execute(Vec<Transaction>, SqlLimits),
-    /// [`crate::engine::Engine::begin`], with a time limit that starts when the call runs, and
+    /// [`crate::engine::Engine::begin`], with the time limit of each step, and
     /// [`SqlLimits::protocol`].
     Begin(WriteRights, Duration, Protocol),
     /// [`crate::engine::Engine::step`].
@@ -472,6 +472,19 @@ pub enum EngineCallKind {
     /// Hashes the content as it is when this call is reached. Later calls run meanwhile and do not
     /// affect the result.
     Hash(VerifyMark, HashScope),
+    /// Inspects or interrupts running calls. Takes effect at once, before any later call.
+    Supervise(Supervision),
+}
+
+/// An operation on the calls that an engine is running.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Supervision {
+    /// Answered with [`EngineResponse::Active`].
+    Probe,
+    /// Makes the statement that the writer is executing, if any, time out. There is no answer.
+    InterruptWriter,
+    /// Makes this query time out, if it is running. There is no answer.
+    InterruptQuery(RequestId),
 }
 
 impl EngineCallKind {
@@ -506,6 +519,14 @@ pub enum EngineResponse {
     Queried(RequestId, Result<(Position, Outcome), Fault>),
     /// To [`EngineCallKind::Hash`]. May arrive out of order.
     Hashed(VerifyMark, Result<ContentHash, Fault>),
+    /// To [`Supervision::Probe`]: the calls that have done work since the last probe. A call that
+    /// is blocked on a hung disk has not. May arrive out of order.
+    Active {
+        /// The writer's current call.
+        writer: bool,
+        /// The running queries.
+        queries: Vec<RequestId>,
+    },
     /// To any other call: it failed, and later calls were not run.
     Failed(Fault),
 }
@@ -547,10 +568,14 @@ pub struct ShardLimits {
     pub session_time_to_live: Duration,
     /// Maximum bytes of cached responses per session.
     pub session_bytes_max: usize,
-    /// How long an interactive transaction may stay open and block other writes.
+    /// How long the statements of one request may run.
+    pub statement_timeout: Duration,
+    /// How long an interactive transaction or a read snapshot may stay open.
     pub interactive_timeout: Duration,
-    /// How long an interactive transaction may be idle.
+    /// How long an interactive transaction may be idle while it blocks other writes.
     pub interactive_idle_timeout: Duration,
+    /// How long an interactive transaction or a read snapshot may be idle in any case.
+    pub abandoned_timeout: Duration,
     /// Initial backoff before a failed copy is reopened. Doubles up to 64 times this value.
     pub reopen_backoff: Duration,
     /// Grace period before a copy that cannot be written is reported as faulty. Its leader steps
@@ -584,8 +609,10 @@ impl Default for ShardLimits {
             sessions_max: 65_536,
             session_time_to_live: Duration::from_secs(600),
             session_bytes_max: SESSION_BYTES_MAX,
-            interactive_timeout: Duration::from_secs(5),
-            interactive_idle_timeout: Duration::from_secs(2),
+            statement_timeout: Duration::from_secs(3600),
+            interactive_timeout: Duration::from_secs(3600),
+            interactive_idle_timeout: Duration::from_secs(5),
+            abandoned_timeout: Duration::from_secs(300),
             reopen_backoff: Duration::from_millis(50),
             grace_period: Duration::from_millis(500),
             full_sync_threshold: 1_000,

@@ -63,6 +63,8 @@ pub(super) struct ApplyState {
     pub pending_calls: VecDeque<PendingEngineCall>,
     /// When the engine last completed a call or was idle.
     pub last_response: Time,
+    /// When a probe last found the writer working.
+    pub last_activity: Time,
     /// The engine of this owner has not responded for too long.
     pub stalled: bool,
     /// Set when an apply call is slow. Another server is a better owner until this index is

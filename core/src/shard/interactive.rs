@@ -3,8 +3,8 @@
 //! An interactive transaction is a batch of its own. It stays open in the owner's engine, and its
 //! changes become one log entry when it is finished. Invariants:
 //!
-//! * No other write transaction runs while it is open. Its duration and idle time are therefore
-//!   limited, and queued writes run before the next interactive transaction begins.
+//! * No other write transaction runs while it is open. Other writers wait in order of arrival, and
+//!   while one waits the transaction may be idle only briefly.
 //! * It never outlives its Raft term or a reopening of the copy. An abort rolls it back entirely,
 //!   and its next request receives the reason.
 //! * A transaction that has ended is never run again. If it was finished within a session, any
@@ -18,10 +18,11 @@
 //! client is still repairing the violation.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use super::apply::PendingEngineCall;
 use super::types::TransactionId;
-use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, Write, WriteKind};
+use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, ShardLimits, Write, WriteKind};
 use crate::engine::{Outcome, Position, StepResult, Transaction, WriteRights};
 use crate::faults::{self, Fault};
 use crate::time::Time;
@@ -92,6 +93,14 @@ pub(super) struct InteractiveTransaction {
 impl InteractiveTransaction {
     fn is_idle(&self) -> bool {
         self.running.is_none() && self.waiting.is_empty()
+    }
+
+    /// The request that the engine is running, and its deadline.
+    pub(super) fn running_mut(&mut self) -> Option<(RequestId, &mut Time)> {
+        Some(match self.running.as_mut()? {
+            RunningCall::Begin(write) => (write.id, &mut write.deadline),
+            RunningCall::Step(id, deadline) => (*id, deadline),
+        })
     }
 
     /// The earliest deadline among its running and queued requests.
@@ -253,7 +262,7 @@ impl Shard {
         let open = InteractiveTransaction { id, rights, begun, idle_since, running, waiting };
         self.writer.interactive = Some(open);
         let call =
-            EngineCallKind::Begin(rights, self.limits.interactive_timeout, self.policy.protocol);
+            EngineCallKind::Begin(rights, self.limits.statement_timeout, self.policy.protocol);
         self.submit(PendingEngineCall::Begin(id), call);
     }
 
@@ -362,10 +371,27 @@ impl Shard {
         }
     }
 
+    /// The request of the open transaction that the engine is running.
+    pub(super) fn running_interactive_request(&self) -> Option<RequestId> {
+        Some(match self.writer.interactive.as_ref()?.running.as_ref()? {
+            RunningCall::Begin(write) => write.id,
+            RunningCall::Step(id, _) => *id,
+        })
+    }
+
+    /// How long the open transaction may be idle, which depends on whether anything waits for it.
+    fn idle_limit(&self) -> Duration {
+        let ShardLimits { interactive_idle_timeout, abandoned_timeout, .. } = self.limits;
+        let blocks = !self.writer.queue.is_empty()
+            || self.writer.transfer_pending
+            || self.restore.is_waiting();
+        if blocks { interactive_idle_timeout.min(abandoned_timeout) } else { abandoned_timeout }
+    }
+
     /// The next deadline of the open transaction.
     pub(super) fn interactive_deadline(&self) -> Option<Time> {
         let open = self.writer.interactive.as_ref()?;
-        let idle = open.is_idle().then(|| open.idle_since + self.limits.interactive_idle_timeout);
+        let idle = open.is_idle().then(|| open.idle_since + self.idle_limit());
         let limit = open.begun + self.limits.interactive_timeout;
         [idle, open.first_deadline()].into_iter().flatten().chain([limit]).min()
     }
@@ -388,8 +414,8 @@ impl Shard {
             let ms = limits.interactive_timeout.as_millis();
             return Some(format!("it reached the time limit of {ms} ms"));
         }
-        if open.is_idle() && self.now >= open.idle_since + limits.interactive_idle_timeout {
-            let ms = limits.interactive_idle_timeout.as_millis();
+        if open.is_idle() && self.now >= open.idle_since + self.idle_limit() {
+            let ms = self.idle_limit().as_millis();
             return Some(format!("it reached the idle limit of {ms} ms"));
         }
         let late = open.first_deadline().is_some_and(|deadline| self.now >= deadline);
@@ -423,8 +449,7 @@ impl Shard {
         self.drain_queued_requests(open);
     }
 
-    /// Fails or requeues the transaction's queued requests, and moves other writes ahead of new
-    /// interactive transactions.
+    /// Fails or requeues the transaction's queued requests.
     fn drain_queued_requests(&mut self, open: InteractiveTransaction) {
         for request in open.waiting {
             match request {
@@ -436,8 +461,6 @@ impl Shard {
                 QueuedRequest::Finish(write) => self.writer.queue.push_front(write),
             }
         }
-        let queue = self.writer.queue.make_contiguous();
-        queue.sort_by_key(|write| write.kind == WriteKind::Begin);
     }
 
     /// The rights with which this leader runs transactions.

@@ -22,6 +22,8 @@ mod entry;
 mod full_sync;
 mod identity;
 mod interactive;
+mod log_clock;
+mod progress;
 mod reads;
 mod recovery;
 mod replies;
@@ -43,11 +45,12 @@ use std::time::Duration;
 pub use api::{
     Consistency, ConsistencyToken, CopyHash, EngineCall, EngineCallKind, EngineResponse, Read,
     Reply, RequestId, ShardError, ShardLimits, ShardPolicy, SnapshotAccess, SqlKind, StaticOwner,
-    Write,
+    Supervision, Write,
 };
 pub use entry::{effects, is_mark, records, restored_stage};
 pub use identity::CopyIdentity;
 pub use interactive::TransactionStep;
+pub use progress::PROGRESS_GRACE;
 pub use restore::{RestoreInstall, RestoreState};
 pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
@@ -108,6 +111,7 @@ pub struct Shard {
     catch_up: catch_up::CatchUp,
     retention: compaction::LogRetention,
     reads: reads::Reads,
+    progress: progress::Progress,
     restore: restore::Restore,
     recovery: recovery::Recovery,
     sessions: session::SessionTable,
@@ -162,6 +166,7 @@ impl Shard {
             catch_up: catch_up::CatchUp::default(),
             retention,
             reads: reads::Reads::default(),
+            progress: progress::Progress::default(),
             restore: restore::Restore::default(),
             recovery: recovery::Recovery::default(),
             sessions: session::SessionTable::default(),
@@ -282,7 +287,8 @@ impl Shard {
             self.next_expiry_check,
             self.apply_state.delay_deadline(),
             self.interactive_deadline(),
-            self.reads.next_expiry(),
+            self.reads.next_expiry(&self.limits),
+            self.progress.next_probe,
         ];
         deadlines.into_iter().flatten().fold(due, Time::min)
     }
@@ -368,7 +374,12 @@ impl Shard {
     pub fn on_engine_response(&mut self, now: Time, epoch: u64, response: EngineResponse) {
         self.now = now;
         if epoch == self.apply_state.epoch
-            && !matches!(response, EngineResponse::Queried(..) | EngineResponse::Hashed(..))
+            && !matches!(
+                response,
+                EngineResponse::Queried(..)
+                    | EngineResponse::Hashed(..)
+                    | EngineResponse::Active { .. }
+            )
         {
             self.reset_stall_timer();
         }
@@ -383,6 +394,7 @@ impl Shard {
             }
             EngineResponse::Hashed(mark, result) => self.verify.on_hashed(epoch, mark, result),
             _ if epoch != self.apply_state.epoch => {}
+            EngineResponse::Active { writer, queries } => self.on_active(writer, queries),
             EngineResponse::Opened(position, metadata) => self.on_opened(position, &metadata),
             EngineResponse::Executed(executed) => self.on_executed(executed),
             EngineResponse::Begun => self.on_begun(),
@@ -459,6 +471,7 @@ impl Shard {
         self.transfer_ownership_if_needed();
         self.compact_log();
         self.fail_requests_if_broken();
+        self.watch_progress();
     }
 
     /// Clears the write fault once the copy has stayed open for the grace period. Without this, an

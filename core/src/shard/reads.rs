@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::snapshots::Snapshots;
 use super::writer::WriteBatch;
 use super::{
-    Consistency, CopyState, EngineCallKind, Read, Reply, RequestId, Shard, ShardError,
+    Consistency, CopyState, EngineCallKind, Read, Reply, RequestId, Shard, ShardError, ShardLimits,
     SnapshotAccess,
 };
 use crate::engine::{Fault as EngineFault, Outcome, Position};
@@ -51,8 +51,13 @@ impl Reads {
     }
 
     /// When the next snapshot expires.
-    pub(super) fn next_expiry(&self) -> Option<Time> {
-        self.snapshots.next_expiry()
+    pub(super) fn next_expiry(&self, limits: &ShardLimits) -> Option<Time> {
+        self.snapshots.next_expiry(limits)
+    }
+
+    /// The queries that have been submitted to the engine.
+    pub(super) fn running(&self) -> impl Iterator<Item = RequestId> {
+        self.running.iter().map(|(id, _)| *id)
     }
 
     fn count(&self) -> usize {
@@ -122,7 +127,8 @@ impl Shard {
     }
 
     pub(super) fn expire_snapshots(&mut self) {
-        for key in self.reads.snapshots.expire(self.now, self.copy == CopyState::Open) {
+        for key in self.reads.snapshots.expire(self.now, self.copy == CopyState::Open, &self.limits)
+        {
             self.call(EngineCallKind::CloseSnapshot(key));
         }
     }

@@ -212,7 +212,9 @@ impl Shard {
         let (expired, kept): (Vec<Write>, Vec<Write>) =
             queue.into_iter().partition(|write| late(write.deadline));
         self.writer.queue = kept.into();
-        expired.iter().for_each(|write| self.fail(write.id, ShardError::TimedOut));
+        // A client waits for a live lock holder, but fails over after other timeouts.
+        let error = if self.is_write_locked() { ShardError::Busy } else { ShardError::TimedOut };
+        expired.iter().for_each(|write| self.fail(write.id, error.clone()));
         let mut timed_out = Vec::new();
         let mut expire =
             |batch: &mut WriteBatch, error: fn(&ExecutedWrite, Position) -> ShardError| {

@@ -9,16 +9,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::api::{Reply, RequestId, ShardError, SnapshotAccess};
+use super::api::{Reply, RequestId, ShardError, ShardLimits, SnapshotAccess};
 use crate::engine::{Position, SqlError, SqlErrorKind};
-use crate::snapshot_read::SnapshotKey;
+use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
 /// The most snapshots of one copy.
 const SNAPSHOTS_PER_COPY: usize = 128;
-const AGE_MAX: Duration = Duration::from_secs(60);
-/// Longer than the idle limit of a Hrana stream, which normally closes its own snapshot.
-const IDLE_MAX: Duration = Duration::from_secs(15);
+/// When the limit is reached, a snapshot that has been idle for this long makes room for a new one.
+const EVICTABLE_AFTER: Duration = Duration::from_secs(15);
 const SQLITE_BUSY: i32 = 5;
 
 #[derive(Debug)]
@@ -32,8 +31,8 @@ struct Snapshot {
 /// Why a snapshot no longer exists.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
-    TooOld,
-    Idle,
+    TooOld(Duration),
+    Idle(Duration),
     CopyClosed,
     Released,
     Unknown,
@@ -42,8 +41,8 @@ enum Loss {
 impl From<Loss> for ShardError {
     fn from(loss: Loss) -> Self {
         let cause = match loss {
-            Loss::TooOld => &format!("reached the age limit of {} s", AGE_MAX.as_secs()),
-            Loss::Idle => &format!("reached the idle limit of {} s", IDLE_MAX.as_secs()),
+            Loss::TooOld(limit) => &format!("reached the age limit of {} s", limit.as_secs()),
+            Loss::Idle(limit) => &format!("reached the idle limit of {} s", limit.as_secs()),
             Loss::CopyClosed => "ended because the copy was restored, resynced or reopened",
             Loss::Released => "was released because the WAL grew too large or a read failed",
             Loss::Unknown => {
@@ -102,6 +101,13 @@ impl Snapshots {
         request: RequestId,
         access: SnapshotAccess,
     ) -> Result<SnapshotKey, ShardError> {
+        if matches!(access, SnapshotAccess::Open(_))
+            && self.open.len() >= SNAPSHOTS_PER_COPY
+            && let Some((used, key)) = self.open.iter().map(|(key, open)| (open.used, *key)).min()
+            && now.since(used) >= EVICTABLE_AFTER
+        {
+            self.lose(key, Loss::Idle(EVICTABLE_AFTER));
+        }
         let key = match access {
             SnapshotAccess::Open(_) if self.open.len() >= SNAPSHOTS_PER_COPY => {
                 return Err(too_many_snapshots(SNAPSHOTS_PER_COPY, "copy"));
@@ -160,9 +166,22 @@ impl Snapshots {
     }
 
     /// Ends the snapshots that cannot continue. Returns all that the engine must now release.
-    pub(super) fn expire(&mut self, now: Time, copy_is_open: bool) -> Vec<SnapshotKey> {
+    pub(super) fn expire(
+        &mut self,
+        now: Time,
+        copy_is_open: bool,
+        limits: &ShardLimits,
+    ) -> Vec<SnapshotKey> {
+        // A snapshot is not idle while it is being read.
+        for access in self.running.values() {
+            let (SnapshotAccess::Open(SnapshotId { key, .. }) | SnapshotAccess::Existing(key)) =
+                access;
+            if let Some(snapshot) = self.open.get_mut(key) {
+                snapshot.used = now;
+            }
+        }
         let ended = self.open.iter().filter_map(|(key, snapshot)| {
-            let (deadline, loss) = snapshot.expiry();
+            let (deadline, loss) = snapshot.expiry(limits);
             if copy_is_open {
                 (now >= deadline).then_some((*key, loss))
             } else {
@@ -175,14 +194,15 @@ impl Snapshots {
         std::mem::take(&mut self.to_release)
     }
 
-    pub(super) fn next_expiry(&self) -> Option<Time> {
-        self.open.values().map(|snapshot| snapshot.expiry().0).min()
+    pub(super) fn next_expiry(&self, limits: &ShardLimits) -> Option<Time> {
+        self.open.values().map(|snapshot| snapshot.expiry(limits).0).min()
     }
 }
 
 impl Snapshot {
-    fn expiry(&self) -> (Time, Loss) {
-        let (old, idle) = (self.opened + AGE_MAX, self.used + IDLE_MAX);
-        if old <= idle { (old, Loss::TooOld) } else { (idle, Loss::Idle) }
+    fn expiry(&self, limits: &ShardLimits) -> (Time, Loss) {
+        let (age_max, idle_max) = (limits.interactive_timeout, limits.abandoned_timeout);
+        let (old, idle) = (self.opened + age_max, self.used + idle_max);
+        if old <= idle { (old, Loss::TooOld(age_max)) } else { (idle, Loss::Idle(idle_max)) }
     }
 }

@@ -13,7 +13,7 @@ use crate::engine::Fault;
 use crate::marks::sometimes;
 use crate::time::Time;
 
-/// A call that takes longer than this is considered stalled. Twice the transaction time limit.
+/// A call that does no work for this long is considered stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy whose apply call takes longer than this is a poor choice of owner. It is not broken:
 /// building an index takes as long on a follower as it did on the owner.
@@ -31,7 +31,7 @@ impl Shard {
         if self.apply_state.slow_until.is_none() && self.has_slow_apply_call(now) {
             self.apply_state.slow_until = Some(self.raft.commit());
         }
-        let waited = now.since(self.apply_state.last_response.max(self.may_run_until()));
+        let waited = now.since(self.apply_state.last_response.max(self.apply_state.last_activity));
         let stalled =
             self.copy == CopyState::Open && waited >= STALL_TIMEOUT && !self.is_applying();
         if !stalled || self.apply_state.stalled || !self.raft.is_leader() {
@@ -60,17 +60,6 @@ impl Shard {
         let applying =
             self.is_applying() && self.copy == CopyState::Open && self.write_fault.is_none();
         applying && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
-    }
-
-    /// An indivisible statement may run until its request's deadline, which can be an hour away.
-    fn may_run_until(&self) -> Time {
-        match self.apply_state.pending_calls.front() {
-            Some(PendingEngineCall::Execute { writes, .. }) => match &writes[..] {
-                [write] if write.transaction.is_indivisible() => write.deadline,
-                _ => Time::ZERO,
-            },
-            _ => Time::ZERO,
-        }
     }
 
     /// Records that the engine has completed a call or is idle.

@@ -6,16 +6,21 @@ use std::time::Duration;
 use super::api::WriteOutcome;
 use super::apply::PendingEngineCall;
 use super::interactive::{InteractiveTransaction, TransactionHistory};
+use super::log_clock::LogClock;
 use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
 use super::types::SessionRecords;
 use super::{CopyState, EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind, entry};
 use crate::engine::{ExecuteResult, Outcome, Position, SqlErrorKind, SqlLimits};
 use crate::faults;
-use crate::ids::{Index, NodeId, Term};
+use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::{Membership, ProposeError};
 use crate::time::Time;
+
+/// A transaction that runs for longer than this in a batch with others is interrupted and run again
+/// alone, so that it does not keep them waiting past their deadlines.
+const SHARED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An executed request and its outcome.
 #[derive(Clone, Debug)]
@@ -78,8 +83,9 @@ pub(super) struct Writer {
     /// A leadership transfer is waiting, so no new interactive transaction may begin.
     pub transfer_pending: bool,
     pub schema_gate: SchemaGate,
-    /// A term, with the log time and the local time at which its log clock started.
-    clock: Option<(Term, u64, Time)>,
+    /// The last request that exceeded [`SHARED_BATCH_TIMEOUT`].
+    slow: Option<RequestId>,
+    clock: LogClock,
 }
 
 impl Shard {
@@ -111,12 +117,17 @@ impl Shard {
         if self.sealed {
             return self.fail_queued(&self.not_owner());
         }
+        let is_unlocked = self.writer.open.is_none()
+            && self.writer.interactive.is_none()
+            && !self.apply_state.is_executing();
+        if is_unlocked {
+            self.writer.clock.lock_released(self.now);
+        }
         let idle = self.copy == CopyState::Open
             && !self.are_writes_paused(self.now)
             && !self.restore.is_waiting()
-            && self.writer.open.is_none()
-            && self.writer.interactive.is_none()
-            && !self.apply_state.is_executing()
+            && is_unlocked
+            && !self.is_running_abandoned_call()
             && self.apply_state.pending_calls.len() < self.limits.calls_max;
         let complete = self.raft.is_established_leader()
             && self.apply_state.next > self.raft.last_index()
@@ -135,6 +146,11 @@ impl Shard {
         let writes = self.take_next_writes(time);
         if writes.is_empty() {
             self.begin_next();
+        }
+        if !writes.is_empty() || self.writer.interactive.is_some() {
+            self.writer.clock.lock_taken(self.now, self.limits.session_time_to_live / 10);
+        }
+        if writes.is_empty() {
             return;
         }
         let batch =
@@ -144,17 +160,14 @@ impl Shard {
         self.submit(pending, EngineCallKind::Execute(batch, limits));
     }
 
-    /// The limits for a batch. An indivisible transaction runs alone and may use all the time until
-    /// its deadline; otherwise an index on a large table could never be built.
+    /// The limits for a batch.
     fn sql_limits(&self, writes: &[Write]) -> SqlLimits {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let defaults = SqlLimits::default();
-        let time_ms = match writes {
-            [write] if write.transaction.is_indivisible() => {
-                defaults.time_ms.max(ms(write.deadline.since(self.now)))
-            }
-            _ => defaults.time_ms,
-        };
+        let time_ms = ms(match writes {
+            [_] => self.limits.statement_timeout,
+            _ => self.limits.statement_timeout.min(SHARED_BATCH_TIMEOUT),
+        });
         let batch_ms = ms(self.limits.batch_time);
         SqlLimits {
             rights: self.rights(),
@@ -165,15 +178,9 @@ impl Shard {
         }
     }
 
-    /// The leader's log time in milliseconds. It continues from its value at the start of the term
-    /// and advances with this node's clock.
+    /// The leader's log time in milliseconds.
     pub(super) fn log_time(&mut self) -> u64 {
-        let (term, now, last_log_time) = (self.raft.term(), self.now, self.sessions.time());
-        let clock = self.writer.clock.filter(|(clock_term, ..)| *clock_term == term);
-        let (_, base_ms, start) =
-            *self.writer.clock.insert(clock.unwrap_or((term, last_log_time, now)));
-        let elapsed = u64::try_from(now.since(start).as_millis()).unwrap_or(u64::MAX);
-        base_ms.saturating_add(elapsed).max(last_log_time)
+        self.writer.clock.read(self.now, self.raft.term(), self.sessions.time())
     }
 
     /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
@@ -182,7 +189,8 @@ impl Shard {
     fn take_next_writes(&mut self, time: u64) -> Vec<Write> {
         let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
-        let alone = |write: &Write| write.transaction.is_indivisible();
+        let slow = self.writer.slow;
+        let alone = |write: &Write| write.transaction.is_indivisible() || slow == Some(write.id);
         while picked.len() < self.limits.batch_max
             && !picked.last().is_some_and(alone)
             && let Some(write) =
@@ -290,6 +298,12 @@ impl Shard {
         let cancelled = writes.is_empty();
         let ExecuteResult { mut outcomes, effects } = executed;
         self.writer.schema_gate.merge_errors(&writes, &mut outcomes);
+        let timed_out = |outcome: &mut Outcome| {
+            outcome.as_ref().is_err_and(|error| error.kind == SqlErrorKind::Timeout)
+        };
+        if writes.len() > 1 && outcomes.pop_if(timed_out).is_some() {
+            self.writer.slow = writes.get(outcomes.len()).map(|write| write.id);
+        }
         let taken = outcomes.len().min(writes.len());
         self.requeue(writes.split_off(taken));
         let deposed = term != self.raft.term() || !self.raft.is_leader();

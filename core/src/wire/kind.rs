@@ -18,7 +18,7 @@ impl PacketKind {
             5 => Self::Alive,
             6 | 7 | 21..=23 => Self::Requests,
             8 => Self::Batches,
-            9 | 12 | 24 => Self::Sql,
+            9 | 12 | 24..=26 => Self::Sql,
             10 | 11 | 17 => Self::Copies,
             13 | 14 => Self::Comparisons,
             15 | 16 => Self::Measures,
@@ -61,6 +61,7 @@ impl Packet {
                 Protocol::MERGE
             }
             Self::Fragment { .. } => Protocol::FRAGMENTS,
+            Self::SqlProgress { .. } | Self::SqlCancel { .. } => Protocol::SQL_PROGRESS,
             _ => Protocol::FIRST,
         }
     }
@@ -94,7 +95,11 @@ impl Packet {
             | Self::BarrierReached { .. }
             | Self::Merge(_) => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
-            Self::Sql { .. } | Self::SqlReply { .. } | Self::Fragment { .. } => PacketKind::Sql,
+            Self::Sql { .. }
+            | Self::SqlReply { .. }
+            | Self::Fragment { .. }
+            | Self::SqlProgress { .. }
+            | Self::SqlCancel { .. } => PacketKind::Sql,
             Self::Copy { .. } | Self::Copies { .. } | Self::RelayedConfig(_) => PacketKind::Copies,
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
             Self::StatsRequest { .. } | Self::StatsResponse { .. } => PacketKind::Measures,

@@ -209,6 +209,16 @@ pub enum Packet {
         /// The next bytes of the message.
         bytes: bytes::Bytes,
     },
+    /// A [`Packet::Sql`] request is making progress, so its reply may come after its timeout.
+    SqlProgress {
+        /// The request's ID.
+        id: u64,
+    },
+    /// No client awaits this [`Packet::Sql`] request any more.
+    SqlCancel {
+        /// The request's ID.
+        id: u64,
+    },
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

@@ -32,7 +32,8 @@
 //! ```
 //!
 //! An interactive transaction lets a statement depend on earlier results. It runs on the shard's
-//! owner and blocks other writes, so the owner aborts it after 5 seconds, or after 2 idle seconds.
+//! owner and blocks other writes, so the owner aborts it if it is idle while another write waits
+//! (by default for 5 seconds).
 //!
 //! ```no_run
 //! # use quorate_io::client::{Client, Error};
@@ -86,7 +87,8 @@
 //!   an unknown outcome, the error is always [`Error::OutcomeUnknown`].
 //! * Reads on any server see what this client wrote and read before, unless
 //!   [`ReadConsistency::Local`] is requested.
-//! * Every call returns within its timeout ([`Client::timeout`]).
+//! * Every call returns within its timeout ([`Client::timeout`]), unless the server reports that it
+//!   is still working on it. Dropping the call interrupts such a statement.
 //! * Clones of a client share connections and read positions.
 //!
 //! The logic is in `quorate_core::client`, a pure state machine that the simulator tests under

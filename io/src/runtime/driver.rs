@@ -20,7 +20,7 @@ use tracing::{debug, info, warn};
 
 use super::engines::Engines;
 use super::event_logger::EventLogger;
-use super::handle::{Inbox, NodeRequest, SnapshotError, SqlResponse};
+use super::handle::{Inbox, NodeRequest, ProgressListener, SnapshotError, SqlResponse};
 use super::log_reader::{EntryReader, LogReadResponse};
 use super::readers::TaggedResponse;
 use super::transfers::{CopyResponse, Transfers};
@@ -103,6 +103,8 @@ pub struct Runtime {
     /// Rollback requests for transactions whose caller was gone when they began. Each would
     /// otherwise block all writes to its shard until it timed out.
     unclaimed: Vec<SqlRequest>,
+    /// Running requests whose caller is gone.
+    cancelled: Vec<CommandId>,
     last_command_id: u64,
     /// The index of the event source that was polled last.
     last_source: usize,
@@ -115,6 +117,7 @@ pub struct Runtime {
 /// The caller of an SQL request that is in flight.
 struct PendingSql {
     reply_tx: oneshot::Sender<SqlResponse>,
+    on_progress: Option<ProgressListener>,
     /// The database and shard, if the request begins an interactive transaction.
     begins: Option<(String, Option<String>)>,
 }
@@ -180,7 +183,8 @@ impl Runtime {
         let (engine_tx, engine_responses) = mpsc::unbounded_channel();
         ensure_temp_dir(dir.path());
         prepare_watchdog().map_err(RuntimeError::Thread)?;
-        let engines = Engines::new(dir.path(), engine_tx);
+        let mut engines = Engines::new(dir.path(), engine_tx);
+        engines.limit_queries(config.shards.unwrap_or_default().statement_timeout);
         let (copy_tx, copy_responses) = mpsc::unbounded_channel();
         let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
@@ -224,6 +228,7 @@ impl Runtime {
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
             unclaimed: Vec::new(),
+            cancelled: Vec::new(),
             last_command_id: 0,
             last_source: 0,
             submit_error: None,
@@ -274,6 +279,8 @@ impl Runtime {
                 Some(Input::StorageFailed { reason })
             } else if std::mem::take(&mut self.traffic_requested) {
                 Some(Input::Traffic { traffic: self.transport.traffic() })
+            } else if let Some(id) = self.cancelled.pop() {
+                Some(Input::CancelSql { id })
             } else if let Some(request) = self.unclaimed.pop() {
                 Some(Input::Sql { id: self.next_command_id(), request })
             } else {
@@ -484,11 +491,11 @@ impl Runtime {
                 self.replies.insert(id, reply_tx);
                 return Some(Input::Command { id, command: *command });
             }
-            NodeRequest::Sql(request, reply_tx) => {
+            NodeRequest::Sql(request, reply_tx, on_progress) => {
                 let id = self.next_command_id();
                 let begins = matches!(request.kind, SqlKind::Begin)
                     .then(|| (request.database.clone(), request.shard.clone()));
-                self.sql_replies.insert(id, PendingSql { reply_tx, begins });
+                self.sql_replies.insert(id, PendingSql { reply_tx, on_progress, begins });
                 return Some(Input::Sql { id, request: *request });
             }
         }
@@ -547,8 +554,17 @@ impl Runtime {
                         let _ = reply_tx.send(reply);
                     }
                 }
+                Output::SqlProgress { id } => {
+                    let is_awaited = self.sql_replies.get(&id).is_some_and(|pending| {
+                        !pending.reply_tx.is_closed()
+                            && pending.on_progress.as_ref().is_none_or(|listener| listener())
+                    });
+                    if !is_awaited {
+                        self.cancelled.push(id);
+                    }
+                }
                 Output::SqlReply { id, reply, shard } => {
-                    if let Some(PendingSql { reply_tx, begins }) = self.sql_replies.remove(&id)
+                    if let Some(PendingSql { reply_tx, begins, .. }) = self.sql_replies.remove(&id)
                         && let Err(unclaimed) = reply_tx.send(SqlResponse { reply, shard })
                         && let shard::Reply::Began { transaction } = unclaimed.reply
                         && let Some((database, shard)) = begins

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -14,13 +14,15 @@ use quorate_core::engine::{
     ContentHash, Engine as _, ExecuteResult, Fault, HashScope, Outcome, Position, SqlError,
     SqlErrorKind, SqlLimits, StepResult, Transaction,
 };
-use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse};
+use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::{Generation, LogId};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
+use super::activity::Worker;
 use super::mailbox::{Receiver, Sender, mailbox};
 use super::readers::{IDLE_TIMEOUT, Query, ReaderPool, TaggedResponse};
+use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
 
@@ -41,6 +43,8 @@ struct CopyEngine {
     readers: ReaderPool,
     closing: Arc<AtomicBool>,
     thread: JoinHandle<()>,
+    /// The writer thread, once the copy has been opened.
+    worker: Arc<Mutex<Option<Worker>>>,
 }
 
 impl CopyEngine {
@@ -61,12 +65,20 @@ pub(super) struct Engines {
     files: CopyFiles,
     copies: BTreeMap<LogId, CopyEngine>,
     responses: UnboundedSender<TaggedResponse>,
+    /// The time limit of a query, in milliseconds.
+    query_time_ms: u64,
 }
 
 impl Engines {
     /// Creates an empty set of engines for the data directory `dir`.
     pub(super) fn new(dir: &Path, responses: UnboundedSender<TaggedResponse>) -> Self {
-        Self { files: CopyFiles::new(dir), copies: BTreeMap::new(), responses }
+        let query_time_ms = SqlLimits::default().time_ms;
+        Self { files: CopyFiles::new(dir), copies: BTreeMap::new(), responses, query_time_ms }
+    }
+
+    /// Sets the time limit of queries.
+    pub(super) fn limit_queries(&mut self, time: Duration) {
+        self.query_time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     }
 
     /// Sends a call to a copy's engine, starting its threads if necessary. The result arrives on
@@ -90,19 +102,38 @@ impl Engines {
                 return;
             }
         };
-        let EngineCall { epoch, kind } = call;
+        let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
         // Sending cannot fail: the threads run until these mailboxes are dropped.
         match kind {
             EngineCallKind::Query(id, transaction) => {
                 let path = self.files.copy(log, copy.live);
-                copy.readers.submit(Query { epoch, path, id, transaction, snapshot: None });
+                copy.readers.submit(Query {
+                    epoch,
+                    path,
+                    id,
+                    transaction,
+                    time_ms,
+                    snapshot: None,
+                });
             }
             EngineCallKind::QuerySnapshot(id, key, transaction) => {
                 let path = self.files.copy(log, copy.live);
                 let snapshot = Some(copy.readers.snapshot(key));
-                copy.readers.submit(Query { epoch, path, id, transaction, snapshot });
+                copy.readers.submit(Query { epoch, path, id, transaction, time_ms, snapshot });
             }
             EngineCallKind::CloseSnapshot(key) => copy.readers.close_snapshot(key),
+            EngineCallKind::Supervise(Supervision::Probe) => {
+                let writer = lock(&copy.worker).as_mut().is_some_and(Worker::is_active);
+                let queries = copy.readers.active_queries();
+                let _ =
+                    self.responses.send((log, epoch, EngineResponse::Active { writer, queries }));
+            }
+            EngineCallKind::Supervise(Supervision::InterruptWriter) => {
+                lock(&copy.worker).iter().for_each(Worker::interrupt);
+            }
+            EngineCallKind::Supervise(Supervision::InterruptQuery(id)) => {
+                copy.readers.interrupt(id)
+            }
             kind => {
                 if let EngineCallKind::Open { generation, .. } = kind {
                     copy.live = generation;
@@ -157,7 +188,9 @@ fn start(
     let files = files.clone();
     let closing = Arc::new(AtomicBool::new(false));
     let readers = ReaderPool::start(log, Arc::clone(&closing), responses.clone())?;
+    let worker = Arc::default();
     let state = WriterState {
+        worker: Arc::clone(&worker),
         files,
         log,
         generation: Generation::ZERO,
@@ -173,13 +206,14 @@ fn start(
     let tx = responses.clone();
     let name = format!("shard-{}-write", log.0);
     let thread = Builder::new().name(name).spawn(move || run_writer(state, calls, &tx))?;
-    Ok(CopyEngine { live: Generation::ZERO, writer, readers, closing, thread })
+    Ok(CopyEngine { live: Generation::ZERO, writer, readers, closing, thread, worker })
 }
 
 /// The fault for a call that arrives while the copy is not open.
 const NOT_OPEN: Fault = Fault::Misuse { call: "on the writer", state: "the copy is not open" };
 
 struct WriterState {
+    worker: Arc<Mutex<Option<Worker>>>,
     files: CopyFiles,
     log: LogId,
     /// The generation that is open.
@@ -303,6 +337,7 @@ impl WriterState {
             | EngineCallKind::Query(..)
             | EngineCallKind::QuerySnapshot(..)
             | EngineCallKind::CloseSnapshot(_)
+            | EngineCallKind::Supervise(_)
             | EngineCallKind::Hash(..) => unreachable!("handled elsewhere"),
         })
     }
@@ -428,6 +463,7 @@ impl WriterState {
         };
         self.had_disk_fault = false;
         engine.interrupt_on(Arc::clone(&self.closing))?;
+        *lock(&self.worker) = Some(Worker::current(engine.watch()));
         let (position, records) = (engine.position(), engine.metadata()?);
         (self.engine, self.generation) = (Some(engine), generation);
         Ok(EngineResponse::Opened(position, records))

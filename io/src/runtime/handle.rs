@@ -57,6 +57,9 @@ pub struct SqlResponse {
     pub shard: Option<ShardId>,
 }
 
+/// Called whenever an SQL request makes progress. Returns false to cancel the request.
+pub(super) type ProgressListener = Box<dyn Fn() -> bool + Send + Sync>;
+
 pub(super) enum NodeRequest {
     Advertise(Option<IpAddr>, Option<SocketAddr>, Option<SocketAddr>),
     Status(oneshot::Sender<Status>),
@@ -64,7 +67,7 @@ pub(super) enum NodeRequest {
     Stats(oneshot::Sender<NodeStats>),
     Usage(oneshot::Sender<UsageProbe>),
     Command(Box<Command>, oneshot::Sender<Reply>),
-    Sql(Box<SqlRequest>, oneshot::Sender<SqlResponse>),
+    Sql(Box<SqlRequest>, oneshot::Sender<SqlResponse>, Option<ProgressListener>),
     Snapshot { database: String, shard: String, reply_tx: oneshot::Sender<SnapshotResult> },
     Upload { database: String, shard: String, reply_tx: oneshot::Sender<UploadResult> },
 }
@@ -188,12 +191,26 @@ impl Handle {
     }
 
     /// Runs an SQL request, locally or by forwarding it to another node, and waits for the
-    /// response.
+    /// response. Dropping the future interrupts a request that runs for long.
     ///
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
-        self.request(|reply_tx| NodeRequest::Sql(Box::new(request), reply_tx)).await
+        self.request(|reply_tx| NodeRequest::Sql(Box::new(request), reply_tx, None)).await
+    }
+
+    /// Like [`Handle::sql`], and calls `on_progress` periodically while a slow request makes
+    /// progress. It must not block, and returns false to cancel the request.
+    ///
+    /// # Errors
+    /// As for [`Handle::sql`].
+    pub async fn sql_with_progress(
+        &self,
+        request: SqlRequest,
+        on_progress: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Result<SqlResponse, Stopped> {
+        let listener: ProgressListener = Box::new(on_progress);
+        self.request(|reply_tx| NodeRequest::Sql(Box::new(request), reply_tx, Some(listener))).await
     }
 
     /// Takes a snapshot of this node's copy of a shard, without blocking writes.

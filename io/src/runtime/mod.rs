@@ -12,6 +12,7 @@
 //! timer ──────────────────────┘                  └── Event ──> Handle's subscribers, and the log
 //! ```
 
+mod activity;
 mod driver;
 mod engines;
 mod event_logger;

@@ -20,6 +20,7 @@ use quorate_core::snapshot_read::SnapshotKey;
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
+use super::activity::Worker;
 use super::mailbox::{Helper, Receiver, Sender, mailbox};
 use crate::lock;
 use crate::sqlite::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
@@ -39,7 +40,7 @@ const HELPER_IDLE_POLLS: u32 = 60;
 const TRUNCATE_BACKOFF: Duration = Duration::from_secs(60);
 /// Time limit of the integrity check that runs when a query reports corruption.
 const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 60_000;
-/// How long WAL truncation waits for running queries. This exceeds the time limit of a query.
+/// How long WAL truncation waits for running queries.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(11);
 
 /// A queued query.
@@ -50,6 +51,8 @@ pub(super) struct Query {
     pub(super) path: PathBuf,
     pub(super) id: RequestId,
     pub(super) transaction: Transaction,
+    /// How long it may run, in milliseconds.
+    pub(super) time_ms: u64,
     /// The snapshot to read from; `None` for the current state.
     pub(super) snapshot: Option<SnapshotSlot>,
 }
@@ -98,6 +101,8 @@ struct ReaderPoolState {
     last_failed_truncate: Arc<Mutex<Option<Instant>>>,
     /// The number of running queries.
     running: Arc<AtomicUsize>,
+    /// The thread and connection of each query that SQLite is executing.
+    workers: Arc<Mutex<BTreeMap<RequestId, Worker>>>,
     snapshots: Arc<Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>>,
 }
 
@@ -121,6 +126,7 @@ impl ReaderPool {
             wal_too_large: Arc::default(),
             last_failed_truncate: Arc::default(),
             running: Arc::default(),
+            workers: Arc::default(),
             snapshots: Arc::default(),
         };
         let (shared, name) = (state.clone(), format!("shard-{}-read", log.0));
@@ -147,6 +153,19 @@ impl ReaderPool {
                 // Continue without this helper.
                 Err(_) => _ = self.state.helpers.fetch_sub(1, Ordering::Relaxed),
             }
+        }
+    }
+
+    /// The queries that have done work since the last call.
+    pub(super) fn active_queries(&self) -> Vec<RequestId> {
+        let mut workers = lock(&self.state.workers);
+        workers.iter_mut().filter_map(|(id, worker)| worker.is_active().then_some(*id)).collect()
+    }
+
+    /// Makes a query time out, if it is running.
+    pub(super) fn interrupt(&self, id: RequestId) {
+        if let Some(worker) = lock(&self.state.workers).get(&id) {
+            worker.interrupt();
         }
     }
 
@@ -238,7 +257,7 @@ impl ReaderPoolState {
     /// Runs a query and sends its response. Reuses the connection `cached` if it is current, and
     /// returns the connection for reuse unless it failed.
     fn run_query(&self, query: Query, mut cached: Option<OpenReader>) -> Option<OpenReader> {
-        let Query { epoch, path, id, transaction, snapshot } = query;
+        let Query { epoch, path, id, transaction, time_ms, snapshot } = query;
         self.running.fetch_add(1, Ordering::SeqCst);
         while self.wal_too_large.load(Ordering::SeqCst) {
             self.running.fetch_sub(1, Ordering::SeqCst);
@@ -256,7 +275,10 @@ impl ReaderPoolState {
             if snapshot.is_some() {
                 reader.hold_snapshot();
             }
-            let result = panic_to_fault(|| reader.query(&transaction, &SqlLimits::default()));
+            let limits = SqlLimits { time_ms, ..SqlLimits::default() };
+            lock(&self.workers).insert(id, Worker::current(reader.watch()));
+            let result = panic_to_fault(|| reader.query(&transaction, &limits));
+            lock(&self.workers).remove(&id);
             if let Err(Fault::Corrupt(cause)) = &result {
                 // A full-text index also reports corruption when it cannot prepare an internal
                 // statement.

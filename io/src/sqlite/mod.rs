@@ -93,6 +93,7 @@ pub use execute::reader::SqliteReader;
 pub(crate) use execute::reader::check_copy_integrity;
 #[cfg(test)]
 pub(crate) use execute::statement::PANIC_SQL;
+pub(crate) use execute::watch::StatementWatch;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
 pub use files::adopt::{AdoptError, adopt};
 pub(crate) use files::adopt::{check_adopted, check_protocol, write_position};
@@ -215,6 +216,11 @@ impl SqliteEngine {
     pub fn interrupt_on(&mut self, closing: Arc<AtomicBool>) -> Result<(), Fault> {
         self.executor.watch.interrupt_on(Arc::clone(&closing));
         self.applier.interrupt_on(closing).map_err(fault)
+    }
+
+    /// The limits of the statement that is being executed.
+    pub(crate) fn watch(&self) -> Arc<StatementWatch> {
+        Arc::clone(&self.executor.watch)
     }
 
     /// Opens a new reader for this copy.

@@ -26,6 +26,8 @@ use crate::exit::Failure;
 
 /// Default response timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest that a node can be configured to run a statement. TCP keepalive detects a dead node.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 /// Timeout for a graceful shutdown or a change that must be committed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -175,8 +177,8 @@ impl Client {
         body: &impl Serialize,
         seconds: u64,
     ) -> Result<T, Failure> {
-        let timeout = Duration::from_secs(seconds).saturating_add(RESPONSE_TIMEOUT);
-        self.parse_outcome(self.send("SQL", path, body, timeout.max(COMMAND_TIMEOUT))?)
+        let timeout = Duration::from_secs(seconds).saturating_add(STATEMENT_TIMEOUT);
+        self.parse_outcome(self.send("SQL", path, body, timeout)?)
     }
 
     /// Sends a POST request for an operation that may take up to `seconds`.

@@ -80,6 +80,8 @@ pub(crate) struct ProxyArgs {
     request_size: RequestSizeArgs,
     #[command(flatten)]
     log: LogArgs,
+    #[command(flatten)]
+    timeouts: crate::timeouts::ClientTimeouts,
 }
 
 /// Runs the proxy until it receives a signal.
@@ -123,7 +125,8 @@ async fn serve(
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends_token = options.token.is_some();
-    let proxy = ProxyState::new(options, database, stop_rx).map_err(Failure::refused)?;
+    let proxy =
+        ProxyState::new(options, database, args.timeouts, stop_rx).map_err(Failure::refused)?;
     match proxy.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),

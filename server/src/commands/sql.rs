@@ -17,7 +17,7 @@ Examples:
   quorate sql demo \"CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)\"
   quorate sql demo \"INSERT INTO t (name) VALUES (?)\" --arg Ada
   quorate sql demo/client_usa \"SELECT * FROM t\" --query --json
-  quorate sql demo \"CREATE INDEX by_name ON t (name)\" --timeout 600
+  quorate sql demo \"CREATE INDEX by_name ON t (name)\"
 
 To run several statements in one transaction, pass each as a separate argument.")]
 pub(crate) struct Sql {
@@ -40,8 +40,8 @@ pub(crate) struct Sql {
     /// With --query: read data at least as new as this consistency token ("token" in --json output)
     #[arg(long, value_name = "TOKEN", requires = "query", conflicts_with = "linearizable")]
     since: Option<String>,
-    /// Time limit in seconds, including waiting. Transactions run for at most 10 seconds; a single
-    /// schema change, such as indexing a large table, may run longer and blocks other writes
+    /// How long to wait for the write lock, an owner or a quorum, in seconds. A running statement
+    /// is limited only by the node's --statement-timeout
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
         value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: u64,

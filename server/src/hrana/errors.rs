@@ -42,7 +42,7 @@ impl HranaRejection {
             "UNKNOWN_DATABASE" => StatusCode::NOT_FOUND,
             "AUTH_REQUIRED" => StatusCode::UNAUTHORIZED,
             "SQLITE_AUTH" => StatusCode::FORBIDDEN,
-            "BUSY" => StatusCode::TOO_MANY_REQUESTS,
+            "BUSY" | "SQLITE_BUSY" => StatusCode::TOO_MANY_REQUESTS,
             "OUTCOME_UNKNOWN" | "COMMITTED_BELOW_QUORUM" | "TRANSACTION_TIMEOUT" => {
                 StatusCode::GATEWAY_TIMEOUT
             }
@@ -118,6 +118,7 @@ impl Error {
                 "outcome unknown: the node running the request failed before it responded. Check \
                  whether the request was applied before retrying",
             ),
+            BackendError::Shard(ShardError::Busy) => Self::new("SQLITE_BUSY", error.to_string()),
             BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
             BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
             other => Self::new(&cluster_code(other), backend.describe_error(other)),

@@ -9,7 +9,7 @@ use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, Shar
 
 use super::proto::Error;
 use super::snapshot;
-use super::stream::{StreamExecutor, TIMEOUT, is_prepare_error};
+use super::stream::{StreamExecutor, is_prepare_error};
 use super::transaction::TransactionState;
 use crate::auth::RequiredRole;
 use crate::http::backend::{BackendError, BackendResponse};
@@ -146,7 +146,7 @@ impl StreamExecutor<'_> {
             shard: None,
             transaction: Transaction { statements },
             kind,
-            timeout: TIMEOUT,
+            timeout: self.backend.request_timeout(),
         };
         let BackendResponse { mut result, shard } = match (&mut self.stream.transaction, kind) {
             (TransactionState::ReadOnly(snapshot), SqlKind::Read(_)) => {

@@ -20,8 +20,8 @@
 //! - Request body: [`request_body::request_bytes_max`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
 //! - Response size: [`stream::RESPONSE_BYTES_MAX`] plus one result.
-//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or
-//!   [`streams::TRANSACTION_IDLE_TIMEOUT`] in a transaction.
+//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or in a
+//!   transaction for `--idle-transaction-timeout`.
 
 mod batch;
 mod classify;
@@ -69,6 +69,7 @@ use crate::http::App;
 use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::request_body::{self, BodyError};
+use crate::timeouts::ClientTimeouts;
 use crate::{auth, proxy};
 
 /// Maximum number of requests in a pipeline.
@@ -90,8 +91,12 @@ pub(crate) struct HranaState {
 impl HranaState {
     /// `default_db` is the database for requests that name none. If it is `None`, the only database is
     /// used.
-    pub(crate) fn new(default_db: Option<String>) -> std::io::Result<Self> {
-        let (streams, sweeping) = (StreamRegistry::new()?, AtomicBool::new(false));
+    pub(crate) fn new(
+        default_db: Option<String>,
+        timeouts: ClientTimeouts,
+    ) -> std::io::Result<Self> {
+        let streams = StreamRegistry::new(timeouts.idle_transaction())?;
+        let sweeping = AtomicBool::new(false);
         Ok(Self { default_db, streams, sweeping, node: OnceCell::new() })
     }
 }

@@ -15,7 +15,7 @@ use super::{batch, classify, transaction};
 use crate::auth::RequiredRole;
 use crate::http::backend::{Backend, BackendError};
 
-/// Timeout for each backend request.
+/// Timeout for authenticating a client and for cleaning up after one.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum total size of a stream's stored SQL. The JavaScript driver stores 30 texts of up to 5000
 /// UTF-16 units each.

@@ -36,12 +36,12 @@ use crate::random::random_bytes;
 /// Maximum number of idle streams. At the limit, the longest-idle stream that is not in a write
 /// transaction is evicted. Streams in use by a request do not count.
 pub(super) const STREAMS_MAX: usize = 1024;
+/// At the limit, a stream in a write transaction may be evicted after it was idle for this long.
+const EVICTABLE_AFTER: Duration = Duration::from_secs(30);
 /// An identical request within this window is treated as a duplicate sent by an intermediary.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
-/// Idle timeouts of a stream. The one inside a transaction is shorter, because a transaction blocks
-/// other writers.
+/// Idle timeout of a stream outside a transaction.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-pub(super) const TRANSACTION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Size of a baton's payload: node, stream, sequence number, state flags, read position and change
 /// counters. A keyed hash follows it.
@@ -53,6 +53,8 @@ const BYTES: usize = PAYLOAD_BYTES + 32;
 /// All streams of a node or proxy.
 pub(crate) struct StreamRegistry {
     key: [u8; 32],
+    /// Idle timeout of a stream in a transaction.
+    transaction_idle_timeout: Duration,
     slots: Mutex<BTreeMap<u128, Slot>>,
 }
 
@@ -105,8 +107,14 @@ enum StreamSummary {
 
 impl StreamRegistry {
     /// Creates an empty registry with a random key.
-    pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { key: random_bytes()?, slots: Mutex::default() })
+    pub(crate) fn new(transaction_idle_timeout: Duration) -> io::Result<Self> {
+        Ok(Self { key: random_bytes()?, transaction_idle_timeout, slots: Mutex::default() })
+    }
+
+    fn is_expired(&self, stream: &Stream, since: Instant, now: Instant) -> bool {
+        let limit =
+            if stream.in_transaction() { self.transaction_idle_timeout } else { IDLE_TIMEOUT };
+        now.saturating_duration_since(since) >= limit
     }
 
     fn slots(&self) -> MutexGuard<'_, BTreeMap<u128, Slot>> {
@@ -160,7 +168,7 @@ impl StreamRegistry {
                 return replace_stream(expired());
             }
             Some(Slot::Idle { stream, since, .. })
-                if is_expired(stream, *since, Instant::now()) =>
+                if self.is_expired(stream, *since, Instant::now()) =>
             {
                 let removed = slots.remove(&id);
                 drop(slots);
@@ -216,7 +224,7 @@ impl StreamRegistry {
     pub(super) fn sweep(&self, now: Instant) -> bool {
         let has_expired = |slot: &Slot| match slot {
             Slot::Leased { .. } => false,
-            Slot::Idle { stream, since, .. } => is_expired(stream, *since, now),
+            Slot::Idle { stream, since, .. } => self.is_expired(stream, *since, now),
         };
         let mut slots = self.slots();
         let removed: Vec<_> = slots.extract_if(.., |_, slot| has_expired(slot)).collect();
@@ -364,20 +372,17 @@ impl Drop for StreamLease<'_> {
     }
 }
 
-fn is_expired(stream: &Stream, since: Instant, now: Instant) -> bool {
-    let limit = if stream.in_transaction() { TRANSACTION_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-    now.saturating_duration_since(since) >= limit
-}
-
 /// At the limit, evicts the longest-idle stream, preferring streams outside a transaction and never
-/// one in a write transaction. The caller must drop the result after releasing the lock.
+/// one in a write transaction that was used recently. The caller must drop the result after releasing the lock.
 fn evict_if_full(slots: &mut BTreeMap<u128, Slot>) -> Result<Option<Slot>, HranaRejection> {
     let idle_count = slots.values().filter(|slot| matches!(slot, Slot::Idle { .. })).count();
     if idle_count < STREAMS_MAX {
         return Ok(None);
     }
     let idle = slots.iter().filter_map(|(id, slot)| match slot {
-        Slot::Idle { stream, since, .. } if !stream.in_write_transaction() => {
+        Slot::Idle { stream, since, .. }
+            if !stream.in_write_transaction() || since.elapsed() >= EVICTABLE_AFTER =>
+        {
             Some((stream.in_transaction(), *since, *id))
         }
         Slot::Idle { .. } | Slot::Leased { .. } => None,
@@ -418,16 +423,17 @@ fn expired() -> HranaRejection {
         StatusCode::GONE,
         "STREAM_EXPIRED",
         format!(
-            "the stream was closed or was idle for too long (limit {} s, or {} s in a \
-             transaction); any uncommitted transaction was rolled back",
-            IDLE_TIMEOUT.as_secs(),
-            TRANSACTION_IDLE_TIMEOUT.as_secs()
+            "the stream was closed or was idle for too long (limit {} s, or \
+             --idle-transaction-timeout in a transaction); any uncommitted transaction was rolled back",
+            IDLE_TIMEOUT.as_secs()
         ),
     )
 }
 
 #[cfg(test)]
 mod tests {
+    const TRANSACTION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
@@ -436,7 +442,7 @@ mod tests {
     const ME: NodeId = NodeId(77);
 
     fn streams() -> StreamRegistry {
-        StreamRegistry::new().unwrap()
+        StreamRegistry::new(TRANSACTION_IDLE_TIMEOUT).unwrap()
     }
 
     fn stream() -> Stream {
@@ -538,7 +544,7 @@ mod tests {
         for wrong in ["", "x", "!", &"A".repeat(10_000), &stored[1..], &format!("{stored}A")] {
             assert_eq!(code(take(&streams, wrong)), "BATON_INVALID", "{wrong}");
         }
-        let other_node = StreamRegistry::new().unwrap();
+        let other_node = StreamRegistry::new(TRANSACTION_IDLE_TIMEOUT).unwrap();
         let rejection = take(&other_node, &stored).err().unwrap();
         assert!(rejection.error.message.contains("belongs to node 'n77'"), "{rejection:?}");
     }

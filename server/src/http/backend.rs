@@ -1,5 +1,7 @@
 //! A common interface for running SQL on the local node or, in the proxy, on a remote cluster.
 
+use std::time::Duration;
+
 use quorate_core::NodeId;
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, ShardError, ShardId, SqlKind};
@@ -46,7 +48,15 @@ pub(crate) enum BackendError {
 }
 
 impl Backend {
-    /// Runs an SQL request and returns within its timeout.
+    /// The default timeout of a request.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        match self {
+            Self::Node(app) => app.timeouts.request(),
+            Self::Cluster(caller) => caller.request_timeout(),
+        }
+    }
+
+    /// Runs an SQL request. Returns within its timeout unless the request is making progress.
     pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
         let is_read = matches!(request.kind, SqlKind::Read(_));
         match self {

@@ -83,6 +83,7 @@ use crate::auth::admin_token::AdminToken;
 use crate::auth::{Authenticator, RequiredRole, guard};
 use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
+use crate::timeouts::ClientTimeouts;
 
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -102,6 +103,7 @@ pub(crate) struct AppState {
     pub(crate) handle: Handle,
     pub(crate) auth: Authenticator,
     pub(crate) hrana: Arc<HranaState>,
+    timeouts: ClientTimeouts,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
@@ -146,13 +148,14 @@ impl AppState {
         admin: AdminToken,
         warnings: Vec<String>,
         rules: DatabaseRules,
-        database: Option<String>,
+        (database, timeouts): (Option<String>, ClientTimeouts),
         request_stats: RequestStats,
         tls: Option<Arc<Tls>>,
     ) -> io::Result<App> {
         Ok(Arc::new(Self {
             auth: Authenticator::new(admin)?,
-            hrana: Arc::new(HranaState::new(database)?),
+            hrana: Arc::new(HranaState::new(database, timeouts)?),
+            timeouts,
             warnings,
             rules,
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
@@ -167,7 +170,16 @@ impl AppState {
 
     /// Runs a client's SQL request, and counts it in the metrics and the slow-query log.
     pub(crate) async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
-        self.request_stats.run(&self.handle, request).await
+        self.sql_with_progress(request, || true).await
+    }
+
+    /// Like [`AppState::sql`], with a listener as for [`Handle::sql_with_progress`].
+    pub(crate) async fn sql_with_progress(
+        &self,
+        request: SqlRequest,
+        on_progress: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Result<SqlResponse, Stopped> {
+        self.request_stats.run(&self.handle, request, on_progress).await
     }
 
     async fn status(&self) -> Result<Status, Response> {

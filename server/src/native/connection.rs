@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::layouts::{LayoutFrames, LayoutReceiver};
+use super::progress::ProgressRelay;
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::auth::{Peer, Principal, authenticate_client, client_rights};
 use crate::http::request_body::{SMALL_BYTES_MAX, request_bytes_max};
@@ -137,6 +138,7 @@ struct ClientConnection {
     principal: Principal,
     layouts: LayoutReceiver,
     service: Service,
+    progress: ProgressRelay,
     /// Bytes waiting to be written to the client.
     out: BytesMut,
     /// Written bytes may still be buffered in the writer; see [`wire::write`].
@@ -158,6 +160,7 @@ impl ClientConnection {
             principal,
             layouts,
             service: Service::default(),
+            progress: ProgressRelay::new(),
             out: BytesMut::new(),
             needs_flush: false,
             sent: LayoutFrames::default(),
@@ -209,6 +212,7 @@ impl ClientConnection {
                 }
                 Some((id, result)) = in_flight.next(), if !in_flight.is_empty() => {
                     let Ok(SqlResponse { reply, shard }) = result else { return Ok(()) };
+                    self.progress.complete(id);
                     if let Some(message) = self.service.on_reply(id, reply, shard) {
                         if self.out.is_empty() && !self.needs_flush {
                             self.last_write = Instant::now();
@@ -219,14 +223,19 @@ impl ClientConnection {
                         return Err(ConnectionError::SlowClient);
                     }
                 }
+                Some(id) = self.progress.reports.recv() => {
+                    if self.service.is_in_flight(id) && self.accepts_requests() {
+                        wire::frame(&ToClient::progress(id), &mut self.out);
+                    }
+                }
                 message = incoming.next(),
                     if close_deadline.is_none() && self.accepts_requests() =>
                 {
                     let Some(message) = message else { return Ok(()) };
                     self.last_read = Instant::now();
                     if let Some((id, request)) = self.handle_message(message?)? {
-                        let app = self.app.clone();
-                        in_flight.push(async move { (id, app.sql(request).await) });
+                        let (app, listener) = (self.app.clone(), self.progress.listener(id));
+                        in_flight.push(async move { (id, app.sql_with_progress(request, listener).await) });
                     }
                 }
                 changed = self.layouts.changed(), if self.out.is_empty() && close_deadline.is_none() => {
@@ -270,6 +279,12 @@ impl ClientConnection {
             client::ServiceAction::Execute(id, request) => {
                 self.app.client_metrics.requests.fetch_add(1, Ordering::Relaxed);
                 Ok(Some((id, request)))
+            }
+            client::ServiceAction::Cancel(id) => {
+                if self.service.is_in_flight(id) {
+                    self.progress.cancel(id);
+                }
+                Ok(None)
             }
             client::ServiceAction::Send(message) => {
                 wire::frame(&message, &mut self.out);

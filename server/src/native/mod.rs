@@ -5,6 +5,7 @@
 
 mod connection;
 mod layouts;
+mod progress;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -41,6 +41,11 @@ impl ProxyCaller {
         self.token_key
     }
 
+    /// How long a request may wait without making progress.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.proxy.timeouts.request()
+    }
+
     /// The proxy's ID, as used in batons.
     pub(crate) fn proxy(&self) -> NodeId {
         self.proxy.id
@@ -277,7 +282,8 @@ mod tests {
 
     fn caller(token: Option<&str>) -> ProxyCaller {
         let options = Options::new(vec![("a.invalid".to_owned(), 7), ("127.0.0.1".to_owned(), 1)]);
-        let proxy = ProxyState::new(options, None, watch::channel(false).1).unwrap();
+        let proxy =
+            ProxyState::new(options, None, Default::default(), watch::channel(false).1).unwrap();
         ProxyCaller::new(proxy, token.map(Into::into))
     }
 

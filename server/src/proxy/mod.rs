@@ -39,6 +39,7 @@ use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
 use crate::listener::BoundListener;
 use crate::random::random_bytes;
+use crate::timeouts::ClientTimeouts;
 
 /// Time allowed for in-flight requests at shutdown.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -52,6 +53,7 @@ pub(crate) struct ProxyState {
     /// The operator's token, used for requests without one.
     default_token: Option<Arc<str>>,
     pub(crate) hrana: Arc<HranaState>,
+    timeouts: ClientTimeouts,
     /// Random ID that identifies this process in batons.
     id: NodeId,
     subscriber_slots: Arc<Semaphore>,
@@ -64,6 +66,7 @@ impl ProxyState {
     pub(crate) fn new(
         mut options: Options,
         database: Option<String>,
+        timeouts: ClientTimeouts,
         stop_rx: watch::Receiver<bool>,
     ) -> io::Result<Proxy> {
         let default_token = options.token.take().map(Into::into);
@@ -71,7 +74,8 @@ impl ProxyState {
         Ok(Arc::new(Self {
             pool: ClientPool::new(options),
             default_token,
-            hrana: Arc::new(HranaState::new(database)?),
+            hrana: Arc::new(HranaState::new(database, timeouts)?),
+            timeouts,
             id: NodeId(u128::from_le_bytes(random_bytes()?)),
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             stop_rx,

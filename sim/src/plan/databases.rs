@@ -208,9 +208,8 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
         calls_max: rng.pick(&[1, 2, defaults.calls_max]),
         sync_after: rng.pick(&[1, 5, 20, defaults.sync_after]),
         queue_max: rng.pick(&[2, defaults.queue_max, defaults.queue_max]),
-        interactive_timeout: rng.pick(&[Duration::from_millis(400), defaults.interactive_timeout]),
-        interactive_idle_timeout: rng
-            .pick(&[Duration::from_millis(150), defaults.interactive_idle_timeout]),
+        interactive_timeout: rng.pick(&[Duration::from_millis(400), Duration::from_secs(5)]),
+        interactive_idle_timeout: rng.pick(&[Duration::from_millis(150), Duration::from_secs(2)]),
         ..defaults
     };
     let (call_min_us, call_max_us) = rng.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);

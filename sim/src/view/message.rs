@@ -119,7 +119,9 @@ impl From<&Packet> for MessageInfo {
             Packet::Response { .. } => Self::of(19),
             Packet::Logs { messages, .. } => summarize_batch(messages),
             Packet::Sql { log, .. } => with_log(21, log),
+            Packet::SqlCancel { .. } => Self::of(21),
             Packet::SqlReply { .. } | Packet::Fragment { .. } => Self::of(22),
+            Packet::SqlProgress { .. } => Self::of(22),
             Packet::Copy { log, .. } => with_log(23, log),
             Packet::Copies { copies, .. } => Self { count: Some(copies.len()), ..Self::of(24) },
             Packet::Verify { log, .. } => with_log(25, log),
@@ -174,7 +176,7 @@ fn summarize_raft_message(log: LogId, message: &Message) -> MessageInfo {
 impl From<&ToServer> for MessageInfo {
     fn from(message: &ToServer) -> Self {
         Self::of(match message {
-            ToServer::Sql { .. } => 30,
+            ToServer::Sql { .. } | ToServer::Cancel(_) => 30,
             ToServer::Ping(_) => 31,
         })
     }

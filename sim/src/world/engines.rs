@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use quorate_core::configuration::Configuration;
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault, Position, Reader as _, SqlLimits};
-use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse};
+use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
 use super::outputs::DeferredCheck;
@@ -47,6 +47,14 @@ impl World {
             call.kind
         );
         let process = self.process_of(host);
+        if let EngineCallKind::Supervise(supervision) = call.kind {
+            // Interrupts have no effect, which is the worst case: the call runs to its end.
+            if supervision == Supervision::Probe {
+                let call = Box::new(call);
+                self.queue.push(self.now, SimEvent::Query { process, log, call });
+            }
+            return Ok(());
+        }
         let wait = self.draw_engine_latency(host);
         if call.kind.is_for_readers() {
             self.queue
@@ -373,6 +381,13 @@ impl World {
                 }
                 return Ok(());
             }
+            EngineCallKind::Supervise(_) => {
+                // A slow engine is working, and a hung one is not.
+                let writer = self.hosts[process.host].engines_hang_until <= self.now;
+                let answer = EngineResponse::Active { writer, queries: Vec::new() };
+                let input = Input::Engine { log, epoch: call.epoch, answer };
+                return self.deliver(process.host, input, false);
+            }
             _ => return Ok(()),
         };
         let fails = self.draw_io_failure();
@@ -517,6 +532,7 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
             unreachable!("snapshot calls go to the readers")
         }
+        EngineCallKind::Supervise(_) => unreachable!("supervision bypasses the queue of calls"),
         EngineCallKind::Query(id, transaction) => {
             EngineResponse::Queried(*id, memory.query(transaction, &SqlLimits::default()))
         }

@@ -98,6 +98,16 @@ impl World {
                 return Err(Violation::new("bootstrap-without-discovery", detail));
             }
             Output::Event(event) => self.on_node_event(host, event),
+            Output::SqlProgress { id } if is_failover_request(id) => {
+                self.on_failover_progress(host, id);
+            }
+            Output::SqlProgress { id } => {
+                let pending = self.clients.requests.get_mut(&id.0);
+                if let Some(attempt) = pending.and_then(|pending| pending.attempt.as_mut()) {
+                    let grace = quorate_core::shard::PROGRESS_GRACE.as_secs() + 1;
+                    attempt.deadline = attempt.deadline.max(self.now + grace * 1_000_000_000);
+                }
+            }
             Output::SqlReply { id, reply, shard } if is_failover_request(id) => {
                 self.on_failover_reply(host, id, reply, shard)?;
             }

@@ -23,7 +23,8 @@ struct Cluster {
 impl Cluster {
     fn new(count: usize) -> Self {
         let lab = Lab::loopback();
-        let mut nodes = lab.nodes_with(count, ["--max-request-size", "8"]);
+        let mut nodes =
+            lab.nodes_with(count, ["--max-request-size", "8", "--idle-transaction-timeout", "10"]);
         lab.start(&mut nodes);
         let run = |args: &[&str]| nodes[0].run_ok(args).trim().to_owned();
         run(&["db", "create", "demo"]);

@@ -54,6 +54,7 @@ mod status;
 mod stream_drivers;
 mod streams;
 mod stuck_shard;
+mod time_limits;
 mod tls;
 mod transactions;
 mod users;

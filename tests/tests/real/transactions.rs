@@ -62,11 +62,11 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
         assert_eq!(count, 1);
         println!("the first write after a dropped transaction took {:?}", started.elapsed());
 
-        // The owner aborts an idle transaction and reports why.
+        // The owner aborts an idle transaction that blocks a writer, and reports why.
         let (idle, error) = loop {
             let mut idle = client.begin().await.unwrap();
             idle.execute("DELETE FROM t", ()).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(2500)).await;
+            client.execute("UPDATE t SET writer = 2", ()).await.unwrap();
             let error = idle.execute("DELETE FROM t", ()).await.unwrap_err().to_string();
             // Retry if a stall of the machine caused an election in the meantime.
             if !error.contains("the shard's owner changed") {

@@ -68,7 +68,11 @@ fn indivisible_statement_gets_the_full_timeout() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(server_timeout(&mut world, "CREATE INDEX i ON t(a)"), 600);
+    assert_eq!(
+        server_timeout(&mut world, "CREATE INDEX i ON t(a)"),
+        599,
+        "less a margin for the reply"
+    );
     let timeout = server_timeout(&mut world, "UPDATE t SET a = 1");
     assert!(timeout < 10, "other statements get the attempt timeout");
 }

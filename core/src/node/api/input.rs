@@ -125,6 +125,12 @@ pub enum Input {
         /// The request.
         request: SqlRequest,
     },
+    /// No client awaits this request any more. It is interrupted if that is possible, and still
+    /// gets its reply.
+    CancelSql {
+        /// The request's id.
+        id: CommandId,
+    },
     /// The result of an [`Output::Engine`](super::Output::Engine) call.
     Engine {
         /// The shard's log.

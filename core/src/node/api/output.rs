@@ -161,6 +161,12 @@ pub enum Output {
         /// The reply.
         reply: Reply,
     },
+    /// An [`Input::Sql`](super::Input::Sql) is making progress, so its reply may come after its
+    /// timeout. If its client is gone, answer with [`Input::CancelSql`](super::Input::CancelSql).
+    SqlProgress {
+        /// The request's id.
+        id: CommandId,
+    },
     /// Reply to an [`Input::Sql`](super::Input::Sql).
     SqlReply {
         /// The request's id.

@@ -489,9 +489,13 @@ impl Node {
             let used_stage = shard.take_used_stage();
             // Collect all replies first, because handling one may make the shard produce more.
             let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
+            let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
             let hashes: Vec<_> = iter::from_fn(|| shard.next_hash()).collect();
             let deadline = shard.next_timeout();
             self.shards.set_due(log, deadline);
+            for id in progress {
+                self.sql.on_shard_progress(context!(self), log, id);
+            }
             for (id, reply) in replies {
                 self.sql.on_shard_reply(sql_context!(self), id, reply);
             }

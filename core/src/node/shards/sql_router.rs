@@ -1,6 +1,8 @@
 //! Routes SQL requests to a copy that can run them, locally or on a peer, and retries them when
 //! that is safe.
 
+mod progress;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;

@@ -29,6 +29,7 @@ mod leave;
 mod lifecycle;
 mod local_peers;
 mod merge;
+mod progress;
 mod readiness;
 mod rejoin;
 mod releases;

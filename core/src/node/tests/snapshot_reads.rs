@@ -63,6 +63,10 @@ fn snapshot_is_lost_with_its_holder() {
 #[test]
 fn snapshots_expire_by_idle_time_and_age() {
     let mut world = cluster();
+    let limits = world.machines[0].config.shards.as_mut().unwrap();
+    (limits.abandoned_timeout, limits.interactive_timeout) = (SECOND * 15, SECOND * 60);
+    world.restart(0);
+    world.run(SECOND * 5);
     let ((idle, _), (active, content)) = (open(&mut world, 0), open(&mut world, 0));
     for _ in 0..5 {
         world.run(SECOND * 11);

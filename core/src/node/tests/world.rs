@@ -13,6 +13,7 @@ use crate::engine::{
 use crate::node::SqlRequest;
 use crate::shard::{
     EngineCall, EngineCallKind, EngineResponse, Reply as SqlReply, ShardLimits, SqlKind,
+    Supervision,
 };
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
@@ -34,6 +35,11 @@ pub(super) struct Machine {
     pub stopped: Option<StopReason>,
     pub replies: BTreeMap<CommandId, Reply>,
     pub sql_replies: BTreeMap<CommandId, SqlReply>,
+    pub sql_progress: Vec<CommandId>,
+    /// The probes and interrupts that the engines have received.
+    pub supervision: Vec<Supervision>,
+    /// Whether a slow engine call is working, as opposed to hung.
+    pub engine_is_working: bool,
     /// The database files on disk.
     pub files: BTreeMap<LogId, MemoryFiles>,
     /// The directories archived after earlier dissolutions.
@@ -126,6 +132,9 @@ const DIALS_MAX: usize = 512;
 
 impl Machine {
     fn execute(&mut self, log: LogId, call: &EngineCall) -> Option<EngineResponse> {
+        if let EngineCallKind::Supervise(_) = call.kind {
+            return Some(EngineResponse::Active { writer: true, queries: Vec::new() });
+        }
         let files = self.files.entry(log).or_default();
         let limits = SqlLimits::default();
         if self.failed.get(&log) == Some(&call.epoch) && !call.kind.is_for_readers() {
@@ -182,7 +191,9 @@ impl Machine {
             EngineCallKind::QuerySnapshot(id, key, transaction) => {
                 Ok(EngineResponse::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
             }
-            EngineCallKind::CloseSnapshot(_) => unreachable!("handled above"),
+            EngineCallKind::CloseSnapshot(_) | EngineCallKind::Supervise(_) => {
+                unreachable!("handled above")
+            }
             EngineCallKind::Begin(rights, ..) => {
                 let limits = SqlLimits { rights: *rights, ..SqlLimits::default() };
                 engine.begin(&limits).map(|()| EngineResponse::Begun)
@@ -282,6 +293,9 @@ impl World {
             stopped: None,
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
+            sql_progress: Vec::new(),
+            supervision: Vec::new(),
+            engine_is_working: false,
             files: BTreeMap::new(),
             archived: BTreeMap::new(),
             open: BTreeMap::new(),
@@ -610,6 +624,17 @@ impl World {
             Output::SqlReply { id, reply, shard: _ } => {
                 let before = self.machines[number].sql_replies.insert(id, reply);
                 assert_eq!(before, None, "{id:?} got two replies");
+            }
+            Output::SqlProgress { id } => self.machines[number].sql_progress.push(id),
+            Output::Engine {
+                log,
+                call: EngineCall { epoch, kind: EngineCallKind::Supervise(kind) },
+            } => {
+                self.machines[number].supervision.push(kind);
+                if kind == Supervision::Probe && self.machines[number].engine_is_working {
+                    let kind = EngineCallKind::Supervise(kind);
+                    self.post(number, WorldEvent::Engine(log, EngineCall { epoch, kind }));
+                }
             }
             Output::Engine { log, call } => {
                 let at = self.now + self.machines[number].engine;

@@ -105,34 +105,33 @@ fn sqlite_rollback_aborts_the_transaction_and_unblocks_writes() {
 }
 
 #[test]
-fn queued_writes_wait_and_run_before_the_next_transaction() {
+fn waiters_are_served_in_order() {
     let (mut world, owner, txn) = with_transaction();
     let second = world.begin(owner);
-    let writes: Vec<RequestId> = (1..5).map(|key| world.write(owner, insert(key))).collect();
+    let write = world.write(owner, insert(1));
     let third = world.begin(owner);
     world.settle();
-    for id in writes.iter().chain([&second, &third]) {
-        assert!(!world.replies.contains_key(id), "the request did not wait");
-    }
-    // Run one engine call at a time and check the replies after each.
-    let id = world.rollback(owner, txn);
-    while !world.replies.contains_key(&second) {
-        assert!(!world.replies.contains_key(&third));
-        let progressed = world.step_engine(owner);
-        if !progressed {
-            world.settle_but(&[owner]);
-        }
-    }
-    world.assert_done(id);
-    writes.iter().for_each(|id| world.assert_done(*id));
+    let answered = |world: &World| [second, write, third].map(|id| world.replies.contains_key(&id));
+    assert_eq!(answered(&world), [false; 3]);
+    world.rollback(owner, txn);
+    world.settle();
+    assert_eq!(answered(&world), [true, false, false]);
     let Reply::Began { transaction } = world.replies[&second] else { panic!("not begun") };
-    assert!(transaction > txn);
-    // A later write runs after the second transaction ends and before the third begins.
-    let late = world.write_and_settle(owner, insert(9));
-    assert!(!world.replies.contains_key(&late));
     finish_ok(&mut world, owner, transaction);
-    world.assert_done(late);
+    world.assert_done(write);
     assert!(matches!(world.replies[&third], Reply::Began { .. }));
+}
+
+#[test]
+fn idle_transaction_that_blocks_nothing_lasts_until_it_is_abandoned() {
+    let (mut world, owner, txn) = with_transaction();
+    world.with(owner, |shard, _| shard.limits.abandoned_timeout = Duration::from_secs(30));
+    world.run(29_000);
+    step_ok(&mut world, owner, txn, insert(1));
+    world.run(31_000);
+    let finish = world.finish(owner, txn, None);
+    world.settle();
+    assert_lost(&world, finish, "the idle limit of 30000 ms");
 }
 
 #[test]
@@ -158,7 +157,8 @@ fn rollback_discards_changes_and_is_idempotent() {
 #[test]
 fn transaction_is_aborted_at_the_time_limit() {
     let (mut world, owner, txn) = with_transaction();
-    let begun = world.now;
+    let (begun, limit) = (world.now, Duration::from_secs(5));
+    world.with(owner, |shard, _| shard.limits.interactive_timeout = limit);
     step_ok(&mut world, owner, txn, insert(1));
     let queued = world.write(owner, insert(2));
     for _ in 0..4 {
@@ -168,7 +168,7 @@ fn transaction_is_aborted_at_the_time_limit() {
     }
     world.run(990);
     world.run(20);
-    assert!(world.now < begun + world.limits.interactive_timeout + Duration::from_millis(50));
+    assert!(world.now < begun + limit + Duration::from_millis(50));
     world.assert_done(queued);
     let step = world.step(owner, txn, add(1, 1));
     let finish = world.finish(owner, txn, None);
@@ -183,13 +183,13 @@ fn idle_transaction_is_aborted_and_unblocks_writes() {
     let (mut world, owner, txn) = with_transaction();
     step_ok(&mut world, owner, txn, insert(1));
     let queued = world.write(owner, insert(2));
-    world.run(1950);
+    world.run(4950);
     assert!(!world.replies.contains_key(&queued));
     world.run(100);
     world.assert_done(queued);
     let finish = world.finish(owner, txn, None);
     world.settle();
-    assert_lost(&world, finish, "the idle limit of 2000 ms");
+    assert_lost(&world, finish, "the idle limit of 5000 ms");
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
@@ -437,7 +437,7 @@ fn transfer_waits_no_longer_than_the_transaction_limits() {
     let preferred = world.other_than(owner);
     let txn = world.open_transaction(owner);
     world.update_policy(|policy| policy.preferred = Some(preferred));
-    world.run(2500);
+    world.run(5500);
     assert_eq!(world.owner(), Some(preferred));
     let id = world.finish(preferred, txn, None);
     world.settle();

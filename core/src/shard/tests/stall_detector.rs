@@ -1,7 +1,5 @@
 //! Engines that stop responding.
 
-use std::time::Duration;
-
 use super::world::*;
 use crate::marks::reaches;
 use crate::shard::*;
@@ -27,17 +25,6 @@ fn stalled_owner_steps_down_until_its_engine_responds() {
     world.run(1000);
     assert_eq!(world.shard(owner).blocked_reason(), None);
     assert_eq!(world.keys(owner), [2].into(), "the stalled write is rolled back");
-}
-
-#[test]
-fn long_ddl_is_not_a_stall_before_its_deadline() {
-    let (mut world, owner) = World::caught_up(&[A, B, C]);
-    let ddl = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
-    world.send_within(owner, ddl, WriteKind::Plain, Duration::from_secs(60));
-    world.run_but(75_000, &[owner]);
-    assert_eq!((world.owner(), world.shard(owner).blocked_reason()), (Some(owner), None));
-    world.run_but(7000, &[owner]);
-    assert_ne!(world.owner().expect("a new owner"), owner);
 }
 
 /// Building an index takes as long on the followers as it did on the owner.

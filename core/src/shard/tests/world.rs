@@ -242,7 +242,10 @@ impl World {
             self.wires.entry((node, to)).or_default().push_back(message);
         }
         while let Some(call) = shard.next_call() {
-            host.calls.push_back(call);
+            // Supervision is tested with whole nodes. Here a stuck engine is never working.
+            if !matches!(call.kind, EngineCallKind::Supervise(_)) {
+                host.calls.push_back(call);
+            }
         }
         host.log_reads.extend(std::iter::from_fn(|| shard.next_read()));
         let base = shard.log().snapshot().index;
@@ -704,7 +707,9 @@ fn run_engine_call(
         EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
             unreachable!("snapshots are tested with whole nodes")
         }
-        EngineCallKind::Query(..) | EngineCallKind::Hash(..) => unreachable!("answered elsewhere"),
+        EngineCallKind::Query(..) | EngineCallKind::Hash(..) | EngineCallKind::Supervise(_) => {
+            unreachable!("answered elsewhere")
+        }
     })
 }
 

@@ -181,7 +181,7 @@ fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
 }
 
 #[test]
-fn ddl_runs_alone_and_may_use_its_whole_deadline() {
+fn ddl_runs_alone_and_only_a_lone_transaction_may_run_long() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let create = |table: &str| sql(&format!("CREATE TABLE {table} (k INTEGER PRIMARY KEY, v)"));
     let mut ids = vec![world.write(owner, insert(1)), world.write(owner, insert(2))];
@@ -201,8 +201,8 @@ fn ddl_runs_alone_and_may_use_its_whole_deadline() {
         world.step_engine(owner);
         world.settle_but(&[owner]);
     }
-    let usual = SqlLimits::default().time_ms;
-    assert_eq!(batches, [(1, usual), (2, usual), (1, 3_600_000), (1, usual), (1, usual)]);
+    let alone = (1, 3_600_000);
+    assert_eq!(batches, [alone, (2, 1000), alone, alone, alone]);
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
 }
 

@@ -28,7 +28,7 @@ fn large_text() -> String {
 /// A fake server's response. Every read returns one large value.
 fn respond(message: ToServer) -> ToClient {
     let (id, kind) = match message {
-        ToServer::Ping(number) => return ToClient::Pong(number),
+        ToServer::Ping(number) | ToServer::Cancel(number) => return ToClient::Pong(number),
         ToServer::Sql { id, kind, .. } => (id, kind),
     };
     let at = Position { index: Index(1), term: Term(1) };

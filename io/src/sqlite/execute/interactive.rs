@@ -28,6 +28,7 @@ use crate::sqlite::replicate::sequences::Sequences;
 /// The state and remaining budgets of an interactive transaction.
 pub(crate) struct InteractiveState {
     pub(crate) limits: SqlLimits,
+    /// When the current call started.
     pub(crate) started: Instant,
     /// The result size budget of the current call.
     results: ResultBudget,
@@ -81,6 +82,7 @@ impl Executor {
     ) -> Result<StepResult, Fault> {
         let mut result = StepResult::default();
         txn.results = ResultBudget::new(&txn.limits);
+        txn.started = Instant::now();
         let (statements, state) = ConnectionState::split(&statements.statements);
         if state.is_some() {
             self.counters.load(state);
@@ -174,7 +176,7 @@ impl Executor {
             return Ok(());
         }
         let ms = limits.time_ms;
-        let message = format!("the transaction timed out: it was open for longer than {ms} ms");
+        let message = format!("the transaction timed out: a statement ran longer than {ms} ms");
         Err(refusal(SqlErrorKind::Timeout, message))
     }
 
@@ -233,7 +235,7 @@ impl Executor {
         mut txn: InteractiveState,
         foreign_keys: bool,
     ) -> Result<BatchOutput, Fault> {
-        self.watch.begin_at(txn.started, txn.limits.time_ms);
+        self.watch.begin(txn.limits.time_ms);
         let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut txn;
         let result = memory.limited(|| {
             self.finish_transaction(flags, limits)?;

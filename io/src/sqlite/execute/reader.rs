@@ -80,6 +80,11 @@ impl SqliteReader {
         self.watch.interrupt_on(closing);
     }
 
+    /// The limits of the running statement.
+    pub(crate) fn watch(&self) -> Arc<StatementWatch> {
+        Arc::clone(&self.watch)
+    }
+
     /// Keeps the read transaction open between queries, so that they all see one state. SQLite ends
     /// a transaction after some errors, so callers must compare the positions that queries report.
     pub fn hold_snapshot(&mut self) {

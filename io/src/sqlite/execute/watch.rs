@@ -105,6 +105,20 @@ impl StatementWatch {
         true
     }
 
+    /// Makes the running statement, if any, time out now.
+    pub(crate) fn expire(&self) {
+        let _guard = lock(&self.interrupt_lock);
+        if self.deadline.load(Ordering::Relaxed) != u64::MAX {
+            self.deadline.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a statement is running and has not timed out.
+    pub(crate) fn is_running(&self) -> bool {
+        self.start.elapsed().as_nanos() < u128::from(self.deadline.load(Ordering::Relaxed))
+            && self.deadline.load(Ordering::Relaxed) != u64::MAX
+    }
+
     /// Aborts the statement because its effects exceed the size limit.
     pub(crate) fn abort_too_large(&self) {
         self.too_large.store(true, Ordering::Relaxed);
@@ -132,7 +146,7 @@ impl StatementWatch {
     }
 
     /// Fails if the deadline, which was set to `time_ms`, has passed.
-    pub(crate) fn check_deadline(&self, time_ms: u64) -> Result<(), ExecError> {
+    pub(in crate::sqlite) fn check_deadline(&self, time_ms: u64) -> Result<(), ExecError> {
         if !self.is_timed_out() {
             return Ok(());
         }

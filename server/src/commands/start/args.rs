@@ -14,6 +14,7 @@ use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
 use crate::http::request_body::RequestSizeArgs;
 use crate::listener::Listen;
+use crate::timeouts::NodeTimeouts;
 
 /// Arguments of `quorate start`.
 #[derive(Args, Debug)]
@@ -114,6 +115,8 @@ pub(crate) struct Start {
     pub(super) ends_with: Option<u32>,
     #[command(flatten)]
     pub(super) log: LogArgs,
+    #[command(flatten)]
+    pub(super) timeouts: NodeTimeouts,
 }
 
 /// Flags that control how the node joins a cluster.

@@ -165,8 +165,16 @@ async fn run_identities(
     let warnings = config.warnings.clone();
     let (rules, database) = (config.rules.clone(), config.default_database.clone());
     let stats = RequestStats::new(config.slow_query);
-    let app = AppState::new(handle, token.clone(), warnings, rules, database, stats, certificate)
-        .map_err(Failure::refused)?;
+    let app = AppState::new(
+        handle,
+        token.clone(),
+        warnings,
+        rules,
+        (database, config.timeouts),
+        stats,
+        certificate,
+    )
+    .map_err(Failure::refused)?;
     let mut servers = JoinSet::new();
     let mut import_into = None;
     let reason = loop {

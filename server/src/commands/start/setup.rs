@@ -40,6 +40,7 @@ pub(super) struct StartupConfig {
     pub(super) default_database: Option<String>,
     /// Requests that take at least this long are logged.
     pub(super) slow_query: Option<Duration>,
+    pub(super) timeouts: crate::timeouts::ClientTimeouts,
 }
 
 /// Reads and validates the configuration without starting or writing anything.
@@ -66,7 +67,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
     let node = NodeConfig {
         limits: quorate_core::Limits::default(),
-        shards: Some(ShardLimits { copy_rate_max, ..ShardLimits::default() }),
+        shards: Some(ShardLimits { copy_rate_max, ..args.timeouts.shard_limits() }),
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),
@@ -101,6 +102,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         rules,
         default_database,
         slow_query: (args.slow_query_ms > 0).then(|| Duration::from_millis(args.slow_query_ms)),
+        timeouts: args.timeouts.client,
     })
 }
 

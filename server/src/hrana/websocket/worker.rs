@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::ws::Message;
 use serde_json::value::{RawValue, to_raw_value};
@@ -13,6 +14,9 @@ use crate::hrana::proto::{Batch, Error, SqlText, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
 use crate::hrana::stream::{Stream, StreamExecutor};
 use crate::hrana::{batch, cursor};
+
+/// How long a running request may continue after its connection has closed.
+const CLOSED_GRACE: Duration = Duration::from_secs(2);
 
 /// A request that is queued on a stream.
 pub(super) struct Job {
@@ -70,7 +74,14 @@ pub(super) async fn run(
     {
         stream.stored = stored;
         let executor = StreamExecutor::new(&login.backend, &mut stream, &login.holder);
-        let result = execute(executor, &mut cursor, operation).await;
+        let abandoned = async {
+            completions.closed().await;
+            tokio::time::sleep(CLOSED_GRACE).await;
+        };
+        let result = tokio::select! {
+            result = execute(executor, &mut cursor, operation) => result,
+            () = abandoned => Err(Error::new("STREAM_CLOSED", "the connection was closed")),
+        };
         stream.stored = StoredSql::default();
         last_login = Some(login);
         let response = ServerMessage::response(request_id, result).into();

@@ -23,8 +23,7 @@ use crate::http::backend::{Backend, BackendError};
 use crate::http::request_body::LargeJson;
 use crate::http::{App, error_response};
 
-/// Default and maximum timeout of a transaction.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest timeout that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of statements in a transaction.
 pub(crate) const STATEMENTS_MAX: usize = 128 * 1024;
@@ -85,7 +84,8 @@ pub(crate) async fn run(
              no changes were made";
         return error_response(StatusCode::BAD_REQUEST, message);
     }
-    let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    let timeout = body.timeout_ms.map(|ms| Duration::from_millis(ms).min(TIMEOUT_MAX));
+    let timeout = timeout.unwrap_or_else(|| backend.request_timeout());
     let parsed = kind_of(&body, access).and_then(|kind| Ok((kind, transaction(body)?)));
     let (kind, transaction) = match parsed {
         Ok(parsed) => parsed,

@@ -290,6 +290,15 @@ impl World {
         let app = &mut failover.apps[app_index];
         let local = app.clock.local(self.now);
         let Some(client) = app.client.as_mut() else { return Ok(()) };
+        if let Input::Received(_, quorate_core::client::ToClient::Pong(number)) = input
+            && quorate_core::client::ToClient::progress_of(number).is_some()
+        {
+            // The client adds its own failover time to the server's grace period.
+            let until = local + quorate_core::shard::PROGRESS_GRACE * 2;
+            app.pending
+                .values_mut()
+                .for_each(|request| request.deadline = request.deadline.max(until));
+        }
         client.handle(local, input);
         self.fingerprint.word(0x700 + app_index as u64);
         self.drain_client_outputs(app_index)

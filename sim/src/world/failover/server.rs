@@ -146,6 +146,14 @@ impl World {
         let Some(service) = state.services.get_mut(&conn) else { return Ok(()) };
         match service.on_message(message, AccessLevel::Write) {
             Ok(ServiceAction::Send(answer)) => self.send_to_client(conn, answer),
+            Ok(ServiceAction::Cancel(id)) => {
+                let mut pending = self.failover.iter().flat_map(|failover| &failover.pending);
+                let found =
+                    pending.find(|(_, request)| (request.connection, request.id) == (conn, id));
+                if let Some(id) = found.map(|(command, _)| CommandId(*command)) {
+                    return self.deliver(host, Input::CancelSql { id }, false);
+                }
+            }
             Ok(ServiceAction::Execute(id, request)) => {
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 let command = FIRST_COMMAND_ID + failover.next();
@@ -189,6 +197,17 @@ impl World {
         let as_configured = request.kind == SqlKind::Read(Consistency::AsConfigured);
         let (at, timeout) = (self.now, request.timeout);
         Some(WatermarkRequest { process, shard: shard_key, at, timeout, watermark, as_configured })
+    }
+
+    /// Passes a node's progress report on to the failover client.
+    pub(in crate::world) fn on_failover_progress(&mut self, host: usize, command: CommandId) {
+        let pending = self.failover.as_ref().and_then(|failover| failover.pending.get(&command.0));
+        let Some((conn, id)) = pending.map(|pending| (pending.connection, pending.id)) else {
+            return;
+        };
+        if self.host_connections(host).is_some_and(|state| state.services.contains_key(&conn)) {
+            self.send_to_client(conn, ToClient::progress(id));
+        }
     }
 
     /// Checks a node's reply to a failover client's request and sends it to the client.

@@ -13,7 +13,8 @@ owner, other, token = sys.argv[1:]
 
 def lose_transaction(connection, key):
     connection.execute("INSERT INTO lost VALUES (?)", (key,))
-    time.sleep(3)
+    # This write waits until the owner has ended the idle transaction.
+    libsql.connect(owner, auth_token=token, isolation_level=None).execute("DELETE FROM lost WHERE k < 0")
     # This fails, but the driver discards the error.
     connection.executescript(f"INSERT INTO lost VALUES ({key + 1})")
 

@@ -1,0 +1,86 @@
+//! Passes progress reports towards the client, and cancellations towards the engine.
+
+use std::time::Duration;
+
+use super::{SqlLocation, SqlRequester, SqlRouter};
+use crate::ids::{CommandId, LinkId, LogId};
+use crate::node::Output;
+use crate::node::context::Context;
+use crate::protocol::Protocol;
+use crate::shard::{PROGRESS_GRACE, RequestId};
+use crate::wire::Packet;
+
+/// The router waits this much longer than the shard, whose reply states the outcome.
+const REPLY_MARGIN: Duration = Duration::from_secs(1);
+
+impl SqlRouter {
+    /// Handles progress of a request on the local copy.
+    pub(crate) fn on_shard_progress(&mut self, cx: &mut Context, log: LogId, id: RequestId) {
+        if !self.relay_progress(cx, id, SqlLocation::Local) {
+            cancel_locally(cx, log, id);
+        }
+    }
+
+    /// Handles progress of a request that was forwarded on `link`.
+    pub(crate) fn on_peer_progress(&mut self, cx: &mut Context, link: LinkId, id: u64) {
+        if !self.relay_progress(cx, RequestId(id), SqlLocation::Remote(link)) {
+            cx.send_packet(link, &Packet::SqlCancel { id });
+        }
+    }
+
+    /// Cancels the request of a local client.
+    pub(crate) fn on_cancel(&self, cx: &mut Context, command: CommandId) {
+        self.cancel(
+            cx,
+            |requester| matches!(requester, SqlRequester::Local { id, .. } if id == command),
+        );
+    }
+
+    /// Cancels a request that arrived on `link`.
+    pub(crate) fn on_peer_cancel(&self, cx: &mut Context, link: LinkId, id: u64) {
+        self.cancel(cx, |requester| requester == SqlRequester::Peer { link, id });
+    }
+
+    /// Extends a request's deadline and informs its requester. Returns false if no requester awaits
+    /// a reply from `location`.
+    fn relay_progress(&mut self, cx: &mut Context, id: RequestId, location: SqlLocation) -> bool {
+        let Some(pending) = self.pending.get_mut(&id).filter(|p| p.location == Some(location))
+        else {
+            return false;
+        };
+        self.waiting.remove(&(pending.deadline, id));
+        pending.deadline = pending.deadline.max(cx.now + PROGRESS_GRACE + REPLY_MARGIN);
+        self.waiting.insert((pending.deadline, id));
+        match pending.requester {
+            SqlRequester::Local { id, .. } => cx.out.push_back(Output::SqlProgress { id }),
+            SqlRequester::Peer { link, .. } if !cx.links.all.contains_key(&link) => return false,
+            SqlRequester::Peer { link, id } => {
+                if cx.links.supports(link, Protocol::SQL_PROGRESS) {
+                    cx.send_packet(link, &Packet::SqlProgress { id });
+                }
+            }
+        }
+        true
+    }
+
+    fn cancel(&self, cx: &mut Context, is_requester: impl Fn(SqlRequester) -> bool) {
+        let Some((id, pending)) = self.pending.iter().find(|(_, p)| is_requester(p.requester))
+        else {
+            return;
+        };
+        match pending.location {
+            Some(SqlLocation::Local) => cancel_locally(cx, pending.log, *id),
+            Some(SqlLocation::Remote(link)) if cx.links.supports(link, Protocol::SQL_PROGRESS) => {
+                cx.send_packet(link, &Packet::SqlCancel { id: id.0 });
+            }
+            Some(SqlLocation::Remote(_)) | None => {}
+        }
+    }
+}
+
+fn cancel_locally(cx: &mut Context, log: LogId, id: RequestId) {
+    let now = cx.now;
+    if let Some(shard) = cx.shards.touch(log) {
+        shard.cancel(now, id);
+    }
+}

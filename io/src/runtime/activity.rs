@@ -1,0 +1,53 @@
+//! Tells a thread that is working on a long call from one that is blocked on a hung disk.
+//!
+//! The evidence is the thread's CPU time, which also covers work that SQLite's progress handler
+//! does not see, such as a sort, a commit or a checkpoint.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::sqlite::StatementWatch;
+
+thread_local! {
+    /// This thread's `stat` file, if the system has procfs.
+    static STAT_PATH: Option<Arc<Path>> = std::fs::read_link("/proc/thread-self")
+        .ok()
+        .map(|task| Path::new("/proc").join(task).join("stat").into());
+}
+
+/// A thread and the SQLite connection on which it runs statements.
+pub(super) struct Worker {
+    stat_path: Option<Arc<Path>>,
+    watch: Arc<StatementWatch>,
+    /// The CPU time at the last check, in clock ticks.
+    ticks: u64,
+}
+
+impl Worker {
+    /// Describes the calling thread.
+    pub(super) fn current(watch: Arc<StatementWatch>) -> Self {
+        Self { stat_path: STAT_PATH.with(Clone::clone), watch, ticks: 0 }
+    }
+
+    /// Whether the thread has used CPU time since the last call. Without procfs, whether it is
+    /// running a statement that is within its time limit.
+    pub(super) fn is_active(&mut self) -> bool {
+        match self.stat_path.as_deref().and_then(cpu_ticks) {
+            Some(ticks) => std::mem::replace(&mut self.ticks, ticks) != ticks,
+            None => self.watch.is_running(),
+        }
+    }
+
+    /// Makes the running statement, if any, time out.
+    pub(super) fn interrupt(&self) {
+        self.watch.expire();
+    }
+}
+
+/// The sum of `utime` and `stime`, fields 14 and 15 in proc_pid_stat(5). Field 2, the name, is in
+/// parentheses and may contain spaces.
+fn cpu_ticks(stat_path: &Path) -> Option<u64> {
+    let stat = std::fs::read_to_string(stat_path).ok()?;
+    let fields = stat.rsplit_once(')')?.1.split_whitespace();
+    fields.skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum()
+}

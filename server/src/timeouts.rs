@@ -1,0 +1,77 @@
+//! The configurable time limits of requests and transactions.
+
+use std::time::Duration;
+
+use clap::Args;
+use quorate_core::shard::ShardLimits;
+
+const HEADING: &str = "Time limits, in seconds";
+const REQUEST_DEFAULT: Duration = Duration::from_secs(10);
+const SECONDS_MAX: f64 = 30.0 * 86_400.0;
+
+/// The limits that a node or proxy applies to its own clients.
+#[derive(Args, Clone, Copy, Default, Debug)]
+pub(crate) struct ClientTimeouts {
+    /// How long an HTTP or libSQL request may wait for the write lock, an owner or a quorum. A
+    /// statement that is running is not affected [default: 10]
+    #[arg(long, env = "QUORATE_REQUEST_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
+        help_heading = HEADING)]
+    request_timeout: Option<Duration>,
+    /// How long a transaction may be idle if no other writer waits for it [default: 300]
+    #[arg(long, env = "QUORATE_IDLE_TRANSACTION_TIMEOUT", value_name = "SECONDS",
+        value_parser = seconds, help_heading = HEADING)]
+    idle_transaction_timeout: Option<Duration>,
+}
+
+impl ClientTimeouts {
+    /// How long a request may wait without making progress.
+    pub(crate) fn request(self) -> Duration {
+        self.request_timeout.unwrap_or(REQUEST_DEFAULT)
+    }
+
+    /// How long a transaction that blocks no writer may be idle.
+    pub(crate) fn idle_transaction(self) -> Duration {
+        self.idle_transaction_timeout.unwrap_or(ShardLimits::default().abandoned_timeout)
+    }
+}
+
+/// The limits of a node, which also apply to the requests that other nodes forward to it.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct NodeTimeouts {
+    #[command(flatten)]
+    pub(crate) client: ClientTimeouts,
+    /// How long the statements of one request may run [default: 3600]
+    #[arg(long, env = "QUORATE_STATEMENT_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
+        help_heading = HEADING)]
+    statement_timeout: Option<Duration>,
+    /// How long a transaction may stay open [default: 3600]
+    #[arg(long, env = "QUORATE_TRANSACTION_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
+        help_heading = HEADING)]
+    transaction_timeout: Option<Duration>,
+    /// How long a transaction may hold the write lock while it is idle and another writer waits
+    /// [default: 5]
+    #[arg(long, env = "QUORATE_IDLE_LOCK_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
+        help_heading = HEADING)]
+    idle_lock_timeout: Option<Duration>,
+}
+
+impl NodeTimeouts {
+    /// The default shard limits with these timeouts.
+    pub(crate) fn shard_limits(self) -> ShardLimits {
+        let defaults = ShardLimits::default();
+        ShardLimits {
+            statement_timeout: self.statement_timeout.unwrap_or(defaults.statement_timeout),
+            interactive_timeout: self.transaction_timeout.unwrap_or(defaults.interactive_timeout),
+            interactive_idle_timeout: self
+                .idle_lock_timeout
+                .unwrap_or(defaults.interactive_idle_timeout),
+            abandoned_timeout: self.client.idle_transaction(),
+            ..defaults
+        }
+    }
+}
+
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (0.1..=SECONDS_MAX).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds from 0.1 to 30 days")
+}
