@@ -132,7 +132,7 @@ impl Principal {
 
     /// The principal's role in `config`. `None` if it has no role or its credentials are no
     /// longer valid.
-    fn role(&self, config: Option<&Configuration>) -> Option<UserRole> {
+    pub(crate) fn role(&self, config: Option<&Configuration>) -> Option<UserRole> {
         let user = |name: &str| config.and_then(|config| config.users.get(name));
         match &self.0 {
             AuthMethod::Local | AuthMethod::PeerAdminToken(_) => None,

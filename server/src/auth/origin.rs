@@ -1,7 +1,7 @@
 //! Defences against requests made by web pages.
 //!
-//! A browser sends requests for any open page and attaches cached Basic credentials (CSRF). Quorate
-//! serves no pages, so every page is cross-origin. A page can read responses only from its own
+//! A browser sends requests for any open page and attaches cached Basic credentials (CSRF). The web
+//! console sends a token, so no page needs them. A page can read responses only from its own
 //! origin, but can get around that by pointing its host name at this node (DNS rebinding).
 
 use std::net::IpAddr;

@@ -2,9 +2,11 @@
 //!
 //! | Path | Method | Role | Purpose |
 //! |---|---|---|---|
+//! | `/`, `/console/{file}` | GET | none | the files of the web console |
 //! | `/healthz` | GET | none | 200 while the node is running |
 //! | `/readyz` | GET | none | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
 //! | `/status` | GET | reader | [`StatusView`]; `?db=&latency=true&messages=true` |
+//! | `/overview` | GET | reader | the status, problems, lag and recent events |
 //! | `/layout` | GET | reader | [`LayoutView`], or 503 before the node has joined |
 //! | `/events` | GET | reader | the layout and its changes, as server-sent events |
 //! | `/metrics` | GET | reader | Prometheus metrics |
@@ -50,6 +52,7 @@ mod layout_feed;
 pub(crate) mod request_body;
 pub(crate) mod routes;
 pub(crate) mod server;
+mod timeline;
 mod tls;
 pub(crate) mod upgrade;
 mod write_timeout;
@@ -75,6 +78,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::layout_feed::LayoutFeed;
 pub(crate) use self::server::serve;
+use self::timeline::Timeline;
 pub(crate) use self::tls::{Tls, accept, certificates};
 pub(crate) use self::write_timeout::WRITE_TIMEOUT;
 use crate::api::admin::ArchiveView;
@@ -109,6 +113,7 @@ pub(crate) struct AppState {
     rules: DatabaseRules,
     subscriber_slots: Arc<Semaphore>,
     layout_feed: LayoutFeed,
+    timeline: Timeline,
     pub(crate) client_metrics: ClientMetrics,
     request_stats: RequestStats,
     /// The certificate of the HTTP and client ports, if TLS is enabled.
@@ -160,6 +165,7 @@ impl AppState {
             rules,
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             layout_feed: LayoutFeed::spawn(handle.clone()),
+            timeline: Timeline::spawn(handle.clone()),
             client_metrics: ClientMetrics::default(),
             request_stats,
             tls,
@@ -226,11 +232,14 @@ pub(crate) fn healthy() -> Response {
 fn router(app: App) -> Router {
     let require = |need: RequiredRole| middleware::from_fn_with_state((app.clone(), need), guard);
     let open = Router::new()
+        .route("/", get(routes::console::index))
+        .route("/console/{file}", get(routes::console::file))
         .route("/healthz", get(healthz))
         .route("/readyz", get(routes::readiness::serve))
         .layer(middleware::from_fn(with_timeout));
     let view = Router::new()
         .route("/status", get(routes::status::serve))
+        .route("/overview", get(routes::overview::serve))
         .route("/layout", get(layout))
         .route("/db", get(routes::databases::list))
         .route("/db/{db}", get(routes::databases::show))

@@ -13,6 +13,7 @@ mod command_completion;
 mod commands;
 mod config_files;
 mod conflicts;
+mod console;
 mod crashes;
 mod databases;
 mod db_config;

@@ -47,7 +47,9 @@ fn with_users(lab: &Lab, count: usize) -> Vec<Node> {
 }
 
 /// Method, path, body and required role of each endpoint: 0 none, 1 reader, 2 writer, 3 admin.
-const PATHS: [(&str, &str, &str, usize); 30] = [
+const PATHS: [(&str, &str, &str, usize); 32] = [
+    ("GET", "/", "", 0),
+    ("GET", "/overview", "", 1),
     ("GET", "/healthz", "", 0),
     ("GET", "/readyz", "", 0),
     ("GET", "/status", "", 1),

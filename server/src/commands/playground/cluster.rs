@@ -114,7 +114,7 @@ fn prepare_nodes(dir: &Path, count: usize) -> Result<Vec<NodeProcess>, Failure> 
             ("--expect", count.to_string()),
         ];
         let args = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-        NodeProcess::new(format!("n{}", index + 1), dir, client, args)
+        NodeProcess::new(format!("n{}", index + 1), dir, (http, client), args)
     };
     Ok((0..count).map(node).collect())
 }
@@ -129,25 +129,27 @@ fn members(ports: &[u16]) -> String {
     )
 }
 
-/// Creates the database and the writer's user, and returns client options for that user.
-pub(super) fn provision(nodes: &[NodeProcess]) -> Result<Options, Failure> {
+/// Creates the database and the users. Returns client options for the writer, and an admin's token
+/// for the console.
+pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Failure> {
     let client = Client::find(&Target::for_data_dir(&nodes[0].data))?;
     let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
     commit_change(&client, "/admin/db", &request)?;
-    // The first user must be an admin. This one has no password or token, so it cannot be used.
-    for (user, role) in [("admin", UserRole::Admin), (USER, UserRole::Writer)] {
+    let add_user = |user: &str, role| {
         let request = UserRequest::Add { user: user.to_owned(), role, password: None };
         committed_version(client.post::<UserResponse>("/users", &request)?.change)?;
-    }
-    let user = USER.to_owned();
-    let request = UserRequest::AddToken { user, name: None, expires_seconds: None };
-    let response: UserResponse = client.post("/users", &request)?;
-    committed_version(response.change)?;
+        let user = user.to_owned();
+        let request = UserRequest::AddToken { user, name: None, expires_seconds: None };
+        let response: UserResponse = client.post("/users", &request)?;
+        committed_version(response.change)?;
+        Ok::<_, Failure>(response.token)
+    };
+    let admin_token = add_user("admin", UserRole::Admin)?.unwrap_or_default();
     let address = |node: &NodeProcess| ("127.0.0.1".to_owned(), node.client_port);
     let mut options = Options::new(nodes.iter().map(address).collect());
-    options.token = response.token;
+    options.token = add_user(USER, UserRole::Writer)?;
     options.timeout = Duration::from_secs(30);
-    Ok(options)
+    Ok((options, admin_token))
 }
 
 #[cfg(test)]

@@ -148,6 +148,8 @@ fn print_line(text: &str) {
 /// A running playground. Dropping it kills the nodes.
 struct Playground {
     nodes: Vec<NodeProcess>,
+    /// For each node, a link that opens its web console as an admin.
+    console_links: Vec<String>,
     board: Arc<Board>,
     // Stopped before the nodes are.
     poller: Option<StatusPoller>,
@@ -167,7 +169,10 @@ impl Playground {
     ) -> Result<Self, Failure> {
         print_line(&format!("starting {count} nodes in {}", dir.display()));
         let nodes = cluster::start(dir, count, &interrupted)?;
-        let options = cluster::provision(&nodes)?;
+        let (options, token) = cluster::provision(&nodes)?;
+        let link = |node: &NodeProcess| format!("http://127.0.0.1:{}/#{token}", node.http_port);
+        let console_links = Vec::from_iter(nodes.iter().map(link));
+        print_line(&format!("web console: {}", console_links[0]));
         let names = nodes.iter().map(|node| node.name.clone()).collect();
         let board = Arc::new(Board::new(names, writer::LANES, echo));
         let writer = runtime.block_on(async {
@@ -180,7 +185,15 @@ impl Playground {
         let poller = StatusPoller::spawn(data, Arc::clone(&board))
             .map_err(|error| Failure::Refused(format!("cannot start a thread: {error}")))?;
         board.event("writer started");
-        Ok(Self { nodes, board, poller: Some(poller), writer: Some(writer), runtime, interrupted })
+        Ok(Self {
+            nodes,
+            console_links,
+            board,
+            poller: Some(poller),
+            writer: Some(writer),
+            runtime,
+            interrupted,
+        })
     }
 
     /// Whether a signal has requested an exit.

@@ -53,6 +53,7 @@ pub(super) struct NodeProcess {
     pub(super) data: PathBuf,
     /// Its client port.
     pub(super) client_port: u16,
+    pub(super) http_port: u16,
     pub(super) process: ProcessState,
     args: Vec<String>,
     log: PathBuf,
@@ -65,12 +66,12 @@ impl NodeProcess {
     pub(super) fn new(
         name: String,
         dir: &std::path::Path,
-        client_port: u16,
+        (http_port, client_port): (u16, u16),
         args: Vec<String>,
     ) -> Self {
         let (data, log) = (dir.join(&name), dir.join(format!("{name}.log")));
         let process = ProcessState::Stopped;
-        Self { name, data, client_port, process, args, log, child: None, thaw_at: None }
+        Self { name, data, client_port, http_port, process, args, log, child: None, thaw_at: None }
     }
 
     /// Starts the process.

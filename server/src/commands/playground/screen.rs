@@ -17,15 +17,25 @@ use super::nodes::ProcessState;
 /// Height of the writer panel, including its border.
 const STATS_HEIGHT: u16 = 6;
 
-/// Draws the whole screen. `selected` is the selected node.
-pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, selected: usize, note: &str) {
+/// Draws the whole screen. `selected` is the selected node, and `console` the link to its console.
+pub(super) fn draw(
+    frame: &mut Frame<'_>,
+    board: &Board,
+    selected: usize,
+    console: &str,
+    note: &str,
+) {
     let state = board.lock();
     let nodes_height = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
-    let parts = [Length(nodes_height), Length(STATS_HEIGHT), Min(3), Length(1)];
-    let [above, middle, below, keys] = Layout::vertical(parts).areas(frame.area());
+    let parts = [Length(nodes_height), Length(STATS_HEIGHT), Min(3), Length(1), Length(1)];
+    let [above, middle, below, link, keys] = Layout::vertical(parts).areas(frame.area());
     draw_nodes(frame, above, &state, selected);
     draw_stats(frame, middle, &state);
     draw_events(frame, below, &state);
+    // The link alone nearly fills 80 columns.
+    let label = "console: ";
+    let label = if label.len() + console.len() <= link.width.into() { label } else { "" };
+    frame.render_widget(Line::from(vec![label.dim(), console.underlined()]), link);
     let help = "1-9 select  k kill  f freeze/resume  s start  t stop  q quit";
     let footer = if note.is_empty() { Line::from(help).dim() } else { Line::from(note).yellow() };
     frame.render_widget(Paragraph::new(footer), keys);
@@ -138,7 +148,7 @@ mod tests {
 
     fn render(board: &Board, (columns, lines): (u16, u16)) -> String {
         let mut terminal = Terminal::new(TestBackend::new(columns, lines)).unwrap();
-        terminal.draw(|frame| draw(frame, board, 1, "")).unwrap();
+        terminal.draw(|frame| draw(frame, board, 1, "", "")).unwrap();
         terminal.backend().to_string()
     }
 

@@ -56,7 +56,15 @@ fn event_loop(playground: &mut Playground, terminal: &mut DefaultTerminal) -> io
         playground.poll_nodes();
         last_error = last_error.filter(|(since, _)| since.elapsed() < NOTE_DURATION);
         let note = last_error.as_ref().map_or("", |(_, note)| note.as_str());
-        terminal.draw(|frame| screen::draw(frame, &playground.board, selected, note))?;
+        terminal.draw(|frame| {
+            screen::draw(
+                frame,
+                &playground.board,
+                selected,
+                &playground.console_links[selected],
+                note,
+            )
+        })?;
         if !event::poll(FRAME_INTERVAL)? {
             continue;
         }

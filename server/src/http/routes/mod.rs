@@ -2,10 +2,12 @@
 
 pub(crate) mod admin;
 pub(crate) mod barrier;
+pub(crate) mod console;
 pub(crate) mod copies;
 pub(crate) mod databases;
 pub(crate) mod events;
 pub(crate) mod metrics;
+pub(crate) mod overview;
 pub(crate) mod preview;
 pub(crate) mod readiness;
 pub(crate) mod restore;

@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     view(&app, &sections).await.map(Json).into_response()
 }
 
-async fn view(app: &App, sections: &StatsSections) -> Result<StatusView, Response> {
+pub(super) async fn view(app: &App, sections: &StatsSections) -> Result<StatusView, Response> {
     if *sections == StatsSections::default() {
         return app.view().await;
     }

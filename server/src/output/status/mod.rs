@@ -30,8 +30,7 @@ pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> S
     sections::shards(&mut text, view, screen);
     sections::latency(&mut text, view, screen);
     sections::messages(&mut text, view, screen);
-    let mut problems = problems(view);
-    problems.extend(sections::problems(view));
+    let problems = all_problems(view);
     if !problems.is_empty() {
         text.push('\n');
         for reason in problems {
@@ -39,6 +38,11 @@ pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> S
         }
     }
     text
+}
+
+/// The problems of the node and of the cluster statistics in `view`, with advice for each.
+pub(crate) fn all_problems(view: &StatusView) -> Vec<String> {
+    [problems(view), sections::problems(view)].concat()
 }
 
 fn write_summary(text: &mut String, view: &StatusView) {

@@ -1,0 +1,48 @@
+// Requests to this node's HTTP API.
+
+const TOKEN_KEY = "quorate-token";
+
+export const hasToken = () => sessionStorage.getItem(TOKEN_KEY) !== null;
+
+/** Sets the token for this tab, or forgets it if `token` is null. */
+export function setToken(token) {
+  if (token === null) sessionStorage.removeItem(TOKEN_KEY);
+  else sessionStorage.setItem(TOKEN_KEY, token);
+}
+
+/** An error response. Network failures are thrown as the browser's own errors. */
+export class ApiError extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** Sends a GET, or a POST if there is a `body`. Throws `ApiError` unless the status is 2xx. */
+export async function request(path, { body, signal } = {}) {
+  const headers = {};
+  if (hasToken()) headers.authorization = `Bearer ${encodeURIComponent(sessionStorage.getItem(TOKEN_KEY))}`;
+  if (body) headers["content-type"] = "application/json";
+  // Omitting credentials keeps the browser from prompting for a password.
+  const options = { headers, signal, credentials: "omit", cache: "no-store" };
+  const response = await fetch(path, body ? { ...options, method: "POST", body: JSON.stringify(body) } : options);
+  if (response.ok) return response;
+  const failure = await response.json().catch(() => ({}));
+  throw new ApiError(response.status, failure.error ?? `HTTP status ${response.status}`);
+}
+
+/** The path of a route that acts on one shard. */
+export const shardPath = ({ database, shard }, action) =>
+  `db/${encodeURIComponent(database)}/${action}?shard=${encodeURIComponent(shard)}`;
+
+/** Runs one read-only statement and returns its rows. */
+export async function query(target, sql, args = []) {
+  const response = await request(shardPath(target, "query"), { body: { sql, args } });
+  return (await response.json()).results[0].rows;
+}
+
+/** Submits a change of the cluster configuration. Throws unless it was committed. */
+export async function change(path, body) {
+  const result = await (await request(path, { body })).json();
+  if (result.outcome !== "done") throw new Error(result.error);
+}

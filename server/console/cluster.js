@@ -1,0 +1,114 @@
+// The problem list, and the view of servers and recent events.
+
+import { byId, count, h, patch, svg, table } from "./dom.js";
+
+const PROBLEMS_SHOWN = 5;
+/** Prefixes of the problems that make the cluster, or part of it, unusable. */
+const SEVERE = /^(NoQuorum|SPLIT|DAMAGED|STUCK|UNSERVED|WRITES)/;
+/** With more servers, the diagram has no room for names. */
+const LABELS_MAX = 12;
+
+export function renderProblems(overview) {
+  // The server table already shows who did not answer.
+  const problems = overview.problems.filter((problem) => !problem.startsWith("NO ANSWER"));
+  const notices = problems.slice(0, PROBLEMS_SHOWN).map((problem) => {
+    // Commands are quoted with backticks.
+    const parts = problem.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+    return h("p", { class: `notice ${SEVERE.test(problem) ? "bad" : "warn"}` }, h("span", {}, parts));
+  });
+  if (problems.length > PROBLEMS_SHOWN) {
+    const more = count(problems.length - PROBLEMS_SHOWN, "more problem");
+    notices.push(h("p", { class: "notice muted" }, `${more}; see `, h("code", {}, "quorate status --all")));
+  }
+  patch(byId("problems"), notices);
+}
+
+/** Whether the server answered this node just now. Its recorded status lags by some seconds. */
+export const isReachable = (status, name) => !status.unanswered?.some(({ server }) => server === name);
+
+/** The text and colour for the number of further failures that a shard survives. */
+export function tolerance(survives) {
+  if (survives === null) return ["unavailable", "bad"];
+  return [count(survives, "failure"), survives === 0 ? "warn" : "good"];
+}
+
+function health(status, server) {
+  if (server.status !== "ONLINE") return [server.status, "bad"];
+  return isReachable(status, server.name) ? ["ONLINE", "good"] : ["UNREACHABLE", "bad"];
+}
+
+function tiles({ status, shards }) {
+  const tile = (title, [value, tone], detail) =>
+    h("div", { class: "card" }, h("span", { class: "muted" }, title), h("strong", { class: tone }, value),
+      h("span", { class: "muted" }, detail));
+  const { servers, quorum } = status;
+  const online = servers.filter((server) => health(status, server)[1] === "good").length;
+  const coordinator = servers.find((server) => server.coordinator);
+  const lowest = Math.min(...shards.map(({ survives }) => survives ?? -1));
+  const weakest = shards.filter(({ survives }) => (survives ?? -1) === lowest).length;
+  const tieBreak = quorum.tie_breaker_counts ? `, or ${quorum.voters / 2} with the tie-breaker` : "";
+  return [
+    tile("Servers online", [`${online} of ${servers.length}`, online === servers.length ? "good" : "warn"],
+      `group ${status.group}, this node: ${status.state}`),
+    tile("Coordinator", status.no_quorum || !coordinator ? ["no quorum", "bad"] : [coordinator.name, ""],
+      `quorum: ${quorum.needed} of ${count(quorum.voters, "voter")}${tieBreak}`),
+    tile("Databases", [status.databases.length.toLocaleString("en"), ""], count(shards.length, "shard")),
+    shards.length === 0
+      ? tile("Tolerates", ["–", "muted"], "no databases yet")
+      : lowest < 0
+        ? tile("Unavailable for writes", [count(weakest, "shard"), "bad"], "see Databases")
+        : tile("Tolerates", tolerance(lowest), "in the least redundant database"),
+  ];
+}
+
+/** Draws the servers on a circle, with this node's link to each of the others. */
+function ring(status) {
+  const { servers } = status;
+  const [radius, size] = [servers.length > 1 ? 92 : 0, servers.length > LABELS_MAX ? 4 : 13];
+  const places = servers.map((server, index) => {
+    const angle = (2 * Math.PI * index) / servers.length;
+    const [x, y] = [170 + 1.4 * radius * Math.sin(angle), 126 - radius * Math.cos(angle)];
+    return { server, x: x.toFixed(1), y: y.toFixed(1), isUpper: y < 110, tone: health(status, server)[1] };
+  });
+  const self = places.find(({ server }) => server.answering);
+  const lines = places.filter((place) => self && place !== self)
+    .map(({ x, y, tone }) => svg("line", { x1: self.x, y1: self.y, x2: x, y2: y, class: tone }));
+  const marks = places.map(({ server, x, y, isUpper, tone }) =>
+    svg("g", { transform: `translate(${x} ${y})`, class: `${tone} ${server.role} ${server.coordinator ? "coordinator" : ""}` },
+      svg("circle", { r: size }),
+      servers.length <= LABELS_MAX && svg("text", { y: isUpper ? -19 : 28 }, server.name.slice(0, 14))));
+  return [
+    svg("svg", { viewBox: "0 0 340 252", role: "img", "aria-label": "Diagram of the servers in the table" }, lines, marks),
+    h("p", { class: "muted" }, "This node's links. The coordinator is filled."),
+  ];
+}
+
+function serverRow({ status, role }, server) {
+  const [state, tone] = health(status, server);
+  const holds = ({ copies }) => copies.some((copy) => copy.server === server.name);
+  const shards = status.shards ?? [];
+  const owned = shards.filter(({ owner }) => owner === server.name).length;
+  const notes = [server.answering && "this node", server.coordinator && "coordinator",
+    server.tie_breaker && status.quorum.tie_breaker_counts && "tie-breaker", server.older_release && "older release"];
+  const link = server.http && !server.answering ? `${location.protocol}//${server.http}/` : null;
+  return h("tr", { "data-server": server.name },
+    h("th", { scope: "row" }, h("a", { href: link }, server.name)),
+    h("td", { class: tone }, state),
+    h("td", {}, server.role),
+    h("td", {}, server.registration),
+    h("td", {}, server.address),
+    h("td", {}, `${owned} of ${shards.filter(holds).length}`),
+    h("td", { class: "muted" }, notes.filter(Boolean).join(", ")),
+    h("td", { class: "actions" }, role === "admin"
+      && h("button", { "data-action": "remove", "data-name": server.name, "aria-label": `Remove ${server.name}` }, "Remove")));
+}
+
+export function renderCluster(overview) {
+  const { status, timeline } = overview;
+  patch(byId("summary"), tiles(overview));
+  patch(byId("ring"), ring(status));
+  const headings = ["Server", "Status", "Role", "Registration", "Address", "Shards owned", "", ""];
+  patch(byId("servers"), [table(headings, status.servers.map((server) => serverRow(overview, server)))]);
+  patch(byId("timeline"), timeline.toReversed().map(({ unix_ms, text }) =>
+    h("li", {}, h("time", {}, new Date(unix_ms).toLocaleString("sv")), text)));
+}

@@ -1,0 +1,193 @@
+//! Recent joins, leaves, elections and syncs, derived from the changes of this node's layout.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use quorate_core::configuration::{Configuration, CopyStatus, MAIN, ServerStatus, ShardRef};
+use quorate_core::transfer::{CopyReport, CopyState};
+use quorate_core::{LogId, NodeId};
+use quorate_io::runtime::{Handle, Layout};
+use serde::Serialize;
+
+/// Older events are discarded.
+const EVENTS_MAX: usize = 200;
+/// Changes of one kind within this many milliseconds become one event. A failover can change
+/// thousands of shards.
+const MERGE_MS: u64 = 3000;
+/// A merged event names this many of its subjects.
+const SUBJECTS_NAMED: usize = 3;
+
+/// One line of the timeline.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub(crate) struct TimelineEvent {
+    /// When this node learned of it, in milliseconds since the Unix epoch.
+    unix_ms: u64,
+    text: String,
+}
+
+/// What happened, and to which server, database or shard.
+type Change = (String, String);
+
+#[derive(Debug)]
+struct MergedChanges {
+    unix_ms: u64,
+    what: String,
+    named: Vec<String>,
+    unnamed: usize,
+}
+
+/// The events since the process started.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Timeline(Arc<Mutex<VecDeque<MergedChanges>>>);
+
+impl Timeline {
+    /// Spawns a task that records events until the node stops.
+    pub(crate) fn spawn(handle: Handle) -> Self {
+        let (timeline, mut previous) = (Self::default(), Layout::default());
+        let recorder = timeline.clone();
+        tokio::spawn(handle.follow_layout(move |layout| {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+            recorder.record(unix_ms, changes(&previous, layout));
+            previous.clone_from(layout);
+        }));
+        timeline
+    }
+
+    fn record(&self, unix_ms: u64, changes: Vec<Change>) {
+        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for (what, subject) in changes {
+            let mut recent = events.iter_mut().rev().take_while(|e| e.unix_ms + MERGE_MS > unix_ms);
+            // Look no further back than the subject's last event, so that its events stay in order.
+            let last = recent.find(|event| event.what == what || event.named.contains(&subject));
+            match last.filter(|event| event.what == what) {
+                Some(event) if event.named.contains(&subject) => {}
+                Some(event) if event.named.len() < SUBJECTS_NAMED => event.named.push(subject),
+                Some(event) => event.unnamed += 1,
+                None => {
+                    events.push_back(MergedChanges {
+                        unix_ms,
+                        what,
+                        named: vec![subject],
+                        unnamed: 0,
+                    });
+                }
+            }
+            if events.len() > EVENTS_MAX {
+                events.pop_front();
+            }
+        }
+    }
+
+    /// The recorded events, oldest first.
+    pub(crate) fn events(&self) -> Vec<TimelineEvent> {
+        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let describe = |MergedChanges { unix_ms, what, named, unnamed }: &MergedChanges| {
+            let more = if *unnamed > 0 { format!(" and {unnamed} more") } else { String::new() };
+            TimelineEvent { unix_ms: *unix_ms, text: format!("{what}: {}{more}", named.join(", ")) }
+        };
+        events.iter().map(describe).collect()
+    }
+}
+
+fn changes(old: &Layout, new: &Layout) -> Vec<Change> {
+    let Some(config) = &new.configuration else { return Vec::new() };
+    let mut changes = Vec::new();
+    match old.configuration.as_ref().filter(|old| old.cluster == config.cluster) {
+        Some(old) if Arc::ptr_eq(old, config) => {}
+        Some(old) => configuration_changes(old, config, &mut changes),
+        None => changes.push(("This node is in cluster".to_owned(), config.cluster.short())),
+    }
+    if let Some(node) = new.coordinator
+        && (old.coordinator, old.term) != (new.coordinator, new.term)
+    {
+        changes.push(("Coordinator elected".to_owned(), config.name_of(node)));
+    }
+    let mut by_log = None;
+    let mut add = |what: String, log: &LogId| {
+        let shard = by_log.get_or_insert_with(|| config.shards_by_log()).get(log);
+        changes.extend(shard.map(|shard| (what, shard_name(*shard))));
+    };
+    for (log, owner) in new.owners.iter().filter(|(log, new)| old.owners.get(log) != Some(new)) {
+        add(format!("{} elected owner", config.name_of(owner.0)), log);
+    }
+    let is_receiving = |report: &CopyReport| matches!(report.state, CopyState::Receiving(_));
+    let was_receiving = |log: &LogId, node: &NodeId| {
+        old.copies.iter().any(|(l, n, report)| (l, n) == (log, node) && is_receiving(report))
+    };
+    for (log, node, report) in &new.copies {
+        if is_receiving(report) && !was_receiving(log, node) {
+            add(format!("Full sync started on {}", config.name_of(*node)), log);
+        }
+    }
+    changes
+}
+
+fn configuration_changes(old: &Configuration, new: &Configuration, changes: &mut Vec<Change>) {
+    let mut add = |what: &str, subject: &str| changes.push((what.to_owned(), subject.to_owned()));
+    for (_, server) in old.servers.iter().filter(|(id, _)| !new.servers.contains_key(id)) {
+        add("Server left", &server.name);
+    }
+    for (id, server) in &new.servers {
+        match (old.servers.get(id), server.status) {
+            (None, _) => add("Server joined", &server.name),
+            (Some(before), ServerStatus::Away) if before.status != server.status => {
+                add("Server down", &server.name);
+            }
+            (Some(before), ServerStatus::Online)
+                if (before.status, before.incarnation) != (server.status, server.incarnation) =>
+            {
+                add("Server back", &server.name);
+            }
+            _ => {}
+        }
+    }
+    for (from, to, what) in [(old, new, "Database dropped"), (new, old, "Database created")] {
+        for name in from.databases.keys().filter(|name| !to.databases.contains_key(*name)) {
+            add(what, name);
+        }
+    }
+    for shard in new.shards() {
+        let Some(before) = old.shard(shard.database_name, shard.name) else { continue };
+        for (node, status) in &shard.shard.copies {
+            let what = match (before.shard.copies.get(node), status) {
+                (Some(before), _) if before == status => continue,
+                (_, CopyStatus::Synchronizing) => "Sync started",
+                (
+                    Some(CopyStatus::Synchronizing | CopyStatus::NotAvailable),
+                    CopyStatus::Online,
+                ) => "Copy in sync",
+                (_, CopyStatus::Offline) => "Copy taken offline",
+                _ => continue,
+            };
+            add(&format!("{what} on {}", new.name_of(*node)), &shard_name(shard));
+        }
+    }
+}
+
+fn shard_name(shard: ShardRef<'_>) -> String {
+    match shard.name {
+        MAIN => shard.database_name.to_owned(),
+        name => format!("{}/{name}", shard.database_name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bursts_are_merged_but_one_subject_keeps_its_order() {
+        let timeline = Timeline::default();
+        let change = |what: &str, subject: &str| (what.to_owned(), subject.to_owned());
+        timeline.record(0, (0..1000).map(|n| change("owner", &format!("d{n}"))).collect());
+        timeline.record(1, vec![change("down", "n1"), change("back", "n1"), change("down", "n1")]);
+        timeline.record(MERGE_MS, vec![change("owner", "d0")]);
+        let texts = Vec::from_iter(timeline.events().into_iter().map(|event| event.text));
+        let merged = "owner: d0, d1, d2 and 997 more";
+        assert_eq!(texts, [merged, "down: n1", "back: n1", "down: n1", "owner: d0"]);
+        timeline.record(9000, (0..1000).map(|n| change(&n.to_string(), "n1")).collect());
+        assert_eq!(timeline.events().len(), EVENTS_MAX);
+    }
+}

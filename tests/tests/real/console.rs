@@ -1,0 +1,40 @@
+//! The web console in headless Chromium. `tests/view/console.mjs` has the checks; screenshots go to
+//! `target/pages`.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::Stdio;
+
+use quorate_tests::drivers::{Browser, browser};
+use quorate_tests::{
+    Lab, Process, SETTLE_TIMEOUT, add_token, add_user_with_token, await_copies_online,
+    await_insert, with_user,
+};
+
+#[test]
+fn console_runs_queries_shows_failures_and_respects_roles() {
+    let Browser { node, script, chromium } = browser("console.mjs");
+    let lab = Lab::loopback();
+    let (mut nodes, _) = with_user(&lab, 3);
+    let admin = add_token(&nodes[0], "root", "console");
+    let reader = add_user_with_token(&nodes[0], "viewer", "reader");
+    await_copies_online(&nodes);
+    let screenshots = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/pages");
+    let url = format!("http://{}/", nodes[0].http().unwrap());
+    let mut command = lab.program_command(1, &node);
+    command.args([script, chromium]).args([&url, &admin, &reader, screenshots]);
+    let mut script = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    let mut replies = script.child.stdin.take().unwrap();
+    for line in BufReader::new(script.child.stdout.take().unwrap()).lines() {
+        let line = line.unwrap();
+        let (action, name) = line.rsplit_once(' ').unwrap();
+        let index = nodes.iter().position(|node| node.name == name).unwrap();
+        if action == "kill" {
+            nodes[index].kill();
+        } else {
+            (100..120).for_each(|id| await_insert(&nodes[0], id, SETTLE_TIMEOUT));
+            nodes[index].start();
+        }
+        writeln!(replies, "done").unwrap();
+    }
+    assert!(script.await_exit(SETTLE_TIMEOUT).success(), "the browser script failed");
+}

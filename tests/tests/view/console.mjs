@@ -1,0 +1,145 @@
+// Drives the web console in Chromium. Usage: node console.mjs CHROMIUM URL ADMIN_TOKEN READER_TOKEN SCREENSHOTS
+//
+// Prints a line such as `kill n3` when the cluster must change, and waits for a line on standard input.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { chromium } from "playwright-core";
+
+const [, , executablePath, url, adminToken, readerToken, screenshots] = process.argv;
+const MARKUP = `<img src=x onerror="document.title='injected'"><b>bold</b>`;
+
+const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+async function ask(command) {
+  console.log(command);
+  await replies.next();
+}
+
+const browser = await chromium.launch({
+  executablePath,
+  args: ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
+    "--disable-component-update", "--disable-sync", "--no-proxy-server"],
+});
+const page = await browser.newPage({ viewport: { width: 1360, height: 860 } });
+page.setDefaultTimeout(90_000);
+const surprises = [];
+page.on("pageerror", (error) => surprises.push(error.stack));
+page.on("console", (message) => {
+  // Rejected requests are expected. Violations of the content security policy are not.
+  if (message.type() === "error" && !message.text().startsWith("Failed to load resource")) surprises.push(message.text());
+});
+page.on("request", (request) => {
+  if (new URL(request.url()).origin !== new URL(url).origin) surprises.push(`external request: ${request.url()}`);
+});
+
+const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+const press = (name) => page.getByRole("button", { name, exact: true }).press("Enter");
+const open = (name) => page.getByRole("link", { name, exact: true }).press("Enter");
+const screenshot = (name) => page.screenshot({ path: `${screenshots}/console-${name}.png` });
+async function run(sql) {
+  await page.locator("#run:enabled").waitFor();
+  await page.locator("#text").fill(sql);
+  await page.keyboard.press("Control+Enter");
+}
+async function download(action) {
+  const [file] = await Promise.all([page.waitForEvent("download"), action()]);
+  return readFileSync(await file.path(), "utf8");
+}
+
+try {
+  const policy = (await page.goto(url)).headers()["content-security-policy"];
+  assert.match(policy, /default-src 'none'/);
+  assert.doesNotMatch(policy, /unsafe/);
+  await page.getByLabel("Token").fill("quorate_wrong");
+  await page.keyboard.press("Enter");
+  await see("#login-error", "authentication failed");
+  await page.getByLabel("Token").fill(adminToken);
+  await page.keyboard.press("Enter");
+  await see("#summary", "3 of 3");
+  await see("#summary", "1 failure");
+
+  // Queries, markup in data and in names, exact integers, and CSV.
+  await open("SQL");
+  await run(`CREATE TABLE "<i>notes</i>" (id INTEGER PRIMARY KEY, "<u>body</u>");
+    CREATE TRIGGER g AFTER INSERT ON "<i>notes</i>" BEGIN INSERT INTO t (number) VALUES (1); END; -- a comment;
+    INSERT INTO "<i>notes</i>" VALUES (1, x'00ff'), (2, NULL), (9007199254740993, '${MARKUP.replaceAll("'", "''")}');
+    SELECT * FROM "<i>notes</i>"`);
+  await see("#outcome", "3 rows · 3 rows changed");
+  assert.deepEqual(await page.locator("#result td").allTextContents(), ["1", "x'00ff'", "2", "NULL", "9007199254740993", MARKUP]);
+  await page.locator("summary", { hasText: "<i>notes</i>" }).press("Enter");
+  await see("#schema li", "<u>body</u>");
+  assert.equal(await page.locator("main :is(img, b, i, u)").count(), 0, "markup must be shown as text");
+  assert.equal(await download(() => press("Export CSV")),
+    `id,<u>body</u>\r\n1,x'00ff'\r\n2,\r\n9007199254740993,"${MARKUP.replaceAll('"', '""')}"\r\n`);
+  await screenshot("sql");
+  await run("SELECT * FROM missing");
+  await see("#outcome.bad", "no such table: missing");
+
+  // Admin actions happen only after confirmation.
+  await open("Databases");
+  for (const [name, answer] of [["cancelled", "Cancel"], ["second", "Confirm"]]) {
+    await page.getByLabel("Name of the new database").fill(name);
+    await page.keyboard.press("Enter");
+    await press(answer);
+  }
+  await see("#shards", "second");
+  assert.equal(await page.locator("#shards", { hasText: "cancelled" }).count(), 0);
+  await press("Back up demo");
+  assert.match(await download(() => press("Confirm")), /^SQLite format 3/);
+  await press("Resync demo");
+  await press("Confirm");
+  await see("#message.good", "Started a full sync of demo");
+
+  // A killed node goes down, and its copy is synced when it returns.
+  const copyOnN3 = '#shards tr[data-name="demo"] td[data-server="n3"]';
+  await ask("kill n3");
+  await see(copyOnN3, "down");
+  await open("Cluster");
+  await see('#servers tr[data-server="n3"]', "AWAY");
+  await see("#summary", "0 failures");
+  await see("#timeline", "Server down: n3");
+  await screenshot("degraded");
+  const syncs = () => page.locator("#timeline li", { hasText: /Copy in sync on n3: .*demo/ });
+  const syncsBefore = await syncs().count();
+  await ask("write and start n3");
+  await see("#timeline", "Server back: n3");
+  await syncs().nth(syncsBefore).waitFor();
+  await see("#summary", "1 failure");
+  await open("Databases");
+  await see(copyOnN3, /^(copy|owner)$/);
+
+  // A link signs in, and the token leaves the address bar. A reader can only read.
+  await press("Sign out");
+  await page.getByLabel("Token").waitFor();
+  await page.goto(`${url}#${readerToken}`);
+  await see("#identity", "(reader)");
+  assert.ok(!page.url().includes(readerToken));
+  await open("Databases");
+  await see("#shards", "demo");
+  assert.equal(await page.locator("main button:visible").count(), 0, "a reader has no admin actions");
+  await open("demo");
+  await run('DELETE FROM "<i>notes</i>"');
+  await see("#outcome.bad", "writer");
+  await run('SELECT count(*) FROM "<i>notes</i>"');
+  await see("#result td", /^3$/);
+
+  // Without a quorum, the console names the missing servers and the remedy.
+  await page.emulateMedia({ colorScheme: "dark" });
+  await open("Cluster");
+  await ask("kill n2");
+  await ask("kill n3");
+  await see("#problems", /voters are missing: n[23], n[23]/);
+  await see("#problems code", "quorate recover");
+  await see("#summary", "Unavailable for writes");
+  await screenshot("no-quorum");
+  await ask("kill n1");
+  await see("#disconnected", "Cannot reach this node");
+  assert.deepEqual(surprises, []);
+} catch (error) {
+  console.error(surprises, await page.locator("body").innerText());
+  throw error;
+} finally {
+  await browser.close();
+}
+process.exit(0);
