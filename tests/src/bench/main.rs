@@ -4,6 +4,7 @@ mod clients;
 mod clusters;
 mod compare;
 mod copies;
+mod large;
 mod lifecycle;
 mod report;
 mod writers;
@@ -27,6 +28,8 @@ enum Command {
     Lifecycle(lifecycle::Options),
     /// Insert throughput, latency and CPU time for each way of reaching a shard's owner
     Writes(Load),
+    /// A large transaction, result and dump load compared with the `sqlite3` shell
+    Large(large::Options),
     /// Inserts and failover compared with etcd and MariaDB Galera
     ///
     /// Each round starts three servers of each system, inserts single rows at the leader, then
@@ -62,6 +65,7 @@ fn main() {
     match command {
         Command::Lifecycle(options) => lifecycle::run(&options),
         Command::Writes(load) => in_lab(|lab| writes::run(lab, &load)),
+        Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Compare(options) => compare::run(&options),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
