@@ -65,6 +65,7 @@ pub mod raft;
 mod recover;
 pub mod shard;
 pub mod snapshot_read;
+pub mod spool;
 pub mod stats;
 mod storage;
 mod time;

@@ -48,6 +48,8 @@ impl Protocol {
     /// Forwarded requests report progress and can be cancelled:
     /// [`crate::wire::Packet::SqlProgress`].
     pub const SQL_PROGRESS: Self = Self(5);
+    /// The server spools large results and routes requests for them: [`crate::spool`].
+    pub const SPOOLED_RESULTS: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

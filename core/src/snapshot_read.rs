@@ -72,12 +72,12 @@ impl SnapshotRequest {
     }
 }
 
-fn encode(value: &impl Serialize) -> Vec<Value> {
+pub(crate) fn encode(value: &impl Serialize) -> Vec<Value> {
     let bytes = postcard::to_allocvec(value);
     vec![Value::Blob(bytes.unwrap_or_else(|error| unreachable!("ids always encode: {error}")))]
 }
 
-fn decode<T: DeserializeOwned>(values: &[Value]) -> Option<T> {
+pub(crate) fn decode<T: DeserializeOwned>(values: &[Value]) -> Option<T> {
     let [Value::Blob(bytes)] = values else { return None };
     postcard::from_bytes(bytes).ok()
 }

@@ -20,6 +20,8 @@ pub mod runtime;
 pub mod snapshot;
 mod spin_wait;
 #[cfg(feature = "node")]
+mod spool;
+#[cfg(feature = "node")]
 pub mod sqlite;
 #[cfg(test)]
 mod test_util;

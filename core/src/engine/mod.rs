@@ -231,7 +231,8 @@ pub struct SqlLimits {
     /// Memory limit of the engine's connection, in bytes.
     pub memory_bytes: u64,
     /// Size limit of all results of one transaction, in bytes. For an interactive transaction it
-    /// applies to each [`Engine::step`], because each has its own response.
+    /// applies to each [`Engine::step`], because each has its own response. Spooled rows do not
+    /// count; see [`crate::spool`].
     pub result_bytes: usize,
     /// Size limit of the effects of one [`Engine::execute`] call, in bytes. A transaction that
     /// would overflow the batch is left for the next call; one that exceeds the limit by itself

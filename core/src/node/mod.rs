@@ -238,6 +238,7 @@ impl Node {
                 | Input::Engine { .. }
                 | Input::LogRead { .. }
                 | Input::Copy { .. }
+                | Input::Spool { .. }
                 | Input::Traffic { .. }
         );
         if !shard_level {
@@ -282,6 +283,7 @@ impl Node {
                 }
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
+            Input::Spool { id, reply } => self.sql.on_shard_reply(sql_context!(self), id, reply),
             Input::Traffic { traffic } => {
                 let stats = self.stats(self.now, traffic);
                 self.stats.on_traffic(context!(self), &stats);

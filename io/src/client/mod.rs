@@ -89,6 +89,8 @@
 //!   [`ReadConsistency::Local`] is requested.
 //! * Every call returns within its timeout ([`Client::timeout`]), unless the server reports that it
 //!   is still working on it. Dropping the call interrupts such a statement.
+//! * A result of more than 4 MiB is fetched in pages, and the timeout applies to each.
+//!   [`Client::query_stream`] reads such a result without holding all of it in memory.
 //! * Clones of a client share connections and read positions.
 //!
 //! The logic is in `quorate_core::client`, a pure state machine that the simulator tests under
@@ -114,7 +116,9 @@ macro_rules! for_tuples {
 mod connection;
 mod driver;
 mod params;
+mod row_stream;
 mod rows;
+pub mod spool;
 mod tls;
 mod transaction;
 mod url;
@@ -138,6 +142,7 @@ pub use quorate_core::client::{ClientResponse, Layout, ReadConsistency, RequestK
 pub use quorate_core::engine::{Position, SqlError, SqlErrorKind, Statement, Value};
 pub use quorate_core::shard::{ConsistencyToken, ShardError};
 pub use quorate_core::transfer::{CopyProgress, CopyState};
+pub use row_stream::RowStream;
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
 pub use transaction::Transaction;
 
@@ -644,7 +649,11 @@ impl Client {
         let _ = self.requests.try_send(DriverRequest::Detached(request));
     }
 
-    async fn call(
+    /// Like [`Client::run`], but leaves large results to the caller; see [`spool`].
+    ///
+    /// # Errors
+    /// See [`enum@Error`].
+    pub async fn run_raw(
         &self,
         statements: Vec<Statement>,
         kind: RequestKind,

@@ -242,6 +242,10 @@ pub struct Row {
 }
 
 impl Row {
+    pub(super) fn new(columns: Arc<[Column]>, values: Vec<Value>) -> Self {
+        Self { columns, values }
+    }
+
     /// Reads a column by zero-based index or by name.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use quorate_core::client::{ClientResponse, RequestKind};
 use quorate_core::engine::Statement;
 use quorate_core::shard::{ShardError, TransactionId};
 
-use super::{Client, Error, FromRow, Params, Rows, WriteResult, first_result};
+use super::{Client, Error, FromRow, Params, RowStream, Rows, WriteResult, first_result};
 
 /// An interactive transaction that is open on the shard's owner. Created by [`Client::begin`].
 /// Dropping it rolls it back.
@@ -40,14 +40,35 @@ impl Transaction {
         let statement = params.statement(sql);
         self.start_call()?;
         let answer = self.client.call(vec![statement], RequestKind::Step(self.id)).await;
-        self.state = match &answer {
+        self.end_call(&answer);
+        answer.map(|response| first_result(response.rows))
+    }
+
+    /// Like [`Transaction::query`], but fetches the rows as they are read. The stream stays
+    /// readable after the transaction has ended.
+    ///
+    /// # Errors
+    /// As [`Transaction::query`].
+    pub async fn query_stream(
+        &mut self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<RowStream, Error> {
+        let statement = params.statement(sql);
+        self.start_call()?;
+        let answer = self.client.stream(statement, RequestKind::Step(self.id)).await;
+        self.end_call(&answer);
+        answer
+    }
+
+    fn end_call<T>(&mut self, answer: &Result<T, Error>) {
+        self.state = match answer {
             Ok(_) | Err(Error::Sql(_) | Error::TimedOut { .. } | Error::TooLarge { .. }) => {
                 State::Open
             }
             Err(Error::Shard(ShardError::TransactionLost { .. })) => State::Closed,
             Err(_) => State::InFlight,
         };
-        answer.map(|response| first_result(response.rows))
     }
 
     /// Runs a statement that may write. The result contains the returned rows and the number of

@@ -30,6 +30,7 @@ use crate::log_store::{Completion, DataDir, Options, Store, StoreError};
 use crate::net::{NetConfig, NetEvent, NetNotice, StartError, Transport};
 use crate::snapshot::CopyFiles;
 use crate::spin_wait::SpinWait;
+use crate::spool::Spooler;
 use crate::sqlite::{ensure_temp_dir, prepare_watchdog};
 
 /// Capacity of the network event channel. Each event can hold a packet of up to 8 MiB.
@@ -58,6 +59,8 @@ pub struct RuntimeConfig {
     pub http: Option<SocketAddr>,
     /// The native client address to advertise, with the same rules as `http`.
     pub client: Option<SocketAddr>,
+    /// The limit on the spooled rows of one request, in bytes.
+    pub result_bytes_max: u64,
 }
 
 /// An error while starting a node.
@@ -94,6 +97,10 @@ pub struct Runtime {
     resolver: JoinHandle<()>,
     engines: Engines,
     engine_responses: mpsc::UnboundedReceiver<TaggedResponse>,
+    spooler: Spooler,
+    spool_sweeper: JoinHandle<()>,
+    spool_reply_tx: mpsc::UnboundedSender<SpoolReply>,
+    spool_replies: mpsc::UnboundedReceiver<SpoolReply>,
     entry_reader: EntryReader,
     entries: mpsc::UnboundedReceiver<LogReadResponse>,
     transfers: Transfers,
@@ -122,6 +129,9 @@ struct PendingSql {
     begins: Option<(String, Option<String>)>,
 }
 
+/// The reply to an [`Output::Spool`].
+type SpoolReply = (shard::RequestId, shard::Reply);
+
 /// An event from one of the runtime's sources.
 enum RuntimeEvent {
     Timer,
@@ -130,12 +140,13 @@ enum RuntimeEvent {
     Engine(TaggedResponse),
     Entries(LogReadResponse),
     Copy(CopyResponse),
+    Spool(SpoolReply),
     Request(NodeRequest),
     Seeds(SeedUpdate),
 }
 
 /// The number of event sources, excluding the timer.
-const SOURCES: usize = 7;
+const SOURCES: usize = 8;
 
 /// The result of [`Runtime::run`].
 #[derive(Debug)]
@@ -174,7 +185,8 @@ impl Runtime {
     /// # Panics
     /// If called outside a Tokio runtime.
     pub fn open(setup: RuntimeConfig, dir: DataDir) -> Result<Self, RuntimeError> {
-        let RuntimeConfig { node: mut config, net, discovery, http, client } = setup;
+        let RuntimeConfig { node: mut config, net, discovery, http, client, result_bytes_max } =
+            setup;
         let (completion_tx, completions) = mpsc::unbounded_channel();
         let complete = move |completion| {
             // The receiver is gone once the node has stopped.
@@ -183,8 +195,7 @@ impl Runtime {
         let (engine_tx, engine_responses) = mpsc::unbounded_channel();
         ensure_temp_dir(dir.path());
         prepare_watchdog().map_err(RuntimeError::Thread)?;
-        let mut engines = Engines::new(dir.path(), engine_tx);
-        engines.limit_queries(config.shards.unwrap_or_default().statement_timeout);
+        let data = dir.path().to_owned();
         let (copy_tx, copy_responses) = mpsc::unbounded_channel();
         let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
@@ -195,6 +206,10 @@ impl Runtime {
         let entry_reader =
             EntryReader::start(store.reader(), entries_tx).map_err(RuntimeError::Thread)?;
         let id = recovered.identity.node;
+        let spooler = Spooler::new(id, &data, result_bytes_max);
+        let (spool_reply_tx, spool_replies) = mpsc::unbounded_channel();
+        let mut engines = Engines::new(&data, spooler.clone(), engine_tx);
+        engines.limit_queries(config.shards.unwrap_or_default().statement_timeout);
         let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
         let transport = Transport::start(net, id, events)?;
         config.addresses = addresses(transport.advertised_addr(), (http, client));
@@ -221,6 +236,10 @@ impl Runtime {
             resolver,
             engines,
             engine_responses,
+            spool_sweeper: tokio::spawn(spooler.clone().sweep_forever()),
+            spooler,
+            spool_reply_tx,
+            spool_replies,
             entry_reader,
             entries,
             transfers,
@@ -316,6 +335,7 @@ impl Runtime {
         // Fail the pending SQL requests now, so that their clients can fail over.
         self.sql_replies.clear();
         self.resolver.abort();
+        self.spool_sweeper.abort();
         let name = self.node.status(self.clock.now()).name;
         self.transport.shutdown().await;
         let (mut engines, mut transfers) = (self.engines, self.transfers);
@@ -348,6 +368,7 @@ impl Runtime {
                 3 => self.entries.try_recv().ok().map(RuntimeEvent::Entries),
                 4 => self.copy_responses.try_recv().ok().map(RuntimeEvent::Copy),
                 5 => inbox.requests.try_recv().ok().map(RuntimeEvent::Request),
+                6 => self.spool_replies.try_recv().ok().map(RuntimeEvent::Spool),
                 _ => self.seeds.try_recv().ok().map(RuntimeEvent::Seeds),
             };
             if event.is_some() {
@@ -398,6 +419,7 @@ impl Runtime {
             Some(response) = self.engine_responses.recv() => RuntimeEvent::Engine(response),
             Some(entries) = self.entries.recv() => RuntimeEvent::Entries(entries),
             Some(response) = self.copy_responses.recv() => RuntimeEvent::Copy(response),
+            Some(reply) = self.spool_replies.recv() => RuntimeEvent::Spool(reply),
             Some(request) = inbox.requests.recv() => RuntimeEvent::Request(request),
             Some(update) = self.seeds.recv() => RuntimeEvent::Seeds(update),
         }
@@ -418,6 +440,7 @@ impl Runtime {
             }
             RuntimeEvent::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
             RuntimeEvent::Copy((log, response)) => Some(Input::Copy { log, answer: response }),
+            RuntimeEvent::Spool((id, reply)) => Some(Input::Spool { id, reply }),
             RuntimeEvent::Request(request) => self.handle_request(request),
             RuntimeEvent::Seeds(SeedUpdate { addrs, sources, join_targets }) => {
                 Some(Input::Seeds { addrs, sources, join_targets })
@@ -585,6 +608,12 @@ impl Runtime {
                     if let Some(threads) = self.engines.close(log) {
                         self.transfers.wait_for_threads(log, threads);
                     }
+                }
+                Output::Spool { id, request } => {
+                    let (spooler, replies) = (self.spooler.clone(), self.spool_reply_tx.clone());
+                    // The receiver is gone if the node has stopped.
+                    let serve = move || _ = replies.send((id, spooler.serve(request)));
+                    tokio::task::spawn_blocking(serve);
                 }
                 Output::CountTraffic => self.traffic_requested = true,
                 Output::Event(event) => self.handle_core_event(event, inbox, owners),

@@ -24,6 +24,7 @@ use super::mailbox::{Receiver, Sender, mailbox};
 use super::readers::{IDLE_TIMEOUT, Query, ReaderPool, TaggedResponse};
 use crate::lock;
 use crate::snapshot::CopyFiles;
+use crate::spool::Spooler;
 use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
 
 /// When disk space for the logs runs low, the owner reports a write fault for this long so that
@@ -63,6 +64,7 @@ pub(super) struct EngineThreads(Vec<JoinHandle<()>>);
 /// copy.
 pub(super) struct Engines {
     files: CopyFiles,
+    spooler: Spooler,
     copies: BTreeMap<LogId, CopyEngine>,
     responses: UnboundedSender<TaggedResponse>,
     /// The time limit of a query, in milliseconds.
@@ -71,9 +73,19 @@ pub(super) struct Engines {
 
 impl Engines {
     /// Creates an empty set of engines for the data directory `dir`.
-    pub(super) fn new(dir: &Path, responses: UnboundedSender<TaggedResponse>) -> Self {
+    pub(super) fn new(
+        dir: &Path,
+        spooler: Spooler,
+        responses: UnboundedSender<TaggedResponse>,
+    ) -> Self {
         let query_time_ms = SqlLimits::default().time_ms;
-        Self { files: CopyFiles::new(dir), copies: BTreeMap::new(), responses, query_time_ms }
+        Self {
+            files: CopyFiles::new(dir),
+            spooler,
+            copies: BTreeMap::new(),
+            responses,
+            query_time_ms,
+        }
     }
 
     /// Sets the time limit of queries.
@@ -86,9 +98,8 @@ impl Engines {
     pub(super) fn call(&mut self, log: LogId, call: EngineCall) {
         let started = match self.copies.entry(log) {
             Entry::Occupied(copy) => Ok(copy.into_mut()),
-            Entry::Vacant(slot) => {
-                start(&self.files, log, &self.responses).map(|copy| slot.insert(copy))
-            }
+            Entry::Vacant(slot) => start(&self.files, &self.spooler, log, &self.responses)
+                .map(|copy| slot.insert(copy)),
         };
         let copy = match started {
             Ok(copy) => copy,
@@ -181,17 +192,19 @@ impl EngineThreads {
 
 fn start(
     files: &CopyFiles,
+    spooler: &Spooler,
     log: LogId,
     responses: &UnboundedSender<TaggedResponse>,
 ) -> std::io::Result<CopyEngine> {
     let (writer, calls) = mailbox();
     let files = files.clone();
     let closing = Arc::new(AtomicBool::new(false));
-    let readers = ReaderPool::start(log, Arc::clone(&closing), responses.clone())?;
+    let readers = ReaderPool::start(log, spooler.clone(), Arc::clone(&closing), responses.clone())?;
     let worker = Arc::default();
     let state = WriterState {
         worker: Arc::clone(&worker),
         files,
+        spooler: spooler.for_writes(),
         log,
         generation: Generation::ZERO,
         closing: Arc::clone(&closing),
@@ -215,6 +228,7 @@ const NOT_OPEN: Fault = Fault::Misuse { call: "on the writer", state: "the copy 
 struct WriterState {
     worker: Arc<Mutex<Option<Worker>>>,
     files: CopyFiles,
+    spooler: Spooler,
     log: LogId,
     /// The generation that is open.
     generation: Generation,
@@ -462,6 +476,7 @@ impl WriterState {
             false => files.open(log, generation)?,
         };
         self.had_disk_fault = false;
+        engine.spool_to(self.spooler.clone());
         engine.interrupt_on(Arc::clone(&self.closing))?;
         *lock(&self.worker) = Some(Worker::current(engine.watch()));
         let (position, records) = (engine.position(), engine.metadata()?);

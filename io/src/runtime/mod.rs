@@ -27,6 +27,7 @@ mod tests;
 mod transfers;
 mod usage;
 
+pub use crate::spool::RESULT_BYTES_DEFAULT;
 pub use driver::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
 pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
 pub use snapshot::Snapshot;

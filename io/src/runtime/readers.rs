@@ -23,6 +23,7 @@ use tracing::warn;
 use super::activity::Worker;
 use super::mailbox::{Helper, Receiver, Sender, mailbox};
 use crate::lock;
+use crate::spool::Spooler;
 use crate::sqlite::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
 
 /// An engine's response, tagged with its shard's log and the epoch of the call.
@@ -89,6 +90,7 @@ pub(super) struct ReaderPool {
 #[derive(Clone)]
 struct ReaderPoolState {
     log: LogId,
+    spooler: Spooler,
     responses: UnboundedSender<TaggedResponse>,
     /// The number of queries that are queued or running.
     pending: Arc<AtomicUsize>,
@@ -113,12 +115,14 @@ impl ReaderPool {
     /// The thread could not be spawned.
     pub(super) fn start(
         log: LogId,
+        spooler: Spooler,
         closing: Arc<AtomicBool>,
         responses: UnboundedSender<TaggedResponse>,
     ) -> std::io::Result<Self> {
         let (queue, queries) = mailbox();
         let state = ReaderPoolState {
             log,
+            spooler,
             responses,
             pending: Arc::default(),
             helpers: Arc::default(),
@@ -268,8 +272,11 @@ impl ReaderPoolState {
         let connection = pinned.as_deref_mut().unwrap_or(&mut cached);
         let reader = match connection.take().filter(|cached| cached.epoch == epoch) {
             Some(cached) => Ok(cached.reader),
-            None => SqliteReader::open(&path)
-                .inspect(|reader| reader.interrupt_on(Arc::clone(&self.closing))),
+            None => SqliteReader::open(&path).map(|mut reader| {
+                reader.interrupt_on(Arc::clone(&self.closing));
+                reader.spool_to(self.spooler.clone());
+                reader
+            }),
         };
         let result = reader.and_then(|mut reader| {
             if snapshot.is_some() {

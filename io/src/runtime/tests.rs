@@ -29,7 +29,14 @@ fn setup(seeds: Vec<SocketAddr>) -> RuntimeConfig {
     node.multicast = false;
     node.timings.bootstrap_wait = Duration::from_millis(if seeds.is_empty() { 0 } else { 5_000 });
     node.seeds = seeds;
-    RuntimeConfig { node, net, discovery: Default::default(), http: None, client: None }
+    RuntimeConfig {
+        node,
+        net,
+        discovery: Default::default(),
+        http: None,
+        client: None,
+        result_bytes_max: RESULT_BYTES_DEFAULT,
+    }
 }
 
 struct Running {

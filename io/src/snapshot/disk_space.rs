@@ -41,6 +41,13 @@ pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
     Ok(bytes.saturating_add(reserve).saturating_sub(free))
 }
 
+/// Whether the file system of `dir` can hold `bytes` of dispensable data. Such data must leave twice
+/// the reserve free, because writes are refused once the reserve is reached.
+pub(crate) fn has_spare_space(dir: &Path, bytes: u64) -> Result<bool, Fault> {
+    let (free, reserve) = free_and_reserve(dir)?;
+    Ok(free >= bytes.saturating_add(2 * reserve))
+}
+
 /// Returns a message if the free space for the logs in `dir` is below the reserve. `None` if it is
 /// sufficient or unknown.
 pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {

@@ -223,6 +223,11 @@ impl SqliteEngine {
         Arc::clone(&self.executor.watch)
     }
 
+    /// Lets requests spool the rows that do not fit in a reply.
+    pub(crate) fn spool_to(&mut self, spooler: crate::spool::Spooler) {
+        self.executor.statements.spooler = Some(spooler);
+    }
+
     /// Opens a new reader for this copy.
     ///
     /// # Errors

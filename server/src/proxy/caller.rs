@@ -95,7 +95,7 @@ impl ProxyCaller {
         let client = self.client(deadline).await?.database(&database);
         let client = shard.map_or(client.clone(), |shard| client.shard(&shard));
         let remaining = deadline.saturating_duration_since(Instant::now());
-        client.timeout(remaining).run(transaction.statements, kind).await
+        client.timeout(remaining).run_raw(transaction.statements, kind).await
     }
 
     /// Returns the cluster client for this token. It may not be connected yet.

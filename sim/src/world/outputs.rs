@@ -133,6 +133,10 @@ impl World {
                     self.queue.push(at, SimEvent::LogRead { dir, process, log, read });
                 }
             }
+            Output::Spool { .. } => {
+                let detail = format!("host {host} reads a spool, but no client allows spooling");
+                return Err(Violation::new("unexpected-engine-call", detail));
+            }
             Output::CountTraffic => {
                 let process = self.process_of(host);
                 self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));

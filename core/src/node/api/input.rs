@@ -10,7 +10,7 @@ use crate::engine::Transaction;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, PersistId};
 use crate::node::SeedSource;
 use crate::raft::{Entry, ReadId, UnreadableEntry};
-use crate::shard::{EngineResponse, SqlKind, TransactionId};
+use crate::shard::{EngineResponse, Reply as SqlReply, RequestId, SqlKind, TransactionId};
 use crate::stats::Traffic;
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
@@ -156,6 +156,13 @@ pub enum Input {
         log: LogId,
         /// The result.
         answer: CopyResult,
+    },
+    /// The result of an [`Output::Spool`](super::Output::Spool).
+    Spool {
+        /// The id of the request.
+        id: RequestId,
+        /// The reply for the client.
+        reply: SqlReply,
     },
     /// The result of [`Output::CountTraffic`](super::Output::CountTraffic).
     Traffic {

@@ -12,7 +12,8 @@ use crate::ids::{
 };
 use crate::node::{Event, MergeError, NoQuorum, State};
 use crate::raft::LogRead;
-use crate::shard::{EngineCall, Reply as SqlReply, ShardId};
+use crate::shard::{EngineCall, Reply as SqlReply, RequestId, ShardId};
+use crate::spool::SpoolRequest;
 use crate::stats::{NodeStats, StatsUnavailable};
 use crate::storage::StorageOp;
 use crate::transfer::CopyCall;
@@ -206,6 +207,14 @@ pub enum Output {
         log: LogId,
         /// The operation.
         call: CopyCall,
+    },
+    /// Serve a request for a result that this node's engines have spooled, then always send
+    /// [`Input::Spool`](super::Input::Spool).
+    Spool {
+        /// Echoed in the input.
+        id: RequestId,
+        /// The request.
+        request: SpoolRequest,
     },
     /// Read the traffic counters of all links, then always send
     /// [`Input::Traffic`](super::Input::Traffic).

@@ -29,6 +29,7 @@ use crate::shard::{
     TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
 };
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
+use crate::spool::SpoolRequest;
 use crate::time::Time;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
 use crate::{faults, wire};
@@ -74,6 +75,11 @@ impl PendingSql {
     fn snapshot_request(&self) -> Option<SnapshotRequest> {
         let SqlKind::Read(_) = self.kind else { return None };
         SnapshotRequest::of(&self.transaction.statements)
+    }
+
+    fn spool_request(&self) -> Option<SpoolRequest> {
+        let SqlKind::Read(_) = self.kind else { return None };
+        SpoolRequest::of(&self.transaction.statements)
     }
 }
 
@@ -258,6 +264,9 @@ impl SqlRouter {
     /// Runs a request locally, forwards it, or schedules a retry.
     fn dispatch(&mut self, cx: &mut SqlContext, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
+        if let Some(request) = pending.spool_request() {
+            return self.dispatch_to_spool(cx, id, request);
+        }
         let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
         let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
         let snapshot = pending.snapshot_request();
@@ -358,6 +367,27 @@ impl SqlRouter {
         if let Err(error) = send_sql(cx, link, &packet) {
             self.fail(cx, id, error);
         }
+    }
+
+    /// Passes a request for a spooled result to its holder. The state of the shard is irrelevant.
+    fn dispatch_to_spool(&mut self, cx: &mut Context, id: RequestId, request: SpoolRequest) {
+        let Some(pending) = self.pending.get(&id) else { return };
+        let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
+        if forwarded || request.id.holder == cx.id() {
+            self.set_location(id, SqlLocation::Local);
+            return cx.out.push_back(Output::Spool { id, request });
+        }
+        // No other server has the rows, so wait for a broken link to come back.
+        let link = cx.links.usable(request.id.holder);
+        let Some(link) = link.filter(|link| cx.links.supports(*link, Protocol::SPOOLED_RESULTS))
+        else {
+            return self.retry_later(cx.now, id);
+        };
+        let (log, kind, transaction) = (pending.log, pending.kind, pending.transaction.clone());
+        let timeout_ms = pending.deadline.since(cx.now).as_millis();
+        let timeout_ms = u32::try_from(timeout_ms).unwrap_or(u32::MAX).max(1);
+        self.set_location(id, SqlLocation::Remote(link));
+        cx.send_packet(link, &Packet::Sql { id: id.0, log, transaction, kind, timeout_ms });
     }
 
     /// The pending requests that match `filter`, with their kinds.
@@ -591,6 +621,10 @@ impl SqlRouter {
             }
             (Some(_), kind) if may_commit(kind) => ShardError::OutcomeUnknown,
             (Some(_), _) => ShardError::TimedOut,
+            (None, _) if pending.spool_request().is_some() => {
+                let reason = "the server that holds the result is unreachable";
+                ShardError::Unavailable(reason.to_owned())
+            }
             (None, _) => availability::unavailability_error(cx, cx.shards, pending.log),
         };
         self.fail(cx, id, error);

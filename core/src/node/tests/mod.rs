@@ -37,6 +37,7 @@ mod restore;
 mod seeds;
 mod shard_moves;
 mod snapshot_reads;
+mod spools;
 mod sqlite_versions;
 mod stats;
 mod stuck;

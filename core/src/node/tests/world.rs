@@ -100,6 +100,7 @@ enum WorldEvent {
     Copy(LogId, CopyCall),
     Copied(LogId, CopyResult),
     Traffic,
+    Spool(crate::shard::RequestId),
 }
 
 #[derive(Default)]
@@ -536,6 +537,10 @@ impl World {
                 }
                 Input::Copy { log, answer }
             }
+            WorldEvent::Spool(id) => {
+                let page = vec![u8::try_from(due.to).unwrap()];
+                Input::Spool { id, reply: crate::spool::SpoolRequest::reply(page) }
+            }
             WorldEvent::Copied(log, answer) => Input::Copy { log, answer },
         };
         self.input(due.to, input);
@@ -648,6 +653,7 @@ impl World {
                 let at = self.now + self.machines[number].file_latency;
                 self.schedule(at, number, WorldEvent::Copy(log, call));
             }
+            Output::Spool { id, .. } => self.post(number, WorldEvent::Spool(id)),
             Output::CountTraffic => self.post(number, WorldEvent::Traffic),
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {

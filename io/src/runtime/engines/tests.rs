@@ -26,7 +26,7 @@ impl Fixture {
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
         let (tx, responses) = unbounded_channel();
-        let engines = Engines::new(dir.path(), tx);
+        let engines = Engines::new(dir.path(), spooler(&dir), tx);
         let mut fixture = Self { engines, responses, index: 0, _dir: dir };
         let opened = fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
         assert!(matches!(opened, EngineResponse::Opened(..)), "{opened:?}");
@@ -61,6 +61,10 @@ impl Fixture {
         }
         outcomes
     }
+}
+
+fn spooler(dir: &TempDir) -> Spooler {
+    Spooler::new(quorate_core::NodeId(1), dir.path(), u64::MAX)
 }
 
 fn query(id: u64, sql: &str) -> EngineCallKind {
@@ -110,7 +114,7 @@ fn slow_query_does_not_block_others() {
 fn queries_never_read_a_previous_generation() {
     let dir = TempDir::new().unwrap();
     let (tx, mut responses) = unbounded_channel();
-    let mut engines = Engines::new(dir.path(), tx);
+    let mut engines = Engines::new(dir.path(), spooler(&dir), tx);
     let slow = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
                 SELECT count(*) FROM n";
     let queries = 24;

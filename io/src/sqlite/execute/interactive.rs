@@ -64,7 +64,7 @@ impl Executor {
         Ok(InteractiveState {
             limits: *limits,
             started,
-            results: ResultBudget::new(limits),
+            results: ResultBudget::new(limits, &[]),
             memory: MemoryBudget::new(limits.memory_bytes),
             flags: TransactionFlags::default(),
             count: 0,
@@ -81,7 +81,7 @@ impl Executor {
         statements: &Transaction,
     ) -> Result<StepResult, Fault> {
         let mut result = StepResult::default();
-        txn.results = ResultBudget::new(&txn.limits);
+        txn.results = ResultBudget::new(&txn.limits, &statements.statements);
         txn.started = Instant::now();
         let (statements, state) = ConnectionState::split(&statements.statements);
         if state.is_some() {
@@ -97,6 +97,8 @@ impl Executor {
                 }
             }
         }
+        // Close the spool, which could otherwise not be deleted before the next step.
+        txn.results = ResultBudget::new(&txn.limits, &[]);
         if state.is_some() {
             let deferred_violation = has_deferred_violations(&self.conn);
             let state = ConnectionState { deferred_violation, ..self.counters.current() };

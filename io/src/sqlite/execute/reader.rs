@@ -16,6 +16,7 @@ use super::counters::Counters;
 use super::describe::{strip_describe, writes};
 use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
 use super::watch::StatementWatch;
+use crate::spool::Spooler;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, read_meta, run};
@@ -85,6 +86,11 @@ impl SqliteReader {
         Arc::clone(&self.watch)
     }
 
+    /// Lets requests spool the rows that do not fit in a reply.
+    pub(crate) fn spool_to(&mut self, spooler: Spooler) {
+        self.statements.spooler = Some(spooler);
+    }
+
     /// Keeps the read transaction open between queries, so that they all see one state. SQLite ends
     /// a transaction after some errors, so callers must compare the positions that queries report.
     pub fn hold_snapshot(&mut self) {
@@ -96,7 +102,7 @@ impl SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<Outcome, Fault> {
-        let mut budget = ResultBudget::new(limits);
+        let mut budget = ResultBudget::new(limits, &transaction.statements);
         let mut results = Vec::with_capacity(transaction.statements.len());
         let (statements, state) = ConnectionState::split(&transaction.statements);
         self.counters.load(state);

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::engine::{Column, Rows, SqlErrorKind, SqlLimits, Statement, Value};
+use quorate_core::spool::split_hint;
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};
@@ -11,8 +12,11 @@ use rusqlite::{CachedStatement, Connection, Error};
 use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::{describe, describe_write};
 use super::extensions;
+pub(crate) use super::results::ResultBudget;
+use super::results::RowCollector;
 use super::visible_schema;
 use super::watch::StatementWatch;
+use crate::spool::Spooler;
 use crate::sqlite::errors::{ExecError, TOO_LARGE, exec_error, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
@@ -23,8 +27,6 @@ use crate::sqlite::replicate::alter_column::AlterColumn;
 const LENGTH_MAX: u64 = 1_000_000_000;
 /// Larger statements are evicted from the cache, since 256 of them would use too much memory.
 const CACHED_SQL_BYTES_MAX: usize = 64 * 1024;
-/// The overhead charged for each result value and column name.
-const VALUE_BYTES: usize = 16;
 
 /// A connection's statement cache, with the properties of each statement.
 pub(crate) struct StatementCache {
@@ -34,17 +36,13 @@ pub(crate) struct StatementCache {
     infos: HashMap<Box<str>, Arc<StatementInfo>>,
     /// The cache holds an oversized statement and must be flushed.
     oversized: bool,
-}
-
-/// A transaction's remaining budget for result bytes.
-pub(crate) struct ResultBudget {
-    pub(crate) remaining: usize,
-    pub(crate) limit: usize,
+    /// Takes the rows that do not fit in a reply. Without it, they are an error.
+    pub(crate) spooler: Option<Spooler>,
 }
 
 impl StatementCache {
     pub(crate) fn new(authorizer: Authorizer, watch: Arc<StatementWatch>) -> Self {
-        Self { authorizer, watch, infos: HashMap::new(), oversized: false }
+        Self { authorizer, watch, infos: HashMap::new(), oversized: false, spooler: None }
     }
 
     /// Flushes the cache, for example after a schema change.
@@ -67,6 +65,7 @@ impl StatementCache {
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
+        let (_, sql) = split_hint(sql);
         // If the rewritten statement is invalid, the original gives the error that SQLite would.
         let filtered = visible_schema::rewrite(sql);
         match filtered.map(|filtered| self.prepare_verbatim(conn, &filtered, limits)) {
@@ -174,48 +173,22 @@ impl StatementCache {
         // Read the columns after the first step, which recompiles the statement if the schema
         // changed.
         let mut header = None;
-        let mut rows = Vec::new();
+        let mut rows = RowCollector::new(budget, self.spooler.as_ref());
         let mut cursor = statement.raw_query();
         while let Some(row) = cursor.next().map_err(|error| self.map_error(&error))? {
             let width = header.get_or_insert_with(|| columns(row.as_ref())).len();
-            let mut values = Vec::with_capacity(width);
+            rows.begin_row(width);
             for index in 0..width {
                 // SQLite may copy a text to NUL-terminate it. If that allocation failed, rusqlite
                 // would panic.
                 let value = memory::unlimited(|| row.get_ref(index));
-                let value = value.map_err(|error| self.map_error(&error))?;
-                let length = value.as_bytes().map_or(0, <[u8]>::len);
-                budget.charge(VALUE_BYTES + length)?;
-                let value = owned(value);
-                if let Value::Text(text) = &value {
-                    // Replacing invalid UTF-8 can make the text longer.
-                    budget.charge(text.len().saturating_sub(length))?;
-                }
-                values.push(value);
+                rows.push(value.map_err(|error| self.map_error(&error))?)?;
             }
-            rows.push(values);
         }
         drop(cursor);
         let columns = header.unwrap_or_else(|| columns(statement));
-        for Column { name, decltype } in &columns {
-            budget.charge(VALUE_BYTES + name.len() + decltype.as_ref().map_or(0, String::len))?;
-        }
+        let rows = rows.finish(&columns)?;
         Ok(Rows { columns, rows, affected: 0, last_insert_rowid: None })
-    }
-}
-
-impl ResultBudget {
-    pub(crate) fn new(limits: &SqlLimits) -> Self {
-        Self { remaining: limits.result_bytes, limit: limits.result_bytes }
-    }
-
-    fn charge(&mut self, size: usize) -> Result<(), ExecError> {
-        self.remaining = self.remaining.checked_sub(size).ok_or_else(|| {
-            let (limit, advice) = (self.limit, "select fewer rows or columns");
-            let message = format!("the results are larger than {limit} bytes; {advice}");
-            refusal(SqlErrorKind::TooLarge, message)
-        })?;
-        Ok(())
     }
 }
 
@@ -330,17 +303,6 @@ fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
             decltype: column.decl_type().map(str::to_owned),
         })
         .collect()
-}
-
-/// Converts a result value. Invalid UTF-8 in TEXT is replaced with U+FFFD.
-fn owned(value: ValueRef<'_>) -> Value {
-    match value {
-        ValueRef::Null => Value::Null,
-        ValueRef::Integer(integer) => Value::Integer(integer),
-        ValueRef::Real(real) => Value::Real(real),
-        ValueRef::Text(bytes) => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
-        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
-    }
 }
 
 /// A statement that makes the engine panic in tests. No real statement is known to do so.

@@ -300,7 +300,7 @@ impl Executor {
         statements: &[Statement],
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
-        let mut budget = ResultBudget::new(limits);
+        let mut budget = ResultBudget::new(limits, statements);
         let mut results = Vec::with_capacity(statements.len());
         let mut flags = TransactionFlags::default();
         for (index, statement) in statements.iter().enumerate() {

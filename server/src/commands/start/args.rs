@@ -9,6 +9,7 @@ use quorate_core::configuration;
 use quorate_core::configuration::Registration;
 use quorate_core::node::JoinOptions;
 use quorate_io::config::PublicAddress;
+use quorate_io::runtime::RESULT_BYTES_DEFAULT;
 
 use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
@@ -93,6 +94,12 @@ pub(crate) struct Start {
     /// the bootstrapping node's value counts, so pass it to all initial nodes [default: 0]
     #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
     pub(super) expect: Option<u32>,
+    /// Maximum size of the results of one request, in megabytes. Results above 4 MiB are kept on
+    /// this node's disk until the client has read them; smaller ones are always allowed
+    #[arg(long, env = "QUORATE_MAX_RESULT_SIZE", value_name = "MB",
+        default_value_t = RESULT_BYTES_DEFAULT / 1_000_000,
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    pub(super) max_result_size: u64,
     /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
     /// writes [default: unlimited]
     #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",

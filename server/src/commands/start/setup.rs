@@ -41,6 +41,7 @@ pub(super) struct StartupConfig {
     /// Requests that take at least this long are logged.
     pub(super) slow_query: Option<Duration>,
     pub(super) timeouts: crate::timeouts::ClientTimeouts,
+    result_bytes_max: u64,
 }
 
 /// Reads and validates the configuration without starting or writing anything.
@@ -103,6 +104,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         default_database,
         slow_query: (args.slow_query_ms > 0).then(|| Duration::from_millis(args.slow_query_ms)),
         timeouts: args.timeouts.client,
+        result_bytes_max: args.max_result_size * 1_000_000,
     })
 }
 
@@ -120,6 +122,7 @@ impl StartupConfig {
             discovery: self.discovery.clone(),
             http: self.advertise.http(http),
             client: self.advertise.client(client),
+            result_bytes_max: self.result_bytes_max,
         }
     }
 

@@ -1,0 +1,176 @@
+//! Results of any size: streamed row by row, or collected for the calls that return all rows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::engine::{Column, Rows as RawRows};
+use quorate_core::spool::{SpoolId, SpooledRows, allow_spooling};
+
+use super::spool::{IncompleteResult, SpoolLease, SpoolReader};
+use super::{
+    Client, ClientResponse, Error, Params, ReadConsistency, RequestKind, Row, ShardError,
+    Statement, Value,
+};
+
+/// The most bytes of rows in the first response. The rest is fetched page by page.
+const INLINE_BYTES: usize = 4 * 1024 * 1024;
+
+/// The rows of one statement, which are fetched as they are read. Memory use does not depend on
+/// their number.
+///
+/// The statement has already finished, so a slow reader blocks nothing. The server keeps the unread
+/// rows until the stream is dropped.
+///
+/// ```no_run
+/// # use quorate_io::client::{Client, Error};
+/// # async fn example(client: Client) -> Result<(), Error> {
+/// let mut rows = client.query_stream("SELECT body FROM notes", ()).await?;
+/// while let Some(row) = rows.next().await? {
+///     println!("{}", row.get::<String>("body")?);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct RowStream {
+    columns: Arc<[Column]>,
+    source: RowSource,
+}
+
+#[derive(Debug)]
+enum RowSource {
+    Inline(std::vec::IntoIter<Vec<Value>>),
+    Spooled(RowAssembler),
+}
+
+impl RowStream {
+    /// Returns the column names.
+    pub fn columns(&self) -> impl Iterator<Item = &str> {
+        self.columns.iter().map(|column| column.name.as_str())
+    }
+
+    /// Returns the next row, or `None` after the last one. Safe to cancel.
+    ///
+    /// # Errors
+    /// [`ShardError::Unavailable`] if the server that holds the rows has failed. All later calls
+    /// fail too; run the query again.
+    pub async fn next(&mut self) -> Result<Option<Row>, Error> {
+        let values = match &mut self.source {
+            RowSource::Inline(rows) => rows.next(),
+            RowSource::Spooled(rows) => rows.next().await.map_err(|error| unavailable(&error))?,
+        };
+        Ok(values.map(|values| Row::new(Arc::clone(&self.columns), values)))
+    }
+}
+
+/// Assembles rows from the cells of a spool.
+#[derive(Debug)]
+struct RowAssembler {
+    reader: SpoolReader,
+    width: usize,
+    /// The complete values of the current row.
+    row: Vec<Value>,
+    /// The parts of the current value so far.
+    partial: Option<Value>,
+}
+
+impl RowAssembler {
+    fn new(lease: &SpoolLease, rows: SpooledRows) -> Self {
+        Self { reader: lease.read(rows), width: rows.width, row: Vec::new(), partial: None }
+    }
+
+    async fn next(&mut self) -> Result<Option<Vec<Value>>, IncompleteResult> {
+        loop {
+            while let Some(cell) = self.reader.next_cell()? {
+                let value = cell.append_to(self.partial.take());
+                if cell.continues() {
+                    self.partial = Some(value);
+                    continue;
+                }
+                self.row.push(value);
+                if self.row.len() == self.width {
+                    let next = Vec::with_capacity(self.width);
+                    return Ok(Some(std::mem::replace(&mut self.row, next)));
+                }
+            }
+            if !self.reader.next_page().await? {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+impl Client {
+    /// Like [`Client::query`], but fetches the rows as they are read. The client's timeout applies
+    /// to the statement and to each fetch separately.
+    ///
+    /// # Errors
+    /// See [`enum@Error`].
+    pub async fn query_stream(&self, sql: &str, params: impl Params) -> Result<RowStream, Error> {
+        self.stream(params.statement(sql), RequestKind::Read(self.read_consistency)).await
+    }
+
+    pub(super) async fn stream(
+        &self,
+        statement: Statement,
+        kind: RequestKind,
+    ) -> Result<RowStream, Error> {
+        let mut statements = vec![statement];
+        allow_spooling(&mut statements, INLINE_BYTES);
+        let response = self.run_raw(statements, kind).await?;
+        let result = response.rows.into_iter().next().unwrap_or_default();
+        let source = match SpooledRows::of(&result) {
+            Some(rows) => RowSource::Spooled(RowAssembler::new(&self.lease(rows.id), rows)),
+            None => RowSource::Inline(result.rows.into_iter()),
+        };
+        Ok(RowStream { columns: result.columns.into(), source })
+    }
+
+    /// Sends a request and fetches all rows of its results.
+    pub(super) async fn call(
+        &self,
+        mut statements: Vec<Statement>,
+        kind: RequestKind,
+    ) -> Result<ClientResponse, Error> {
+        allow_spooling(&mut statements, INLINE_BYTES);
+        let mut response = self.run_raw(statements, kind).await?;
+        match self.fetch_spooled(&mut response.rows).await {
+            Ok(()) => Ok(response),
+            // The error must not suggest that the write can be retried.
+            Err(_) if kind == RequestKind::Write => {
+                Err(Error::Shard(ShardError::AlreadyDone { at: response.position }))
+            }
+            Err(error) => Err(unavailable(&error)),
+        }
+    }
+
+    /// Replaces each handle in `results` with its rows.
+    async fn fetch_spooled(&self, results: &mut [RawRows]) -> Result<(), IncompleteResult> {
+        let mut leases = BTreeMap::new();
+        for result in results {
+            let Some(handle) = SpooledRows::of(result) else { continue };
+            let lease = leases.entry(handle.id).or_insert_with(|| self.lease(handle.id));
+            let mut rows = RowAssembler::new(lease, handle);
+            result.rows.clear();
+            while let Some(row) = rows.next().await? {
+                result.rows.push(row);
+            }
+        }
+        Ok(())
+    }
+
+    fn lease(&self, id: SpoolId) -> SpoolLease {
+        let client = self.clone();
+        SpoolLease::new(id, move |marker| {
+            let (client, kind) = (client.clone(), RequestKind::Read(ReadConsistency::Local));
+            async move {
+                let response = client.run_raw(vec![marker], kind).await;
+                response.map(|response| response.rows).map_err(|error| error.to_string())
+            }
+        })
+    }
+}
+
+fn unavailable(error: &IncompleteResult) -> Error {
+    Error::Shard(ShardError::Unavailable(error.to_string()))
+}

@@ -1,0 +1,248 @@
+//! The files of spooled results on their holder. See [`quorate_core::spool`] for the protocol.
+//!
+//! The files are in the data directory but have no name, so the operating system frees them even if
+//! the process is killed. Their number, their size and their idle time are limited.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use quorate_core::NodeId;
+use quorate_core::engine::{SqlError, SqlErrorKind};
+use quorate_core::shard::{Reply, ShardError};
+use quorate_core::spool::{
+    Cell, IDLE_TIMEOUT, PAGE_BYTES, SpoolId, SpoolOperation, SpoolRequest, SpooledRows,
+};
+use rusqlite::ffi::{SQLITE_BUSY, SQLITE_FULL, SQLITE_IOERR};
+
+use crate::lock;
+use crate::snapshot::has_spare_space;
+
+/// The default limit on the spooled rows of one request, in bytes.
+pub const RESULT_BYTES_DEFAULT: u64 = 4_000_000_000;
+/// All spools of a node together hold at most this many results of the maximum size.
+const FULL_RESULTS_MAX: u64 = 4;
+/// Maximum number of spools on a node. Each is an open file.
+const SPOOLS_MAX: usize = 1024;
+/// How long the result of a write waits for its first request. The client learns of it only after
+/// the write has been replicated, or from a retry.
+const WRITE_CLAIM_TIMEOUT: Duration = Duration::from_secs(120);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Cells are written, and the limits checked, in blocks of at least this many bytes.
+const BLOCK_BYTES: usize = 256 * 1024;
+
+/// Creates and serves the spools of one node. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Spooler {
+    shared: Arc<Shared>,
+    /// How long a spool created through this clone waits for its first request.
+    claim_timeout: Duration,
+}
+
+#[derive(Debug)]
+struct Shared {
+    holder: NodeId,
+    dir: PathBuf,
+    result_bytes_max: u64,
+    /// The size of all files, including those that are still being written.
+    total_bytes: Arc<AtomicU64>,
+    /// The spools for which a handle has been issued, with their expiry times, by key.
+    spools: Mutex<BTreeMap<u128, (Arc<SpoolFile>, Instant)>>,
+}
+
+/// An unnamed file that counts towards the node's total until it is closed.
+#[derive(Debug)]
+struct SpoolFile {
+    file: File,
+    bytes: AtomicU64,
+    total_bytes: Arc<AtomicU64>,
+}
+
+impl Drop for SpoolFile {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+    }
+}
+
+impl Spooler {
+    /// Spools to the file system of `dir`, at most `result_bytes_max` bytes per request.
+    pub(crate) fn new(holder: NodeId, dir: &Path, result_bytes_max: u64) -> Self {
+        let (dir, total_bytes, spools) = (dir.to_owned(), Arc::default(), Mutex::default());
+        let shared = Arc::new(Shared { holder, dir, result_bytes_max, total_bytes, spools });
+        Self { shared, claim_timeout: IDLE_TIMEOUT }
+    }
+
+    /// The clone for connections that execute writes.
+    pub(crate) fn for_writes(&self) -> Self {
+        Self { claim_timeout: WRITE_CLAIM_TIMEOUT, ..self.clone() }
+    }
+
+    /// Creates the spool of one request.
+    pub(crate) fn create(&self) -> Result<SpoolWriter, SqlError> {
+        let Shared { holder, dir, total_bytes, spools, .. } = &*self.shared;
+        if lock(spools).len() >= SPOOLS_MAX {
+            return Err(busy(&format!("{SPOOLS_MAX} results")));
+        }
+        let mut key = [0; 16];
+        getrandom::fill(&mut key).map_err(|error| io_error(&error))?;
+        let file = tempfile::tempfile_in(dir).map_err(|error| io_error(&error))?;
+        let (bytes, total_bytes) = (AtomicU64::new(0), Arc::clone(total_bytes));
+        Ok(SpoolWriter {
+            spooler: self.clone(),
+            id: SpoolId { holder: *holder, key: u128::from_le_bytes(key) },
+            file: Arc::new(SpoolFile { file, bytes, total_bytes }),
+            block: Vec::new(),
+            start: 0,
+            hasher: Box::default(),
+        })
+    }
+
+    /// Serves a request. Blocks on the disk.
+    pub(crate) fn serve(&self, request: SpoolRequest) -> Reply {
+        match self.page(request) {
+            Ok(page) => SpoolRequest::reply(page),
+            Err(error) => Reply::Failed(ShardError::Sql(error)),
+        }
+    }
+
+    fn page(&self, SpoolRequest { id, operation }: SpoolRequest) -> Result<Vec<u8>, SqlError> {
+        match operation {
+            SpoolOperation::Read { start, end } => {
+                let length = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
+                let (spool, mut page) = (self.renew(id)?, vec![0; length.min(PAGE_BYTES)]);
+                spool.file.read_exact_at(&mut page, start).map_err(|error| io_error(&error))?;
+                Ok(page)
+            }
+            SpoolOperation::Renew => self.renew(id).map(|_| Vec::new()),
+            SpoolOperation::Release => {
+                // Closing a large file is slow, so do it without the lock.
+                let released = lock(&self.shared.spools).remove(&id.key);
+                drop(released);
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    fn renew(&self, id: SpoolId) -> Result<Arc<SpoolFile>, SqlError> {
+        let mut spools = lock(&self.shared.spools);
+        let Some((file, expiry)) = spools.get_mut(&id.key) else {
+            let message = "the result no longer exists: it expired or its server restarted";
+            return Err(error(SqlErrorKind::Engine, 0, message.to_owned()));
+        };
+        *expiry = Instant::now() + IDLE_TIMEOUT;
+        Ok(Arc::clone(file))
+    }
+
+    /// Deletes the spools that have expired at `now`. Blocks on the disk.
+    fn sweep(&self, now: Instant) {
+        let is_expired = |_: &u128, (file, expiry): &mut (Arc<SpoolFile>, Instant)| {
+            // The request that writes it may still be running a later statement.
+            if Arc::strong_count(file) > 1 {
+                *expiry = (*expiry).max(now + IDLE_TIMEOUT);
+            }
+            *expiry <= now
+        };
+        let expired: Vec<_> = lock(&self.shared.spools).extract_if(.., is_expired).collect();
+        drop(expired);
+    }
+
+    /// Deletes expired spools periodically. Never returns.
+    pub(crate) async fn sweep_forever(self) {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            if !lock(&self.shared.spools).is_empty() {
+                let spooler = self.clone();
+                let _ = tokio::task::spawn_blocking(move || spooler.sweep(Instant::now())).await;
+            }
+        }
+    }
+}
+
+/// Appends the rows of one request's statements to its spool. Must be dropped after an error.
+pub(crate) struct SpoolWriter {
+    spooler: Spooler,
+    id: SpoolId,
+    file: Arc<SpoolFile>,
+    /// Encoded cells that have not been written yet.
+    block: Vec<u8>,
+    /// The offset and the hash of the current statement's cells.
+    start: u64,
+    hasher: Box<blake3::Hasher>,
+}
+
+impl SpoolWriter {
+    /// Appends a whole value.
+    pub(crate) fn push(&mut self, value: Cell<'_>) -> Result<(), SqlError> {
+        let mut rest = Some(value);
+        while let Some(cell) = rest {
+            rest = cell.encode(&mut self.block);
+            if self.block.len() >= BLOCK_BYTES {
+                self.write_block()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the current statement's rows, which have `width` values each, and makes them readable.
+    pub(crate) fn finish_rows(&mut self, width: usize) -> Result<SpooledRows, SqlError> {
+        self.write_block()?;
+        let end = self.file.bytes.load(Ordering::Relaxed);
+        let start = std::mem::replace(&mut self.start, end);
+        let digest = self.hasher.finalize().into();
+        self.hasher.reset();
+        let expiry = Instant::now() + self.spooler.claim_timeout;
+        lock(&self.spooler.shared.spools).insert(self.id.key, (Arc::clone(&self.file), expiry));
+        Ok(SpooledRows { id: self.id, start, end, width, digest })
+    }
+
+    fn write_block(&mut self) -> Result<(), SqlError> {
+        let Shared { dir, result_bytes_max: max, total_bytes, .. } = &*self.spooler.shared;
+        let length = self.block.len() as u64;
+        let total = total_bytes.fetch_add(length, Ordering::Relaxed) + length;
+        if self.file.bytes.fetch_add(length, Ordering::Relaxed) + length > *max {
+            let advice = "select fewer rows or columns, or raise --max-result-size";
+            let message = format!("the results are larger than {max} bytes; {advice}");
+            return Err(error(SqlErrorKind::TooLarge, 0, message));
+        }
+        let total_max = max.saturating_mul(FULL_RESULTS_MAX);
+        if total > total_max {
+            return Err(busy(&format!("{total_max} bytes")));
+        }
+        if !has_spare_space(dir, length).map_err(|fault| io_error(&fault))? {
+            let message = format!(
+                "not enough disk space for a large result; select fewer rows or columns, or free \
+                 up space in {}",
+                dir.display()
+            );
+            return Err(error(SqlErrorKind::Engine, SQLITE_FULL, message));
+        }
+        (&self.file.file).write_all(&self.block).map_err(|error| io_error(&error))?;
+        self.hasher.update(&self.block);
+        self.block.clear();
+        Ok(())
+    }
+}
+
+fn error(kind: SqlErrorKind, code: i32, message: String) -> SqlError {
+    SqlError { kind, code, message, statement: 0 }
+}
+
+fn io_error(cause: &impl std::fmt::Display) -> SqlError {
+    let message = format!("cannot access the temporary file of a large result: {cause}");
+    error(SqlErrorKind::Engine, SQLITE_IOERR, message)
+}
+
+fn busy(limit: &str) -> SqlError {
+    let message = format!(
+        "too many large results are waiting to be read (the limit is {limit} per node); retry later"
+    );
+    error(SqlErrorKind::Engine, SQLITE_BUSY, message)
+}
