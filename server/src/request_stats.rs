@@ -8,6 +8,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, ShardError, SqlKind};
+use quorate_core::spool::split_hint;
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use quorate_io::sqlite::lexer::{Token, Tokens};
@@ -90,7 +91,7 @@ fn kind_label(kind: &SqlKind) -> &'static str {
 /// The start of the request's SQL. Parameter values are never copied.
 fn sql_prefix(request: &SqlRequest) -> Vec<String> {
     let mut remaining = LOGGED_SQL_BYTES_MAX;
-    let texts = request.transaction.statements.iter().map(|statement| statement.sql.as_str());
+    let texts = request.transaction.statements.iter().map(|statement| split_hint(&statement.sql).1);
     let prefixes = texts.filter(|sql| !is_marker(sql)).map_while(|sql| {
         let prefix = (remaining > 0).then(|| &sql[..sql.floor_char_boundary(remaining)])?;
         remaining = remaining.saturating_sub(sql.len() + 1);

@@ -94,22 +94,22 @@ pub(crate) enum ConsistencyBody {
 
 /// The response to a successful transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SqlResponse {
+pub(crate) struct SqlResponse<R = ResultBody> {
     /// The log index that the results reflect.
     pub(crate) lsn: u64,
     /// A consistency token. A later query with it, on any node, sees at least this state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
     /// The result of each statement.
-    pub(crate) results: Vec<ResultBody>,
+    pub(crate) results: Vec<R>,
 }
 
 /// The result of one statement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ResultBody {
+pub(crate) struct ResultBody<R = Vec<Vec<serde_json::Value>>> {
     pub(crate) columns: Vec<String>,
     /// The rows; a BLOB is `{"base64": "..."}`.
-    pub(crate) rows: Vec<Vec<serde_json::Value>>,
+    pub(crate) rows: R,
     /// Rows changed by the statement itself.
     pub(crate) affected: u64,
     /// The rowid of the last row that it inserted.

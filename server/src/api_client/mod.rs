@@ -181,6 +181,23 @@ impl Client {
         self.parse_outcome(self.send("SQL", path, body, timeout)?)
     }
 
+    /// Like [`Client::sql`], but returns the body of a successful response unread.
+    pub(crate) fn sql_stream(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        seconds: u64,
+    ) -> Result<ureq::Body, Failure> {
+        let timeout = Duration::from_secs(seconds).saturating_add(STATEMENT_TIMEOUT);
+        match self.send("SQL", path, body, timeout)? {
+            Ok(response) if response.status().is_success() => Ok(response.into_body()),
+            failed => {
+                self.parse_outcome::<serde_json::Value>(failed)?;
+                Err(Failure::Refused(format!("invalid response from {}", self.label)))
+            }
+        }
+    }
+
     /// Sends a POST request for an operation that may take up to `seconds`.
     pub(crate) fn post_with_timeout<T: DeserializeOwned>(
         &self,

@@ -1,20 +1,32 @@
 //! Hrana cursors: the results of a batch as a sequence of entries, which HTTP sends as
 //! newline-delimited JSON.
 //!
-//! The batch runs to completion before the first line is sent. Its results are bounded, and this
-//! way two requests never use the same baton at once.
+//! The batch runs to completion before the first line is sent, so two requests never use the same
+//! baton at once. Large results wait in their spools until the client reads them.
 
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
+use quorate_io::client::spool::IncompleteResult;
 use serde::Serialize;
 
 use super::batch::StepOutcome;
-use super::proto::{Col, CursorResponse, Error, ResponseValue, cols, response_row};
+use super::proto::{
+    Col, CursorResponse, Error, ROW_FORMAT, ResponseValue, WantedRows, cols, response_row,
+};
+use crate::http::results::{HeldResults, JsonStream, RowFormat, placeholder, write_json};
+
+/// The format of spooled rows, which equals that of [`CursorEntry::Row`].
+static LINE_FORMAT: RowFormat = RowFormat {
+    content_type: "application/x-ndjson",
+    row: (r#"{"type":"row","row":["#, "]}\n"),
+    separator: "",
+    error_entry: Some(error_line),
+    ..ROW_FORMAT
+};
 
 /// One entry of a cursor.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub(super) enum CursorEntry<'e> {
+enum CursorEntry<'e> {
     StepBegin { step: usize, cols: Vec<Col<'e>> },
     Row { row: Vec<ResponseValue<'e>> },
     StepEnd { affected_row_count: u64, last_insert_rowid: Option<String> },
@@ -23,47 +35,63 @@ pub(super) enum CursorEntry<'e> {
 }
 
 /// Builds the response to a cursor request.
-pub(super) fn response(baton: Option<String>, steps: Result<Vec<StepOutcome>, Error>) -> Response {
-    let body = lines(baton, &steps);
-    ([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response()
+pub(super) fn response(
+    baton: Option<String>,
+    steps: Result<Vec<StepOutcome>, Error>,
+    held: HeldResults,
+) -> Response {
+    held.respond_with(lines(baton, &steps), &LINE_FORMAT)
+}
+
+/// The entries for the outcome of a batch, one per line.
+pub(super) fn entries(steps: &Result<Vec<StepOutcome>, Error>, held: HeldResults) -> JsonStream {
+    let mut out = Vec::new();
+    write_entries(&mut out, steps);
+    held.expand(out, &LINE_FORMAT)
 }
 
 fn lines(baton: Option<String>, steps: &Result<Vec<StepOutcome>, Error>) -> Vec<u8> {
     let mut out = Vec::new();
     write_line(&mut out, &CursorResponse { baton, base_url: None });
-    for_each_entry(steps, |entry| write_line(&mut out, &entry));
+    write_entries(&mut out, steps);
     out
 }
 
-/// Calls `emit` with each entry for the outcome of a batch.
-pub(super) fn for_each_entry(
-    steps: &Result<Vec<StepOutcome>, Error>,
-    mut emit: impl FnMut(CursorEntry<'_>),
-) {
+fn write_entries(out: &mut Vec<u8>, steps: &Result<Vec<StepOutcome>, Error>) {
     let steps = match steps {
         Ok(steps) => steps,
-        Err(error) => return emit(CursorEntry::Error { error }),
+        Err(error) => return write_line(out, &CursorEntry::Error { error }),
     };
     for (step, outcome) in steps.iter().enumerate() {
         match outcome {
             StepOutcome::Skipped => {}
-            StepOutcome::Failed(error) => emit(CursorEntry::StepError { step, error }),
+            StepOutcome::Failed(error) => write_line(out, &CursorEntry::StepError { step, error }),
             StepOutcome::Done(result) => {
-                emit(CursorEntry::StepBegin { step, cols: cols(&result.rows.columns) });
-                let rows = if result.without_rows { &[] } else { result.rows.rows.as_slice() };
-                rows.iter().for_each(|row| emit(CursorEntry::Row { row: response_row(row) }));
+                write_line(out, &CursorEntry::StepBegin { step, cols: cols(&result.rows.columns) });
+                match result.wanted_rows() {
+                    WantedRows::Spooled(rows) => out.extend(placeholder(rows).bytes()),
+                    WantedRows::Inline(rows) => {
+                        for row in rows {
+                            write_line(out, &CursorEntry::Row { row: response_row(row) });
+                        }
+                    }
+                }
                 let last_insert_rowid = result.rows.last_insert_rowid.map(|id| id.to_string());
                 let affected_row_count = result.rows.affected;
-                emit(CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
+                write_line(out, &CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
             }
         }
     }
 }
 
+fn error_line(cause: &IncompleteResult) -> Vec<u8> {
+    let mut out = Vec::new();
+    write_line(&mut out, &CursorEntry::Error { error: &Error::incomplete(cause) });
+    out
+}
+
 fn write_line(out: &mut Vec<u8>, line: &impl Serialize) {
-    // Cannot fail: the output is in memory and all map keys are strings.
-    let written = serde_json::to_writer(&mut *out, line);
-    debug_assert!(written.is_ok(), "{written:?}");
+    write_json(out, line);
     out.push(b'\n');
 }
 
@@ -73,6 +101,16 @@ mod tests {
 
     use super::*;
     use crate::hrana::proto::StmtResult;
+    use crate::http::results::tests::{render_sample, sample_rows};
+
+    #[test]
+    fn spooled_rows_are_rendered_like_inline_rows() {
+        let mut inline = Vec::new();
+        for row in sample_rows() {
+            write_line(&mut inline, &CursorEntry::Row { row: response_row(&row) });
+        }
+        assert!(render_sample(&LINE_FORMAT).as_bytes() == inline);
+    }
 
     #[test]
     fn cursor_sends_baton_then_lines_for_executed_steps() {

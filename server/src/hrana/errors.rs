@@ -99,6 +99,11 @@ fn cluster_code(error: &BackendError) -> String {
 }
 
 impl Error {
+    /// The error for a request whose rows could not all be sent.
+    pub(super) fn incomplete(cause: impl std::fmt::Display) -> Self {
+        Self::new("RESULT_INCOMPLETE", format!("{cause}. The request has run and was not undone"))
+    }
+
     pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
         Self { message: message.into(), code: code.to_owned() }
     }

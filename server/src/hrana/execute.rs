@@ -6,6 +6,7 @@ use quorate_core::engine::{
 };
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
+use quorate_core::spool::allow_spooling;
 
 use super::proto::Error;
 use super::snapshot;
@@ -137,6 +138,7 @@ impl StreamExecutor<'_> {
             )));
         }
         self.stream.has_written |= !matches!(kind, SqlKind::Read(_));
+        allow_spooling(&mut statements, self.inline_bytes());
         let count = statements.len();
         if count > 0 {
             statements.push(self.stream.connection.marker());
@@ -154,6 +156,7 @@ impl StreamExecutor<'_> {
             }
             _ => self.backend.sql(request).await,
         };
+        self.held.hold(self.backend, (&self.stream.database, None), &result);
         if count > 0 {
             update_connection(&mut self.stream.connection, &mut result, count);
         }

@@ -19,7 +19,7 @@
 //! Limits:
 //! - Request body: [`request_body::request_bytes_max`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
-//! - Response size: [`stream::RESPONSE_BYTES_MAX`] plus one result.
+//! - Rows of a response in memory: [`stream::RESPONSE_BYTES_MAX`]. Spooled rows do not count.
 //! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or in a
 //!   transaction for `--idle-transaction-timeout`.
 
@@ -45,7 +45,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -58,7 +57,8 @@ use self::errors::HranaRejection;
 pub(crate) use self::errors::error_code;
 use self::holder::StreamHolder;
 use self::proto::{
-    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamResult, V1Response,
+    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, ROW_FORMAT, StreamResult,
+    V1Response,
 };
 use self::route::{DatabaseSelector, Endpoint};
 pub(crate) use self::route::{HranaRoute, match_route};
@@ -293,8 +293,9 @@ impl<'a> RequestContext<'a> {
                 Err(error) => StreamResult::Error { error },
             });
         }
+        let held = executor.held;
         let baton = self.release_stream(lease).await;
-        Ok(Json(PipelineResponse { baton, base_url: None, results }).into_response())
+        Ok(held.respond(&PipelineResponse { baton, base_url: None, results }, &ROW_FORMAT))
     }
 
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
@@ -302,8 +303,9 @@ impl<'a> RequestContext<'a> {
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let steps = batch::run(&mut executor, batch).await;
+        let held = executor.held;
         let baton = self.release_stream(lease).await;
-        Ok(cursor::response(baton, steps))
+        Ok(cursor::response(baton, steps, held))
     }
 
     async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
@@ -312,7 +314,8 @@ impl<'a> RequestContext<'a> {
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let result = executor.execute(stmt).await;
         executor.abort_transaction().await;
-        Ok(Json(V1Response { result: result.map_err(HranaRejection::from_error)? }).into_response())
+        let result = result.map_err(HranaRejection::from_error)?;
+        Ok(executor.held.respond(&V1Response { result }, &ROW_FORMAT))
     }
 
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
@@ -322,7 +325,7 @@ impl<'a> RequestContext<'a> {
         let steps = batch::run(&mut executor, batch).await;
         executor.abort_transaction().await;
         let result = batch::result(steps.map_err(HranaRejection::from_error)?);
-        Ok(Json(V1Response { result }).into_response())
+        Ok(executor.held.respond(&V1Response { result }, &ROW_FORMAT))
     }
 }
 

@@ -8,10 +8,13 @@ use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD_NO_PAD};
 use base64::{Engine as _, alphabet};
 use quorate_core::engine::{Column, Rows, Value};
+use quorate_core::spool::SpooledRows;
 use serde::de::{Error as _, Unexpected, Visitor};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
+
+use crate::http::results::{RowFormat, array_placeholder, write_json};
 
 /// Accepts base64 with or without padding. Responses omit the padding, as sqld does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -212,6 +215,18 @@ impl Serialize for ResponseValue<'_> {
     }
 }
 
+/// The format of spooled rows, which equals that of [`ResponseValue`].
+pub(super) const ROW_FORMAT: RowFormat = RowFormat {
+    content_type: "application/json",
+    row: ("[", "]"),
+    separator: ",",
+    write_scalar: |out, value| write_json(out, &ResponseValue(&value)),
+    text: (r#"{"type":"text","value":""#, r#""}"#),
+    blob: (r#"{"type":"blob","base64":""#, r#""}"#),
+    base64: STANDARD_NO_PAD,
+    error_entry: None,
+};
+
 /// JSON has no infinity, so use a number that overflows to infinity when parsed.
 fn infinity(positive: bool) -> &'static RawValue {
     let text = if positive { "1e999" } else { "-1e999" };
@@ -278,14 +293,36 @@ pub(super) struct StmtResult {
     pub(super) without_rows: bool,
 }
 
+/// The rows to send for a statement.
+pub(super) enum WantedRows<'r> {
+    Inline(&'r [Vec<Value>]),
+    Spooled(SpooledRows),
+}
+
+impl StmtResult {
+    pub(super) fn wanted_rows(&self) -> WantedRows<'_> {
+        match SpooledRows::of(&self.rows) {
+            _ if self.without_rows => WantedRows::Inline(&[]),
+            Some(handle) => WantedRows::Spooled(handle),
+            None => WantedRows::Inline(&self.rows.rows),
+        }
+    }
+}
+
 impl Serialize for StmtResult {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Rows { columns, rows, affected, last_insert_rowid } = &self.rows;
-        let rows = if self.without_rows { &[] } else { rows.as_slice() };
-        let rows: Vec<Vec<ResponseValue<'_>>> = rows.iter().map(|row| response_row(row)).collect();
+        let Rows { columns, affected, last_insert_rowid, .. } = &self.rows;
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("cols", &cols(columns))?;
-        map.serialize_entry("rows", &rows)?;
+        match self.wanted_rows() {
+            WantedRows::Spooled(handle) => {
+                map.serialize_entry("rows", &array_placeholder(handle))?
+            }
+            WantedRows::Inline(rows) => {
+                let rows: Vec<_> = rows.iter().map(|row| response_row(row)).collect();
+                map.serialize_entry("rows", &rows)?;
+            }
+        }
         map.serialize_entry("affected_row_count", affected)?;
         map.serialize_entry("last_insert_rowid", &last_insert_rowid.map(|id| id.to_string()))?;
         map.end()

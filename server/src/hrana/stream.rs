@@ -14,6 +14,7 @@ use super::transaction::TransactionState;
 use super::{batch, classify, transaction};
 use crate::auth::RequiredRole;
 use crate::http::backend::{Backend, BackendError};
+use crate::http::results::{HeldResults, INLINE_BYTES};
 
 /// Timeout for authenticating a client and for cleaning up after one.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,9 +23,11 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 const STORED_BYTES_MAX: usize = 512 * 1024;
 /// Maximum total size of the stored SQL that one request uses.
 const STORED_USE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Once a response exceeds this size, further statements are rejected. A single result is at most 4
-/// MiB.
-pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Once a response has this many bytes in memory, all further results except small ones are spooled.
+const SPOOL_AFTER_BYTES: usize = 16 * 1024 * 1024;
+const SMALL_RESULT_BYTES: usize = 16 * 1024;
+/// Once a response has this many bytes in memory, further statements are rejected.
+pub(super) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The state of one stream.
 pub(super) struct Stream {
@@ -128,6 +131,8 @@ pub(super) struct StreamExecutor<'r> {
     pub(super) stream: &'r mut Stream,
     /// The stream's holder, with the credentials of this request.
     pub(super) holder: &'r StreamHolder,
+    /// The spools that the results so far refer to.
+    pub(super) held: HeldResults,
     /// Approximate size of the response so far, in bytes.
     response_bytes: usize,
     /// Total size of the SQL referenced by the request so far, in bytes.
@@ -140,7 +145,14 @@ impl<'r> StreamExecutor<'r> {
         stream: &'r mut Stream,
         holder: &'r StreamHolder,
     ) -> Self {
-        Self { backend, stream, holder, response_bytes: 0, sql_bytes: 0 }
+        Self {
+            backend,
+            stream,
+            holder,
+            held: HeldResults::default(),
+            response_bytes: 0,
+            sql_bytes: 0,
+        }
     }
 
     /// Whether the client currently has permission to write.
@@ -355,6 +367,11 @@ impl<'r> StreamExecutor<'r> {
             }
         }
         Ok(())
+    }
+
+    /// The most bytes of rows that the next reply may contain instead of spooling them.
+    pub(super) fn inline_bytes(&self) -> usize {
+        if self.response_bytes < SPOOL_AFTER_BYTES { INLINE_BYTES } else { SMALL_RESULT_BYTES }
     }
 
     /// Fails if the response has reached its size limit.

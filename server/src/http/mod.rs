@@ -50,6 +50,7 @@ mod fast_path;
 mod header_timeout;
 mod layout_feed;
 pub(crate) mod request_body;
+pub(crate) mod results;
 pub(crate) mod routes;
 pub(crate) mod server;
 mod timeline;

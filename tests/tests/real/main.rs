@@ -31,6 +31,7 @@ mod import;
 mod interrupted_sync;
 mod join_rejection;
 mod large_requests;
+mod large_results;
 mod lifecycle;
 mod local_failover;
 mod membership_flags;

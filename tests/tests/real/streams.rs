@@ -16,7 +16,7 @@ const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
 /// Three nodes and a proxy. The database `demo` has copies on the first two nodes.
 pub(super) struct Cluster {
     proxy: Proxy,
-    nodes: Vec<Node>,
+    pub(super) nodes: Vec<Node>,
     pub(super) lab: Lab,
     pub(super) writer: String,
     reader: String,

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::extract::ws::Message;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::Login;
 use super::messages::{SocketRequest, SocketResponse, StreamSql};
-use super::worker::{self, Completion, Job, Operation};
+use super::responder::{Completion, Outgoing};
+use super::worker::{self, Job, Operation};
 use crate::hrana::proto::{Error, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
 use crate::hrana::stream::{Stream, TIMEOUT};
@@ -199,7 +199,7 @@ impl Dispatcher {
     }
 
     /// Waits for the response to any request in flight. Safe to cancel.
-    pub(super) async fn next_response(&mut self) -> Message {
+    pub(super) async fn next_response(&mut self) -> Outgoing {
         let Some(Completion { response, bytes }) = self.completions.recv().await else {
             unreachable!("the dispatcher holds a sender");
         };
@@ -217,6 +217,8 @@ impl Dispatcher {
     /// finish, because a cancelled `BEGIN` would hold the write lock until the owner expires it.
     pub(super) async fn stop(mut self) {
         self.completions.close();
+        // A stream whose response has begun waits until that is dropped.
+        while self.completions.try_recv().is_ok() {}
         self.close_streams();
         let finished = async { while self.workers.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(TIMEOUT, finished).await;

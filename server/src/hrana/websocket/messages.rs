@@ -1,8 +1,7 @@
 //! JSON messages of Hrana over WebSocket. Statements and results are the same as over HTTP.
 
-use axum::extract::ws::Message;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use tungstenite::Message;
 
 use crate::hrana::proto::{Batch, Error, SqlText, Stmt, StreamResponse};
 
@@ -72,17 +71,13 @@ impl From<ServerMessage> for Message {
     }
 }
 
-/// The successful response to a [`SocketRequest`].
+/// The successful response to a [`SocketRequest`] other than `fetch_cursor`, which is streamed.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum SocketResponse {
     OpenStream,
     CloseStream,
     OpenCursor,
-    FetchCursor {
-        entries: Vec<Box<RawValue>>,
-        done: bool,
-    },
     CloseCursor,
     /// A response that is the same over HTTP.
     #[serde(untagged)]

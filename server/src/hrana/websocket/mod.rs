@@ -9,21 +9,28 @@
 //! handshake's `Origin` and `Host` headers. Nothing runs before a `hello` has passed.
 
 mod dispatcher;
+mod handshake;
 mod messages;
+mod responder;
 mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::FromRequestParts as _;
-use axum::extract::ws::{CloseFrame, Message, Utf8Bytes, WebSocket, WebSocketUpgrade, close_code};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
+use futures_util::{SinkExt as _, StreamExt as _};
+use hyper::upgrade::OnUpgrade;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
+use tungstenite::protocol::CloseFrame;
+use tungstenite::protocol::frame::coding::CloseCode;
+use tungstenite::{Message, Utf8Bytes};
 
 use self::dispatcher::Dispatcher;
+use self::handshake::WebSocket;
 use self::messages::{ClientMessage, RequestEnvelope, ServerMessage};
+use self::responder::Outgoing;
 use super::errors::HranaRejection;
 use super::holder::StreamHolder;
 use super::proto::Error;
@@ -35,13 +42,9 @@ use crate::http::request_body::{parse_with, request_bytes_max};
 use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
 use crate::http::upgrade::UpgradeGuard;
 
-/// The supported subprotocols, in order of preference. A client that offers none speaks Hrana 1.
-const SUBPROTOCOLS: [&str; 3] = ["hrana3", "hrana2", "hrana1"];
 /// Bytes that a client may send until its first `hello` is complete. This keeps unauthenticated
 /// clients from filling memory with large messages.
 const HELLO_BYTES_MAX: u64 = 64 * 1024;
-/// Initial size of each connection's read buffer.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
 /// Interval between checks for revoked access and silent clients.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A client is pinged after this long without traffic, and disconnected after [`IDLE_TIMEOUT`].
@@ -57,24 +60,19 @@ pub(super) async fn accept(
     selector: DatabaseSelector,
     mut parts: Parts,
 ) -> Result<Response, HranaRejection> {
-    let upgrade = WebSocketUpgrade::from_request_parts(&mut parts, &()).await.map_err(|error| {
-        HranaRejection::malformed(format!("invalid WebSocket handshake: {error}"))
-    })?;
-    let upgrade = upgrade.protocols(SUBPROTOCOLS);
-    if upgrade.selected_protocol().is_none() && upgrade.requested_protocols().next().is_some() {
-        let message = format!("unsupported subprotocol: use one of {}", SUBPROTOCOLS.join(", "));
-        return Err(HranaRejection::malformed(message));
-    }
-    let Some(guard) = parts.extensions.remove::<UpgradeGuard>() else {
+    let response = handshake::response(&parts)?;
+    let upgrade = parts.extensions.remove::<OnUpgrade>();
+    let Some((upgrade, guard)) = upgrade.zip(parts.extensions.remove::<UpgradeGuard>()) else {
         return Err(HranaRejection::malformed("this connection cannot be upgraded"));
     };
     let mut headers = parts.headers;
     headers.remove(header::AUTHORIZATION);
-    let upgrade = upgrade
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .max_frame_size(request_bytes_max())
-        .max_message_size(request_bytes_max());
-    Ok(upgrade.on_upgrade(|socket| Connection { socket, guard, gateway, headers, selector }.run()))
+    tokio::spawn(async move {
+        if let Some(socket) = handshake::socket(upgrade).await {
+            Connection { socket, guard, gateway, headers, selector }.run().await;
+        }
+    });
+    Ok(response)
 }
 
 /// The identity and database that a `hello` has established.
@@ -95,23 +93,23 @@ impl Login {
 
 /// The reason a connection ends.
 enum Disconnect {
-    /// The client closed the connection, or it broke.
-    ByClient,
+    /// The connection has been closed, or it broke.
+    Closed,
     /// The server closes the connection with this code and reason.
-    ByServer(u16, String),
+    ByServer(CloseCode, String),
 }
 
 impl Disconnect {
     fn shutdown() -> Self {
-        Self::ByServer(close_code::AWAY, "the server is shutting down".to_owned())
+        Self::ByServer(CloseCode::Away, "the server is shutting down".to_owned())
     }
 
     fn revoked() -> Self {
-        Self::ByServer(close_code::POLICY, "access was revoked or has expired".to_owned())
+        Self::ByServer(CloseCode::Policy, "access was revoked or has expired".to_owned())
     }
 
     fn protocol_error(reason: impl Into<String>) -> Self {
-        Self::ByServer(close_code::PROTOCOL, reason.into())
+        Self::ByServer(CloseCode::Protocol, reason.into())
     }
 }
 
@@ -140,22 +138,22 @@ impl Connection {
             dispatcher.close_streams();
             while dispatcher.has_requests_in_flight() {
                 let response = dispatcher.next_response().await;
-                if self.send(response).await.is_err() {
+                if self.send_response(response).await.is_err() {
                     break;
                 }
             }
-            tracing::debug!(code, reason, "closing a WebSocket connection");
+            tracing::debug!(%code, reason, "closing a WebSocket connection");
             reason.truncate(reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX));
             let _ =
                 self.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await;
             // Closing a socket with unread data sends a reset, which could discard the close frame.
             // The rest of an oversized message cannot be read, so give the client time instead.
-            if code == close_code::SIZE {
+            if code == CloseCode::Size {
                 tokio::time::sleep(CLOSE_TIMEOUT).await;
             }
         }
         // Reading to the end completes the closing handshake.
-        let handshake = async { while let Some(Ok(_)) = self.socket.recv().await {} };
+        let handshake = async { while let Some(Ok(_)) = self.socket.next().await {} };
         let _ = tokio::join!(dispatcher.stop(), timeout(CLOSE_TIMEOUT, handshake));
     }
 
@@ -171,7 +169,7 @@ impl Connection {
         };
         let text = tokio::select! {
             text = timeout(HEADER_TIMEOUT, first_text) => text.unwrap_or_else(|_| {
-                Err(Disconnect::ByServer(close_code::POLICY, "no hello received".to_owned()))
+                Err(Disconnect::ByServer(CloseCode::Policy, "no hello received".to_owned()))
             })?,
             () = self.guard.shutdown() => return Err(Disconnect::shutdown()),
         };
@@ -201,7 +199,7 @@ impl Connection {
             Err(HranaRejection { error, .. }) => {
                 let reason = error.code.clone();
                 self.send(ServerMessage::HelloError { error }).await?;
-                Err(Disconnect::ByServer(close_code::POLICY, reason))
+                Err(Disconnect::ByServer(CloseCode::Policy, reason))
             }
         }
     }
@@ -224,7 +222,7 @@ impl Connection {
                     last_traffic = Instant::now();
                 }
                 response = dispatcher.next_response() => {
-                    self.send(response).await?;
+                    self.send_response(response).await?;
                     last_traffic = Instant::now();
                 }
                 _ = checks.tick() => {
@@ -276,7 +274,7 @@ impl Connection {
     /// Pings or disconnects a client after a long `silence`.
     async fn keep_alive(&mut self, silence: Duration) -> Result<(), Disconnect> {
         if silence >= IDLE_TIMEOUT {
-            return Err(Disconnect::ByServer(close_code::AWAY, "no response to pings".to_owned()));
+            return Err(Disconnect::ByServer(CloseCode::Away, "no response to pings".to_owned()));
         }
         if silence >= PING_AFTER {
             self.send(Message::Ping(Default::default())).await?;
@@ -284,27 +282,46 @@ impl Connection {
         Ok(())
     }
 
+    /// Sends a response. No other message can be sent between its fragments.
+    async fn send_response(&mut self, response: Outgoing) -> Result<(), Disconnect> {
+        let mut fragments = match response {
+            Outgoing::Whole(message) => return self.send(message).await,
+            Outgoing::Fragments(fragments) => fragments,
+        };
+        while let Some(frame) = fragments.recv().await {
+            let is_final = frame.header().is_final;
+            self.send(Message::Frame(frame)).await?;
+            if is_final {
+                return Ok(());
+            }
+        }
+        // The message cannot be withdrawn, so no further response can follow it.
+        let reason = "the result is incomplete: its remaining rows were lost".into();
+        self.send(Message::Close(Some(CloseFrame { code: CloseCode::Error, reason }))).await?;
+        Err(Disconnect::Closed)
+    }
+
     /// Sends a message. The listener's write timeout applies.
     async fn send(&mut self, message: impl Into<Message>) -> Result<(), Disconnect> {
-        self.socket.send(message.into()).await.map_err(|_| Disconnect::ByClient)
+        self.socket.send(message.into()).await.map_err(|_| Disconnect::Closed)
     }
 }
 
 /// Receives the next text message, or `None` for a ping or pong. Safe to cancel.
 async fn receive(socket: &mut WebSocket) -> Result<Option<Utf8Bytes>, Disconnect> {
-    match socket.recv().await {
+    match socket.next().await {
         Some(Ok(Message::Text(text))) => Ok(Some(text)),
-        Some(Ok(Message::Ping(_) | Message::Pong(_))) => Ok(None),
+        Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => Ok(None),
         Some(Ok(Message::Binary(_))) => {
             Err(Disconnect::protocol_error("binary messages are not supported; send JSON as text"))
         }
-        Some(Ok(Message::Close(_))) | None => Err(Disconnect::ByClient),
-        Some(Err(error)) => Err(match error.into_inner().downcast_ref() {
-            Some(tungstenite::Error::Capacity(_)) => Disconnect::ByServer(
-                close_code::SIZE,
+        Some(Ok(Message::Close(_))) | None => Err(Disconnect::Closed),
+        Some(Err(error)) => Err(match error {
+            tungstenite::Error::Capacity(_) => Disconnect::ByServer(
+                CloseCode::Size,
                 format!("message is longer than {} bytes; split it", request_bytes_max()),
             ),
-            _ => Disconnect::ByClient,
+            _ => Disconnect::Closed,
         }),
     }
 }

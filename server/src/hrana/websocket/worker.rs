@@ -1,19 +1,18 @@
 //! The task that runs the requests of one WebSocket stream in order.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::ws::Message;
-use serde_json::value::{RawValue, to_raw_value};
 use tokio::sync::mpsc;
 
 use super::Login;
-use super::messages::{ServerMessage, SocketResponse};
-use crate::hrana::proto::{Batch, Error, SqlText, StreamRequest, StreamResponse};
+use super::messages::SocketResponse;
+use super::responder::{Completion, Cursor, Responder};
+use crate::hrana::proto::{Batch, SqlText, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
 use crate::hrana::stream::{Stream, StreamExecutor};
 use crate::hrana::{batch, cursor};
+use crate::http::results::HeldResults;
 
 /// How long a running request may continue after its connection has closed.
 const CLOSED_GRACE: Duration = Duration::from_secs(2);
@@ -54,38 +53,30 @@ impl Operation {
     }
 }
 
-/// A finished [`Job`].
-pub(super) struct Completion {
-    pub(super) response: Message,
-    /// The job's [`Job::bytes`].
-    pub(super) bytes: usize,
-}
-
 /// Runs `jobs` until either channel is closed, then rolls back any open transaction.
 pub(super) async fn run(
     mut stream: Stream,
     mut jobs: mpsc::UnboundedReceiver<Job>,
     completions: mpsc::Sender<Completion>,
 ) {
-    let mut cursor = VecDeque::new();
+    let mut cursor = None;
     let mut last_login = None;
     while let Some(Job { request_id, operation, stored, login, bytes }) = jobs.recv().await
         && !completions.is_closed()
     {
         stream.stored = stored;
         let executor = StreamExecutor::new(&login.backend, &mut stream, &login.holder);
+        let responder = Responder::new(&completions, request_id, bytes);
         let abandoned = async {
             completions.closed().await;
             tokio::time::sleep(CLOSED_GRACE).await;
         };
-        let result = tokio::select! {
-            result = execute(executor, &mut cursor, operation) => result,
-            () = abandoned => Err(Error::new("STREAM_CLOSED", "the connection was closed")),
-        };
+        tokio::select! {
+            () = execute(executor, &mut cursor, operation, responder) => {}
+            () = abandoned => {}
+        }
         stream.stored = StoredSql::default();
         last_login = Some(login);
-        let response = ServerMessage::response(request_id, result).into();
-        let _ = completions.send(Completion { response, bytes }).await;
     }
     // Dropping the stream would also roll back, but a shutdown would not wait for that.
     if let Some(login) = last_login {
@@ -93,30 +84,32 @@ pub(super) async fn run(
     }
 }
 
-/// `unfetched` holds the remaining entries of the stream's cursor.
+/// Runs an operation and sends its response. `open_cursor` is the stream's cursor.
 async fn execute(
     mut executor: StreamExecutor<'_>,
-    unfetched: &mut VecDeque<Box<RawValue>>,
+    open_cursor: &mut Option<Cursor>,
     operation: Operation,
-) -> Result<SocketResponse, Error> {
-    Ok(match operation {
-        Operation::Request(request) => match executor.request(request).await? {
-            StreamResponse::Close => SocketResponse::CloseStream,
-            response => SocketResponse::Common(response),
-        },
+    responder: Responder<'_>,
+) {
+    match operation {
+        Operation::Request(request) => {
+            let result = executor.request(request).await.map(|response| match response {
+                StreamResponse::Close => SocketResponse::CloseStream,
+                response => SocketResponse::Common(response),
+            });
+            responder.send(result, executor.held).await;
+        }
         Operation::OpenCursor(batch) => {
             let steps = batch::run(&mut executor, batch).await;
-            // Serialization cannot fail: the output is in memory and all map keys are strings.
-            cursor::for_each_entry(&steps, |entry| unfetched.extend(to_raw_value(&entry).ok()));
-            SocketResponse::OpenCursor
+            *open_cursor = Some(Cursor::new(cursor::entries(&steps, executor.held)));
+            responder.send(Ok(SocketResponse::OpenCursor), HeldResults::default()).await;
         }
         Operation::FetchCursor { max_count } => {
-            let entries = unfetched.drain(..max_count.min(unfetched.len())).collect();
-            SocketResponse::FetchCursor { entries, done: unfetched.is_empty() }
+            responder.send_entries(open_cursor, max_count).await
         }
         Operation::CloseCursor => {
-            *unfetched = VecDeque::new();
-            SocketResponse::CloseCursor
+            *open_cursor = None;
+            responder.send(Ok(SocketResponse::CloseCursor), HeldResults::default()).await;
         }
-    })
+    }
 }

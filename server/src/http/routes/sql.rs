@@ -11,9 +11,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_core::engine::{Position, Rows, SqlErrorKind, Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
+use quorate_core::spool::{SpooledRows, allow_spooling};
 use quorate_core::{DatabaseId, Index, LogId, Term};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use crate::api::sql::{
     ConsistencyBody, OWNER_AWAY, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody,
@@ -21,12 +23,25 @@ use crate::api::sql::{
 use crate::auth::RequiredRole;
 use crate::http::backend::{Backend, BackendError};
 use crate::http::request_body::LargeJson;
+use crate::http::results::{HeldResults, INLINE_BYTES, RowFormat, array_placeholder, write_json};
 use crate::http::{App, error_response};
 
 /// The longest timeout that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of statements in a transaction.
 pub(crate) const STATEMENTS_MAX: usize = 128 * 1024;
+
+/// The format of spooled rows, which equals that of [`value_to_json`].
+static ROW_FORMAT: RowFormat = RowFormat {
+    content_type: "application/json",
+    row: ("[", "]"),
+    separator: ",",
+    write_scalar: |out, value| write_json(out, &value_to_json(value)),
+    text: ("\"", "\""),
+    blob: (r#"{"base64":""#, r#""}"#),
+    base64: BASE64,
+    error_entry: None,
+};
 
 /// The `?shard=` query parameter.
 #[derive(Debug, Deserialize)]
@@ -87,17 +102,29 @@ pub(crate) async fn run(
     let timeout = body.timeout_ms.map(|ms| Duration::from_millis(ms).min(TIMEOUT_MAX));
     let timeout = timeout.unwrap_or_else(|| backend.request_timeout());
     let parsed = kind_of(&body, access).and_then(|kind| Ok((kind, transaction(body)?)));
-    let (kind, transaction) = match parsed {
+    let (kind, mut transaction) = match parsed {
         Ok(parsed) => parsed,
         Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
-    let request = SqlRequest { database, shard, transaction, kind, timeout };
+    allow_spooling(&mut transaction.statements, INLINE_BYTES);
+    let request =
+        SqlRequest { database: database.clone(), shard: shard.clone(), transaction, kind, timeout };
     let response = backend.sql(request).await;
+    let mut held = HeldResults::default();
+    held.hold(backend, (&database, shard.as_deref()), &response.result);
     match response.result {
         Ok(Reply::Done { at, rows }) => {
+            // The cached response to a retried write may refer to a spool that is gone.
+            if let Err(lost) = held.check().await {
+                let error = match access {
+                    SqlAccess::Write => ShardError::AlreadyDone { at },
+                    SqlAccess::Read => ShardError::Unavailable(lost.to_string()),
+                };
+                return backend_error_response(backend, &error.into());
+            }
             let token = response.shard.map(|shard| token(shard, at));
             let results = rows.into_iter().map(result).collect();
-            Json(SqlResponse { lsn: at.index.0, token, results }).into_response()
+            held.respond(&SqlResponse { lsn: at.index.0, token, results }, &ROW_FORMAT)
         }
         Ok(_) => backend_error_response(backend, &ShardError::OutcomeUnknown.into()),
         Err(error) => backend_error_response(backend, &error),
@@ -203,11 +230,23 @@ fn value(json: serde_json::Value) -> Result<Value, String> {
     })
 }
 
-fn result(rows: Rows) -> ResultBody {
+/// The rows of a statement in a response.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum JsonRows {
+    Inline(Vec<Vec<serde_json::Value>>),
+    Spooled(Box<RawValue>),
+}
+
+fn result(rows: Rows) -> ResultBody<JsonRows> {
+    let spooled = SpooledRows::of(&rows);
     let row = |row: Vec<Value>| row.into_iter().map(value_to_json).collect();
     ResultBody {
         columns: rows.columns.into_iter().map(|column| column.name).collect(),
-        rows: rows.rows.into_iter().map(row).collect(),
+        rows: match spooled {
+            Some(handle) => JsonRows::Spooled(array_placeholder(handle)),
+            None => JsonRows::Inline(rows.rows.into_iter().map(row).collect()),
+        },
         affected: rows.affected,
         last_insert_rowid: rows.last_insert_rowid,
     }
@@ -292,6 +331,15 @@ pub(crate) fn classify(error: &BackendError) -> (StatusCode, &'static str, &'sta
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::results::tests::{render_sample, sample_rows};
+
+    #[test]
+    fn spooled_rows_are_rendered_like_inline_rows() {
+        let inline = result(Rows { rows: sample_rows(), ..Rows::default() }).rows;
+        assert!(
+            format!("[{}]", render_sample(&ROW_FORMAT)) == serde_json::to_string(&inline).unwrap()
+        );
+    }
 
     #[test]
     fn parameters_keep_their_type_and_blobs_travel_as_base64() {

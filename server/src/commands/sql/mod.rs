@@ -1,14 +1,18 @@
 //! `quorate sql`: runs one transaction through the HTTP API of a node.
 
+mod tables;
+
+use std::io::{self, BufReader};
+
 use clap::Args;
 use serde_json::Value;
 
+use self::tables::PrintedResult;
 use crate::api::sql::{ConsistencyBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
-use crate::output::terminal::printable;
-use crate::output::{print, print_json, table};
+use crate::output::{print, print_json};
 
 /// Arguments of `quorate sql`.
 #[derive(Args, Debug)]
@@ -78,8 +82,29 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
     let endpoint = if args.query { "query" } else { "execute" };
     let query = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
     let path = format!("/db/{database}/{endpoint}{query}");
-    let response: SqlResponse = Client::find(&args.target)?.sql(&path, &body, args.timeout)?;
-    if args.json { print_json(&response) } else { print(&format_results(&response)) }
+    let response = Client::find(&args.target)?.sql_stream(&path, &body, args.timeout)?;
+    let is_streamed = response.content_length().is_none();
+    let mut response = BufReader::new(response.into_reader());
+    if !args.json {
+        let printed = serde_json::from_reader::<_, SqlResponse<PrintedResult>>(response);
+        return printed.map(|_| ()).map_err(incomplete_output);
+    }
+    if is_streamed {
+        // Indenting would need the whole result in memory.
+        return match io::copy(&mut response, &mut io::stdout().lock()) {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                Err(incomplete_output(error))
+            }
+            _ => print("\n"),
+        };
+    }
+    print_json(&serde_json::from_reader::<_, SqlResponse>(response).map_err(incomplete_output)?)
+}
+
+fn incomplete_output(cause: impl std::fmt::Display) -> Failure {
+    Failure::OutcomeUnknown(format!(
+        "the statements have run, but their output is incomplete: {cause}"
+    ))
 }
 
 /// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
@@ -93,33 +118,6 @@ fn parse_parameter(text: &str) -> Value {
     let is_plain = text.chars().all(|c| matches!(c, '0'..='9' | '.' | '-'));
     let real = text.parse::<f64>().ok().filter(|real| is_plain && format!("{real:?}") == text);
     integer.map(Value::from).or(real.map(Value::from)).unwrap_or_else(|| Value::from(text))
-}
-
-fn format_results(response: &SqlResponse) -> String {
-    let mut text = String::new();
-    for result in &response.results {
-        if result.columns.is_empty() {
-            let rows = if result.affected == 1 { "row" } else { "rows" };
-            text += &format!("{} {rows} affected\n", result.affected);
-            continue;
-        }
-        let mut output =
-            table(&result.columns.iter().map(|name| printable(name)).collect::<Vec<_>>());
-        for row in &result.rows {
-            output.add_row(row.iter().map(cell));
-        }
-        let rows = if result.rows.len() == 1 { "row" } else { "rows" };
-        text += &format!("{output}\n{} {rows}\n", result.rows.len());
-    }
-    text
-}
-
-fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => "NULL".to_owned(),
-        Value::String(text) => printable(text),
-        other => other.to_string(),
-    }
 }
 
 #[cfg(test)]
