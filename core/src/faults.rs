@@ -98,6 +98,12 @@ faults! {
     ReplyOfEarlierConnection = "reply-of-an-earlier-connection",
     /// A server that runs an older release is sent packets that it cannot decode.
     SentToOlderRelease = "sent-to-an-older-release",
+    /// A copy commits the chunks of a run that has no commit entry.
+    AbandonedRunCommitted = "abandoned-run-committed",
+    /// A deposed owner does not apply the chunks that it skipped while their transaction was open.
+    RunNotReplayed = "run-not-replayed",
+    /// A log is compacted up to the last applied chunk instead of the copy's position.
+    CompactedIntoRun = "compacted-into-a-run",
 }
 
 #[cfg(quorate_faults)]

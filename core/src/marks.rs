@@ -78,6 +78,16 @@ marks! {
     DeposedWhileRunning = "deposed-while-running",
     /// An owner's engine is unresponsive for longer than the transaction time limit.
     EngineStalled = "engine-stalled",
+    /// A copy commits a transaction that it has applied from a run of chunks.
+    RunApplied = "run-applied",
+    /// A copy reaches the end of a run that has no commit entry.
+    RunAbandoned = "run-abandoned",
+    /// An owner gives up a run before it has proposed the commit entry.
+    RunAbortedByOwner = "run-aborted-by-the-owner",
+    /// An owner rolls back a run whose commit entry it has already proposed.
+    RunInDoubt = "run-in-doubt",
+    /// A reopened copy finds the commit entry of a run, and goes back to its first chunk.
+    RunReplayedAfterReopen = "run-replayed-after-reopening",
     /// An entry whose outcome the owner did not know was replaced by another.
     InDoubtEntryReplaced = "in-doubt-entry-replaced",
     /// An entry whose outcome the owner did not know was committed.

@@ -50,6 +50,9 @@ impl Protocol {
     pub const SQL_PROGRESS: Self = Self(5);
     /// The server spools large results and routes requests for them: [`crate::spool`].
     pub const SPOOLED_RESULTS: Self = Self(5);
+    /// A transaction may span several shard log entries ([`crate::shard::LogDecoder`]), and peers
+    /// report their disk space: [`crate::wire::Packet::DiskSpace`].
+    pub const LARGE_TRANSACTIONS: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

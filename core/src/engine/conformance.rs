@@ -5,6 +5,7 @@
 //! for which conforming engines produce identical output.
 
 mod interactive;
+mod spooling;
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
@@ -79,6 +80,7 @@ pub fn cases<B: EngineHarness>() -> Vec<Case<B>> {
         ("an empty transaction succeeds without effects", empty_transaction_succeeds::<B>),
     ];
     cases.extend(interactive::cases());
+    cases.extend(spooling::cases());
     cases
 }
 

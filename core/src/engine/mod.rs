@@ -10,6 +10,10 @@
 //! other copies receive the effects through [`Engine::apply`]. Both paths produce identical
 //! content.
 //!
+//! Effects that exceed one log entry stay in the engine's *spool*, from which the owner takes them
+//! in parts with [`Engine::read_spool`]. Other copies pass each part to [`Engine::apply_chunk`], and
+//! then commit or roll back.
+//!
 //! An *interactive* transaction spans several calls, so that later statements can depend on earlier
 //! results: [`Engine::begin`], any number of [`Engine::step`], and [`Engine::finish`], which ends
 //! in the same state as [`Engine::execute`].
@@ -172,7 +176,7 @@ pub enum SqlErrorKind {
     /// The statement cannot be replicated (`VACUUM`, `ATTACH`, a PRAGMA that changes the file), or
     /// accesses Quorate's internal tables.
     Unsupported,
-    /// The effects exceed the size limit of a log entry, or a value or result exceeds its limit.
+    /// The effects, a value or a result exceed their size limit.
     TooLarge,
     /// The time limit was exceeded.
     Timeout,
@@ -236,8 +240,37 @@ pub struct SqlLimits {
     pub result_bytes: usize,
     /// Size limit of the effects of one [`Engine::execute`] call, in bytes. A transaction that
     /// would overflow the batch is left for the next call; one that exceeds the limit by itself
-    /// fails with `TooLarge`.
+    /// is spooled, and ends its batch.
     pub effect_bytes: usize,
+    /// Size limit of spooled effects, in bytes. A larger transaction fails with `TooLarge`. Zero
+    /// disables spooling, for a shard whose servers do not all support it.
+    pub spool_bytes: u64,
+}
+
+impl SqlLimits {
+    /// Size limit of the effects of one transaction, in bytes.
+    #[must_use]
+    pub fn transaction_bytes(&self) -> u64 {
+        self.spool_bytes.max(self.effect_bytes as u64)
+    }
+
+    /// The error for a transaction that exceeds [`SqlLimits::transaction_bytes`].
+    #[must_use]
+    pub fn too_large(&self) -> SqlError {
+        let bytes = self.transaction_bytes();
+        let message = match self.spool_bytes {
+            0 => format!(
+                "transaction is too large: its changes exceed the maximum log entry size of \
+                 {bytes} bytes, which applies while a server of this shard runs an older release; \
+                 finish the upgrade, or split the transaction"
+            ),
+            _ => format!(
+                "transaction is too large: its changes exceed the limit of {bytes} bytes; raise \
+                 --max-transaction-size, or split the transaction"
+            ),
+        };
+        SqlError { kind: SqlErrorKind::TooLarge, code: 0, message, statement: 0 }
+    }
 }
 
 impl Default for SqlLimits {
@@ -247,10 +280,12 @@ impl Default for SqlLimits {
             protocol: Protocol::NEWEST,
             time_ms: 10_000,
             batch_ms: 10_000,
-            memory_bytes: 256 * 1024 * 1024,
+            // SQLite holds several copies of a row while it updates it.
+            memory_bytes: 1024 * 1024 * 1024,
             // A result must fit in one packet, whose limit is twice this size.
             result_bytes: 4 * 1024 * 1024,
             effect_bytes: 3 * 1024 * 1024,
+            spool_bytes: 0,
         }
     }
 }
@@ -265,6 +300,8 @@ pub struct ExecuteResult {
     /// The changes of the successful transactions, for [`Engine::apply`]. If empty, nothing was
     /// written and no transaction is left open.
     pub effects: Bytes,
+    /// The number of further bytes of effects, which [`Engine::read_spool`] returns.
+    pub spooled: u64,
 }
 
 /// The result of [`Engine::step`].
@@ -418,8 +455,24 @@ pub trait Engine {
     /// fails.
     fn finish(&mut self) -> Result<ExecuteResult, Fault>;
 
-    /// Commits the transaction that [`Engine::execute`] left open as the entry at `at`, together
-    /// with the metadata records.
+    /// Returns the next `bytes` of the open transaction's spooled effects, or fewer at their end.
+    ///
+    /// # Errors
+    /// [`Fault::Misuse`] if the open transaction has no spool, or another [`Fault`] if reading
+    /// fails.
+    fn read_spool(&mut self, bytes: usize) -> Result<Bytes, Fault>;
+
+    /// Applies the next part of effects that another copy has spooled; they may be split anywhere.
+    /// The first part opens a transaction, which stays open until [`Engine::commit`] or
+    /// [`Engine::rollback`]. A conflict may be reported as late as the commit.
+    ///
+    /// # Errors
+    /// [`Fault::Misuse`] if another kind of transaction is open, or another [`Fault`] if applying
+    /// fails.
+    fn apply_chunk(&mut self, chunk: &Effect) -> Result<(), Fault>;
+
+    /// Commits the transaction that [`Engine::execute`] or [`Engine::apply_chunk`] left open as the
+    /// entry at `at`, together with the metadata records.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if no transaction is open or `at` is not after the current position. After

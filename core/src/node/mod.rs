@@ -73,6 +73,7 @@ pub struct Node {
     links: peers::links::Links,
     duplicates: peers::duplicate_id::DuplicateLinks,
     local_peers: LocalPeers,
+    spare_disk: peers::disk_space::SpareDisk,
     sqlite_versions: peers::sqlite_versions::SqliteVersions,
     dialer: peers::dialer::Dialer,
     detector: peers::failure_detector::FailureDetector,
@@ -121,6 +122,7 @@ impl Node {
             links: peers::links::Links::new(peer_incarnations),
             local_peers,
             duplicates: peers::duplicate_id::DuplicateLinks::default(),
+            spare_disk: peers::disk_space::SpareDisk::default(),
             sqlite_versions: peers::sqlite_versions::SqliteVersions::default(),
             dialer: peers::dialer::Dialer::default(),
             detector: peers::failure_detector::FailureDetector::default(),
@@ -239,6 +241,7 @@ impl Node {
                 | Input::LogRead { .. }
                 | Input::Copy { .. }
                 | Input::Spool { .. }
+                | Input::DiskSpace { .. }
                 | Input::Traffic { .. }
         );
         if !shard_level {
@@ -273,7 +276,11 @@ impl Node {
             Input::Sql { id, request } => self.sql.on_sql(sql_context!(self), id, request),
             Input::CancelSql { id } => self.sql.on_cancel(context!(self), id),
             Input::Engine { log, epoch, answer } => {
+                let disks = answer.is_spooled().then(|| self.disks_of(log));
                 if let Some(shard) = self.shards.touch(log) {
+                    if let Some(disks) = disks {
+                        shard.set_disk_space(disks);
+                    }
                     shard.on_engine_response(self.now, epoch, answer);
                 }
             }
@@ -284,6 +291,7 @@ impl Node {
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
             Input::Spool { id, reply } => self.sql.on_shard_reply(sql_context!(self), id, reply),
+            Input::DiskSpace { spare_bytes } => self.on_disk_space(spare_bytes),
             Input::Traffic { traffic } => {
                 let stats = self.stats(self.now, traffic);
                 self.stats.on_traffic(context!(self), &stats);
@@ -334,7 +342,7 @@ impl Node {
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
         let routine = match &packet {
-            Packet::Alive { .. } => true,
+            Packet::Alive { .. } | Packet::DiskSpace { .. } => true,
             Packet::Raft { .. } => {
                 self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
             }
@@ -378,6 +386,7 @@ impl Node {
             // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.counters.messages_dropped += 1,
             Packet::PeerInfo(info) => self.on_peer_info(link, peer, &info),
+            Packet::DiskSpace { spare_bytes } => self.on_peer_disk_space(link, spare_bytes),
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
             Packet::Merge(message) => self.on_merge_message(link, peer, message),
             Packet::RelayedConfig(config) => self.on_relayed_config(*config),
@@ -449,7 +458,7 @@ impl Node {
     }
 
     fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
-        match self.shards.touch(log) {
+        match self.shards.touch(log).filter(|_| !self.spare_disk.refuses(&message)) {
             Some(shard) => shard.receive(self.now, from, message),
             None => self.counters.messages_dropped += 1,
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -12,7 +13,7 @@ use super::types::{
 use crate::configuration::QuorumRule;
 use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, HashScope, MetadataRecord, Outcome, Position, Rows,
-    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, WriteRights,
+    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::protocol::Protocol;
@@ -446,9 +447,8 @@ pub enum EngineCallKind {
     },
     /// [`crate::engine::Engine::execute`].
     Execute(Vec<Transaction>, SqlLimits),
-    /// [`crate::engine::Engine::begin`], with the time limit of each step, and
-    /// [`SqlLimits::protocol`].
-    Begin(WriteRights, Duration, Protocol),
+    /// [`crate::engine::Engine::begin`].
+    Begin(SqlLimits),
     /// [`crate::engine::Engine::step`].
     Step(Transaction),
     /// [`crate::engine::Engine::finish`].
@@ -459,6 +459,10 @@ pub enum EngineCallKind {
     Rollback,
     /// [`crate::engine::Engine::apply`].
     Apply(Vec<Effect>, Vec<MetadataRecord>),
+    /// [`crate::engine::Engine::read_spool`].
+    ReadSpool(usize),
+    /// [`crate::engine::Engine::apply_chunk`].
+    ApplyChunk(Effect),
     /// [`crate::engine::Engine::sync`].
     Sync,
     /// [`crate::engine::Reader::query`].
@@ -511,8 +515,10 @@ pub enum EngineResponse {
     Committed,
     /// To [`EngineCallKind::Rollback`].
     RolledBack,
-    /// To [`EngineCallKind::Apply`].
+    /// To [`EngineCallKind::Apply`] and [`EngineCallKind::ApplyChunk`].
     Applied,
+    /// To [`EngineCallKind::ReadSpool`].
+    SpoolRead(Bytes),
     /// To [`EngineCallKind::Sync`]: the copy is durable up to this position.
     Synced(Position),
     /// To [`EngineCallKind::Query`].
@@ -531,6 +537,14 @@ pub enum EngineResponse {
     Failed(Fault),
 }
 
+impl EngineResponse {
+    /// Whether the response belongs to a transaction whose effects exceed one entry.
+    #[must_use]
+    pub fn is_spooled(&self) -> bool {
+        matches!(self, Self::SpoolRead(_) | Self::Executed(ExecuteResult { spooled: 1.., .. }))
+    }
+}
+
 /// Size limits and timeouts of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardLimits {
@@ -541,6 +555,12 @@ pub struct ShardLimits {
     /// A batch starts no further transaction after this time. Bounds latency, since no request is
     /// answered until the whole batch has run.
     pub batch_time: Duration,
+    /// Maximum bytes of effects in one entry. A larger transaction is sent as a run of chunks.
+    pub entry_bytes_max: usize,
+    /// Bytes of effects per chunk of a run; at least 1.
+    pub run_chunk_bytes: usize,
+    /// Maximum bytes of effects in one transaction.
+    pub transaction_bytes_max: u64,
     /// Maximum number of entries in one apply call.
     pub apply_max: usize,
     /// Maximum bytes of effects in one apply call. A larger entry is applied on its own.
@@ -596,6 +616,9 @@ impl Default for ShardLimits {
             queue_max: 4096,
             batch_max: 256,
             batch_time: Duration::from_millis(50),
+            entry_bytes_max: SqlLimits::default().effect_bytes,
+            run_chunk_bytes: 256 * 1024,
+            transaction_bytes_max: 64_000_000_000,
             apply_max: 256,
             apply_bytes_max: 4 * 1024 * 1024,
             calls_max: 4,

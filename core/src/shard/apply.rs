@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::entry::EntryContent;
+use super::log_decoder::{DecodedEntry, LogAction};
 use super::session::SessionTable;
 use super::{
     CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, TransactionId, Write, WriteKind,
@@ -48,6 +48,12 @@ pub(super) enum PendingEngineCall {
         at: Position,
         through: Index,
     },
+    /// Applies a committed chunk of a run, without committing it in SQLite.
+    ApplyChunk {
+        index: Index,
+    },
+    /// Reads the next chunk of the outgoing run.
+    ReadSpool,
     /// Rolls back the open SQLite transaction.
     Rollback,
     /// Makes the copy durable.
@@ -85,6 +91,8 @@ pub(super) struct ApplyState {
     pub synced: Position,
     /// Bytes of effects submitted since the last sync was requested.
     pub unsynced_bytes: u64,
+    /// Bytes of large transactions submitted since the last sync completed.
+    pub run_bytes: u64,
     /// When entries were last submitted to the engine.
     last_submit: Time,
     /// Committed entries are being delayed so that they can be applied together.
@@ -196,6 +204,7 @@ impl Shard {
             return self.mark_broken(Fault::Unreadable { at: position, reason });
         };
         self.sessions = sessions;
+        self.runs.reset(last);
         self.copy = CopyState::Open;
         self.open_since = self.now;
         let state = &mut self.apply_state;
@@ -259,7 +268,8 @@ impl Shard {
         if only_executes {
             self.skip_empty_entries();
         }
-        if (only_executes || self.apply_state.pending_calls.is_empty())
+        let is_spool_read = |call: &PendingEngineCall| matches!(call, PendingEngineCall::ReadSpool);
+        if (only_executes || self.apply_state.pending_calls.iter().all(is_spool_read))
             && self.copy == CopyState::Open
         {
             self.apply_state.applied =
@@ -293,6 +303,8 @@ impl Shard {
         if self.writer.open.is_some()
             || self.writer.interactive.is_some()
             || self.apply_state.is_executing()
+            || self.runs.is_sending()
+            || self.runs.decoder.run_start().is_some()
         {
             return;
         }
@@ -376,28 +388,58 @@ impl Shard {
                 self.raft.fetch(index, limits.apply_bytes_max);
                 break;
             };
-            let Payload::Data(data) = payload else {
+            let is_chunk = matches!(&payload, Payload::Data(data) if entry::is_chunk(data));
+            if is_chunk && !apply.is_empty() {
+                break;
+            }
+            if is_chunk && self.runs.skip_own_chunk(at) {
                 self.apply_state.next = index.next();
                 continue;
-            };
-            let (records, effects) = match entry::decode(&data) {
-                Some(EntryContent::Effects(records, effects)) => (records, effects),
-                // Apply the entries collected so far first.
-                Some(EntryContent::Mark(_) | EntryContent::Restore(_)) if !apply.is_empty() => {
-                    break;
+            }
+            let run_start = self.runs.decoder.run_start();
+            if is_chunk && run_start.is_none() {
+                // The last chance to sync before the run's transaction begins.
+                self.sync_if_due();
+            }
+            // No run is open while `apply` has entries, so an entry that is left for the next call
+            // has not changed the decoder.
+            let DecodedEntry { abandons_run, action } = match self.runs.decoder.decode(at, &payload)
+            {
+                Ok(decoded) => decoded,
+                Err(error) => {
+                    self.mark_broken(Fault::Unreadable { at, reason: error.to_string() });
+                    return true;
                 }
-                Some(EntryContent::Restore(stage)) => {
+            };
+            if abandons_run {
+                self.discard_run(at);
+            }
+            let (records, effects) = match action {
+                LogAction::Apply(records, effects) => (records, effects),
+                LogAction::Skip => {
+                    self.apply_state.next = index.next();
+                    continue;
+                }
+                // Apply the entries collected so far first.
+                LogAction::Mark(_) | LogAction::Restore(_) if !apply.is_empty() => break,
+                LogAction::Restore(stage) => {
                     self.on_restore_entry(at, stage);
                     return false;
                 }
-                Some(EntryContent::Mark(mark)) => {
+                LogAction::Mark(mark) => {
                     self.on_mark_entry(mark);
                     self.apply_state.next = index.next();
                     continue;
                 }
-                None => {
-                    let reason = "the entry was written by a newer version".to_owned();
-                    self.mark_broken(Fault::Unreadable { at, reason });
+                LogAction::ApplyChunk(effects) => {
+                    self.apply_state.next = index.next();
+                    self.rollback_open();
+                    self.submit_chunk(at, effects);
+                    return true;
+                }
+                LogAction::CommitRun(records) => {
+                    self.apply_state.next = index.next();
+                    self.submit_run_commit(run_start.unwrap_or(index), at, &records);
                     return true;
                 }
             };
@@ -407,6 +449,7 @@ impl Shard {
             }
             // A different entry was committed, so the open batch must be rolled back.
             self.rollback_open();
+            self.runs.on_content();
             bytes += effects.len();
             self.apply_state.unsynced_bytes += effects.len() as u64;
             if !faults::active(faults::Fault::SessionsLostInDelta) {
@@ -429,6 +472,10 @@ impl Shard {
     fn commit_open(&mut self) {
         let Some(batch) = self.writer.open.take() else { return };
         self.apply_state.unsynced_bytes += batch.bytes;
+        if self.runs.is_active() {
+            self.apply_state.run_bytes += batch.bytes;
+        }
+        self.runs.on_content();
         let (at, mut metadata) = (batch.at, BTreeMap::new());
         self.sessions.apply(at, &batch.records, &mut metadata);
         let metadata = self.metadata_records(metadata);
@@ -443,7 +490,10 @@ impl Shard {
 
     /// The metadata records to write with the next entry, plus the copy's identity if it is
     /// missing.
-    fn metadata_records(&mut self, metadata: BTreeMap<u64, Bytes>) -> Vec<MetadataRecord> {
+    pub(super) fn metadata_records(
+        &mut self,
+        metadata: BTreeMap<u64, Bytes>,
+    ) -> Vec<MetadataRecord> {
         let is_missing = !std::mem::replace(&mut self.apply_state.has_identity, true);
         let identity = self.identity.as_ref().filter(|_| is_missing).map(CopyIdentity::to_record);
         let records = metadata.into_iter().map(|(key, value)| MetadataRecord { key, value });
@@ -455,6 +505,10 @@ impl Shard {
         let (at, applied) = match self.apply_state.pending_calls.pop_front() {
             Some(PendingEngineCall::Commit { at }) => (at, at.index),
             Some(PendingEngineCall::Apply { at, through }) => (at, through),
+            Some(PendingEngineCall::ApplyChunk { index }) => {
+                self.apply_state.applied = self.apply_state.applied.max(index);
+                return;
+            }
             Some(PendingEngineCall::Rollback) => return,
             _ => unreachable!("engine responses arrive in call order"),
         };
@@ -468,6 +522,7 @@ impl Shard {
             unreachable!("engine responses arrive in call order");
         }
         self.apply_state.synced = position;
+        self.apply_state.run_bytes = 0;
         self.backoff.record_progress(true);
     }
 
@@ -516,6 +571,10 @@ impl Shard {
                 self.requeue(writes);
             }
         }
+        if let Some(writes) = self.abort_outgoing_run() {
+            self.requeue(writes);
+        }
+        self.runs.reset(self.raft.last_index());
         if let Some(batch) = self.writer.open.take() {
             self.mark_unresolved(batch);
         }

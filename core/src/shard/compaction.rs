@@ -104,7 +104,9 @@ impl Shard {
     pub fn advance_copy_position(&mut self, now: Time, index: Index) {
         self.now = now;
         let (applied, copy_index) = (self.apply_state.applied, self.apply_state.position.index);
-        let idle = self.writer.open.is_none() && self.writer.interactive.is_none();
+        let idle = self.writer.open.is_none()
+            && self.writer.interactive.is_none()
+            && !self.runs.is_sending();
         let caught_up = applied == self.raft.last_index() && self.is_open() && idle;
         if caught_up && copy_index < index && index <= applied && self.raft.is_established_leader()
         {
@@ -170,7 +172,8 @@ impl Shard {
 
     /// The index up to which this node's own copy no longer needs the log.
     fn local_compaction_limit(&self) -> Index {
-        let synced = match faults::active(Fault::CompactedPastSynced) {
+        let into_run = faults::active(Fault::CompactedIntoRun) && self.runs.is_active();
+        let synced = match into_run || faults::active(Fault::CompactedPastSynced) {
             true => self.apply_state.applied,
             false => self.apply_state.synced.index,
         };

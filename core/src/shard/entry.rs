@@ -1,9 +1,10 @@
 //! Encoding of shard log entries. The first byte gives the kind of entry.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::types::{SessionRecords, StageId, VerifyMark};
-use crate::ids::Term;
+use crate::ids::{Index, Term};
 
 /// The effects of a batch of transactions.
 const EFFECTS: u8 = 1;
@@ -14,6 +15,34 @@ const RESTORE: u8 = 3;
 /// Like [`EFFECTS`], but the effects are preceded by session records and their length, a
 /// little-endian `u32`.
 const SESSIONS: u8 = 4;
+/// A part of a large transaction's effects, preceded by its number in the run, a little-endian
+/// `u64`. Changes no content by itself.
+const CHUNK: u8 = 5;
+/// Commits a run of chunks: its [`RunSummary`] and the session records.
+const COMMIT: u8 = 6;
+
+/// Identifies a run of chunk entries and their content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct RunSummary {
+    /// The index of the first chunk.
+    pub first: Index,
+    /// The number of chunks.
+    pub count: u64,
+    /// The CRC-32C of their effects.
+    checksum: u32,
+}
+
+impl RunSummary {
+    pub(super) fn starting_at(first: Index) -> Self {
+        Self { first, count: 0, checksum: 0 }
+    }
+
+    /// Accounts for the next chunk.
+    pub(super) fn add(&mut self, effects: &[u8]) {
+        self.count += 1;
+        self.checksum = crc32c::crc32c_append(self.checksum, effects);
+    }
+}
 
 /// A decoded log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +53,10 @@ pub(super) enum EntryContent {
     Mark(VerifyMark),
     /// Replaces the content with a staged file.
     Restore(StageId),
+    /// A chunk's number in its run, and its part of the effects.
+    Chunk(u64, Bytes),
+    /// Commits a run of chunks, together with session records.
+    Commit(RunSummary, SessionRecords),
 }
 
 /// Encodes a batch's session records and effects.
@@ -47,6 +80,17 @@ fn decode_with_sessions(data: &Bytes) -> Option<EntryContent> {
     let (records, trailing) = postcard::take_from_bytes(records).ok()?;
     let complete = trailing.is_empty();
     complete.then(|| EntryContent::Effects(records, data.slice(4 + length..)))
+}
+
+/// Encodes a chunk entry.
+pub(super) fn chunk(number: u64, effects: &[u8]) -> Bytes {
+    [&[CHUNK][..], &number.to_le_bytes(), effects].concat().into()
+}
+
+/// Encodes the commit entry of a run.
+pub(super) fn commit(run: RunSummary, records: &SessionRecords) -> Bytes {
+    let encoded = postcard::to_extend(&(run, records), vec![COMMIT]);
+    encoded.unwrap_or_else(|e| unreachable!("records always encode: {e}")).into()
 }
 
 /// Encodes a verification mark.
@@ -81,8 +125,22 @@ pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
             let (term, number) = decode_id(data.get(1..)?)?;
             Some(EntryContent::Restore(StageId { term, number }))
         }
+        Some(&CHUNK) => {
+            let number = u64::from_le_bytes(*data.get(1..)?.first_chunk()?);
+            Some(EntryContent::Chunk(number, data.slice(9..)))
+        }
+        Some(&COMMIT) => {
+            let ((run, records), trailing) = postcard::take_from_bytes(data.get(1..)?).ok()?;
+            trailing.is_empty().then_some(EntryContent::Commit(run, records))
+        }
         _ => None,
     }
+}
+
+/// Whether an entry is a chunk of a large transaction. Chunks never become a copy's position.
+#[must_use]
+pub fn is_chunk(data: &Bytes) -> bool {
+    data.first() == Some(&CHUNK)
 }
 
 /// Whether an entry is a verification mark. Marks never become a copy's position.
@@ -91,22 +149,24 @@ pub fn is_mark(data: &Bytes) -> bool {
     matches!(decode(data), Some(EntryContent::Mark(_)))
 }
 
-/// The effects in an entry. `None` for a mark, a restore entry or an unknown format.
+/// The effects in an ordinary batch entry. To replay a log, use [`super::LogDecoder`].
 #[must_use]
 pub fn effects(data: &Bytes) -> Option<Bytes> {
     match decode(data)? {
         EntryContent::Effects(_, effects) => Some(effects),
-        EntryContent::Mark(_) | EntryContent::Restore(_) => None,
+        _ => None,
     }
 }
 
 /// The session records in an entry, if it has any.
 #[must_use]
 pub fn records(data: &Bytes) -> Option<SessionRecords> {
-    let has_records = data.first() == Some(&SESSIONS);
+    let has_records = matches!(data.first(), Some(&(SESSIONS | COMMIT)));
     match has_records.then(|| decode(data)).flatten()? {
-        EntryContent::Effects(records, _) => Some(records),
-        EntryContent::Mark(_) | EntryContent::Restore(_) => None,
+        EntryContent::Effects(records, _) | EntryContent::Commit(_, records) => {
+            Some(records).filter(|records| !records.is_empty())
+        }
+        _ => None,
     }
 }
 
@@ -115,7 +175,7 @@ pub fn records(data: &Bytes) -> Option<SessionRecords> {
 pub fn restored_stage(data: &Bytes) -> Option<StageId> {
     match decode(data)? {
         EntryContent::Restore(stage) => Some(stage),
-        EntryContent::Effects(..) | EntryContent::Mark(_) => None,
+        _ => None,
     }
 }
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 use super::apply::PendingEngineCall;
 use super::types::TransactionId;
 use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, ShardLimits, Write, WriteKind};
-use crate::engine::{Outcome, Position, StepResult, Transaction, WriteRights};
+use crate::engine::{Outcome, Position, SqlLimits, StepResult, Transaction, WriteRights};
 use crate::faults::{self, Fault};
 use crate::time::Time;
 
@@ -261,8 +261,8 @@ impl Shard {
         let (running, waiting) = (Some(RunningCall::Begin(write)), VecDeque::new());
         let open = InteractiveTransaction { id, rights, begun, idle_since, running, waiting };
         self.writer.interactive = Some(open);
-        let call =
-            EngineCallKind::Begin(rights, self.limits.statement_timeout, self.policy.protocol);
+        let time_ms = u64::try_from(self.limits.statement_timeout.as_millis()).unwrap_or(u64::MAX);
+        let call = EngineCallKind::Begin(SqlLimits { time_ms, ..self.base_sql_limits() });
         self.submit(PendingEngineCall::Begin(id), call);
     }
 

@@ -11,6 +11,8 @@
 //! * An open SQLite transaction belongs to one entry of one term. It is rolled back if the term
 //!   changes or a different entry takes that index.
 //! * No request in a batch is answered before its entry is committed, not even an error or a read.
+//! * A transaction that exceeds one entry is sent as a run of chunks. Its commit entry counts as
+//!   the batch's entry.
 //! * Any engine call may fail. The copy is then reopened and resumes from its stored position.
 
 mod api;
@@ -23,11 +25,13 @@ mod full_sync;
 mod identity;
 mod interactive;
 mod log_clock;
+mod log_decoder;
 mod progress;
 mod reads;
 mod recovery;
 mod replies;
 mod restore;
+mod runs;
 mod schema_gate;
 mod seal;
 mod session;
@@ -47,11 +51,13 @@ pub use api::{
     Reply, RequestId, ShardError, ShardLimits, ShardPolicy, SnapshotAccess, SqlKind, StaticOwner,
     Supervision, Write,
 };
-pub use entry::{effects, is_mark, records, restored_stage};
+pub use entry::{effects, is_chunk, is_mark, records, restored_stage};
 pub use identity::CopyIdentity;
 pub use interactive::TransactionStep;
+pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
 pub use restore::{RestoreInstall, RestoreState};
+pub use runs::DiskSpace;
 pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
 pub use types::{
@@ -114,6 +120,7 @@ pub struct Shard {
     progress: progress::Progress,
     restore: restore::Restore,
     recovery: recovery::Recovery,
+    runs: runs::Runs,
     sessions: session::SessionTable,
     verify: verify::Verification,
     calls: VecDeque<EngineCall>,
@@ -169,6 +176,7 @@ impl Shard {
             progress: progress::Progress::default(),
             restore: restore::Restore::default(),
             recovery: recovery::Recovery::default(),
+            runs: runs::Runs::default(),
             sessions: session::SessionTable::default(),
             verify: verify::Verification::default(),
             calls: VecDeque::new(),
@@ -397,6 +405,7 @@ impl Shard {
             EngineResponse::Active { writer, queries } => self.on_active(writer, queries),
             EngineResponse::Opened(position, metadata) => self.on_opened(position, &metadata),
             EngineResponse::Executed(executed) => self.on_executed(executed),
+            EngineResponse::SpoolRead(bytes) => self.on_spool_read(bytes),
             EngineResponse::Begun => self.on_begun(),
             EngineResponse::Stepped(stepped) => self.on_stepped(stepped),
             EngineResponse::Committed | EngineResponse::Applied | EngineResponse::RolledBack => {
@@ -463,6 +472,7 @@ impl Shard {
         self.apply_committed();
         self.seek_restore();
         self.resolve_batches();
+        self.drive_runs();
         self.propose_requested_restore();
         self.drive_interactive();
         self.start_batch();
@@ -568,7 +578,9 @@ impl Shard {
         };
         let Some(successor) = successor else { return };
         if !unwritable_for(grace_period)
-            && (self.writer.interactive.is_some() || self.apply_state.blocks_transfer())
+            && (self.writer.interactive.is_some()
+                || self.runs.is_sending()
+                || self.apply_state.blocks_transfer())
         {
             self.writer.transfer_pending = true;
             return;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::api::Supervision;
 use super::apply::PendingEngineCall;
-use super::{EngineCallKind, RequestId, Shard, ShardError, WriteKind};
+use super::{EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind};
 use crate::ids::Index;
 use crate::time::Time;
 
@@ -50,9 +50,7 @@ impl Shard {
             self.call(EngineCallKind::Supervise(Supervision::InterruptQuery(id)));
         } else if self.running_interactive_request() == Some(id) {
             self.abort_interactive("its client stopped waiting for a statement");
-        } else if let Some(PendingEngineCall::Execute { writes, .. }) =
-            self.apply_state.pending_calls.front()
-            && let [write] = &writes[..]
+        } else if let [write] = self.unproposed_writes()
             && write.id == id
             && !matches!(write.kind, WriteKind::Finish(..))
         {
@@ -61,12 +59,21 @@ impl Shard {
         self.drive();
     }
 
+    /// The writes that are being executed or sent in chunks, and can still be rolled back.
+    fn unproposed_writes(&self) -> &[Write] {
+        match self.apply_state.pending_calls.front() {
+            Some(PendingEngineCall::Execute { writes, .. }) => writes,
+            _ => self.runs.outgoing_writes(),
+        }
+    }
+
     /// Probes the engine if that is due.
     pub(super) fn watch_progress(&mut self) {
         let has_calls = !self.apply_state.pending_calls.is_empty() && self.raft.is_leader();
         let is_abandoned = self.is_running_abandoned_call();
         let has_reads = self.reads.running().next().is_some();
-        if !has_calls && !is_abandoned && !has_reads && self.writer.open.is_none() {
+        let is_replicating = self.writer.open.is_some() || self.runs.is_sending();
+        if !has_calls && !is_abandoned && !has_reads && !is_replicating {
             self.progress.next_probe = None;
             return;
         }
@@ -130,6 +137,9 @@ impl Shard {
                 writes.iter_mut().for_each(|write| extend(write.id, &mut write.deadline));
             }
         }
+        for write in self.runs.outgoing_writes_mut() {
+            extend(write.id, &mut write.deadline);
+        }
         for result in self.writer.open.iter_mut().flat_map(|batch| &mut batch.results) {
             extend(result.id, &mut result.deadline);
         }
@@ -151,7 +161,8 @@ impl Shard {
 
     /// The requests that have been executed and wait for their effects to be committed.
     fn replicating_requests(&self) -> Vec<RequestId> {
-        self.writer.open.iter().flat_map(|batch| &batch.results).map(|result| result.id).collect()
+        let open = self.writer.open.iter().flat_map(|batch| &batch.results).map(|result| result.id);
+        open.chain(self.runs.outgoing_writes().iter().map(|write| write.id)).collect()
     }
 
     /// Whether the writer is running statements whose result will be discarded. No further

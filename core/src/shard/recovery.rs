@@ -105,17 +105,22 @@ impl Shard {
         let (Fault::Conflict { at, .. } | Fault::Unreadable { at, .. }) = fault else {
             return false;
         };
-        if !matches!(self.apply_state.pending_calls.front(), Some(PendingEngineCall::Apply { .. }))
+        let in_run = match self.apply_state.pending_calls.front() {
+            Some(PendingEngineCall::Apply { .. }) => false,
+            Some(PendingEngineCall::ApplyChunk { .. }) => true,
+            _ => return false,
+        };
+        if !in_run
+            && at.index > self.apply_state.applied.next()
+            && !self.recovery.starts_batch(at.index)
         {
-            return false;
-        }
-        if at.index > self.apply_state.applied.next() && !self.recovery.starts_batch(at.index) {
             self.recovery.batch_boundary = Some(at.index);
             return true;
         }
         self.recovery.reset();
         self.recovery.failed_entry = Some(at.index);
-        self.recovery.write_entries = 1;
+        // A run is counted at its commit entry.
+        self.recovery.write_entries = u64::from(!in_run);
         // Any entries between the last applied one and the failed one have no content.
         self.apply_state.applied = self.apply_state.applied.max(at.index.previous());
         false
@@ -145,6 +150,7 @@ impl Shard {
                 Some(EntryContent::Effects(_, effects)) if !effects.is_empty() => {
                     self.recovery.write_entries += 1;
                 }
+                Some(EntryContent::Commit(..)) => self.recovery.write_entries += 1,
                 _ => {}
             }
             self.recovery.scanned = index;

@@ -196,6 +196,7 @@ impl Shard {
             || !self.writer.unresolved.is_empty()
             || !self.writer.awaiting_quorum.is_empty()
             || self.apply_state.is_executing()
+            || self.runs.is_sending()
             || self.reads.has_pending()
             || self.verify.has_pending();
         let now = self.now;
@@ -236,6 +237,7 @@ impl Shard {
         timed_out.into_iter().for_each(|(id, error)| self.fail(id, error));
         self.writer.unresolved.retain(|_, batch| !batch.results.is_empty());
         self.writer.awaiting_quorum.retain(|_, awaiting| !awaiting.batch.results.is_empty());
+        self.expire_outgoing_run();
         self.expire_reads();
         self.expire_marks();
     }

@@ -137,7 +137,9 @@ impl Shard {
         let leads = self.raft.is_established_leader()
             && !self.raft.is_transferring()
             && self.raft.term() == stage.term;
-        let busy = self.apply_state.is_executing() || self.writer.interactive.is_some();
+        let busy = self.apply_state.is_executing()
+            || self.runs.is_sending()
+            || self.writer.interactive.is_some();
         if leads && (busy || self.raft.membership().is_joint()) {
             return;
         }

@@ -30,6 +30,7 @@ impl Shard {
             && self.writer.unresolved.is_empty()
             && self.writer.awaiting_quorum.is_empty()
             && state.pending_calls.is_empty()
+            && !self.runs.is_active()
             && !self.restore.is_waiting();
         let last = self.raft.last_index();
         let complete = self.raft.is_established_leader()

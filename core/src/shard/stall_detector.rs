@@ -18,6 +18,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy whose apply call takes longer than this is a poor choice of owner. It is not broken:
 /// building an index takes as long on a follower as it did on the owner.
 const SLOW_APPLY_THRESHOLD: Duration = Duration::from_secs(2);
+/// The disk throughput, in bytes per second, that is assumed when a large transaction is committed
+/// or synced.
+const SLOW_DISK_RATE: u64 = 5_000_000;
 
 impl Shard {
     /// Checks whether the engine is slow or stalled.
@@ -31,7 +34,8 @@ impl Shard {
         if self.apply_state.slow_until.is_none() && self.has_slow_apply_call(now) {
             self.apply_state.slow_until = Some(self.raft.commit());
         }
-        let waited = now.since(self.apply_state.last_response.max(self.apply_state.last_activity));
+        let active = self.apply_state.last_response.max(self.apply_state.last_activity);
+        let waited = now.since(active.max(self.may_flush_until()));
         let stalled =
             self.copy == CopyState::Open && waited >= STALL_TIMEOUT && !self.is_applying();
         if !stalled || self.apply_state.stalled || !self.raft.is_leader() {
@@ -52,7 +56,10 @@ impl Shard {
     }
 
     fn is_applying(&self) -> bool {
-        matches!(self.apply_state.pending_calls.front(), Some(PendingEngineCall::Apply { .. }))
+        matches!(
+            self.apply_state.pending_calls.front(),
+            Some(PendingEngineCall::Apply { .. } | PendingEngineCall::ApplyChunk { .. })
+        )
     }
 
     fn has_slow_apply_call(&self, now: Time) -> bool {
@@ -60,6 +67,17 @@ impl Shard {
         let applying =
             self.is_applying() && self.copy == CopyState::Open && self.write_fault.is_none();
         applying && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
+    }
+
+    /// Until when the current call may be silent, because it writes out a large transaction.
+    fn may_flush_until(&self) -> Time {
+        let state = &self.apply_state;
+        match state.pending_calls.front() {
+            Some(PendingEngineCall::Commit { .. } | PendingEngineCall::Sync) => {
+                state.last_response + Duration::from_secs(state.run_bytes / SLOW_DISK_RATE)
+            }
+            _ => Time::ZERO,
+        }
     }
 
     /// Records that the engine has completed a call or is idle.
@@ -70,7 +88,9 @@ impl Shard {
     /// Fails the requests that the engine is executing. They are not in the log, and are rolled
     /// back when the engine responds.
     pub(super) fn fail_executing(&mut self, error: &ShardError) {
-        let mut running = Vec::new();
+        let aborted = self.abort_outgoing_run();
+        self.rollback_if(aborted.is_some());
+        let mut running = aborted.unwrap_or_default();
         for call in &mut self.apply_state.pending_calls {
             if let PendingEngineCall::Execute { writes, .. } = call {
                 running.append(writes);

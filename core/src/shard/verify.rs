@@ -76,6 +76,10 @@ impl Verification {
             self.in_flight = (epoch, 0);
         }
         let Some(expected) = self.expected.get_mut(&mark) else { return false };
+        if expected.call_epoch.is_some() {
+            // The mark is inside a run of chunks that is being replayed.
+            return false;
+        }
         if self.in_flight.1 >= HASH_CALLS_MAX {
             self.end(mark, Err(HashUnavailable::Busy));
             return false;

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::api::WriteOutcome;
 use super::apply::PendingEngineCall;
 use super::interactive::{InteractiveTransaction, TransactionHistory};
@@ -15,6 +17,7 @@ use crate::engine::{ExecuteResult, Outcome, Position, SqlErrorKind, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
+use crate::protocol::Protocol;
 use crate::raft::{Membership, ProposeError};
 use crate::time::Time;
 
@@ -28,6 +31,20 @@ pub(super) struct ExecutedWrite {
     pub id: RequestId,
     pub deadline: Time,
     pub outcome: WriteOutcome,
+}
+
+/// A batch that the engine has executed and that has no entry yet.
+#[derive(Debug)]
+pub(super) struct ExecutedBatch {
+    pub writes: Vec<Write>,
+    /// The outcome of each write.
+    pub outcomes: Vec<Outcome>,
+    /// The log time at which it ran.
+    pub time: u64,
+    /// The size of its effects.
+    pub bytes: u64,
+    /// The requests that have already been answered, because they timed out.
+    pub answered: BTreeSet<RequestId>,
 }
 
 /// Transactions that were executed together.
@@ -119,7 +136,8 @@ impl Shard {
         }
         let is_unlocked = self.writer.open.is_none()
             && self.writer.interactive.is_none()
-            && !self.apply_state.is_executing();
+            && !self.apply_state.is_executing()
+            && !self.runs.is_sending();
         if is_unlocked {
             self.writer.clock.lock_released(self.now);
         }
@@ -128,6 +146,7 @@ impl Shard {
             && !self.restore.is_waiting()
             && is_unlocked
             && !self.is_running_abandoned_call()
+            && !self.runs.is_active()
             && self.apply_state.pending_calls.len() < self.limits.calls_max;
         let complete = self.raft.is_established_leader()
             && self.apply_state.next > self.raft.last_index()
@@ -163,17 +182,30 @@ impl Shard {
     /// The limits for a batch.
     fn sql_limits(&self, writes: &[Write]) -> SqlLimits {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let defaults = SqlLimits::default();
+        let defaults = self.base_sql_limits();
         let time_ms = ms(match writes {
             [_] => self.limits.statement_timeout,
             _ => self.limits.statement_timeout.min(SHARED_BATCH_TIMEOUT),
         });
         let batch_ms = ms(self.limits.batch_time);
+        SqlLimits { time_ms, batch_ms, ..defaults }
+    }
+
+    /// The rights and size limits of every transaction. Effects may be spooled only if all of the
+    /// shard's servers understand chunk entries.
+    pub(super) fn base_sql_limits(&self) -> SqlLimits {
+        let (defaults, cap) = (SqlLimits::default(), self.limits.transaction_bytes_max);
+        let (entry_bytes, spool_bytes) = match self.policy.protocol >= Protocol::LARGE_TRANSACTIONS
+        {
+            true => (self.limits.entry_bytes_max, cap),
+            false => (defaults.effect_bytes, 0),
+        };
+        let effect_bytes = usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes));
         SqlLimits {
             rights: self.rights(),
             protocol: self.policy.protocol,
-            time_ms,
-            batch_ms,
+            effect_bytes,
+            spool_bytes,
             ..defaults
         }
     }
@@ -296,7 +328,7 @@ impl Shard {
             unreachable!("engine responses arrive in call order");
         };
         let cancelled = writes.is_empty();
-        let ExecuteResult { mut outcomes, effects } = executed;
+        let ExecuteResult { mut outcomes, effects, spooled } = executed;
         self.writer.schema_gate.merge_errors(&writes, &mut outcomes);
         let timed_out = |outcome: &mut Outcome| {
             outcome.as_ref().is_err_and(|error| error.kind == SqlErrorKind::Timeout)
@@ -317,22 +349,38 @@ impl Shard {
             }
             return;
         }
-        let bytes = effects.len() as u64;
-        let ran: Vec<(&Write, &Outcome)> = writes.iter().zip(&outcomes).collect();
-        let records = self.sessions.records(time, &self.limits, &ran);
-        let has_changes = !effects.is_empty() || !records.is_empty();
-        let proposed = has_changes.then(|| self.raft.propose(entry::encode(&records, &effects)));
+        let bytes = effects.len() as u64 + spooled;
+        let batch = ExecutedBatch { writes, outcomes, time, bytes, answered: BTreeSet::new() };
+        if spooled > 0 {
+            self.start_run(batch, effects);
+        } else {
+            self.propose_batch(batch, |records| entry::encode(records, &effects));
+        }
+    }
+
+    /// Proposes the entry that `encode` builds for an executed batch, or rolls the batch back.
+    pub(super) fn propose_batch(
+        &mut self,
+        batch: ExecutedBatch,
+        encode: impl FnOnce(&SessionRecords) -> Bytes,
+    ) {
+        let bytes = batch.bytes;
+        let ran: Vec<(&Write, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
+        let records = self.sessions.records(batch.time, &self.limits, &ran);
+        let has_changes = bytes > 0 || !records.is_empty();
+        let proposed = has_changes.then(|| self.raft.propose(encode(&records)));
         let at = match proposed {
             None => self.apply_state.position,
             Some(Ok((index, term))) => Position { index, term },
             Some(Err(ProposeError::NotLeader | ProposeError::Transferring)) => {
                 self.rollback_if(bytes > 0);
+                let writes = self.unanswered_writes(batch);
                 self.requeue(writes);
                 return;
             }
             Some(Err(ProposeError::Busy | ProposeError::TooLarge)) => {
                 self.rollback_if(bytes > 0);
-                for write in writes {
+                for write in self.unanswered_writes(batch) {
                     self.record_rolled_back(&write);
                     let error = match write.kind {
                         WriteKind::Finish(txn, _) => self.ended_transaction_error(txn),
@@ -343,8 +391,10 @@ impl Shard {
                 return;
             }
         };
+        let ExecutedBatch { writes, outcomes, answered, .. } = batch;
         self.record_finished(&writes, &outcomes, at);
-        let results = results(&writes, outcomes, || self.owner_only_error());
+        let mut results = results(&writes, outcomes, || self.owner_only_error());
+        results.retain(|result| !answered.contains(&result.id));
         let mut batch = WriteBatch { at, results, bytes, records };
         if !has_changes {
             self.confirm_leadership_for(batch);
@@ -355,6 +405,14 @@ impl Shard {
             self.acknowledge(at, results);
         }
         self.writer.open = Some(batch);
+    }
+
+    /// The writes of a rolled-back batch that still need a reply.
+    pub(super) fn unanswered_writes(&mut self, batch: ExecutedBatch) -> Vec<Write> {
+        let (answered, unanswered): (Vec<Write>, Vec<Write>) =
+            batch.writes.into_iter().partition(|write| batch.answered.contains(&write.id));
+        answered.iter().for_each(|write| self.record_rolled_back(write));
+        unanswered
     }
 
     /// Returns writes that were not appended to the head of the queue.
@@ -378,12 +436,16 @@ impl Shard {
             sometimes!(self.writer.interactive.is_some(), InteractiveAbortedByTerm);
             self.abort_interactive("the shard's owner changed after the transaction began");
         }
+        let aborted = self.abort_outgoing_run();
+        self.rollback_if(aborted.is_some());
+        self.requeue(aborted.unwrap_or_default());
         if faults::active(faults::Fault::OpenBatchSurvivesTerm) {
             return;
         }
         if let Some(batch) = self.writer.open.take() {
             sometimes!(OpenBatchRolledBack);
             self.rollback_if(batch.is_open());
+            self.replay_own_run();
             self.mark_unresolved(batch);
         }
     }

@@ -54,6 +54,7 @@ impl Packet {
         match self {
             Self::RelayedConfig(_) => Protocol::CONFIG_RELAY,
             Self::AckWatermarks { .. } => Protocol::ACK_WATERMARKS,
+            Self::DiskSpace { .. } => Protocol::LARGE_TRANSACTIONS,
             Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
             Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
             Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
@@ -74,6 +75,7 @@ impl Packet {
             | Self::Welcome { .. }
             | Self::Stale(_)
             | Self::PeerInfo(_)
+            | Self::DiskSpace { .. }
             | Self::LocalPeers(_)
             | Self::SqliteVersions(_)
             | Self::AckWatermarks { .. } => PacketKind::Links,

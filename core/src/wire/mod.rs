@@ -219,6 +219,11 @@ pub enum Packet {
         /// The request's ID.
         id: u64,
     },
+    /// The sender's disk space. Sent on a new link and after a significant change.
+    DiskSpace {
+        /// The free bytes beyond the reserve for its logs.
+        spare_bytes: u64,
+    },
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

@@ -45,6 +45,9 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for file operations on the copies to finish.
 const FILE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The minimum time between measurements of the free disk space.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The configuration that a [`Runtime`] starts with.
 #[derive(Debug)]
 pub struct RuntimeConfig {
@@ -119,6 +122,9 @@ pub struct Runtime {
     submit_error: Option<String>,
     /// Whether the core has requested the traffic counters.
     traffic_requested: bool,
+    files: CopyFiles,
+    /// When the free disk space is measured next.
+    next_disk_check: Time,
 }
 
 /// The caller of an SQL request that is in flight.
@@ -199,8 +205,8 @@ impl Runtime {
         let (copy_tx, copy_responses) = mpsc::unbounded_channel();
         let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
-        CopyFiles::new(dir.path()).reserve_log_space();
-        let data = dir.path().to_owned();
+        let files = CopyFiles::new(dir.path());
+        files.reserve_log_space();
         let (store, recovered) = dir.open(Options::default(), complete)?;
         let (entries_tx, entries) = mpsc::unbounded_channel();
         let entry_reader =
@@ -252,6 +258,8 @@ impl Runtime {
             last_source: 0,
             submit_error: None,
             traffic_requested: false,
+            files,
+            next_disk_check: Time::ZERO,
         })
     }
 
@@ -300,6 +308,8 @@ impl Runtime {
                 Some(Input::Traffic { traffic: self.transport.traffic() })
             } else if let Some(id) = self.cancelled.pop() {
                 Some(Input::CancelSql { id })
+            } else if let Some(spare_bytes) = self.measure_disk_if_due() {
+                Some(Input::DiskSpace { spare_bytes })
             } else if let Some(request) = self.unclaimed.pop() {
                 Some(Input::Sql { id: self.next_command_id(), request })
             } else {
@@ -354,6 +364,17 @@ impl Runtime {
             );
         }
         RunOutcome { reason, name, dir: self.store.close() }
+    }
+
+    /// Measures the free disk space, unless that was done recently. It needs no timer, because
+    /// heartbeats keep the loop running.
+    fn measure_disk_if_due(&mut self) -> Option<u64> {
+        let now = self.clock.now();
+        if now < self.next_disk_check {
+            return None;
+        }
+        self.next_disk_check = now + DISK_CHECK_INTERVAL;
+        self.files.spare_bytes()
     }
 
     /// Polls the event sources in round-robin order without waiting. The timer is not polled,

@@ -308,9 +308,7 @@ impl WriterState {
                 let executed = self.execute(&batch, &limits)?;
                 EngineResponse::Executed(self.check_disk_space(executed)?)
             }
-            EngineCallKind::Begin(rights, time, protocol) => {
-                let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-                let limits = SqlLimits { rights, protocol, time_ms, ..SqlLimits::default() };
+            EngineCallKind::Begin(limits) => {
                 engine.begin(&limits).map(|()| EngineResponse::Begun)?
             }
             EngineCallKind::Step(statements) => {
@@ -339,6 +337,12 @@ impl WriterState {
             EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
             EngineCallKind::Apply(entries, records) => {
                 engine.apply(&entries, &records).map(|()| EngineResponse::Applied)?
+            }
+            EngineCallKind::ReadSpool(bytes) => {
+                EngineResponse::SpoolRead(engine.read_spool(bytes)?)
+            }
+            EngineCallKind::ApplyChunk(chunk) => {
+                engine.apply_chunk(&chunk).map(|()| EngineResponse::Applied)?
             }
             EngineCallKind::Sync => {
                 let synced = engine.sync()?;
@@ -419,7 +423,9 @@ impl WriterState {
     /// its transactions. A full disk would stop the node, and then not even a database could be
     /// dropped to free space.
     fn check_disk_space(&mut self, executed: ExecuteResult) -> Result<ExecuteResult, Fault> {
-        if executed.effects.is_empty() || self.files.log_space_shortage().is_none() {
+        // The shard checks the space for spooled effects, without handing over.
+        let is_entry = !executed.effects.is_empty() && executed.spooled == 0;
+        if !is_entry || self.files.log_space_shortage().is_none() {
             return Ok(executed);
         }
         self.files.reserve_log_space();
@@ -442,7 +448,7 @@ impl WriterState {
             // retried forever.
             outcomes.push(Err(error));
         }
-        Ok(ExecuteResult { outcomes, effects: Bytes::new() })
+        Ok(ExecuteResult { outcomes, effects: Bytes::new(), spooled: 0 })
     }
 
     /// Hashes the current content on a separate thread. Only one hash runs at a time.
@@ -487,7 +493,7 @@ impl WriterState {
 
 /// The result of a single transaction that failed and has no effects.
 fn rejected(error: SqlError) -> ExecuteResult {
-    ExecuteResult { outcomes: vec![Err(error)], effects: Bytes::new() }
+    ExecuteResult { outcomes: vec![Err(error)], effects: Bytes::new(), spooled: 0 }
 }
 
 #[cfg(test)]

@@ -48,6 +48,11 @@ pub(crate) fn has_spare_space(dir: &Path, bytes: u64) -> Result<bool, Fault> {
     Ok(free >= bytes.saturating_add(2 * reserve))
 }
 
+/// The free bytes on the file system of `dir` beyond its reserve. `None` if unknown.
+pub(super) fn spare(dir: &Path) -> Option<u64> {
+    free_and_reserve(dir).ok().map(|(free, reserve)| free.saturating_sub(reserve))
+}
+
 /// Returns a message if the free space for the logs in `dir` is below the reserve. `None` if it is
 /// sufficient or unknown.
 pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use quorate_core::configuration::ImportOrigin;
 use quorate_core::engine::{Fault, MetadataRecord, Position};
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::shard::is_mark;
+use quorate_core::shard::{is_chunk, is_mark};
 use quorate_core::{Generation, Index, LogId, NodeId, RecoveredLog, Window};
 
 use super::{
@@ -74,12 +74,12 @@ fn read_previous_node(data: &Path, node: NodeId) -> Result<PreviousNode, Fault> 
     Ok((node, path, live))
 }
 
-/// The index of a log's last entry with content. Verification marks do not count.
+/// The index of a log's last entry with content. Verification marks and chunks do not count.
 fn last_content(reader: &Reader, log: LogId, stored: &RecoveredLog) -> Result<Index, StoreError> {
     let mut index = stored.entries.last().map_or(Index::ZERO, |entry| entry.index);
     while index > stored.snapshot.index {
         let entries = reader.read(log, index..index.next(), usize::MAX)?;
-        let has_content = |entry: &Entry| matches!(&entry.payload, Payload::Data(d) if !is_mark(d));
+        let has_content = |entry: &Entry| matches!(&entry.payload, Payload::Data(d) if !is_mark(d) && !is_chunk(d));
         if entries.iter().any(has_content) {
             return Ok(index);
         }

@@ -75,6 +75,11 @@ impl CopyFiles {
         disk_space::reserve_shortage(&self.data.join(crate::log_store::LOG))
     }
 
+    /// The free bytes on the disk of the node's logs, beyond their reserve. `None` if unknown.
+    pub(crate) fn spare_bytes(&self) -> Option<u64> {
+        disk_space::spare(&self.data.join(crate::log_store::LOG))
+    }
+
     /// Whether `dir` is on the same file system as the node's logs.
     pub(crate) fn shares_disk_with_logs(&self, dir: &Path) -> bool {
         let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();

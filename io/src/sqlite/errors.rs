@@ -43,14 +43,6 @@ pub(super) fn refusal(kind: SqlErrorKind, message: impl Into<String>) -> ExecErr
     ExecError::Sql(SqlError { kind, code: 0, message: message.into(), statement: 0 })
 }
 
-/// The error for a transaction whose effects do not fit in a log entry.
-pub(super) fn too_large() -> ExecError {
-    refusal(SqlErrorKind::TooLarge, TOO_LARGE)
-}
-
-pub(super) const TOO_LARGE: &str = "transaction is too large: its changes exceed the maximum log \
-    entry size; split it into smaller transactions";
-
 /// SQLite's extended result code and message. The code is 0 for an error from rusqlite itself.
 pub(super) fn code_and_message(error: &Error) -> (i32, String) {
     match error {

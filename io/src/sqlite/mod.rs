@@ -82,11 +82,12 @@ use rusqlite::Connection;
 use errors::fault;
 use execute::executor::Executor;
 use execute::interactive::InteractiveState;
+use execute::transaction::BatchOutput;
 use files::open::{
     COMMIT, CacheShare, ConnectionRole, Meta, read_records, write_meta, write_records,
 };
-use replicate::apply::{Applier, ApplySummary};
-use replicate::normalize::Normalized;
+use replicate::apply::{Applier, ApplyStream, ApplySummary, entry_fault};
+use replicate::chunks::SpoolReader;
 
 pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::reader::SqliteReader;
@@ -122,6 +123,8 @@ enum EngineState {
     Interactive,
     /// A batch has been executed and awaits commit or rollback.
     Open,
+    /// Chunks of another copy's effects have been applied, and await more, commit or rollback.
+    Applying,
     /// A call failed, so in-memory state may not match the file. The engine must be reopened.
     Failed,
 }
@@ -142,9 +145,11 @@ pub struct SqliteEngine {
     state: EngineState,
     /// Set in [`EngineState::Interactive`].
     interactive: Option<InteractiveState>,
-    /// Set in [`EngineState::Open`] if the batch was normalized: rolled back on the executor and
-    /// replayed from its effects on the applier, which now holds the open transaction.
-    normalized: Option<Normalized>,
+    /// Set while the applier holds the open transaction: in [`EngineState::Applying`], and in
+    /// [`EngineState::Open`] if the batch was normalized, that is, replayed from its effects.
+    staged: Option<ApplyStream>,
+    /// Set in [`EngineState::Open`] if the effects exceed one log entry.
+    spool: Option<SpoolReader>,
     /// The executor has changed the schema since the applier last loaded it.
     applier_stale: bool,
     cache_share: CacheShare,
@@ -180,7 +185,8 @@ impl SqliteEngine {
             meta,
             state: EngineState::Idle,
             interactive: None,
-            normalized: None,
+            staged: None,
+            spool: None,
             applier_stale: false,
             cache_share,
         })
@@ -277,6 +283,7 @@ impl SqliteEngine {
             EngineState::Idle => "no transaction is open",
             EngineState::Interactive => "an interactive transaction is open",
             EngineState::Open => "a batch is open",
+            EngineState::Applying => "chunks are being applied",
             EngineState::Failed => "the engine has failed and must be reopened",
         };
         Err(Fault::Misuse { call, state })
@@ -289,16 +296,49 @@ impl SqliteEngine {
             let _ = self.executor.rollback();
             let _ = self.applier.rollback();
             self.state = EngineState::Failed;
-            self.interactive = None;
+            (self.interactive, self.staged, self.spool) = (None, None, None);
         }
         result
     }
 
+    /// Like [`Self::fail_on_fault`], and frees the WAL if the applied changes filled the disk.
+    fn fail_on_apply_fault(&mut self, result: Result<(), Fault>) -> Result<(), Fault> {
+        let result = self.fail_on_fault(result);
+        if matches!(result, Err(Fault::Full(_))) && ffi::temp::take_refusal().is_some() {
+            // The copy is about to be reopened, which reports any other problem.
+            let _ = self.syncer.reclaim_wal();
+        }
+        result
+    }
+
+    /// Normalizes a batch that the executor has finished, and returns its result. The transaction
+    /// stays open if it has effects.
+    fn conclude(
+        &mut self,
+        output: Result<BatchOutput, Fault>,
+        requests: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<ExecuteResult, Fault> {
+        let result = output.and_then(|output| {
+            let output = self.normalize(output, requests)?;
+            let executed = self.publish(output, limits)?;
+            self.state = EngineState::Open;
+            if executed.effects.is_empty() {
+                self.state = EngineState::Idle;
+                self.syncer.reclaim_wal()?;
+            }
+            Ok(executed)
+        });
+        self.fail_on_fault(result)
+    }
+
     fn commit_at(&mut self, at: Position, records: &[MetadataRecord]) -> Result<(), Fault> {
-        if let Some(Normalized { meta, applied }) = self.normalized.take() {
-            let meta = Meta { at, ..meta };
+        self.spool = None;
+        if let Some(stream) = self.staged.take() {
+            stream.check_complete().map_err(|failure| entry_fault(failure, at))?;
+            let meta = Meta { at, ..stream.meta };
             self.applier.commit(&meta, records)?;
-            return self.after_apply(meta, &applied);
+            return self.after_apply(meta, &stream.applied);
         }
         let meta = Meta { at, foreign_keys: self.executor.foreign_keys };
         write_meta(&self.executor.conn, &meta)
@@ -380,19 +420,14 @@ impl Engine for SqliteEngine {
         limits: &SqlLimits,
     ) -> Result<ExecuteResult, Fault> {
         self.require_state("execute", EngineState::Idle)?;
-        let result = self
-            .executor
-            .execute_batch(batch, limits)
-            .and_then(|output| self.normalize(output, batch));
-        let batch = self.fail_on_fault(result)?;
-        if !batch.effects.is_empty() {
-            self.state = EngineState::Open;
-        }
-        Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
+        self.syncer.note_wal_size();
+        let output = self.executor.execute_batch(batch, limits);
+        self.conclude(output, batch, limits)
     }
 
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
         self.require_state("begin", EngineState::Idle)?;
+        self.syncer.note_wal_size();
         let result = self.executor.begin_interactive(limits);
         self.interactive = Some(self.fail_on_fault(result)?);
         self.state = EngineState::Interactive;
@@ -407,7 +442,9 @@ impl Engine for SqliteEngine {
         let result = self.executor.step(&mut interactive, statements);
         let stepped = self.fail_on_fault(result)?;
         if stepped.lost {
+            self.executor.capture().discard();
             let reset = self.executor.reset_after_rollback(self.meta.foreign_keys);
+            let reset = reset.and_then(|()| self.syncer.reclaim_wal());
             self.fail_on_fault(reset)?;
             self.state = EngineState::Idle;
         } else {
@@ -421,15 +458,29 @@ impl Engine for SqliteEngine {
         let Some(interactive) = self.interactive.take() else {
             unreachable!("the interactive state is set while a transaction is open");
         };
-        let result = self.executor.finish(interactive, self.meta.foreign_keys);
-        let result = result.and_then(|output| self.normalize(output, &[]));
-        let batch = self.fail_on_fault(result)?;
-        self.state = if batch.effects.is_empty() { EngineState::Idle } else { EngineState::Open };
-        Ok(ExecuteResult { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
+        let limits = interactive.limits;
+        let output = self.executor.finish(interactive, self.meta.foreign_keys);
+        self.conclude(output, &[], &limits)
+    }
+
+    fn read_spool(&mut self, bytes: usize) -> Result<Bytes, Fault> {
+        self.require_state("read_spool", EngineState::Open)?;
+        let result = self.next_chunk(bytes);
+        self.fail_on_fault(result)
+    }
+
+    fn apply_chunk(&mut self, chunk: &Effect) -> Result<(), Fault> {
+        if self.state != EngineState::Applying {
+            self.require_state("apply_chunk", EngineState::Idle)?;
+        }
+        let result = self.apply_next_chunk(chunk);
+        self.fail_on_apply_fault(result)
     }
 
     fn commit(&mut self, at: Position, records: &[MetadataRecord]) -> Result<(), Fault> {
-        self.require_state("commit", EngineState::Open)?;
+        if self.state != EngineState::Applying {
+            self.require_state("commit", EngineState::Open)?;
+        }
         if at.index <= self.meta.at.index {
             let state = "the copy is already at or past that position";
             return Err(Fault::Misuse { call: "commit", state });
@@ -441,18 +492,19 @@ impl Engine for SqliteEngine {
     }
 
     fn rollback(&mut self) -> Result<(), Fault> {
-        if !matches!(self.state, EngineState::Open | EngineState::Interactive) {
+        if matches!(self.state, EngineState::Idle | EngineState::Failed) {
             return self.require_state("rollback", EngineState::Idle);
         }
-        self.interactive = None;
+        (self.interactive, self.spool) = (None, None);
         let foreign_keys = self.meta.foreign_keys;
-        let result = match self.normalized.take() {
+        let result = match self.staged.take() {
             Some(_) => self.applier.rollback(),
             None => self
                 .executor
                 .rollback()
                 .and_then(|()| self.executor.reset_after_rollback(foreign_keys)),
         };
+        let result = result.and_then(|()| self.syncer.reclaim_wal());
         self.fail_on_fault(result)?;
         self.state = EngineState::Idle;
         Ok(())
@@ -460,8 +512,9 @@ impl Engine for SqliteEngine {
 
     fn apply(&mut self, entries: &[Effect], records: &[MetadataRecord]) -> Result<(), Fault> {
         self.require_state("apply", EngineState::Idle)?;
+        self.syncer.note_wal_size();
         let result = self.refresh_applier().and_then(|()| self.apply_new_entries(entries, records));
-        self.fail_on_fault(result)
+        self.fail_on_apply_fault(result)
     }
 
     fn sync(&mut self) -> Result<Position, Fault> {

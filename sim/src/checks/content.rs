@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{ContentHash, Effect, Engine as _, Position, Value};
 use quorate_core::raft::{Entry, Payload};
-use quorate_core::shard::{StageId, effects, is_mark, records};
+use quorate_core::shard::{LogAction, LogDecoder, StageId};
 use quorate_core::{Index, Term, shard};
 
 use super::sessions::SessionModel;
@@ -38,6 +38,9 @@ pub(crate) struct ShardContent {
     registers: BTreeMap<i64, Vec<(Index, Option<Value>)>>,
     /// The expected session records, which copies store with the content.
     pub sessions: SessionModel,
+    decoder: LogDecoder,
+    /// The effects in the chunks of the unfinished run.
+    chunks: Vec<u8>,
 }
 
 impl ShardContent {
@@ -48,20 +51,30 @@ impl ShardContent {
     /// - `restore-of-unstaged-file`: the entry restores a file that was never staged.
     /// - Any violation of the session invariants.
     pub(crate) fn apply_entry(&mut self, entry: &Entry, stages: &StagedFiles) -> CheckResult {
-        let Payload::Data(data) = &entry.payload else { return Ok(()) };
         let at = Position { index: entry.index, term: entry.term };
-        if let Some(stage) = restored_stage(&entry.payload) {
-            return self.replace(at, stage, stages);
-        }
         let inapplicable = |reason: String| {
             let detail = format!("entry {} of term {}: {reason}", at.index, at.term);
             Violation::new("committed-effects-inapplicable", detail)
         };
-        if is_mark(data) {
-            return Ok(());
+        let decoded = self.decoder.decode(at, &entry.payload);
+        let decoded = decoded.map_err(|error| inapplicable(error.to_string()))?;
+        if decoded.abandons_run {
+            self.chunks.clear();
         }
-        let effects = effects(data).ok_or_else(|| inapplicable("unknown entry type".to_owned()))?;
-        let records = records(data);
+        let effects = match decoded.action {
+            LogAction::Skip | LogAction::Mark(_) => return Ok(()),
+            LogAction::Restore(stage) => return self.replace(at, stage, stages),
+            LogAction::ApplyChunk(chunk) => {
+                self.chunks.extend_from_slice(&chunk);
+                return Ok(());
+            }
+            LogAction::Apply(_, effects) => effects,
+            LogAction::CommitRun(_) => std::mem::take(&mut self.chunks).into(),
+        };
+        let records = match &entry.payload {
+            Payload::Data(data) => shard::records(data),
+            Payload::Empty | Payload::Membership(_) => None,
+        };
         self.last
             .apply(&[Effect { at, effects }], &[])
             .map_err(|fault| inapplicable(fault.to_string()))?;
@@ -139,8 +152,8 @@ impl ShardContent {
             registers: registers.collect(),
             hashes: BTreeMap::from([(at.index, (at.term, last.hash().hash))]),
             sums: self.sums.last().map(|(_, sum)| (at.index, *sum)).into_iter().collect(),
-            pre_restore: Vec::new(),
             last,
+            ..Self::default()
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::raft::{Entry, Membership, Payload};
-use quorate_core::shard::is_mark;
+use quorate_core::shard::{is_chunk, is_mark};
 use quorate_core::{ClusterId, HardState, Index, LogId, Recovered, StorageOp, Term};
 
 use crate::hash::{mix, mix_bytes};
@@ -32,7 +32,7 @@ impl EntrySummary {
 /// Whether a shard log entry advances the position of the copies that apply it.
 fn has_content(entry: &Entry) -> bool {
     match &entry.payload {
-        Payload::Data(data) => !is_mark(data),
+        Payload::Data(data) => !is_mark(data) && !is_chunk(data),
         Payload::Empty | Payload::Membership(_) => false,
     }
 }

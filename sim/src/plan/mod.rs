@@ -238,6 +238,12 @@ impl Plan {
                 plan.limits.session_bytes_max = sync_rng.pick(&[0, 10, 50, 200]);
             }
         }
+        let mut chunk_rng = SimRng::new(seed ^ 0xc4a2, RngStream::Databases);
+        if let Some(plan) = databases.as_mut().filter(|_| chunk_rng.one_in(3)) {
+            // The effects of one row are about twenty bytes.
+            plan.limits.entry_bytes_max = chunk_rng.pick(&[10, 30, 30]);
+            plan.limits.run_chunk_bytes = chunk_rng.pick(&[5, 12, 40]);
+        }
         let mut sessions = SimRng::new(seed ^ 0x5e55, RngStream::Sessions);
         if !sessions.one_in(3) {
             databases = databases.map(|plan| plan.with_sessions(&mut sessions));

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 46] = [
+pub(super) const KINDS: [(&str, u8); 47] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -67,6 +67,7 @@ pub(super) const KINDS: [(&str, u8); 46] = [
     ("barrier", 3),
     ("barrier reached", 3),
     ("merge", 3),
+    ("disk space", 3),
 ];
 
 /// The kind and key numbers of a message.
@@ -135,6 +136,7 @@ impl From<&Packet> for MessageInfo {
             Packet::Barrier { .. } => Self::of(43),
             Packet::BarrierReached { .. } => Self::of(44),
             Packet::Merge(_) => Self::of(45),
+            Packet::DiskSpace { .. } => Self::of(46),
         }
     }
 }

@@ -506,9 +506,14 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         EngineCallKind::Execute(batch, limits) => {
             EngineResponse::Executed(memory.execute(batch, limits)?)
         }
-        EngineCallKind::Begin(rights, ..) => {
-            memory.begin(&SqlLimits { rights: *rights, ..SqlLimits::default() })?;
+        EngineCallKind::Begin(limits) => {
+            memory.begin(limits)?;
             EngineResponse::Begun
+        }
+        EngineCallKind::ReadSpool(bytes) => EngineResponse::SpoolRead(memory.read_spool(*bytes)?),
+        EngineCallKind::ApplyChunk(chunk) => {
+            memory.apply_chunk(chunk)?;
+            EngineResponse::Applied
         }
         EngineCallKind::Step(statements) => EngineResponse::Stepped(memory.step(statements)?),
         EngineCallKind::Finish => EngineResponse::Executed(memory.finish()?),

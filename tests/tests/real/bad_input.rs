@@ -20,7 +20,10 @@ fn assert_rejected(node: &Node, path: &str, body: &Value, expected: u16, fragmen
 #[test]
 fn invalid_input_is_rejected_with_a_specific_error_and_no_data_loss() {
     let lab = Lab::loopback();
-    let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--max-request-size", "4"]));
+    let mut nodes = with_database_on(
+        &lab,
+        lab.nodes_with(3, ["--max-request-size", "4", "--max-transaction-size", "3"]),
+    );
     for statement in [
         "CREATE TABLE strict (id INTEGER PRIMARY KEY, n INTEGER NOT NULL CHECK (n > 0)) STRICT",
         "CREATE TABLE child (id INTEGER PRIMARY KEY, \
@@ -117,7 +120,7 @@ fn check_invalid_names(lab: &Lab, node: &Node) {
     }
 }
 
-/// The size limits of requests, values, results and log entries.
+/// The size limits of requests, values, results and transactions.
 fn check_size_limits(node: &Node) {
     let path = "/db/demo/execute";
     let huge =
@@ -125,16 +128,16 @@ fn check_size_limits(node: &Node) {
     assert_rejected(node, path, &huge, 413, "longer than 4000000 bytes");
     let large =
         json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(3_500_000)] });
-    assert_rejected(node, path, &large, 413, "exceed the maximum log entry size");
+    assert_rejected(node, path, &large, 413, "exceed the limit of 3000000 bytes");
     let body = json!({ "sql": "INSERT INTO t (number) VALUES (zeroblob(100000000))" });
     assert_rejected(node, path, &body, 413, "");
     let several = json!({ "statements": [
         { "sql": "INSERT INTO t VALUES (8, 8, zeroblob(2000000))" },
         { "sql": "INSERT INTO t VALUES (9, 9, zeroblob(2000000))" },
     ] });
-    assert_rejected(node, path, &several, 413, "exceed the maximum log entry size; split it");
+    assert_rejected(node, path, &several, 413, "raise --max-transaction-size");
     node.run(&["sql", "demo", "INSERT INTO t (number) VALUES (zeroblob(4000000))"])
-        .assert(1, &["exceed the maximum log entry size"]);
+        .assert(1, &["exceed the limit of 3000000 bytes"]);
     let body = json!({ "sql": "SELECT zeroblob(5000000)" });
     assert_rejected(node, "/db/demo/query", &body, 413, "results");
     let many: Vec<Value> = (0..131_073).map(|_| json!({ "sql": "SELECT 1" })).collect();

@@ -32,6 +32,7 @@ mod interrupted_sync;
 mod join_rejection;
 mod large_requests;
 mod large_results;
+mod large_transactions;
 mod lifecycle;
 mod local_failover;
 mod membership_flags;

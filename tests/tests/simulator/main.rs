@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 38] = [
+const FAULTS: [&str; 41] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -47,6 +47,9 @@ const FAULTS: [&str; 38] = [
     "token-ignored-after-switch",
     "reply-of-an-earlier-connection",
     "sent-to-an-older-release",
+    "abandoned-run-committed",
+    "run-not-replayed",
+    "compacted-into-a-run",
 ];
 
 /// Returns the exit code, and standard output followed by standard error.

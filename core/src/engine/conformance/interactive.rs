@@ -53,7 +53,7 @@ fn failing_step(copy: &mut impl Engine, statements: &Transaction, ran: usize) ->
 
 /// Finishes the interactive transaction and commits it as the entry at `index`.
 fn finish(copy: &mut impl Engine, index: u64) -> Effect {
-    let ExecuteResult { outcomes, effects } = expect_ok(copy.finish());
+    let ExecuteResult { outcomes, effects, .. } = expect_ok(copy.finish());
     assert_eq!(outcomes, [Ok(Vec::new())]);
     expect_ok(copy.commit(at(index), &[]));
     Effect { at: at(index), effects }

@@ -1,7 +1,5 @@
 //! Interactive transactions of the in-memory engine.
 
-use bytes::Bytes;
-
 use super::{Change, MemoryEngine, encode, revert, sql};
 use crate::engine::{
     ExecuteResult, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, StepResult,
@@ -61,8 +59,8 @@ impl MemoryEngine {
         let too_large = |message| SqlError { statement: number, ..too_large(message) };
         let rights = interactive.limits.rights;
         let rows = sql::run_one(&mut self.tables, (number, statement), rights, changes)?;
-        if encode(changes).len() > interactive.limits.effect_bytes {
-            return Err(too_large("the effects exceed the size limit of a log entry"));
+        if encode(changes).len() as u64 > interactive.limits.transaction_bytes() {
+            return Err(SqlError { statement: number, ..interactive.limits.too_large() });
         }
         let left = interactive.results_left.checked_sub(bytes_of(&rows));
         interactive.results_left =
@@ -71,10 +69,9 @@ impl MemoryEngine {
     }
 
     pub(super) fn finish_interactive(&mut self) -> Result<ExecuteResult, Fault> {
-        self.interactive.take().ok_or(not_open("finish"))?;
+        let Interactive { limits, .. } = self.interactive.take().ok_or(not_open("finish"))?;
         self.open.take_if(|changes| changes.is_empty());
-        let effects = self.open.as_ref().map_or_else(Bytes::new, encode);
-        Ok(ExecuteResult { outcomes: vec![Ok(Vec::new())], effects })
+        Ok(self.execute_result(vec![Ok(Vec::new())], &limits))
     }
 }
 
@@ -82,7 +79,7 @@ fn not_open(call: &'static str) -> Fault {
     Fault::Misuse { call, state: "no interactive transaction is open" }
 }
 
-pub(super) fn too_large(message: &str) -> SqlError {
+fn too_large(message: &str) -> SqlError {
     SqlError { kind: SqlErrorKind::TooLarge, code: 0, message: message.to_owned(), statement: 0 }
 }
 

@@ -24,7 +24,7 @@ use super::{
     SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Value, WriteRights,
 };
 use crate::snapshot_read::SnapshotKey;
-use interactive::{Interactive, too_large};
+use interactive::Interactive;
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
 
@@ -62,6 +62,10 @@ pub struct MemoryEngine {
     open: Option<Vec<Change>>,
     /// Set if the open transaction is interactive.
     interactive: Option<Interactive>,
+    /// The unread part of the open transaction's effects, if they are spooled.
+    spool: Option<Bytes>,
+    /// The chunks received so far. They are applied together when they are committed.
+    chunks: Option<Vec<u8>>,
     /// Committed since the last sync, oldest first.
     unsynced: Vec<Commit>,
     /// Frozen copies that serve read snapshots.
@@ -128,7 +132,7 @@ impl MemoryEngine {
     /// Whether a transaction is open.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.open.is_some()
+        self.open.is_some() || self.chunks.is_some()
     }
 
     /// The position that is certain to survive a power failure.
@@ -224,7 +228,7 @@ impl MemoryEngine {
     }
 
     fn discard_open(&mut self) {
-        self.interactive = None;
+        (self.interactive, self.spool, self.chunks) = (None, None, None);
         let changes = self.open.take().unwrap_or_default();
         changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
     }
@@ -255,10 +259,19 @@ impl MemoryEngine {
     }
 
     fn require_no_transaction(&self, call: &'static str) -> Result<(), Fault> {
-        match self.open {
-            Some(_) => Err(Fault::Misuse { call, state: "a transaction is open" }),
-            None => Ok(()),
+        match self.open.is_some() || self.chunks.is_some() {
+            true => Err(Fault::Misuse { call, state: "a transaction is open" }),
+            false => Ok(()),
         }
+    }
+
+    /// The result for the open transaction. Effects beyond the size of an entry are spooled.
+    fn execute_result(&mut self, outcomes: Vec<Outcome>, limits: &SqlLimits) -> ExecuteResult {
+        let mut effects = self.open.as_ref().map_or_else(Bytes::new, encode);
+        let spools = limits.spool_bytes > 0 && effects.len() > limits.effect_bytes;
+        self.spool = spools.then(|| effects.split_off(limits.effect_bytes));
+        let spooled = self.spool.as_ref().map_or(0, |spool| spool.len() as u64);
+        ExecuteResult { outcomes, effects, spooled }
     }
 
     /// Commits `changes`, which must already be applied to `tables`.
@@ -315,7 +328,7 @@ impl Engine for MemoryEngine {
         let (mut batch_changes, mut bytes, mut outcomes) = (Vec::new(), 0, Vec::new());
         for transaction in batch {
             // Execution takes no time here, so only a zero time budget cuts the batch short.
-            if limits.batch_ms == 0 && !outcomes.is_empty() {
+            if (limits.batch_ms == 0 || bytes > limits.effect_bytes) && !outcomes.is_empty() {
                 break;
             }
             let mut changes = Vec::new();
@@ -323,8 +336,8 @@ impl Engine for MemoryEngine {
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
             let deferred =
                 outcome.is_ok() && !batch_changes.is_empty() && bytes + size > limits.effect_bytes;
-            if size > limits.effect_bytes {
-                let error = too_large("the effects exceed the size limit of a log entry");
+            if size as u64 > limits.transaction_bytes() {
+                let error = limits.too_large();
                 outcome = Err(SqlError { statement: transaction.statements.len(), ..error });
             }
             if outcome.is_err() || deferred {
@@ -333,13 +346,12 @@ impl Engine for MemoryEngine {
             if deferred && outcome.is_ok() {
                 break;
             }
-            bytes += size;
+            bytes += if outcome.is_ok() { size } else { 0 };
             batch_changes.extend(changes);
             outcomes.push(outcome);
         }
-        let effects = if batch_changes.is_empty() { Bytes::new() } else { encode(&batch_changes) };
         self.open = (!batch_changes.is_empty()).then_some(batch_changes);
-        Ok(ExecuteResult { outcomes, effects })
+        Ok(self.execute_result(outcomes, limits))
     }
 
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
@@ -357,6 +369,22 @@ impl Engine for MemoryEngine {
         self.finish_interactive()
     }
 
+    fn read_spool(&mut self, bytes: usize) -> Result<Bytes, Fault> {
+        self.take_fault()?;
+        let misuse = Fault::Misuse { call: "read_spool", state: "no effects are spooled" };
+        let spool = self.spool.as_mut().ok_or(misuse)?;
+        Ok(spool.split_to(bytes.min(spool.len())))
+    }
+
+    fn apply_chunk(&mut self, chunk: &Effect) -> Result<(), Fault> {
+        self.take_fault()?;
+        if self.chunks.is_none() {
+            self.require_no_transaction("apply_chunk")?;
+        }
+        self.chunks.get_or_insert_default().extend_from_slice(&chunk.effects);
+        Ok(())
+    }
+
     fn commit(&mut self, at: Position, metadata: &[MetadataRecord]) -> Result<(), Fault> {
         self.take_fault()?;
         let misuse = |state| Fault::Misuse { call: "commit", state };
@@ -366,6 +394,10 @@ impl Engine for MemoryEngine {
         if at.index <= self.at.index {
             return Err(misuse("the copy is already at or past that position"));
         }
+        if let Some(chunks) = self.chunks.take() {
+            return self.apply(&[Effect { at, effects: chunks.into() }], metadata);
+        }
+        self.spool = None;
         let changes = self.open.take().ok_or(misuse("no transaction is open"))?;
         self.record_commit(at, changes, metadata);
         Ok(())

@@ -164,6 +164,11 @@ pub enum Input {
         /// The reply for the client.
         reply: SqlReply,
     },
+    /// A measurement of the disk that holds the logs and copies. Send one whenever it changes.
+    DiskSpace {
+        /// The free bytes beyond the reserve for the logs.
+        spare_bytes: u64,
+    },
     /// The result of [`Output::CountTraffic`](super::Output::CountTraffic).
     Traffic {
         /// Traffic counters per peer.

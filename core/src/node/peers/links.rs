@@ -43,6 +43,8 @@ pub(crate) struct Link {
     pub welcomed: bool,
     pub info: Option<PeerInfo>,
     pub info_sent: Option<PeerInfo>,
+    /// The peer's last reported free disk space, beyond the reserve for its logs.
+    pub spare_disk_bytes: Option<u64>,
     /// Whether the peer has been sent the current `LocalPeers` table.
     pub local_peers_sent: bool,
     /// The latest configuration version relayed to this peer after its removal.
@@ -193,6 +195,7 @@ impl Node {
             info: None,
             info_sent: None,
             local_peers_sent: false,
+            spare_disk_bytes: None,
             config_sent: ConfigVersion::ZERO,
             opened_at: self.now,
             last_heard: self.now,
@@ -377,6 +380,7 @@ impl Node {
         }
         self.detector.record_heard(peer, self.now);
         self.send_info(id);
+        self.send_disk_space(id);
         let now = self.now;
         if let Some(raft) = &mut self.raft {
             raft.link_open(now, peer);

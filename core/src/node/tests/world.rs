@@ -195,9 +195,12 @@ impl Machine {
             EngineCallKind::CloseSnapshot(_) | EngineCallKind::Supervise(_) => {
                 unreachable!("handled above")
             }
-            EngineCallKind::Begin(rights, ..) => {
-                let limits = SqlLimits { rights: *rights, ..SqlLimits::default() };
-                engine.begin(&limits).map(|()| EngineResponse::Begun)
+            EngineCallKind::Begin(limits) => engine.begin(limits).map(|()| EngineResponse::Begun),
+            EngineCallKind::ReadSpool(bytes) => {
+                engine.read_spool(*bytes).map(EngineResponse::SpoolRead)
+            }
+            EngineCallKind::ApplyChunk(chunk) => {
+                engine.apply_chunk(chunk).map(|()| EngineResponse::Applied)
             }
             EngineCallKind::Step(statements) => {
                 engine.step(statements).map(EngineResponse::Stepped)

@@ -265,7 +265,9 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     world.update_policy(|policy| {
         (policy.write_quorum, policy.asynchronous) = (write_quorum, rng.one_in(4))
     });
-    world.sql.effect_bytes = 200;
+    // In every other run, most transactions are sent as runs of chunks.
+    world.sql.effect_bytes = if seed.is_multiple_of(2) { 200 } else { 6 };
+    world.limits.run_chunk_bytes = 2;
     world.limits.sync_after = 5;
     world.limits.interactive_timeout = Duration::from_millis(rng.pick(&[300, 5_000]));
     world.limits.interactive_idle_timeout = Duration::from_millis(rng.pick(&[100, 2_000]));

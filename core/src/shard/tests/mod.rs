@@ -8,6 +8,7 @@ mod interactive;
 mod ownership;
 mod quorums;
 mod reads;
+mod runs;
 mod sessions;
 mod stall_detector;
 mod verify;

@@ -673,11 +673,18 @@ fn run_engine_call(
     assert!(is_allowed, "{kind:?} before the copy is open");
     let writes = matches!(
         kind,
-        EngineCallKind::Execute(..) | EngineCallKind::Commit(..) | EngineCallKind::Apply(..)
+        EngineCallKind::Execute(..)
+            | EngineCallKind::Commit(..)
+            | EngineCallKind::Apply(..)
+            | EngineCallKind::ApplyChunk(_)
     );
     if host.disk_full && writes {
         return Err(Fault::Full("injected".to_owned()));
     }
+    let limits = |SqlLimits { rights, effect_bytes, spool_bytes, .. }| {
+        let effect_bytes = effect_bytes.min(sql.effect_bytes);
+        SqlLimits { rights, effect_bytes, spool_bytes, ..*sql }
+    };
     Ok(match kind {
         EngineCallKind::Open { .. } => {
             if let Some(fault) = engine.fail.take() {
@@ -687,11 +694,15 @@ fn run_engine_call(
             host.opened = true;
             EngineResponse::Opened(engine.position(), engine.metadata()?)
         }
-        EngineCallKind::Execute(batch, SqlLimits { rights, .. }) => {
-            EngineResponse::Executed(engine.execute(&batch, &SqlLimits { rights, ..*sql })?)
+        EngineCallKind::Execute(batch, asked) => {
+            EngineResponse::Executed(engine.execute(&batch, &limits(asked))?)
         }
-        EngineCallKind::Begin(rights, ..) => {
-            engine.begin(&SqlLimits { rights, ..*sql }).map(|()| EngineResponse::Begun)?
+        EngineCallKind::Begin(asked) => {
+            engine.begin(&limits(asked)).map(|()| EngineResponse::Begun)?
+        }
+        EngineCallKind::ReadSpool(bytes) => EngineResponse::SpoolRead(engine.read_spool(bytes)?),
+        EngineCallKind::ApplyChunk(chunk) => {
+            engine.apply_chunk(&chunk).map(|()| EngineResponse::Applied)?
         }
         EngineCallKind::Step(statements) => EngineResponse::Stepped(engine.step(&statements)?),
         EngineCallKind::Finish => EngineResponse::Executed(engine.finish()?),

@@ -113,6 +113,7 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
 fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.sql.effect_bytes = 40;
+    world.with(owner, |shard, _| shard.limits.transaction_bytes_max = 100);
     world.write(owner, insert(0));
     let ids: Vec<RequestId> = (1..20).map(|key| world.write(owner, insert(key))).collect();
     let mut large = insert(20);

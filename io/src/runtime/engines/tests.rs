@@ -1,7 +1,7 @@
 //! Tests of the engine threads: recovery from panics, concurrent reads and WAL truncation.
 
 use quorate_core::Index;
-use quorate_core::engine::{Effect, WriteRights};
+use quorate_core::engine::Effect;
 use quorate_core::shard::RequestId;
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -191,11 +191,7 @@ fn false_corruption_report_fails_only_the_statement() {
 
     let response = fixture.call(query(1, "SELECT y FROM g WHERE g MATCH 'one' OR rowid = 3"));
     assert!(matches!(response, EngineResponse::Queried(_, Ok(_))), "{response:?}");
-    fixture.call(EngineCallKind::Begin(
-        WriteRights::Owner,
-        Duration::from_secs(9),
-        quorate_core::Protocol::NEWEST,
-    ));
+    fixture.call(EngineCallKind::Begin(SqlLimits::default()));
     let response = fixture.call(EngineCallKind::Step(transaction(&[write])));
     let EngineResponse::Stepped(stepped) = response else { panic!("{response:?}") };
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");

@@ -43,7 +43,8 @@ impl Executor {
     pub(crate) fn open(path: &Path, foreign_keys: bool) -> Result<Self, Fault> {
         let mut conn = open::connect(path, ConnectionRole::Executor)?;
         let watch = StatementWatch::install(&mut conn)?;
-        let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch))));
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch), dir.to_owned())));
         let captured = Arc::clone(&capture);
         // A stray change is one made while capture is off, so it would not be replicated. This is
         // the last chance to reject one: a virtual table may flush its writes at commit.

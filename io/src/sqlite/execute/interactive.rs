@@ -17,13 +17,14 @@ use super::executor::Executor;
 use super::savepoints::{Savepoint, SavepointCommand};
 use super::statement::ResultBudget;
 use super::transaction::{BatchOutput, TransactionFlags};
-use crate::sqlite::errors::{ExecError, fault, refusal, too_large};
+use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::has_deferred_violations;
 use crate::sqlite::ffi::memory::MemoryBudget;
 use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
 use crate::sqlite::replicate::capture::{CaptureMark, CaptureMode};
 use crate::sqlite::replicate::fts_merge::{SavedMergeSettings, with_fts_advice};
 use crate::sqlite::replicate::sequences::Sequences;
+use crate::sqlite::replicate::spool::CapturedEffects;
 
 /// The state and remaining budgets of an interactive transaction.
 pub(crate) struct InteractiveState {
@@ -56,7 +57,7 @@ impl Executor {
         limits: &SqlLimits,
     ) -> Result<InteractiveState, Fault> {
         self.update_length_limit(limits)?;
-        self.capture().start(limits.effect_bytes);
+        self.capture().start(limits);
         self.begin()?;
         let started = Instant::now();
         let merge_settings = self.merge_pending(started, limits)?;
@@ -165,9 +166,7 @@ impl Executor {
             self.statements.authorizer.set_enforcing(false);
             self.flush_virtual_tables()?;
         }
-        if self.capture().transaction_bytes() > limits.effect_bytes {
-            return Err(too_large());
-        }
+        self.check_capture()?;
         Ok(rows)
     }
 
@@ -241,7 +240,7 @@ impl Executor {
         let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut txn;
         let result = memory.limited(|| {
             self.finish_transaction(flags, limits)?;
-            self.restore_auto_merge(merge_settings, limits)
+            self.restore_auto_merge(merge_settings)
         });
         self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
@@ -255,7 +254,7 @@ impl Executor {
                 self.rollback()?;
                 self.reset_after_rollback(foreign_keys)?;
                 let error = SqlError { statement: txn.count, ..error };
-                Ok(BatchOutput { outcomes: vec![Err(error)], effects: Vec::new() })
+                Ok(BatchOutput { outcomes: vec![Err(error)], effects: CapturedEffects::default() })
             }
         }
     }

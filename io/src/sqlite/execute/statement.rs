@@ -17,7 +17,7 @@ use super::results::RowCollector;
 use super::visible_schema;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
-use crate::sqlite::errors::{ExecError, TOO_LARGE, exec_error, refusal};
+use crate::sqlite::errors::{ExecError, exec_error, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
 use crate::sqlite::lexer;
@@ -148,9 +148,8 @@ impl StatementCache {
             failure.kind = SqlErrorKind::Unsupported;
             failure.message = reason;
         } else if failure.kind == SqlErrorKind::Timeout {
-            if self.watch.is_too_large() {
-                failure.kind = SqlErrorKind::TooLarge;
-                failure.message = TOO_LARGE.into();
+            if let Some(error) = self.watch.size_error() {
+                *failure = error;
             } else {
                 failure.message =
                     "the transaction timed out: it ran longer than its time limit".into();
@@ -217,9 +216,14 @@ fn refine_info(
     Ok(info)
 }
 
-/// Sets the connection's length limit for values and rows from the memory limit.
+/// The length limit of values, rows and SQL text, which follows from the memory limit.
+fn length_limit(limits: &SqlLimits) -> usize {
+    usize::try_from(limits.memory_bytes.clamp(1 << 20, LENGTH_MAX)).unwrap_or(usize::MAX)
+}
+
+/// Sets the connection's length limit for values and rows.
 pub(crate) fn set_length_limit(conn: &Connection, limits: &SqlLimits) -> rusqlite::Result<()> {
-    let longest = limits.memory_bytes.clamp(1 << 20, LENGTH_MAX);
+    let longest = length_limit(limits);
     conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(longest).unwrap_or(i32::MAX))?;
     Ok(())
 }
@@ -249,7 +253,7 @@ pub(crate) fn bind(
         };
         let value = borrowed(value);
         let length = value.as_bytes().map_or(0, <[u8]>::len);
-        let limit = limits.effect_bytes.max(limits.result_bytes);
+        let limit = length_limit(limits);
         if length > limit {
             let name = name();
             let message =
@@ -313,8 +317,8 @@ pub(crate) const PANIC_SQL: &str = "SELECT 'a panic'";
 fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     #[cfg(test)]
     assert!(sql != PANIC_SQL, "panic requested by a test");
-    if sql.len() > limits.effect_bytes {
-        let (length, limit) = (sql.len(), limits.effect_bytes);
+    if sql.len() > length_limit(limits) {
+        let (length, limit) = (sql.len(), length_limit(limits));
         let advice = "Pass large values as parameters";
         let message = format!("the statement has {length} bytes; the limit is {limit}. {advice}");
         return Err(refusal(SqlErrorKind::TooLarge, message));

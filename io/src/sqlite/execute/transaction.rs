@@ -14,7 +14,7 @@ use super::compatibility;
 use super::describe::strip_describe;
 use super::executor::Executor;
 use super::statement::{ResultBudget, bind, set_length_limit};
-use crate::sqlite::errors::{ExecError, fault, refusal, too_large};
+use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
@@ -25,12 +25,13 @@ use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
 use crate::sqlite::replicate::effects;
 use crate::sqlite::replicate::fts_merge::with_fts_advice;
 use crate::sqlite::replicate::sequences::Sequences;
+use crate::sqlite::replicate::spool::CapturedEffects;
 
 /// The result of a batch.
 pub(crate) struct BatchOutput {
     pub(crate) outcomes: Vec<Outcome>,
     /// Empty if nothing was written, in which case no SQLite transaction is open.
-    pub(crate) effects: Vec<u8>,
+    pub(crate) effects: CapturedEffects,
 }
 
 /// How one transaction of a batch ended.
@@ -117,10 +118,10 @@ impl Executor {
     }
 
     /// Takes the captured effects. If there are none, also rolls back the SQLite transaction.
-    pub(crate) fn take_effects(&mut self) -> Result<Vec<u8>, Fault> {
+    pub(crate) fn take_effects(&mut self) -> Result<CapturedEffects, Fault> {
         self.set_capture_mode(CaptureMode::Off);
         let is_empty = self.capture().is_empty();
-        let effects = if is_empty { Vec::new() } else { self.capture().take() };
+        let effects = if is_empty { CapturedEffects::default() } else { self.capture().take() };
         if effects.is_empty() && !self.conn.is_autocommit() {
             self.rollback()?;
         }
@@ -132,7 +133,7 @@ impl Executor {
         transactions: &[Transaction],
         limits: &SqlLimits,
     ) -> Result<PassResult, Fault> {
-        self.capture().start(limits.effect_bytes);
+        self.capture().start(limits);
         self.begin()?;
         let mut outcomes = Vec::with_capacity(transactions.len());
         let started = Instant::now();
@@ -151,7 +152,8 @@ impl Executor {
                     return Ok(PassResult::RolledBack(index, error));
                 }
             }
-            if self.capture().needs_normalizing() {
+            let capture = self.capture();
+            if capture.needs_normalizing() || capture.exceeds_limit() {
                 break;
             }
         }
@@ -182,6 +184,7 @@ impl Executor {
     /// Rolls back the open SQLite transaction, if any.
     pub(crate) fn rollback(&mut self) -> Result<(), Fault> {
         self.set_capture_mode(CaptureMode::Off);
+        self.capture().discard();
         if !self.conn.is_autocommit() {
             memory::unlimited(|| self.run_internal(ROLLBACK)).map_err(fault)?;
         }
@@ -230,7 +233,7 @@ impl Executor {
             let merge_disabled = self.disable_auto_merge(merge_disabled)?;
             self.statements.authorizer.set_enforcing(true);
             let rows = self.run_statements(statements, limits)?;
-            self.restore_auto_merge(&merge_disabled, limits)?;
+            self.restore_auto_merge(&merge_disabled)?;
             Ok(rows)
         });
         // Disarm the time limit, so that it cannot interrupt the cleanup below.
@@ -247,6 +250,7 @@ impl Executor {
                 return Ok(Ok(TransactionEnd::Completed(Ok(rows))));
             }
             Err(ExecError::Fault(fault)) => return Err(fault),
+            Err(ExecError::Sql(_)) if self.capture().needs_own_batch() => None,
             Err(ExecError::Sql(error)) => Some(error),
         };
         let rolled_back = self.conn.is_autocommit();
@@ -258,7 +262,12 @@ impl Executor {
         }
         self.sequences = sequences;
         self.has_virtual_tables = virtual_tables;
-        let Some(error) = failure else { return Ok(Ok(TransactionEnd::Deferred)) };
+        let Some(error) = failure else {
+            return Ok(Ok(match rolled_back {
+                true => TransactionEnd::BatchRolledBack(None),
+                false => TransactionEnd::Deferred,
+            }));
+        };
         let indexes = self.filter_fts_indexes(candidates)?;
         Ok(match (is_first, rolled_back) {
             (true, _) if !indexes.is_empty() => Err(OversizedFts { error, indexes }),
@@ -420,7 +429,7 @@ impl Executor {
                 Err(refusal(SqlErrorKind::Memory, message))
             }
             Some(CaptureError::Table(message)) => Err(refusal(SqlErrorKind::Unsupported, message)),
-            None if self.watch.is_too_large() => Err(too_large()),
+            Some(CaptureError::Overflow(error)) => Err(ExecError::Sql(error.clone())),
             None => Ok(()),
         }
     }
@@ -452,9 +461,7 @@ impl Executor {
         if self.sequences.has_table() && (flags.inserts || flags.sequences || flags.schema) {
             self.capture_sequences(flags)?;
         }
-        if self.capture().transaction_bytes() > limits.effect_bytes {
-            return Err(too_large());
-        }
+        self.check_capture()?;
         self.watch.check_deadline(limits.time_ms)
     }
 

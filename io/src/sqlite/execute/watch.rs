@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, SqlErrorKind};
+use quorate_core::engine::{Fault, SqlError, SqlErrorKind};
 use rusqlite::{Connection, InterruptHandle};
 
 use super::watchdog;
@@ -24,6 +24,8 @@ pub(crate) struct StatementWatch {
     /// Nanoseconds after `start`, or `u64::MAX` while no limit is active.
     deadline: AtomicU64,
     too_large: AtomicBool,
+    /// The error to report while `too_large` is set.
+    size_error: Mutex<Option<SqlError>>,
     timed_out: AtomicBool,
     /// Set when the copy is about to be closed.
     closing: OnceLock<Arc<AtomicBool>>,
@@ -41,6 +43,7 @@ impl StatementWatch {
             start: Instant::now(),
             deadline: AtomicU64::new(u64::MAX),
             too_large: AtomicBool::new(false),
+            size_error: Mutex::new(None),
             timed_out: AtomicBool::new(false),
             closing: OnceLock::new(),
         });
@@ -119,9 +122,16 @@ impl StatementWatch {
             && self.deadline.load(Ordering::Relaxed) != u64::MAX
     }
 
-    /// Aborts the statement because its effects exceed the size limit.
-    pub(crate) fn abort_too_large(&self) {
-        self.too_large.store(true, Ordering::Relaxed);
+    /// Aborts the statement because its effects exceed the size limit or the disk space.
+    pub(crate) fn abort_too_large(&self, error: &SqlError) {
+        if !self.too_large.swap(true, Ordering::Relaxed) {
+            *lock(&self.size_error) = Some(error.clone());
+        }
+    }
+
+    /// The error with which the statement was aborted for its size, if it was.
+    pub(crate) fn size_error(&self) -> Option<SqlError> {
+        lock(&self.size_error).clone().filter(|_| self.is_too_large())
     }
 
     /// Whether the statement was aborted for exceeding the size limit.

@@ -2,7 +2,7 @@
 //!
 //! The memory limit does not cover sorts and temporary tables that spill to disk. The default VFS
 //! is therefore wrapped: writes to delete-on-close files are counted, and fail with `SQLITE_FULL`
-//! when disk space runs low.
+//! when disk space runs low. So do writes to the WAL by a transaction that outgrows the page cache.
 
 use std::cell::Cell;
 use std::ffi::{CString, c_int, c_void};
@@ -25,21 +25,29 @@ type Open = unsafe extern "C" fn(
 type Write =
     unsafe extern "C" fn(*mut ffi::sqlite3_file, *const c_void, c_int, ffi::sqlite3_int64) -> c_int;
 
+/// A kind of file whose writes are counted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FileKind {
+    Temporary,
+    Wal,
+}
+
 /// The original VFS entry point, and the disk space check.
 struct InnerVfs {
     open: Open,
     /// Returns the reason if there is not enough disk space.
-    space_shortage: fn() -> Option<String>,
+    space_shortage: fn(FileKind) -> Option<String>,
 }
 
-/// The original write method and the wrapped method table. All temporary files share one table.
+/// The original write method and the wrapped method table. All files of a kind share one table.
 struct Methods {
     write: Write,
     counted: ffi::sqlite3_io_methods,
 }
 
 static INNER: OnceLock<InnerVfs> = OnceLock::new();
-static METHODS: OnceLock<Methods> = OnceLock::new();
+/// Indexed by whether the file is a WAL.
+static METHODS: [OnceLock<Methods>; 2] = [OnceLock::new(), OnceLock::new()];
 
 thread_local! {
     /// Bytes that this thread has written since its last disk space check.
@@ -54,12 +62,14 @@ pub(crate) fn set_directory(dir: CString) {
     unsafe { ffi::sqlite3_temp_directory = dir.into_raw() }
 }
 
-/// Makes temporary file writes fail when `space_shortage` returns a reason. Applies to
+/// Makes counted writes fail when `space_shortage` returns a reason. Applies to
 /// memory-limited calls (see [`memory::limited`]) on connections opened afterwards. Call once.
 ///
 /// # Errors
 /// The VFS wrapper cannot be installed.
-pub(crate) fn limit_writes(space_shortage: fn() -> Option<String>) -> Result<(), &'static str> {
+pub(crate) fn limit_writes(
+    space_shortage: fn(FileKind) -> Option<String>,
+) -> Result<(), &'static str> {
     memory::install()?;
     let message = "cannot install the SQLite VFS wrapper";
     // SAFETY: the default VFS lives for the whole process and is never modified.
@@ -97,18 +107,20 @@ unsafe extern "C" fn open_counted(
     let Some(inner) = INNER.get() else { return ffi::SQLITE_CANTOPEN };
     // SAFETY: forwards SQLite's arguments to the original function.
     let rc = unsafe { (inner.open)(vfs, name, file, flags, out_flags) };
-    if rc != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_DELETEONCLOSE == 0 {
+    let is_wal = flags & ffi::SQLITE_OPEN_WAL != 0;
+    if rc != ffi::SQLITE_OK || (flags & ffi::SQLITE_OPEN_DELETEONCLOSE == 0 && !is_wal) {
         return rc;
     }
     // SAFETY: an open file has a method table, which lives for the whole process.
     let Some(original) = (unsafe { (*file).pMethods.as_ref() }) else { return rc };
     let Some(write) = original.xWrite else { return rc };
-    let methods = METHODS.get_or_init(|| Methods {
+    let counted: Write = if is_wal { write_counted::<true> } else { write_counted::<false> };
+    let methods = METHODS[usize::from(is_wal)].get_or_init(|| Methods {
         write,
         // Version 3 adds memory mapping, through which files grow and are written without `xWrite`.
         counted: ffi::sqlite3_io_methods {
             iVersion: original.iVersion.min(2),
-            xWrite: Some(write_counted),
+            xWrite: Some(counted),
             ..*original
         },
     });
@@ -120,14 +132,15 @@ unsafe extern "C" fn open_counted(
     rc
 }
 
-unsafe extern "C" fn write_counted(
+unsafe extern "C" fn write_counted<const WAL: bool>(
     file: *mut ffi::sqlite3_file,
     bytes: *const c_void,
     count: c_int,
     offset: ffi::sqlite3_int64,
 ) -> c_int {
-    let Some(methods) = METHODS.get() else { return ffi::SQLITE_IOERR_WRITE };
-    if memory::is_limited() && !has_disk_space(usize::try_from(count).unwrap_or(0)) {
+    let Some(methods) = METHODS[usize::from(WAL)].get() else { return ffi::SQLITE_IOERR_WRITE };
+    let kind = if WAL { FileKind::Wal } else { FileKind::Temporary };
+    if memory::is_limited() && !has_disk_space(kind, usize::try_from(count).unwrap_or(0)) {
         return ffi::SQLITE_FULL;
     }
     // SAFETY: forwards SQLite's arguments to the file's original method.
@@ -135,13 +148,13 @@ unsafe extern "C" fn write_counted(
 }
 
 /// Counts `bytes` as written, and returns false if there is not enough disk space.
-fn has_disk_space(bytes: usize) -> bool {
+fn has_disk_space(kind: FileKind, bytes: usize) -> bool {
     let written = WRITTEN.get() + bytes;
     if written < CHECK_INTERVAL_BYTES {
         WRITTEN.set(written);
         return true;
     }
-    let reason = INNER.get().and_then(|inner| (inner.space_shortage)());
+    let reason = INNER.get().and_then(|inner| (inner.space_shortage)(kind));
     // After a refusal, check again on the next write, however small.
     WRITTEN.set(if reason.is_some() { CHECK_INTERVAL_BYTES } else { 0 });
     let has_space = reason.is_none();

@@ -24,6 +24,7 @@ use quorate_core::engine::{Fault, Position};
 use rusqlite::Connection;
 
 use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, with_suffix};
+use super::temp::data_space_shortage;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -35,6 +36,9 @@ pub(crate) const WAL_BYTES_MAX: u64 = 64 << 20;
 /// Above this size new reads wait until the WAL is truncated, because overlapping long queries
 /// would otherwise never allow it.
 const WAL_BYTES_CRITICAL: u64 = 4 * WAL_BYTES_MAX;
+
+/// A checkpoint may grow the database file by this much however little disk space is left.
+const UNCHECKED_GROWTH_BYTES: u64 = 16 << 20;
 
 /// How long a truncation waits for readers while it blocks writes. Longer readers, such as snapshot
 /// transfers, limit the WAL's growth themselves or end.
@@ -63,6 +67,8 @@ pub struct Syncer {
     /// at the time, and other connections sync the WAL too.
     wal_file: File,
     directory_synced: bool,
+    /// The size of the WAL when the current transaction began.
+    wal_bytes_before: u64,
 }
 
 impl Syncer {
@@ -76,7 +82,14 @@ impl Syncer {
         conn.busy_timeout(READER_WAIT).map_err(fault)?;
         let wal = with_suffix(path, "-wal");
         let wal_file = File::open(&wal).map_err(|error| io_fault(&wal, &error))?;
-        Ok(Self { conn, path: path.to_owned(), wal, wal_file, directory_synced: false })
+        Ok(Self {
+            conn,
+            path: path.to_owned(),
+            wal,
+            wal_file,
+            directory_synced: false,
+            wal_bytes_before: 0,
+        })
     }
 
     /// Makes all commits durable and returns the durable position.
@@ -131,12 +144,39 @@ impl Syncer {
         Ok(())
     }
 
+    /// Records the size of the WAL at the start of a transaction.
+    pub(crate) fn note_wal_size(&mut self) {
+        self.wal_bytes_before = self.wal_bytes();
+    }
+
+    /// Returns the disk space of a rolled-back transaction that spilled into the WAL.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Syncer::sync`].
+    pub(crate) fn reclaim_wal(&mut self) -> Result<(), Fault> {
+        if self.wal_bytes() > self.wal_bytes_before { self.truncate_idle_wal() } else { Ok(()) }
+    }
+
+    /// Whether the database file can take the new pages of a large transaction without using the
+    /// space reserved for the logs. Until it can, they stay in the WAL.
+    fn has_space_to_checkpoint(&self) -> Result<bool, Fault> {
+        if self.wal_bytes() <= UNCHECKED_GROWTH_BYTES {
+            return Ok(true);
+        }
+        let sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
+        let bytes: i64 = self.conn.query_row(sql, [], |row| row.get(0)).map_err(fault)?;
+        let file_bytes = self.path.metadata().map_or(0, |file| file.len());
+        let growth = bytes.cast_unsigned().saturating_sub(file_bytes);
+        Ok(growth <= UNCHECKED_GROWTH_BYTES || data_space_shortage(growth).is_none())
+    }
+
     fn wal_bytes(&self) -> u64 {
         self.wal_file.metadata().map_or(0, |wal| wal.len())
     }
 
     /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.
     fn checkpoint(&mut self, mode: &str) -> Result<(i64, i64), Fault> {
+        let mode = if mode == "NOOP" || self.has_space_to_checkpoint()? { mode } else { "NOOP" };
         let sql = format!("PRAGMA wal_checkpoint({mode})");
         self.conn.query_row(&sql, [], |row| Ok((row.get(1)?, row.get(2)?))).map_err(fault)
     }

@@ -46,9 +46,24 @@ fn create_fallback_dir(dir: PathBuf) -> PathBuf {
     dir
 }
 
-/// Returns a reason if further temporary file writes would use the space reserved for the node's
+/// Returns a reason if writing `bytes` to the data directory would use the space reserved for the
+/// node's logs.
+pub(crate) fn data_space_shortage(bytes: u64) -> Option<String> {
+    let (_, files) = DIRECTORIES.get()?;
+    let spare = files.spare_bytes().filter(|spare| *spare < bytes)?;
+    Some(format!(
+        "not enough disk space for the transaction: the disk of this server is nearly full, with \
+         {} MB free beyond the reserve for its logs. Free up space, or split the transaction",
+        spare / 1_000_000
+    ))
+}
+
+/// Returns a reason if further writes to such a file would use the space reserved for the node's
 /// logs.
-fn space_shortage() -> Option<String> {
+fn space_shortage(kind: temp::FileKind) -> Option<String> {
+    if kind == temp::FileKind::Wal {
+        return data_space_shortage(1);
+    }
     let (dir, files) = DIRECTORIES.get()?;
     let shortage = files.log_space_shortage().filter(|_| files.shares_disk_with_logs(dir))?;
     Some(format!("not enough disk space for the statement's temporary files: {shortage}"))

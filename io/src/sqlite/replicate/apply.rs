@@ -8,17 +8,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::engine::{Effect, Fault, MetadataRecord, SqlErrorKind};
+use quorate_core::engine::{Effect, Fault, MetadataRecord, Position, SqlErrorKind};
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error};
 
 use super::catalog::RELOAD;
-use super::effects::{DecodeError, Decoder, RowKey, Segment, Statistics};
+use super::effects::{DecodeError, Decoder, DecoderState, RowKey, Segment, Statistics, TRUNCATED};
+use super::spool::Spool;
 use super::tables::{TableError, TableInfo, quoted};
 use super::{effects, sequences};
 use crate::sqlite::errors::{ExecError, apply_fault, exec_error, fault, refusal};
 use crate::sqlite::execute::authorizer::STATISTICS;
 use crate::sqlite::execute::watch::STEPS;
+use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, COMMIT, Meta, ROLLBACK, run, write_meta, write_records,
 };
@@ -29,6 +31,14 @@ const CHILDREN_OF_GENERATED_KEYS: &str = r#"
     WHERE t.type = 'table' AND (
         k."from" IN (SELECT name FROM pragma_table_xinfo(t.name) WHERE hidden > 1)
         OR k."to" COLLATE NOCASE IN (SELECT name FROM pragma_table_xinfo(k."table") WHERE hidden > 1))"#;
+
+/// The bytes of spooled effects that are staged at a time, and the buffer capacity that is kept
+/// after a large row.
+const BLOCK_BYTES: usize = 1024 * 1024;
+
+/// A memory limit that is never reached. Unlike an unlimited call, a limited one may not spill into
+/// the disk space that is reserved for the logs.
+const AMPLE_MEMORY: u64 = 1 << 50;
 
 /// The connection that applies effects, and its cached table information.
 pub(crate) struct Applier {
@@ -44,8 +54,15 @@ enum StoredChecksums {
     Absent,
     /// The owner's checksums that have not been compared yet.
     Expected(std::vec::IntoIter<u32>),
-    /// This copy is the owner and collects them.
-    Recorded(Vec<u32>),
+    /// The owner's checksum for the next row.
+    Next(u32),
+    /// This copy is the owner and corrects the captured checksums.
+    Correcting {
+        /// The offset and value of the next row's checksum.
+        next: Option<(u64, u32)>,
+        /// The offsets and new values of those that differ.
+        corrections: Vec<(u64, u32)>,
+    },
 }
 
 impl StoredChecksums {
@@ -54,11 +71,57 @@ impl StoredChecksums {
         match self {
             Self::Absent => true,
             Self::Expected(expected) => expected.next() == Some(checksum),
-            Self::Recorded(recorded) => {
-                recorded.push(checksum);
+            Self::Next(expected) => *expected == checksum,
+            Self::Correcting { next, corrections } => {
+                let stale = next.take().filter(|(_, captured)| *captured != checksum);
+                corrections.extend(stale.map(|(offset, _)| (offset, checksum)));
                 true
             }
         }
+    }
+
+    /// Takes the captured checksum of the next row, whose segment ends at offset `end`.
+    fn announce(&mut self, checksum: u32, end: u64) {
+        match self {
+            Self::Correcting { next, .. } => {
+                *next = Some((end - size_of::<u32>() as u64, checksum))
+            }
+            _ => *self = Self::Next(checksum),
+        }
+    }
+}
+
+/// The progress of applying one batch's effects, which may arrive in parts.
+pub(crate) struct ApplyStream {
+    /// The copy's settings after the segments so far.
+    pub(crate) meta: Meta,
+    pub(crate) applied: ApplySummary,
+    /// `None` before the version byte.
+    decoder: Option<DecoderState>,
+    targets: Vec<Arc<TargetTable>>,
+    stored: StoredChecksums,
+    /// The number of bytes that have been applied.
+    offset: u64,
+    /// The start of a segment whose end has not arrived yet.
+    partial: Vec<u8>,
+}
+
+impl ApplyStream {
+    pub(crate) fn new(meta: Meta) -> Self {
+        Self {
+            meta,
+            applied: ApplySummary::default(),
+            decoder: None,
+            targets: Vec::new(),
+            stored: StoredChecksums::Absent,
+            offset: 0,
+            partial: Vec::new(),
+        }
+    }
+
+    /// Checks that the effects ended at a segment boundary.
+    pub(crate) fn check_complete(&self) -> Result<(), ApplyError> {
+        if self.partial.is_empty() { Ok(()) } else { Err(TRUNCATED.into()) }
     }
 }
 
@@ -72,13 +135,24 @@ struct TargetTable {
 
 /// Why an entry cannot be applied.
 #[derive(Debug, thiserror::Error)]
-enum ApplyError {
+pub(crate) enum ApplyError {
     #[error("the entry conflicts with the copy's content: {0}")]
     Conflict(String),
     #[error(transparent)]
     Undecodable(#[from] DecodeError),
     #[error(transparent)]
     Sql(#[from] Error),
+}
+
+/// The fault for a failure to apply the entry at `at`.
+pub(crate) fn entry_fault(failure: ApplyError, at: Position) -> Fault {
+    match failure {
+        ApplyError::Conflict(reason) => Fault::Conflict { at, reason },
+        ApplyError::Undecodable(DecodeError(reason)) => {
+            Fault::Unreadable { at, reason: reason.into() }
+        }
+        ApplyError::Sql(error) => apply_fault(&error, at),
+    }
 }
 
 /// What applied entries changed besides rows.
@@ -143,35 +217,55 @@ impl Applier {
         result.map(|()| applied)
     }
 
-    /// Applies the owner's own effects and adds the checksums of stored values to them. The
+    /// Applies the owner's own effects and corrects the checksums of stored values in them. The
     /// transaction stays open, even after an error, until [`Self::commit`] or [`Self::rollback`].
     pub(crate) fn stage(
         &mut self,
-        effects: &mut Vec<u8>,
-        meta: &mut Meta,
-    ) -> Result<ApplySummary, ExecError> {
+        effects: &mut Spool,
+        meta: Meta,
+    ) -> Result<ApplyStream, ExecError> {
         run(&self.conn, BEGIN_IMMEDIATE).map_err(fault)?;
-        let (mut applied, mut stored) =
-            (ApplySummary::default(), StoredChecksums::Recorded(Vec::new()));
+        let mut stream = ApplyStream::new(meta);
+        stream.stored = StoredChecksums::Correcting { next: None, corrections: Vec::new() };
         // Generated values may differ from the ones that the executor checked.
-        let violations = self.generated_key_violations(meta).map_err(|error| exec_error(&error))?;
+        let violations =
+            self.generated_key_violations(&meta).map_err(|error| exec_error(&error))?;
         self.ignore_checks(false)?;
-        let result = self.apply_segments(effects, meta, &mut applied, &mut stored);
+        let result = self.stage_blocks(effects, &mut stream);
         self.ignore_checks(true)?;
-        result.map_err(|failure| match failure {
-            ApplyError::Sql(error) => exec_error(&error),
-            ApplyError::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
-            ApplyError::Undecodable(DecodeError(reason)) => refusal(SqlErrorKind::Engine, reason),
-        })?;
-        if self.generated_key_violations(meta).map_err(|error| exec_error(&error))? > violations {
+        result?;
+        if self.generated_key_violations(&stream.meta).map_err(|error| exec_error(&error))?
+            > violations
+        {
             let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
             let message = Some("FOREIGN KEY constraint failed".to_owned());
             return Err(exec_error(&Error::SqliteFailure(code, message)));
         }
-        if let StoredChecksums::Recorded(checksums) = stored {
-            effects::prepend_stored_checksums(effects, &checksums);
+        Ok(stream)
+    }
+
+    fn stage_blocks(
+        &mut self,
+        effects: &mut Spool,
+        stream: &mut ApplyStream,
+    ) -> Result<(), ExecError> {
+        let spool_fault = |error| Fault::Io(format!("cannot access the spooled effects: {error}"));
+        for offset in (0..effects.len()).step_by(BLOCK_BYTES) {
+            let block = effects.read(offset, BLOCK_BYTES).map_err(spool_fault)?;
+            self.feed(stream, &block).map_err(|failure| match failure {
+                ApplyError::Sql(error) => exec_error(&error),
+                ApplyError::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
+                ApplyError::Undecodable(DecodeError(reason)) => {
+                    refusal(SqlErrorKind::Engine, reason)
+                }
+            })?;
+            if let StoredChecksums::Correcting { corrections, .. } = &mut stream.stored {
+                for (offset, checksum) in corrections.drain(..) {
+                    effects.overwrite(offset, &checksum.to_le_bytes()).map_err(spool_fault)?;
+                }
+            }
         }
-        Ok(applied)
+        Ok(())
     }
 
     /// Counts the violations in tables whose foreign keys involve generated columns. Enforcing the
@@ -217,42 +311,69 @@ impl Applier {
         meta: &mut Meta,
         applied: &mut ApplySummary,
     ) -> Result<(), Fault> {
-        let at = entry.at;
-        if !entry.effects.is_empty() {
-            let result =
-                self.apply_segments(&entry.effects, meta, applied, &mut StoredChecksums::Absent);
-            result.map_err(|failure| match failure {
-                ApplyError::Conflict(reason) => Fault::Conflict { at, reason },
-                ApplyError::Undecodable(DecodeError(reason)) => {
-                    Fault::Unreadable { at, reason: reason.into() }
-                }
-                ApplyError::Sql(error) => apply_fault(&error, at),
-            })?;
-        }
-        meta.at = at;
+        let mut stream = ApplyStream::new(Meta { at: entry.at, ..*meta });
+        self.feed(&mut stream, &entry.effects)
+            .and_then(|()| stream.check_complete())
+            .map_err(|failure| entry_fault(failure, entry.at))?;
+        *meta = stream.meta;
+        applied.schema_changed |= stream.applied.schema_changed;
         Ok(())
     }
 
+    /// Applies the segments that `bytes` complete, in the open transaction.
+    pub(crate) fn feed(
+        &mut self,
+        stream: &mut ApplyStream,
+        bytes: &[u8],
+    ) -> Result<(), ApplyError> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let mut partial = std::mem::take(&mut stream.partial);
+        if partial.is_empty() {
+            let used = memory::limited(AMPLE_MEMORY, || self.apply_segments(bytes, stream))?;
+            partial.extend_from_slice(&bytes[used..]);
+        } else {
+            partial.extend_from_slice(bytes);
+            let used = memory::limited(AMPLE_MEMORY, || self.apply_segments(&partial, stream))?;
+            if used > 0 {
+                partial.drain(..used);
+                partial.shrink_to(BLOCK_BYTES);
+            }
+        }
+        stream.partial = partial;
+        Ok(())
+    }
+
+    /// Applies the complete segments at the start of `bytes`, and returns their length.
     fn apply_segments(
         &mut self,
         bytes: &[u8],
-        meta: &mut Meta,
-        applied: &mut ApplySummary,
-        stored: &mut StoredChecksums,
-    ) -> Result<(), ApplyError> {
-        let mut decoder = Decoder::new(bytes)?;
-        let mut targets: Vec<Arc<TargetTable>> = Vec::new();
-        while let Some(segment) = decoder.next()? {
+        stream: &mut ApplyStream,
+    ) -> Result<usize, ApplyError> {
+        let ApplyStream { meta, applied, decoder: state, targets, stored, offset, .. } = stream;
+        let mut decoder = match state.take() {
+            Some(state) => Decoder::resume(bytes, state),
+            None => Decoder::new(bytes)?,
+        };
+        let mut used = bytes.len() - decoder.rest().len();
+        loop {
+            let segment = match decoder.next() {
+                Ok(Some(segment)) => segment,
+                Ok(None) | Err(TRUNCATED) => break,
+                Err(error) => return Err(error.into()),
+            };
+            used = bytes.len() - decoder.rest().len();
             match segment {
                 Segment::Table { name, columns, key_columns } => {
                     targets.push(self.target(name, columns, key_columns)?);
                 }
                 Segment::Insert { table, rowid, values } => {
                     let values = values.iter().copied();
-                    self.write_row(&target(&targets, table)?.insert, rowid, values, None)?;
+                    self.write_row(&target(targets, table)?.insert, rowid, values, None)?;
                 }
                 Segment::Delete { table, key, checksum } => {
-                    let target = target(&targets, table)?;
+                    let target = target(targets, table)?;
                     self.verify_row(target, &key, checksum, stored)?;
                     require_one_row(
                         self.write_row(&target.delete, None, [], Some(&key))?,
@@ -261,7 +382,7 @@ impl Applier {
                     )?;
                 }
                 Segment::Update { table, key, checksum, rowid, values } => {
-                    let target = target(&targets, table)?;
+                    let target = target(targets, table)?;
                     self.verify_row(target, &key, checksum, stored)?;
                     let sql = target.update(rowid.is_some(), &values);
                     let values = values.iter().map(|(_, value)| *value);
@@ -281,6 +402,9 @@ impl Applier {
                 Segment::StoredChecksums(checksums) => {
                     *stored = StoredChecksums::Expected(checksums.into_iter());
                 }
+                Segment::StoredChecksum(checksum) => {
+                    stored.announce(checksum, *offset + used as u64)
+                }
                 Segment::ForeignKeys(on) => meta.foreign_keys = on,
                 Segment::Statistics(tables) => {
                     self.apply_statistics(&tables)?;
@@ -288,7 +412,9 @@ impl Applier {
                 }
             }
         }
-        Ok(())
+        *state = Some(decoder.into_state());
+        *offset += used as u64;
+        Ok(used)
     }
 
     fn target(

@@ -18,7 +18,7 @@ use super::capture::CaptureMode;
 use super::catalog::RELOAD;
 use super::tables::quoted;
 use super::virtual_tables::is_shadow_table;
-use crate::sqlite::errors::{ExecError, exec_error, fault, too_large};
+use crate::sqlite::errors::{ExecError, exec_error, fault};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
@@ -153,7 +153,6 @@ impl Executor {
     pub(crate) fn restore_auto_merge(
         &mut self,
         saved: &[SavedMergeSettings],
-        limits: &SqlLimits,
     ) -> Result<(), ExecError> {
         for settings in saved {
             let query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = ?1";
@@ -164,10 +163,7 @@ impl Executor {
                 self.configure(&quoted(index), settings.automerge, settings.crisismerge)?;
             }
         }
-        match self.capture().transaction_bytes() > limits.effect_bytes {
-            true => Err(too_large()),
-            false => Ok(()),
-        }
+        Ok(())
     }
 
     fn configure(&self, index: &str, automerge: i64, crisismerge: i64) -> Result<(), ExecError> {
@@ -199,7 +195,7 @@ pub(crate) fn with_fts_advice(mut error: SqlError, indexes: &[String]) -> SqlErr
         let name = quoted(index);
         error.message = format!(
             "transaction is too large: its changes, including those to the full-text index \
-             {index}, exceed the maximum log entry size; split it into smaller transactions. \
+             {index}, exceed the size limit; split it into smaller transactions. \
              Instead of 'optimize', merge in steps, one per transaction: INSERT INTO \
              {name}({name}, rank) VALUES('merge', -300), or for FTS4 {name}({name}) \
              VALUES('merge=300,2'). Instead of 'rebuild', index one range of rows per \

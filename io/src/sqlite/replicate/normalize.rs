@@ -10,19 +10,11 @@
 
 use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Transaction};
 
-use super::apply::ApplySummary;
 use super::expressions::schema_reads_subtypes;
 use crate::sqlite::SqliteEngine;
 use crate::sqlite::errors::{ExecError, is_missing_index_entry, refusal};
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::transaction::BatchOutput;
-use crate::sqlite::files::open::Meta;
-
-/// A normalized batch that is open on the applier's connection.
-pub(crate) struct Normalized {
-    pub(crate) meta: Meta,
-    pub(crate) applied: ApplySummary,
-}
 
 impl SqliteEngine {
     /// Normalizes the batch that the executor has just finished, if necessary. `requests` are its
@@ -38,16 +30,17 @@ impl SqliteEngine {
         self.executor.rollback()?;
         self.executor.reset_after_rollback(self.meta.foreign_keys)?;
         self.refresh_applier()?;
-        let mut meta = self.meta;
         let staged =
-            self.applier.stage(&mut batch.effects, &mut meta).map_err(|failure| match failure {
-                ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
-                    index_mismatch()
-                }
-                other => other,
-            });
+            self.applier.stage(&mut batch.effects.spool, self.meta).map_err(
+                |failure| match failure {
+                    ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
+                        index_mismatch()
+                    }
+                    other => other,
+                },
+            );
         match staged {
-            Ok(applied) => self.normalized = Some(Normalized { meta, applied }),
+            Ok(stream) => self.staged = Some(stream),
             Err(ExecError::Fault(fault)) => return Err(fault),
             Err(ExecError::Sql(error)) => {
                 self.applier.rollback()?;

@@ -371,9 +371,6 @@ fn with_shadow_tables(conn: &Connection, table: &str) -> rusqlite::Result<Vec<St
     Ok(tables)
 }
 
-/// Larger than any entry. Statistics beyond this size are rejected anyway, so reading stops here.
-const STATISTICS_BYTES_MAX: usize = 16 << 20;
-
 fn encode_statistics(
     executor: &Executor,
     table: &str,
@@ -390,9 +387,6 @@ fn encode_statistics(
             effects::put_value(&mut bytes, row.get_ref(column + 1)?);
         }
         count += 1;
-        if bytes.len() > STATISTICS_BYTES_MAX {
-            break;
-        }
     }
     Ok((count, columns, bytes))
 }

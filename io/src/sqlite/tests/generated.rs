@@ -350,7 +350,11 @@ impl CopySet {
                 assert_eq!(error.statement, result.rows.len());
             }
             if result.lost {
-                return ExecuteResult { outcomes: Vec::new(), effects: Vec::new().into() };
+                return ExecuteResult {
+                    outcomes: Vec::new(),
+                    effects: Vec::new().into(),
+                    spooled: 0,
+                };
             }
         }
         self.finished += 1;

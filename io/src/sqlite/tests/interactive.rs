@@ -35,7 +35,7 @@ impl Copies {
     /// Finishes the transaction, replicates any changes, and checks that both copies are equal.
     #[track_caller]
     fn end(&mut self) -> Outcome {
-        let ExecuteResult { mut outcomes, effects } = self.owner.finish().unwrap();
+        let ExecuteResult { mut outcomes, effects, .. } = self.owner.finish().unwrap();
         self.replicate(effects);
         self.assert_same();
         assert_eq!(outcomes.len(), 1);

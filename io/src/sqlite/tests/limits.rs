@@ -180,7 +180,7 @@ fn statement_with_oversized_effects_is_stopped_early() {
 
 #[test]
 fn oversized_parameter_is_named_in_the_error() {
-    let mut copies = limited(|_| {});
+    let mut copies = limited(|limits| limits.memory_bytes = 3_000_000);
     let statement = Statement {
         sql: "INSERT INTO t VALUES(:photo)".into(),
         args: Vec::new(),
@@ -297,7 +297,7 @@ fn fts_index_with_a_pending_merge_can_be_dropped_or_renamed() {
                 copies.owner.rollback().unwrap();
                 return false;
             }
-            let ExecuteResult { outcomes, effects } = copies.owner.finish().unwrap();
+            let ExecuteResult { outcomes, effects, .. } = copies.owner.finish().unwrap();
             assert!(outcomes[0].is_ok(), "{outcomes:?}");
             copies.replicate(effects);
             true

@@ -12,6 +12,7 @@ mod fts4;
 mod functions;
 mod generated;
 mod interactive;
+mod large;
 mod limits;
 mod pinned;
 mod pragmas;
@@ -100,7 +101,8 @@ impl Copies {
 
     /// Executes and commits a batch, and applies it to the follower.
     fn batch(&mut self, batch: &[Transaction]) -> Vec<Outcome> {
-        let ExecuteResult { outcomes, effects } = self.owner.execute(batch, &self.limits).unwrap();
+        let ExecuteResult { outcomes, effects, .. } =
+            self.owner.execute(batch, &self.limits).unwrap();
         self.replicate(effects);
         outcomes
     }

@@ -107,6 +107,11 @@ pub(crate) struct Start {
     pub(super) copy_rate: Option<u64>,
     #[command(flatten)]
     pub(super) request_size: RequestSizeArgs,
+    /// Size limit for the changes of one transaction, in megabytes. The value at the shard's owner
+    /// counts [default: 64000]
+    #[arg(long, env = "QUORATE_MAX_TRANSACTION_SIZE", value_name = "MB",
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    pub(super) max_transaction_size: Option<u64>,
     /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
     /// Use this after a StaleDisk error
     #[arg(long)]

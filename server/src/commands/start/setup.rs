@@ -66,9 +66,16 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     }
     let advertise = Advertise::new(args, settings.public_address.as_ref(), net.bind)?;
     let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
+    let transaction_bytes_max = args
+        .max_transaction_size
+        .map_or(ShardLimits::default().transaction_bytes_max, |megabytes| megabytes * 1_000_000);
     let node = NodeConfig {
         limits: quorate_core::Limits::default(),
-        shards: Some(ShardLimits { copy_rate_max, ..args.timeouts.shard_limits() }),
+        shards: Some(ShardLimits {
+            copy_rate_max,
+            transaction_bytes_max,
+            ..args.timeouts.shard_limits()
+        }),
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),

@@ -5,22 +5,32 @@
 //! [`Capture::begin_transaction`] and [`Capture::rollback_to`] mirror SQLite's savepoints and
 //! discard changes that were rolled back. A change that arrives while capture is off makes the
 //! commit fail, because it would not be replicated.
+//!
+//! The first transaction that writes in a batch may outgrow a log entry. Its effects then move to a
+//! [`Spool`] file as they are captured.
 
 mod row;
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_core::engine::{SqlError, SqlErrorKind, SqlLimits};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::effects::{self, RowKey};
+use super::spool::{CapturedEffects, Spool};
 use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
+use crate::sqlite::files::temp::data_space_shortage;
 use row::{
     encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
 };
+
+/// Once effects are being spooled, they are written in blocks of this size.
+const SPILL_BYTES: usize = 256 * 1024;
 
 /// Which row changes are recorded.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,10 +50,10 @@ pub(crate) enum CaptureMode {
 /// A savepoint in the captured effects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CaptureMark {
-    length: usize,
+    length: u64,
     declared: usize,
-    generation: usize,
-    stored_checksums: usize,
+    first_number: usize,
+    stored_checksums: u64,
     needs_normalizing: bool,
 }
 
@@ -54,6 +64,8 @@ pub(crate) enum CaptureError {
     Memory,
     /// The table cannot be replicated, or its schema cannot be read.
     Table(String),
+    /// The effects exceed their size limit, or cannot be spooled.
+    Overflow(SqlError),
 }
 
 /// A row whose BLOB is being written in place, as full-text indexes do. Only its old content is
@@ -70,19 +82,21 @@ struct BlobWrite {
 #[derive(Default)]
 pub(crate) struct Capture {
     pub(crate) mode: CaptureMode,
-    bytes: Vec<u8>,
-    /// Bytes that were counted but discarded because the size limit was exceeded.
-    skipped: usize,
+    effects: Spool,
+    /// The directory for the spool file.
+    dir: PathBuf,
     /// Aborts the running statement when its effects exceed the limit.
     watch: Option<Arc<StatementWatch>>,
-    limit: usize,
-    /// The offset in `bytes` at which the current transaction starts.
-    transaction_start: usize,
+    limits: SqlLimits,
+    /// The size of the effects when the current transaction began.
+    transaction_start: u64,
+    /// Whether the current transaction may exceed a log entry.
+    may_spool: bool,
     tables: HashMap<Box<str>, Arc<TableInfo>>,
-    /// The tables declared since the last script, in order of their numbers.
+    /// The tables declared so far, in order.
     declared: Vec<Box<str>>,
-    /// The number of scripts so far. Each script invalidates earlier table numbers.
-    generation: usize,
+    /// The position in `declared` of table number zero. Each script restarts the numbers.
+    first_number: usize,
     capture_error: Option<CaptureError>,
     stray: Option<String>,
     blob_write: Option<BlobWrite>,
@@ -91,29 +105,25 @@ pub(crate) struct Capture {
     /// store their segments there.
     fts_tables: Vec<String>,
     scratch: Vec<u8>,
-    /// See [`effects::Segment::StoredChecksums`].
-    stored_checksums: Vec<u32>,
-    /// Length of `stored_checksums` when the current transaction began.
-    checksums_begin: usize,
+    /// The number of [`effects::Segment::StoredChecksum`] segments.
+    stored_checksums: u64,
     needs_normalizing: bool,
 }
 
 impl Capture {
-    pub(crate) fn new(watch: Arc<StatementWatch>) -> Self {
-        Self { watch: Some(watch), ..Self::default() }
+    pub(crate) fn new(watch: Arc<StatementWatch>, dir: PathBuf) -> Self {
+        Self { watch: Some(watch), dir, ..Self::default() }
     }
 
-    /// Starts a batch whose effects may take at most `limit` bytes.
-    pub(crate) fn start(&mut self, limit: usize) {
-        self.bytes.clear();
-        self.bytes.push(effects::VERSION);
-        self.skipped = 0;
-        self.limit = limit;
-        self.transaction_start = self.bytes.len();
+    /// Starts a batch.
+    pub(crate) fn start(&mut self, limits: &SqlLimits) {
+        self.discard();
+        self.limits = *limits;
+        self.transaction_start = self.effects.len();
+        self.may_spool = limits.spool_bytes > 0;
         self.declared.clear();
-        self.generation = 0;
-        self.stored_checksums.clear();
-        self.checksums_begin = 0;
+        self.first_number = 0;
+        self.stored_checksums = 0;
         self.needs_normalizing = false;
         self.capture_error = None;
         self.blob_write = None;
@@ -123,18 +133,22 @@ impl Capture {
 
     /// Whether nothing was captured in this batch.
     pub(crate) fn is_empty(&self) -> bool {
-        self.bytes.len() <= 1 && self.skipped == 0
+        self.effects.len() <= 1
+    }
+
+    /// Drops the effects and their spool file.
+    pub(crate) fn discard(&mut self) {
+        self.effects.truncate(0);
+        self.effects = Spool::from(std::mem::take(&mut self.effects.tail));
+        self.effects.tail.push(effects::VERSION);
     }
 
     /// Takes the captured effects. The next batch starts with a new buffer.
-    pub(crate) fn take(&mut self) -> Vec<u8> {
-        self.declared.clear();
-        let capacity = self.bytes.len().min(64 * 1024);
-        let mut bytes = std::mem::replace(&mut self.bytes, Vec::with_capacity(capacity));
-        if !self.needs_normalizing {
-            effects::prepend_stored_checksums(&mut bytes, &self.stored_checksums);
-        }
-        bytes
+    pub(crate) fn take(&mut self) -> CapturedEffects {
+        let exceeds_entry = self.limits.spool_bytes > 0 && self.exceeds_limit();
+        let next = Vec::with_capacity(self.effects.tail.len().min(64 * 1024));
+        let spool = std::mem::replace(&mut self.effects, Spool::from(next));
+        CapturedEffects { spool, exceeds_entry, has_checksums: self.stored_checksums > 0 }
     }
 
     /// Whether applying the batch's effects may give other generated values or index entries than
@@ -146,8 +160,8 @@ impl Capture {
 
     /// Starts a transaction and returns the savepoint that precedes it.
     pub(crate) fn begin_transaction(&mut self) -> CaptureMark {
-        self.transaction_start = self.bytes.len();
-        self.checksums_begin = self.stored_checksums.len();
+        self.transaction_start = self.size();
+        self.may_spool = self.limits.spool_bytes > 0 && self.is_empty();
         self.fts_tables.clear();
         self.current_mark()
     }
@@ -155,64 +169,83 @@ impl Capture {
     /// A savepoint at the current end of the effects.
     pub(crate) fn current_mark(&self) -> CaptureMark {
         CaptureMark {
-            length: self.bytes.len(),
+            length: self.effects.len(),
             declared: self.declared.len(),
-            generation: self.generation,
-            stored_checksums: self.stored_checksums.len(),
+            first_number: self.first_number,
+            stored_checksums: self.stored_checksums,
             needs_normalizing: self.needs_normalizing,
         }
     }
 
     /// Discards everything captured after `mark`.
     pub(crate) fn rollback_to(&mut self, mark: CaptureMark) {
-        self.bytes.truncate(mark.length);
-        self.stored_checksums.truncate(mark.stored_checksums);
+        self.effects.truncate(mark.length);
+        self.stored_checksums = mark.stored_checksums;
         self.needs_normalizing = mark.needs_normalizing;
-        self.skipped = 0;
         self.capture_error = None;
         self.blob_write = None;
-        if self.generation == mark.generation {
-            self.declared.truncate(mark.declared);
-        } else {
-            // A discarded script had reset the table numbers. Later declarations continue the
-            // numbering in the remaining bytes, so recover it from them.
-            self.declared.clear();
-            self.generation = mark.generation;
-            self.rebuild_declared();
-        }
+        self.declared.truncate(mark.declared);
+        self.first_number = mark.first_number;
     }
 
-    /// Rebuilds the list of declared tables from the captured bytes.
-    fn rebuild_declared(&mut self) {
-        let Ok(mut decoder) = effects::Decoder::new(&self.bytes) else { return };
-        let mut declared = Vec::new();
-        while let Ok(Some(segment)) = decoder.next() {
-            match segment {
-                effects::Segment::Script(_) => declared.clear(),
-                effects::Segment::Table { name, .. } => declared.push(name.into()),
-                _ => {}
-            }
-        }
-        self.declared = declared;
+    /// The size that the batch's effects would have in a log entry.
+    fn size(&self) -> u64 {
+        self.effects.len() + effects::gathering_overhead(self.stored_checksums)
     }
 
-    /// The size of the current transaction's effects, including discarded bytes.
-    pub(crate) fn transaction_bytes(&self) -> usize {
-        let checksums = self.stored_checksums.len() - self.checksums_begin;
-        self.bytes.len() - self.transaction_start
-            + self.skipped
-            + effects::stored_checksums_size(checksums)
-    }
-
-    /// Whether the batch exceeds its size limit.
+    /// Whether the batch exceeds the size of a log entry.
     pub(crate) fn exceeds_limit(&self) -> bool {
-        let checksums = effects::stored_checksums_size(self.stored_checksums.len());
-        self.skipped > 0 || self.bytes.len() + checksums > self.limit
+        self.size() > self.limits.effect_bytes as u64
+    }
+
+    /// Whether the current transaction alone exceeds what this batch can hold.
+    fn is_oversized(&self) -> bool {
+        let limit = match self.may_spool {
+            true => self.limits.transaction_bytes(),
+            false => self.limits.effect_bytes as u64,
+        };
+        self.size().saturating_sub(self.transaction_start) > limit
+    }
+
+    /// Whether the current transaction was stopped only because it is not the first in its batch.
+    pub(crate) fn needs_own_batch(&self) -> bool {
+        self.limits.spool_bytes > 0 && !self.may_spool && self.is_oversized()
+    }
+
+    /// Enforces the size limit and spools, after a segment has been appended.
+    fn after_segment(&mut self) {
+        let threshold =
+            if self.effects.has_file() { SPILL_BYTES } else { self.limits.effect_bytes };
+        let error = if self.is_oversized() {
+            Some(self.limits.too_large())
+        } else if self.may_spool && self.effects.tail.len() > threshold {
+            let shortage = data_space_shortage(self.effects.tail.len() as u64);
+            let failure =
+                shortage.or_else(|| Some(self.effects.spill(&self.dir).err()?.to_string()));
+            failure.map(|reason| {
+                let message = format!("cannot spool the transaction's changes to disk: {reason}");
+                SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 }
+            })
+        } else {
+            None
+        };
+        if let Some(error) = error {
+            self.capture_error.get_or_insert(CaptureError::Overflow(error));
+        }
+    }
+
+    /// Interrupts a statement that goes on writing after an overflow.
+    fn abort_if_overflowed(&self) {
+        if let (Some(CaptureError::Overflow(error)), Some(watch)) =
+            (&self.capture_error, &self.watch)
+        {
+            watch.abort_too_large(error);
+        }
     }
 
     /// If the current transaction alone exceeds the limit, the possible indexes that it wrote.
     pub(crate) fn oversized_fts_tables(&self) -> Vec<String> {
-        if self.transaction_bytes() > self.limit { self.fts_tables.clone() } else { Vec::new() }
+        if self.is_oversized() { self.fts_tables.clone() } else { Vec::new() }
     }
 
     pub(crate) fn capture_error(&self) -> Option<&CaptureError> {
@@ -237,21 +270,14 @@ impl Capture {
     /// Records SQL for followers to run.
     pub(crate) fn script(&mut self, sql: &str) {
         self.add(|out| effects::put_script(out, sql));
-        self.declared.clear();
-        self.generation += 1;
+        self.first_number = self.declared.len();
         self.forget_tables();
     }
 
     /// Records a segment other than a row change from the hook.
     pub(crate) fn add(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
-        if self.exceeds_limit() {
-            let before = self.scratch.len();
-            put(&mut self.scratch);
-            self.skipped += self.scratch.len() - before;
-            self.scratch.clear();
-        } else {
-            put(&mut self.bytes);
-        }
+        put(&mut self.effects.tail);
+        self.after_segment();
     }
 
     /// Records an insert for an existing row that the preupdate hook did not report.
@@ -261,6 +287,7 @@ impl Capture {
         rowid: Option<i64>,
         values: &[ValueRef<'_>],
     ) {
+        self.abort_if_overflowed();
         let number = self.table_number(table);
         self.add(|out| {
             effects::put_insert(out, number, rowid);
@@ -290,8 +317,11 @@ impl Capture {
             }
             CaptureMode::All | CaptureMode::Dropping(_) => {}
         }
-        if self.capture_error.is_none() {
-            self.capture_error = self.record_change(row).err();
+        self.abort_if_overflowed();
+        if self.capture_error.is_none()
+            && let Err(error) = self.record_change(row)
+        {
+            self.capture_error = Some(error);
         }
     }
 
@@ -381,49 +411,45 @@ impl Capture {
         self.needs_normalizing |=
             stale || (row.change != ChangeKind::Delete && table.expressions.reads_subtypes);
         let checksum = stored_checksum(row, table)?;
-        let (before, declared) = (self.bytes.len(), self.declared.len());
-        let over_limit = self.exceeds_limit();
-        let number = if over_limit { 0 } else { self.table_number(table) };
-        let mut out = std::mem::take(if over_limit { &mut self.scratch } else { &mut self.bytes });
+        let (before, declared) = (self.effects.tail.len(), self.declared.len());
+        let number = self.table_number(table);
+        let out = &mut self.effects.tail;
+        if let Some(checksum) = checksum {
+            effects::put_stored_checksum(out, checksum);
+        }
         let start = out.len();
         let result = match row.change {
-            ChangeKind::Insert => put_insert(&mut out, number, row, table),
-            ChangeKind::Delete if over_limit => {
-                put_delete(&mut out, &mut Vec::new(), number, row, table)
-            }
-            ChangeKind::Delete => put_delete(&mut out, &mut self.scratch, number, row, table),
+            ChangeKind::Insert => put_insert(out, number, row, table),
+            ChangeKind::Delete => put_delete(out, &mut self.scratch, number, row, table),
             // SQLite updates an index on a generated column only if one of its inputs is assigned.
-            ChangeKind::Update => put_update(&mut out, number, row, table, stale),
+            ChangeKind::Update => put_update(out, number, row, table, stale),
         };
-        if out.len() > start {
-            self.stored_checksums.extend(checksum);
-        }
-        if over_limit {
-            self.skipped += out.len() - start;
-            out.clear();
-            self.scratch = out;
-            if self.transaction_bytes() > self.limit {
-                self.watch.iter().for_each(|watch| watch.abort_too_large());
-            }
+        if result.is_err() || out.len() == start {
+            // No change was recorded, so drop the table declaration too.
+            out.truncate(before);
+            self.declared.truncate(declared);
         } else {
-            if result.is_err() || out.len() == start {
-                // No change was recorded, so drop the table declaration too.
-                out.truncate(before);
-                self.declared.truncate(declared);
-            }
-            self.bytes = out;
+            self.stored_checksums += u64::from(checksum.is_some());
+            self.after_segment();
         }
+        self.scratch.shrink_to(SPILL_BYTES);
         result
     }
 
     /// The number of `table` in the effects. Declares the table first if necessary.
     fn table_number(&mut self, table: &TableInfo) -> usize {
-        if let Some(number) = self.declared.iter().rposition(|declared| **declared == *table.name) {
+        let current = &self.declared[self.first_number..];
+        if let Some(number) = current.iter().rposition(|declared| **declared == *table.name) {
             return number;
         }
-        effects::put_table(&mut self.bytes, &table.name, table.columns.len(), table.key.len());
+        effects::put_table(
+            &mut self.effects.tail,
+            &table.name,
+            table.columns.len(),
+            table.key.len(),
+        );
         self.declared.push(table.name.as_str().into());
-        self.declared.len() - 1
+        self.declared.len() - 1 - self.first_number
     }
 }
 

@@ -4,7 +4,7 @@ use rusqlite::types::ValueRef;
 
 use super::{
     CHECKSUM_DIGITS, COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RowKey, SCRIPT, SEQUENCES,
-    STATISTICS, STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
+    STATISTICS, STORED_CHECKSUM, STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
 };
 
 /// Why effects cannot be decoded.
@@ -18,6 +18,10 @@ struct TableShape {
     columns: usize,
     key_columns: usize,
 }
+
+/// What a [`Decoder`] has learned from earlier segments.
+#[derive(Default)]
+pub(crate) struct DecoderState(Vec<TableShape>);
 
 /// A streaming decoder for segments.
 pub(crate) struct Decoder<'a> {
@@ -37,10 +41,25 @@ impl<'a> Decoder<'a> {
         }
     }
 
+    /// Continues at a segment boundary of effects whose start another decoder has read.
+    pub(crate) fn resume(rest: &'a [u8], state: DecoderState) -> Self {
+        Self { rest, tables: state.0 }
+    }
+
+    pub(crate) fn into_state(self) -> DecoderState {
+        DecoderState(self.tables)
+    }
+
+    /// The input that has not been decoded.
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        self.rest
+    }
+
     /// The next segment, or `None` at the end.
     ///
     /// # Errors
-    /// The input is malformed.
+    /// The input is malformed. After [`TRUNCATED`], the state is valid for decoding the same
+    /// segment again from a longer input.
     pub(crate) fn next(&mut self) -> Result<Option<Segment<'a>>, DecodeError> {
         let Some((&tag, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
@@ -57,13 +76,14 @@ impl<'a> Decoder<'a> {
             }
             UPDATE => self.update()?,
             SCRIPT => {
-                self.tables.clear();
                 let sql = self.text()?;
+                self.tables.clear();
                 stored_checksums(sql).map_or(Segment::Script(sql), Segment::StoredChecksums)
             }
             SEQUENCES => self.sequences()?,
             FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
             STATISTICS => self.statistics()?,
+            STORED_CHECKSUM => Segment::StoredChecksum(self.checksum()?),
             _ => return Err(DecodeError("a segment has an unknown kind")),
         };
         Ok(Some(segment))
@@ -232,4 +252,5 @@ fn stored_checksums(script: &str) -> Option<Vec<u32>> {
     chunks.map(|digits| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).collect()
 }
 
-const TRUNCATED: DecodeError = DecodeError("the effects end in the middle of a segment");
+/// The input ends inside a segment.
+pub(crate) const TRUNCATED: DecodeError = DecodeError("the effects end in the middle of a segment");

@@ -13,7 +13,7 @@ mod decode;
 
 use rusqlite::types::ValueRef;
 
-pub(crate) use decode::{DecodeError, Decoder};
+pub(crate) use decode::{DecodeError, Decoder, DecoderState, TRUNCATED};
 
 /// The only format version that is written or read.
 pub(crate) const VERSION: u8 = 1;
@@ -28,6 +28,7 @@ const SCRIPT: u8 = 5;
 const SEQUENCES: u8 = 6;
 const FOREIGN_KEYS: u8 = 7;
 const STATISTICS: u8 = 8;
+const STORED_CHECKSUM: u8 = 16;
 
 /// Starts the script that encodes [`Segment::StoredChecksums`].
 const STORED_CHECKSUMS: &str = "--stored:";
@@ -72,6 +73,9 @@ pub(crate) enum Segment<'a> {
     /// has such columns, in order. Optional, and always the first segment. It is encoded as a
     /// script that holds only a comment, so releases that predate it ignore it.
     StoredChecksums(Vec<u32>),
+    /// The same checksum for the next row only. Capture writes this form, which can be streamed.
+    /// It reaches the log only in effects that span several entries.
+    StoredChecksum(u32),
 }
 
 /// The rowid and value of a `sqlite_sequence` row.
@@ -193,22 +197,42 @@ pub(crate) fn put_script(out: &mut Vec<u8>, sql: &str) {
     put_bytes(out, sql.as_bytes());
 }
 
-/// Inserts a [`Segment::StoredChecksums`] after the version byte, unless there are no checksums.
-pub(crate) fn prepend_stored_checksums(effects: &mut Vec<u8>, checksums: &[u32]) {
-    if checksums.is_empty() {
-        return;
-    }
-    let mut comment = STORED_CHECKSUMS.to_owned();
-    comment.extend(checksums.iter().map(|checksum| format!("{checksum:0CHECKSUM_DIGITS$x}")));
-    let mut segment = Vec::new();
-    put_script(&mut segment, &comment);
-    effects.splice(1..1, segment);
+/// Encodes a [`Segment::StoredChecksum`]. The checksum is its last four bytes.
+pub(crate) fn put_stored_checksum(out: &mut Vec<u8>, checksum: u32) {
+    out.push(STORED_CHECKSUM);
+    out.extend_from_slice(&checksum.to_le_bytes());
 }
 
-/// An upper bound on the bytes that [`prepend_stored_checksums`] adds.
-pub(crate) fn stored_checksums_size(count: usize) -> usize {
+/// Replaces all [`Segment::StoredChecksum`] segments with one [`Segment::StoredChecksums`], which
+/// every release can apply.
+pub(crate) fn gather_stored_checksums(effects: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    let (mut comment, mut others) = (STORED_CHECKSUMS.to_owned(), Vec::new());
+    let mut decoder = Decoder::new(effects)?;
+    let mut rest = decoder.rest();
+    while let Some(segment) = decoder.next()? {
+        match segment {
+            Segment::StoredChecksum(checksum) => {
+                comment.push_str(&format!("{checksum:0CHECKSUM_DIGITS$x}"));
+            }
+            _ => others.extend_from_slice(&rest[..rest.len() - decoder.rest().len()]),
+        }
+        rest = decoder.rest();
+    }
+    let mut gathered = vec![VERSION];
+    put_script(&mut gathered, &comment);
+    gathered.append(&mut others);
+    Ok(gathered)
+}
+
+/// An upper bound on the bytes that [`gather_stored_checksums`] adds.
+pub(crate) fn gathering_overhead(count: u64) -> u64 {
     const TAG_AND_LENGTH: usize = 6;
-    if count == 0 { 0 } else { TAG_AND_LENGTH + STORED_CHECKSUMS.len() + count * CHECKSUM_DIGITS }
+    const PER_CHECKSUM: u64 = (CHECKSUM_DIGITS - 1 - size_of::<u32>()) as u64;
+    if count == 0 {
+        0
+    } else {
+        (TAG_AND_LENGTH + STORED_CHECKSUMS.len()) as u64 + count * PER_CHECKSUM
+    }
 }
 
 pub(crate) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {

@@ -1,0 +1,210 @@
+//! Transactions that span several entries.
+
+use std::time::Duration;
+
+use super::super::*;
+use super::world::*;
+use crate::engine::{Engine as _, SqlErrorKind, Transaction};
+use crate::marks::reaches;
+use crate::protocol::Protocol;
+
+const ROWS: usize = 40;
+
+/// A shard in which [`large`] takes about a hundred chunks, and whose logs are compacted eagerly.
+fn with_small_entries() -> (World, NodeId) {
+    let (mut world, _) = World::caught_up(&[A, B, C]);
+    (world.limits.entry_bytes_max, world.limits.run_chunk_bytes) = (40, 3);
+    world.compact_eagerly();
+    let owner = world.restart_and_elect();
+    (world, owner)
+}
+
+fn large() -> Transaction {
+    Transaction { statements: (100..).take(ROWS).flat_map(|key| insert(key).statements).collect() }
+}
+
+/// Lets every node take one step of each kind.
+fn round(world: &mut World) {
+    for node in [A, B, C] {
+        world.persist(node);
+        world.complete_log_read(node);
+        world.step_engine(node);
+        for to in [A, B, C] {
+            world.deliver(node, to);
+        }
+    }
+    world.advance(1);
+}
+
+#[track_caller]
+fn run_until(world: &mut World, condition: impl Fn(&World) -> bool) {
+    let reached = (0..10_000).any(|_| {
+        round(world);
+        condition(world)
+    });
+    assert!(reached);
+}
+
+/// Sends [`large`] and stops once the other copies are applying its chunks.
+fn start_run(world: &mut World, owner: NodeId, kind: WriteKind) -> RequestId {
+    let id = world.send(owner, large(), kind);
+    run_until(world, |world| world.hosts.values().all(|host| host.engine.is_open()));
+    assert!(world.shard(owner).runs.is_sending());
+    id
+}
+
+#[track_caller]
+fn assert_rows(world: &mut World, rows: usize) {
+    world.run(3000);
+    for node in [A, B, C] {
+        assert_eq!(world.keys(node).len(), rows, "{node:?}");
+        assert!(!world.hosts[&node].engine.is_open(), "{node:?}");
+        assert_eq!(world.shard(node).applied(), world.shard(node).log().last_index());
+    }
+}
+
+#[test]
+fn run_commits_on_every_copy_with_bounded_chunks_in_flight() {
+    reaches!(RunApplied);
+    let (mut world, owner) = with_small_entries();
+    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let next = world.write(owner, insert(1));
+    run_until(&mut world, |world| {
+        let log = world.shard(owner).log();
+        assert!(log.last_index().0 - log.commit().0 <= 17);
+        world.replies.contains_key(&next)
+    });
+    assert!(world.done_at(id) < world.done_at(next));
+    assert_rows(&mut world, ROWS + 1);
+}
+
+#[test]
+fn reads_and_marks_do_not_wait_for_a_run_or_see_it() {
+    let (mut world, owner) = with_small_entries();
+    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let (read, mark) = (world.read(owner, Consistency::Linearizable), world.mark(owner));
+    run_until(&mut world, |world| world.replies.contains_key(&read));
+    assert!(world.rows(read)[0].rows.is_empty() && !world.replies.contains_key(&id));
+    assert_rows(&mut world, ROWS);
+    assert_eq!(world.hashes[&mark].values().flatten().count(), 3);
+}
+
+#[test]
+fn run_of_a_crashed_owner_is_rolled_back_and_compacted() {
+    reaches!(RunAbandoned);
+    let (mut world, owner) = with_small_entries();
+    start_run(&mut world, owner, WriteKind::Plain);
+    let last_chunk = world.shard(owner).log().commit();
+    world.kill(owner, usize::MAX, false);
+    let successor = world.await_successor(owner);
+    world.start(owner);
+    assert_rows(&mut world, 0);
+    assert!(world.shard(successor).synced().index > last_chunk);
+}
+
+#[test]
+fn owner_whose_engine_fails_closes_its_run_and_starts_over() {
+    reaches!(RunAbortedByOwner);
+    let (mut world, owner) = with_small_entries();
+    let id = start_run(&mut world, owner, WriteKind::Plain);
+    world.host(owner).engine.fail = io_fault();
+    assert_rows(&mut world, ROWS);
+    world.assert_done(id);
+}
+
+#[test]
+fn follower_that_loses_power_inside_a_run_replays_it_from_the_first_chunk() {
+    reaches!(RunReplayedAfterReopen);
+    let (mut world, owner) = with_small_entries();
+    start_run(&mut world, owner, WriteKind::Plain);
+    let follower = world.other_than(owner);
+    let position = world.hosts[&follower].engine.position();
+    assert!(world.shard(follower).log().snapshot().index <= position.index);
+    world.kill(follower, usize::MAX, true);
+    world.start(follower);
+    assert_rows(&mut world, ROWS);
+}
+
+#[test]
+fn new_owner_commits_an_inherited_run_exactly_once() {
+    reaches!(RunInDoubt);
+    let (mut world, owner) = with_small_entries();
+    let session = world.session(owner);
+    let id = start_run(&mut world, owner, idempotent(session, 1, 0));
+    run_until(&mut world, |world| !world.shard(owner).runs.is_sending());
+    // The commit entry reaches the followers, but their acknowledgements are lost.
+    for to in [A, B, C] {
+        while world.deliver(owner, to) {}
+    }
+    world.isolate(owner);
+    let successor = world.await_successor(owner);
+    let retry = world.send_and_settle(successor, large(), idempotent(session, 1, 0));
+    world.cut.clear();
+    assert_rows(&mut world, ROWS);
+    assert_eq!(world.done_at(id), world.done_at(retry));
+}
+
+#[test]
+fn request_that_times_out_inside_a_run_is_answered_once() {
+    let (mut world, owner) = with_small_entries();
+    let id = world.send_within(owner, large(), WriteKind::Plain, Duration::from_millis(10));
+    run_until(&mut world, |world| world.replies.contains_key(&id));
+    assert!(world.shard(owner).runs.is_sending());
+    assert_eq!(world.error(id), ShardError::OutcomeUnknown);
+    assert_rows(&mut world, ROWS);
+}
+
+#[test]
+fn slow_run_outlives_the_timeout_of_its_request() {
+    let (mut world, owner) = with_small_entries();
+    world.with(owner, |shard, _| shard.limits.run_chunk_bytes = 1);
+    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let start = world.now;
+    while !world.replies.contains_key(&id) {
+        round(&mut world);
+        world.advance(50);
+        for (from, to) in [(A, B), (A, C), (B, A), (B, C), (C, A), (C, B)] {
+            while world.deliver(from, to) {}
+        }
+    }
+    assert!(world.now.since(start) > Duration::from_secs(5), "the run must exceed the timeout");
+    world.assert_done(id);
+}
+
+#[test]
+fn run_is_abandoned_when_its_client_is_gone() {
+    let (mut world, owner) = with_small_entries();
+    let id = start_run(&mut world, owner, WriteKind::Plain);
+    world.with(owner, |shard, now| shard.cancel(now, id));
+    assert_eq!(world.error(id), ShardError::TimedOut);
+    assert_rows(&mut world, 0);
+}
+
+#[test]
+fn run_is_rejected_when_a_server_lacks_disk_space() {
+    let disk = |spare_bytes| vec![DiskSpace { server: "b".into(), is_local: false, spare_bytes }];
+    for midway in [false, true] {
+        let (mut world, owner) = with_small_entries();
+        let id = match midway {
+            true => start_run(&mut world, owner, WriteKind::Plain),
+            false => world.write(owner, large()),
+        };
+        world.with(owner, |shard, _| shard.set_disk_space(disk(if midway { 0 } else { 100 })));
+        assert_rows(&mut world, 0);
+        assert!(
+            world.error(id).to_string().contains("disk space for the transaction on server 'b'")
+        );
+        world.write_ok(owner, insert(1));
+    }
+}
+
+#[test]
+fn shard_with_an_older_server_proposes_no_chunks() {
+    let (mut world, owner) = with_small_entries();
+    world.sql.effect_bytes = 40;
+    world.update_policy(|policy| policy.protocol = Protocol(4));
+    let id = world.write_and_settle(owner, large());
+    let ShardError::Sql(error) = world.error(id) else { panic!("{:?}", world.error(id)) };
+    assert_eq!(error.kind, SqlErrorKind::TooLarge);
+    assert!(error.message.contains("older release"), "{error}");
+}
