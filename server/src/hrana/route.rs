@@ -71,8 +71,10 @@ fn named_database(segment: &str) -> DatabaseSelector {
 fn parse_route(path: &str) -> Option<HranaRoute> {
     let parts = segments(path);
     let (selector, rest) = match parts.as_slice() {
-        // `/db/info` describes the database named `info`.
-        ["db", rest @ ..] if endpoint(rest).is_some_and(|found| found != Endpoint::Replica) => {
+        // `/db/info` and `/db/v2` describe the databases of those names.
+        ["db", rest @ ..]
+            if !matches!(endpoint(rest), None | Some(Endpoint::Replica | Endpoint::Probe)) =>
+        {
             (DatabaseSelector::NameDropped, rest)
         }
         ["db", name, rest @ ..] => (named_database(name), rest),
@@ -86,6 +88,15 @@ fn parse_route(path: &str) -> Option<HranaRoute> {
 pub(crate) struct HranaRoute {
     pub(super) selector: DatabaseSelector,
     pub(super) endpoint: Endpoint,
+}
+
+impl HranaRoute {
+    /// The database whose HTTP API has the same path, and takes precedence if it exists.
+    pub(crate) fn shadowed_by(&self) -> Option<&'static str> {
+        let is_ambiguous =
+            self.selector == DatabaseSelector::NameDropped && self.endpoint == Endpoint::Execute;
+        is_ambiguous.then_some("v1")
+    }
 }
 
 fn endpoint(parts: &[&str]) -> Option<Endpoint> {
@@ -128,7 +139,7 @@ mod tests {
     #[test]
     fn other_paths_do_not_match() {
         let other_routes =
-            ["/", "", "/db", "/db/demo", "/db/demo/query", "/db/demo/execute", "/status"];
+            ["/", "", "/db", "/db/demo", "/db/v2", "/db/demo/query", "/db/demo/execute", "/status"];
         let unknown_endpoints = ["/v4", "/v2/cursor", "/v1/pipeline", "/v3-protobuf"];
         let extra_segments = ["/v2/pipeline/x", "/demo/v2/pipeline", "/db/a/b/v2/pipeline"];
         for path in [&other_routes[..], &unknown_endpoints, &extra_segments].concat() {

@@ -91,7 +91,12 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
             let database = database.to_owned();
             return Box::pin(self.clone().transaction(request, database, access));
         }
-        if let Some(route) = hrana::match_route(&request) {
+        let exists = |name: &str| {
+            self.app.handle.configuration().is_some_and(|all| all.databases.contains_key(name))
+        };
+        if let Some(route) = hrana::match_route(&request)
+            && !route.shadowed_by().is_some_and(exists)
+        {
             let serve = hrana::serve(self.app.clone(), self.peer, route, request);
             return Box::pin(async { Ok(serve.await) });
         }

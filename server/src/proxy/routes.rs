@@ -32,7 +32,14 @@ pub(super) async fn dispatch(
     router: TowerToHyperService<Router>,
     request: Request<BodyReadTimeout>,
 ) -> Result<Response, Infallible> {
-    match hrana::match_route(&request) {
+    let mut route = hrana::match_route(&request);
+    if let Some(name) = route.as_ref().and_then(hrana::HranaRoute::shadowed_by)
+        && let Ok(caller) = proxy.caller(request.headers())
+        && caller.database_exists(name).await.unwrap_or(false)
+    {
+        route = None;
+    }
+    match route {
         Some(route) => Ok(hrana::serve_proxied(proxy, route, request).await),
         None => router.call(request).await,
     }

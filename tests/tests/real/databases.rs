@@ -227,3 +227,17 @@ fn failed_sql_reports_the_error_and_changes_nothing() {
     node.run(&["sql", "demo", "INSERT INTO t VALUES (?, 1, 1)", "--arg", "5", "--json"])
         .assert(0, &["\"affected\": 1"]);
 }
+
+#[test]
+fn databases_may_be_named_like_hrana_versions() {
+    let lab = Lab::loopback();
+    let node = &lab.cluster(1)[0];
+    for name in ["v1", "v2", "v3"] {
+        node.run_ok(&["db", "create", name]);
+        node.run_ok(&["sql", name, "CREATE TABLE t(a)"]);
+        let file = lab.path_string(name);
+        node.run_ok(&["backup", name, &file]);
+        node.run_ok(&["restore", name, &file, "--yes"]);
+        node.run_ok(&["verify", name]);
+    }
+}
