@@ -160,6 +160,34 @@ impl Token<'_> {
 #[derive(Clone, Debug)]
 pub struct Tokens<'s>(pub &'s str);
 
+impl<'s> Tokens<'s> {
+    /// The next token that is not whitespace or a comment.
+    pub fn next_significant(&mut self) -> Option<Token<'s>> {
+        self.find(|token| *token != Token::Space)
+    }
+
+    /// Reads a name or a string and removes its quotes. Returns `None` for any other token.
+    pub fn next_name(&mut self) -> Option<String> {
+        let mut part = match self.next_significant()? {
+            Token::Word(word) => return Some(word.to_owned()),
+            Token::Quoted(part) => part,
+            _ => return None,
+        };
+        let quote = part.chars().next().map(|open| if open == '[' { ']' } else { open })?;
+        let mut name = String::new();
+        loop {
+            name += part[1..].strip_suffix(quote)?;
+            // A doubled quote ends one token and starts the next.
+            if !self.0.starts_with(quote) {
+                return Some(name);
+            }
+            let Token::Quoted(next) = self.next()? else { return None };
+            name.push(quote);
+            part = next;
+        }
+    }
+}
+
 impl<'s> Iterator for Tokens<'s> {
     type Item = Token<'s>;
 

@@ -22,6 +22,7 @@ use crate::sqlite::files::open::{
 use crate::sqlite::lexer::{Token, Tokens};
 use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
+use crate::sqlite::replicate::declare::Declaration;
 use crate::sqlite::replicate::effects;
 use crate::sqlite::replicate::fts_merge::with_fts_advice;
 use crate::sqlite::replicate::sequences::Sequences;
@@ -360,6 +361,10 @@ impl Executor {
             compatibility::check_statement(&statement.sql, limits.protocol)?;
             flags.schema = true;
             return self.alter_column(&alter);
+        }
+        if let Some(table) = Declaration::parse(&statement.sql) {
+            flags.schema = true;
+            return self.declare_virtual_table(&table, limits);
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
         if info.adds_rows && limits.rights == WriteRights::Caretaker {

@@ -67,7 +67,7 @@ fn edit_script<'o>(objects: impl Iterator<Item = [&'o [u8]; 3]>) -> String {
 }
 
 /// An SQL expression whose value is exactly this text.
-fn literal(text: &[u8]) -> String {
+pub(super) fn literal(text: &[u8]) -> String {
     match std::str::from_utf8(text) {
         Ok(text) => format!("'{}'", text.replace('\'', "''")),
         Err(_) => {

@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod capture;
 pub(crate) mod catalog;
 pub(crate) mod chunks;
+pub(crate) mod declare;
 pub(crate) mod effects;
 pub(crate) mod expressions;
 pub(crate) mod fts_merge;
