@@ -24,6 +24,11 @@ pub(crate) struct ClientTimeouts {
 }
 
 impl ClientTimeouts {
+    /// The defaults, except for the request timeout.
+    pub(crate) fn with_request(timeout: Duration) -> Self {
+        Self { request_timeout: Some(timeout), ..Self::default() }
+    }
+
     /// How long a request may wait without making progress.
     pub(crate) fn request(self) -> Duration {
         self.request_timeout.unwrap_or(REQUEST_DEFAULT)

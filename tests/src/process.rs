@@ -106,6 +106,11 @@ impl Piped {
         let (code, _, stderr) = decode(self.child.wait_with_output().expect("the program exits"));
         (code, stderr)
     }
+
+    /// Kills the program without closing its input first.
+    pub fn kill(mut self) {
+        self.child.kill().and_then(|()| self.child.wait()).expect("the program is killed");
+    }
 }
 
 /// Returns the exit code (-1 after a signal), standard output and standard error.

@@ -572,32 +572,6 @@ impl Client {
         self.call(statements, kind).await
     }
 
-    /// Runs one statement as if on a SQLite connection with the given `state`, and updates the
-    /// state. The statement is sent as by [`Client::execute`] if `writes` is true, and as by
-    /// [`Client::query`] otherwise.
-    ///
-    /// # Errors
-    /// See [`enum@Error`].
-    pub async fn run_with_state(
-        &self,
-        state: &mut quorate_core::engine::ConnectionState,
-        sql: &str,
-        writes: bool,
-    ) -> Result<Rows, Error> {
-        let kind =
-            if writes { RequestKind::Write } else { RequestKind::Read(self.read_consistency) };
-        let mut result = self.call(vec![Statement::new(sql), state.marker()], kind).await;
-        match &mut result {
-            Ok(response) => state.update_from_results(&mut response.rows),
-            Err(Error::Sql(error)) => {
-                state.update_from_error(&mut error.message);
-                state.autocommit_failed(error);
-            }
-            Err(_) => {}
-        }
-        result.map(|response| first_result(response.rows))
-    }
-
     /// Starts a batch of statements that are applied atomically.
     #[must_use]
     pub fn batch(&self) -> Batch {

@@ -4,10 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::database_file::DatabaseSource;
 use super::db_config::ConfigArgs;
-use super::{commit_change, db_config};
-use crate::api::databases::{DatabaseRequest, DatabaseView};
+use super::{commit_change, db_config, warn_if_pending};
+use crate::api::databases::{DatabaseRequest, DatabaseView, Preview};
 use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api_client::Client;
 use crate::cli::Target;
@@ -31,6 +33,8 @@ pub(crate) enum Db {
     #[command(after_help = "\
 Examples:
   quorate db create demo
+  quorate db create shop --from shop.sqlite
+  sqlite3 shop.sqlite .dump | quorate db create shop --from -
   quorate db create world --db-config sharded-db-config.json")]
     Create {
         /// Database name: 1 to 64 letters, digits, '-' and '_'
@@ -38,6 +42,9 @@ Examples:
         /// Shard placement and quorums, in OrientDB's JSON format
         #[arg(long, value_name = "FILE")]
         db_config: Option<PathBuf>,
+        /// Fill the shard main from an SQLite database or SQL dump; - for standard input
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
         #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
         foreign_keys: ForeignKeys,
@@ -85,10 +92,16 @@ backup/databases in its data directory and keeps them until another copy needs t
 
 pub(crate) fn run(args: &Db) -> Result<(), Failure> {
     match args {
-        Db::Create { name, db_config, foreign_keys, target } => {
+        Db::Create { name, db_config, from, foreign_keys, target } => {
             let config = db_config.as_deref().map(read_text_file).transpose()?;
-            let request = DatabaseRequest::Create { name: name.clone(), config };
-            let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
+            let details = match from {
+                Some(file) => create_from(target, name, config, file)?,
+                None => {
+                    let request = DatabaseRequest::Create { name: name.clone(), config };
+                    let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
+                    format!("(configuration version {version})")
+                }
+            };
             if *foreign_keys == ForeignKeys::Off {
                 disable_foreign_keys(&Client::find(target)?, name).inspect_err(|_| {
                     eprintln!(
@@ -97,7 +110,7 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
                     );
                 })?;
             }
-            println!("created database {name} (configuration version {version})");
+            println!("created database {name} {details}");
             Ok(())
         }
         Db::Drop { name, yes, target } => {
@@ -116,6 +129,44 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             if *json { print_json(&databases) } else { print(&format_databases(&databases)) }
         }
     }
+}
+
+/// Creates a database from a file, or nothing if that fails. Returns a description of the content.
+fn create_from(
+    target: &Target,
+    name: &str,
+    config: Option<String>,
+    file: &Path,
+) -> Result<String, Failure> {
+    /// Nodes accept 16 KiB of request line and headers.
+    const PATH_BYTES_MAX: usize = 12 * 1024;
+
+    let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+    let query = config.as_deref().map(|config| format!("?config={}", encode(config)));
+    let path = format!("/db/{}/import{}", encode(name), query.unwrap_or_default());
+    if path.len() > PATH_BYTES_MAX {
+        return Err(Failure::usage(
+            "the configuration is too long for --from; create the database, then run `quorate \
+             restore`",
+        ));
+    }
+    let source = DatabaseSource::open(file)?;
+    let client = Client::find(target)?;
+    // Catch an invalid request before reading a large dump.
+    let request = DatabaseRequest::Create { name: name.to_owned(), config };
+    if let Preview::Refused { errors } = client.post("/admin/db/preview", &request)? {
+        return Err(Failure::Refused(errors.join("\n")));
+    }
+    let source_name = source.name.clone();
+    let response =
+        source.into_database()?.upload(&client, &path).map_err(|failure| match failure {
+            Failure::OutcomeUnknown(message) => Failure::OutcomeUnknown(format!(
+                "{message}. If database {name} exists and is empty, drop it and try again"
+            )),
+            other => other,
+        })?;
+    warn_if_pending(&response.pending);
+    Ok(format!("from {source_name} ({} bytes)", response.bytes))
 }
 
 /// Turns foreign keys off in every shard. The setting is part of a shard's replicated content.

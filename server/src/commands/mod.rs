@@ -1,6 +1,7 @@
 //! The subcommands, one module each with its arguments, and the helpers that they share.
 
 pub(crate) mod backup;
+mod database_file;
 pub(crate) mod db;
 mod db_config;
 mod logging;
@@ -9,6 +10,7 @@ pub(crate) mod playground;
 pub(crate) mod proxy;
 pub(crate) mod recover;
 pub(crate) mod restore;
+mod script;
 pub(crate) mod server;
 pub(crate) mod shell;
 mod signals;

@@ -102,11 +102,6 @@ fn begin(words: &[&str]) -> Option<BeginMode> {
     }
 }
 
-/// Whether the statement turns foreign keys on or off.
-pub(crate) fn sets_foreign_keys(statement: &str) -> bool {
-    matches!(kind(statement), StatementKind::ForeignKeys(Some(_)))
-}
-
 /// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `None` for any other statement.
 fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     let tokens: Vec<Token<'_>> =

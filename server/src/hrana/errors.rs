@@ -71,7 +71,7 @@ impl From<AuthRejection> for HranaRejection {
 
 impl IntoResponse for HranaRejection {
     fn into_response(self) -> Response {
-        let Error { message, code } = self.error;
+        let Error { message, code, .. } = self.error;
         // The Go driver reads the message from `error`.
         let body = json!({ "message": message, "code": code, "error": message });
         let mut response = (self.status, Json(body)).into_response();
@@ -105,7 +105,7 @@ impl Error {
     }
 
     pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: code.to_owned() }
+        Self { message: message.into(), code: code.to_owned(), statement: None }
     }
 
     /// A protocol violation by the client.
@@ -142,10 +142,11 @@ impl Error {
             (SqlErrorKind::OwnerOnly, _) => "OWNER_AWAY",
             (_, code) => name(code),
         };
-        match error.code {
-            0 => Self::new(code, error.message.clone()),
-            _ => Self::new(code, format!("SQLite error: {}", error.message)),
-        }
+        let message = match error.code {
+            0 => error.message.clone(),
+            _ => format!("SQLite error: {}", error.message),
+        };
+        Self { statement: Some(error.statement), ..Self::new(code, message) }
     }
 
     /// The error for a write by a user with the reader role.

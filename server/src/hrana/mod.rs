@@ -27,6 +27,7 @@ mod batch;
 mod classify;
 mod cursor;
 mod describe;
+mod embedded;
 mod errors;
 mod execute;
 mod holder;
@@ -52,7 +53,7 @@ use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-pub(crate) use self::classify::sets_foreign_keys;
+pub(crate) use self::embedded::{EmbeddedStream, StreamError};
 use self::errors::HranaRejection;
 pub(crate) use self::errors::error_code;
 use self::holder::StreamHolder;

@@ -238,6 +238,9 @@ fn infinity(positive: bool) -> &'static RawValue {
 pub(super) struct Error {
     pub(super) message: String,
     pub(super) code: String,
+    /// The index of the failed statement in its request to the backend.
+    #[serde(skip)]
+    pub(super) statement: Option<usize>,
 }
 
 /// The response to a pipeline request.

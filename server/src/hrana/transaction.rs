@@ -111,11 +111,16 @@ impl StreamExecutor<'_> {
 
     /// Runs a statement in the open transaction.
     pub(super) async fn run_in_transaction(&mut self, statement: Statement) -> Result<Rows, Error> {
+        self.run_steps(vec![statement]).await
+    }
+
+    /// Runs statements in the open transaction until one fails. Returns the rows of the first.
+    pub(super) async fn run_steps(&mut self, statements: Vec<Statement>) -> Result<Rows, Error> {
         let TransactionState::Open(open) = &self.stream.transaction else {
             return Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into()));
         };
         let kind = SqlKind::Step(open.id);
-        let error = match self.send_request(vec![statement], kind).await {
+        let error = match self.send_request(statements, kind).await {
             Ok(Reply::Stepped { error: Some(error), .. }) => return Err(Error::from_sql(&error)),
             Ok(Reply::Stepped { rows, .. }) => return Ok(first_result(rows)),
             Ok(_) => ShardError::OutcomeUnknown.into(),

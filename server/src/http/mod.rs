@@ -265,6 +265,7 @@ fn router(app: App) -> Router {
         .route("/db/{db}/verify", post(routes::verify::verify))
         .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/backup", get(routes::copies::backup))
+        .route("/db/{db}/import", post(routes::import::import))
         .route("/db/{db}/restore", post(routes::restore::restore))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX));
     let admin = Router::new()

@@ -1,5 +1,6 @@
 //! Tables and terminal handling for command output.
 
+pub(crate) mod progress;
 pub(crate) mod status;
 pub(crate) mod terminal;
 

@@ -10,14 +10,16 @@ use quorate_core::engine::{SqlError, SqlErrorKind, Statement, Transaction};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_io::client::{
-    Client, ClientResponse, ClusterView, Error, ReadConsistency, RequestKind,
+    Client, ClientResponse, ClusterView, Error, Options, ReadConsistency, RequestKind,
 };
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::Proxy;
 use super::pool::TokenKey;
+use super::{Proxy, ProxyState};
 use crate::auth::AuthRejection;
 use crate::http::backend::{BackendError, BackendResponse};
+use crate::timeouts::ClientTimeouts;
 
 /// Delay between attempts to resolve the servers' host names.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -30,11 +32,28 @@ pub(crate) struct ProxyCaller {
     proxy: Proxy,
     token_key: TokenKey,
     token: Option<Arc<str>>,
+    /// The shard for requests that name none, instead of `main`.
+    default_shard: Option<Arc<str>>,
 }
 
 impl ProxyCaller {
     pub(super) fn new(proxy: Proxy, token: Option<Arc<str>>) -> Self {
-        Self { proxy, token_key: TokenKey::of(token.as_deref()), token }
+        Self { proxy, token_key: TokenKey::of(token.as_deref()), token, default_shard: None }
+    }
+
+    /// A caller without a listening proxy, which uses the connected `client` that was created from
+    /// `options`.
+    pub(crate) fn standalone(options: Options, client: Client) -> std::io::Result<Self> {
+        let timeouts = ClientTimeouts::with_request(options.timeout);
+        let proxy = ProxyState::new(options, None, timeouts, watch::channel(false).1)?;
+        let caller = Self::new(Arc::clone(&proxy), proxy.default_token.clone());
+        proxy.pool.insert(caller.token_key, client);
+        Ok(caller)
+    }
+
+    /// Returns a clone of this caller that uses `shard` for requests that name none.
+    pub(crate) fn with_default_shard(&self, shard: Option<&str>) -> Self {
+        Self { default_shard: shard.map(Into::into), ..self.clone() }
     }
 
     pub(crate) fn token_key(&self) -> TokenKey {
@@ -93,7 +112,8 @@ impl ProxyCaller {
         let kind =
             client_kind(kind, self.proxy.pool.default_consistency()).map_err(Error::Shard)?;
         let client = self.client(deadline).await?.database(&database);
-        let client = shard.map_or(client.clone(), |shard| client.shard(&shard));
+        let shard = shard.as_deref().or(self.default_shard.as_deref());
+        let client = shard.map_or(client.clone(), |shard| client.shard(shard));
         let remaining = deadline.saturating_duration_since(Instant::now());
         client.timeout(remaining).run_raw(transaction.statements, kind).await
     }
@@ -158,7 +178,7 @@ impl ProxyCaller {
         let client = self.proxy.pool.existing(self.token_key);
         match client.is_some_and(|client| client.watch().borrow().current_server.is_some()) {
             true => last,
-            false => format!("{last}; the servers of --to are {}", self.proxy.pool.servers()),
+            false => format!("{last}; the configured servers are {}", self.proxy.pool.servers()),
         }
     }
 
@@ -274,11 +294,8 @@ mod tests {
     use quorate_core::engine::Position;
     use quorate_core::shard::ConsistencyToken;
     use quorate_core::{DatabaseId, LogId};
-    use quorate_io::client::Options;
-    use tokio::sync::watch;
 
     use super::*;
-    use crate::proxy::ProxyState;
 
     fn caller(token: Option<&str>) -> ProxyCaller {
         let options = Options::new(vec![("a.invalid".to_owned(), 7), ("127.0.0.1".to_owned(), 1)]);

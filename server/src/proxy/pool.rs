@@ -98,6 +98,11 @@ impl ClientPool {
         task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
+    /// Adds an existing client, unless its token already has one.
+    pub(super) fn insert(&self, key: TokenKey, client: Client) {
+        let _ = self.cell(key, Instant::now()).set(client);
+    }
+
     /// Returns the client for a token if it already exists.
     pub(super) fn existing(&self, key: TokenKey) -> Option<Client> {
         self.slots().get(&key).and_then(|slot| slot.client.get().cloned())

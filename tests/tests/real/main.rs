@@ -23,6 +23,7 @@ mod departure;
 mod deployment;
 mod discovery;
 mod disks;
+mod dumps;
 mod expected_size;
 mod full_sync;
 mod hrana;

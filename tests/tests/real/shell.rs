@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use quorate_tests::{CheckOutput as _, Lab, Node, Piped, Pty, url, with_database, with_user};
+use serde_json::json;
 
 /// Runs the shell on `input`. Returns the exit code, standard output and standard error.
 fn run_shell(lab: &Lab, args: &[&str], input: &str) -> (i32, String, String) {
@@ -39,20 +40,63 @@ fn script_runs_statement_by_statement_until_the_first_error() {
 }
 
 #[test]
-fn per_connection_statements_of_a_dump_are_rejected() {
+fn transactions_and_savepoints_work_as_in_sqlite() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 2);
+    let args = ["--data", &nodes[1].data_dir(), "--mode", "csv"];
+    let ids = "SELECT group_concat(id, ' ') AS ids FROM t;\n";
+    let script = format!(
+        "BEGIN; INSERT INTO t(id) VALUES(1); ROLLBACK; BEGIN; INSERT INTO t(id) VALUES(2); COMMIT;\n\
+         BEGIN; INSERT INTO t(id) VALUES(3); SAVEPOINT s; INSERT INTO t(id) VALUES(4);\n{ids}\
+         ROLLBACK TO s; COMMIT; SELECT last_insert_rowid() AS id;\n{ids}"
+    );
+    assert_eq!(run_shell(&lab, &args, &script).assert(0, &[]), "ids\n2 3 4\nid\n4\nids\n2 3\n");
+
+    // The writes share a request, but the error names the line.
+    let script = "BEGIN;\nDELETE FROM t WHERE id = 3;\nINSERT INTO t(id) VALUES(2);\n\
+        INSERT INTO t(id) VALUES(9);\nCOMMIT;\n";
+    run_shell(&lab, &args, script).assert(1, &["line 3: UNIQUE", "rolled back"]);
+    run_shell(&lab, &args, "BEGIN;\nDELETE FROM t;\n").assert(1, &["without COMMIT"]);
+    run_shell(&lab, &args, "BEGIN;\n.use demo\n").assert(1, &["a transaction is open"]);
+    assert_eq!(run_shell(&lab, &args, ids).assert(0, &[]), "ids\n2 3\n");
+}
+
+#[test]
+fn foreign_keys_are_turned_off_for_one_session_only() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
-    let data = nodes[0].data_dir();
-    for dump in ["PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n", "BEGIN TRANSACTION;\n"] {
-        run_shell(&lab, &["demo", "--data", &data], dump)
-            .assert(1, &["line 1: ", "quorate restore"]);
-    }
-    let (_, stdout, _) =
-        run_shell(&lab, &["--data", &data, "--mode", "csv"], "PRAGMA foreign_keys;\n");
-    assert_eq!(stdout, "foreign_keys\n1\n");
-    let script = "SELECT last_insert_rowid() AS id;\n";
-    let (_, stdout, errors) = run_shell(&lab, &["--data", &data, "--mode", "csv"], script);
-    assert_eq!(stdout, "id\n0\n", "{errors}");
+    let args = ["--data", &nodes[0].data_dir(), "--mode", "csv"];
+    let dump = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n\
+        CREATE TABLE pets(id INTEGER PRIMARY KEY, home REFERENCES homes(id));\n\
+        INSERT INTO pets VALUES(4,1);\nCREATE TABLE homes(id INTEGER PRIMARY KEY);\n\
+        INSERT INTO homes VALUES(1);\nCOMMIT;\nSELECT * FROM pets, homes;\nPRAGMA foreign_keys;\n";
+    assert_eq!(run_shell(&lab, &args, dump).assert(0, &[]), "id,home,id\n4,1,1\nforeign_keys\n0\n");
+    run_shell(&lab, &args, "INSERT INTO pets VALUES(5,2);").assert(1, &["FOREIGN KEY"]);
+}
+
+#[test]
+fn csv_import_is_all_or_nothing() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let args = ["--data", &nodes[0].data_dir(), "--mode", "csv"];
+    let file =
+        lab.file("a b.csv", "\u{feff}id,the name\r\n1,\"A,\n\"\"B\"\"\"\r\n2\r\n3,c,extra\r\n");
+    let script = format!(".import --csv '{file}' people\n.schema people\nSELECT * FROM people;\n");
+    let stdout = run_shell(&lab, &args, &script).assert(0, &["expected 2 columns but found 1"]);
+    let schema = "CREATE TABLE \"people\"(\"id\" TEXT, \"the name\" TEXT);";
+    assert_eq!(stdout, format!("{schema}\nid,the name\n1,\"A,\n\"\"B\"\"\"\n2,\n3,c\n"));
+
+    let rows: String = (1..=2500).map(|id| format!("{id}\t0\t0\n")).collect();
+    let import = |text: &str, before: &str| {
+        let file = lab.file("t.tsv", &format!("header\n{text}"));
+        let command = format!("{before}.import --skip 1 --colsep \\t {file} t\n");
+        run_shell(&lab, &args, &lab.file("import.sql", &command).replacen('/', ".read /", 1))
+    };
+    import(&format!("{rows}7\t0\t0\n"), "").assert(1, &["t.tsv: line 2502: UNIQUE"]);
+    import(&rows, "BEGIN;\n").assert(1, &["import.sql: ", "rolled back"]);
+    assert_eq!(nodes[0].query("demo", "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
+    import(&rows, "").assert(0, &[]);
+    assert_eq!(nodes[0].query("demo", "SELECT sum(id) FROM t"), Ok(vec![json!([3_126_250])]));
 }
 
 #[test]
@@ -152,7 +196,10 @@ fn interactive_shell_supports_multiline_input_completion_and_history() {
     // Recall the third most recent history entry.
     shell.send("\u{1b}[A\u{1b}[A\u{1b}[A\r");
     let offset = shell.wait_for_output(offset, "42");
+    shell.send("BEGIN; DELETE FROM t;\r");
+    let offset = shell.wait_for_output(offset, "demo@n1*> ");
     shell.send("\u{4}");
+    shell.wait_for_output(offset, "rolled back");
     assert!(shell.wait_for_exit().success(), "{}", &shell.output()[offset..]);
     let history = std::path::Path::new(&state).join("quorate/history");
     let mode = std::fs::metadata(&history).expect("a file").permissions().mode();
@@ -165,7 +212,7 @@ fn interactive_shell_supports_multiline_input_completion_and_history() {
 
     let mut reopened = start_interactive(&nodes[0], &state);
     let offset = reopened.wait_for_output(0, "demo@n1> ");
-    reopened.send("\u{1b}[A\r");
+    reopened.send("\u{1b}[A\u{1b}[A\r");
     reopened.wait_for_output(offset, "42");
     reopened.send(".quit\r");
     assert!(reopened.wait_for_exit().success());

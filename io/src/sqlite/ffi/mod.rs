@@ -24,6 +24,14 @@ fn check(code: c_int) -> rusqlite::Result<()> {
     if code == ffi::SQLITE_OK { Ok(()) } else { Err(error(code)) }
 }
 
+/// Whether `word` is one of SQLite's keywords.
+#[must_use]
+pub fn is_keyword(word: &str) -> bool {
+    let Ok(length) = c_int::try_from(word.len()) else { return false };
+    // SAFETY: SQLite reads `length` bytes and keeps no pointer to them.
+    unsafe { ffi::sqlite3_keyword_check(word.as_ptr().cast(), length) != 0 }
+}
+
 /// Whether the open transaction has unresolved deferred foreign key violations.
 pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);

@@ -1,6 +1,7 @@
 //! Opens, syncs, inspects and copies database files.
 
 pub(crate) mod adopt;
+pub(crate) mod builder;
 pub(crate) mod open;
 pub(crate) mod pinned;
 pub(crate) mod snapshot;

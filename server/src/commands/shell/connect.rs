@@ -13,6 +13,8 @@ use crate::exit::Failure;
 /// A connected client and the requested database.
 pub(super) struct ShellConnection {
     pub(super) client: Client,
+    /// The options with which `client` was created.
+    pub(super) options: Options,
     /// `None` if no database was specified.
     pub(super) database: Option<String>,
     pub(super) shard: Option<String>,
@@ -47,9 +49,9 @@ pub(super) async fn connect(args: &Shell) -> Result<ShellConnection, Failure> {
     let target = Target { token, token_file, tls_ca, ..Target::for_data_dir(&args.data) };
     add_credentials(&mut options, &target, data.is_some())?;
     let name = database.as_deref().unwrap_or_default();
-    let client = Client::connect_with(options, name, shard.as_deref()).await;
+    let client = Client::connect_with(options.clone(), name, shard.as_deref()).await;
     let client = client.map_err(|error| connect_failure(&error))?;
-    Ok(ShellConnection { client, database, shard, data })
+    Ok(ShellConnection { client, options, database, shard, data })
 }
 
 /// Replaces the database in `url` with the one on the command line.

@@ -1,22 +1,28 @@
 //! The shell's dot commands.
 
-use quorate_io::client::Row;
+use std::fs::File;
 
-use super::cluster_tables;
+use quorate_core::engine::Value;
+
 use super::errors::ShellError;
-use super::output::OutputMode;
+use super::interpreter::Interpreter;
+use super::output::{OutputMode, row_count};
 use super::session::Session;
+use super::{cluster_tables, dump, import};
 use crate::cli::parse_database_name;
 use crate::output::table;
 use crate::output::terminal::printable;
 
 /// Name, arguments and help text of each command.
-pub(super) const COMMANDS: [(&str, &str, &str); 12] = [
+pub(super) const COMMANDS: [(&str, &str, &str); 15] = [
     (".databases", "", "list databases with their shards, owners and copies"),
+    (".dump", "[TABLE...]", "write the database as SQL; --data-only, --preserve-rowids"),
     (".help", "", "show this help"),
+    (".import", "FILE TABLE", "load a CSV file; --skip N, --colsep CHAR, --ascii"),
     (".layout", "", "show the owner (X) and copies (o) of each shard"),
     (".mode", "table|json|csv", "set the output format"),
     (".quit", "", "exit the shell (or press Ctrl-D)"),
+    (".read", "FILE", "run the SQL and dot commands in a file"),
     (".schema", "[TABLE]", "show the CREATE statements of all tables, or of one"),
     (".servers", "", "list the cluster's servers and mark the one in use"),
     (".sync", "", "show the sync status of each copy of the database"),
@@ -31,11 +37,21 @@ const USER_OBJECTS: &str =
     "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\'";
 
 /// Runs one dot command and returns its output, or `None` if the shell should exit.
-pub(super) fn run(session: &mut Session, line: &str) -> Result<Option<String>, ShellError> {
-    let mut words = line.split_whitespace();
-    let command = words.next().unwrap_or_default();
-    let rest: Vec<&str> = words.map(|word| word.trim_end_matches(';')).collect();
-    let output = match (resolve_command(command)?, rest.as_slice()) {
+pub(super) fn run(shell: &mut Interpreter<'_>, line: &str) -> Result<Option<String>, ShellError> {
+    let words = split_words(line)?;
+    let Some((command, rest)) = words.split_first() else { return Ok(Some(String::new())) };
+    let session = &mut *shell.session;
+    let output = match (resolve_command(command)?, rest) {
+        (".dump", arguments) => dump::run(session, arguments).map(|()| String::new())?,
+        (".import", arguments) => match (import::run(session, arguments)?, session.mode) {
+            (rows, OutputMode::Table) => format!("{} imported\n", row_count(rows)),
+            _ => String::new(),
+        },
+        (".read", [path]) => {
+            let file = File::open(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+            let continues = shell.run_script(file).map_err(|error| error.in_file(path))?;
+            return Ok(continues.then(String::new));
+        }
         (".databases", []) => cluster_tables::databases(&session.layout()),
         (".servers", []) => cluster_tables::servers(&session.layout(), session.node().as_deref()),
         (".layout", []) => cluster_tables::layout(&session.layout()),
@@ -68,6 +84,20 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Option<String>, S
     Ok(Some(output))
 }
 
+/// Splits a command into words, which may be enclosed in single or double quotes.
+fn split_words(line: &str) -> Result<Vec<&str>, String> {
+    let (mut words, mut rest) = (Vec::new(), line.trim().trim_end_matches(';').trim_end());
+    while let Some(first) = rest.chars().next() {
+        let (word, tail) = match first {
+            '\'' | '"' => rest[1..].split_once(first).ok_or("a closing quote is missing")?,
+            _ => rest.split_once(char::is_whitespace).unwrap_or((rest, "")),
+        };
+        words.push(word);
+        rest = tail.trim_start();
+    }
+    Ok(words)
+}
+
 /// Resolves a command name or an unambiguous prefix of one.
 fn resolve_command(input: &str) -> Result<&'static str, String> {
     let names = || COMMANDS.iter().map(|(name, ..)| *name);
@@ -97,28 +127,28 @@ fn help() -> String {
     for (name, arguments, description) in COMMANDS {
         text += &format!("{:<22} {description}\n", format!("{name} {arguments}"));
     }
-    text + "Any other input is SQL and ends with a semicolon. Each statement is its own transaction \
-         and is applied exactly once, even if a node fails.\n"
+    text + "Any other input is SQL and ends with a semicolon. Outside BEGIN and COMMIT, each\n\
+         statement is its own transaction. It is applied exactly once, even if a node fails.\n"
 }
 
-fn tables(session: &Session) -> Result<String, ShellError> {
+fn tables(session: &mut Session) -> Result<String, ShellError> {
     let sql = format!(
         "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {USER_OBJECTS} ORDER \
          BY name"
     );
-    let rows = session.run(&sql)?.0;
+    let rows = session.run(&sql)?.rows;
 
     Ok(rows.iter().map(|row| first_column(row) + "\n").collect())
 }
 
-fn schema(session: &Session, table: Option<&str>) -> Result<String, ShellError> {
+fn schema(session: &mut Session, table: Option<&str>) -> Result<String, ShellError> {
     let filter =
         table.map(|name| format!(" AND lower(tbl_name) = lower('{}')", name.replace('\'', "''")));
     let sql = format!(
         "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND {USER_OBJECTS}{} ORDER BY rowid",
         filter.unwrap_or_default()
     );
-    let rows = session.run(&sql)?.0;
+    let rows = session.run(&sql)?.rows;
     if let Some(name) = table.filter(|_| rows.is_empty()) {
         return Err(format!("no such table '{name}'; see .tables").into());
     }
@@ -146,8 +176,13 @@ fn sync(session: &Session) -> Result<String, String> {
     Ok(format!("{}\n", output.trim_fmt()))
 }
 
-fn first_column(row: &Row) -> String {
-    printable(&row.get::<String>(0).unwrap_or_default())
+fn first_column(row: &[Value]) -> String {
+    printable(text_of(row, 0))
+}
+
+/// The text in a column of `row`, or an empty string if it has another type.
+pub(super) fn text_of(row: &[Value], column: usize) -> &str {
+    if let Some(Value::Text(text)) = row.get(column) { text } else { "" }
 }
 
 #[cfg(test)]
@@ -162,6 +197,15 @@ mod tests {
         assert!(resolve_command(".s").unwrap_err().contains(".schema or .servers or .sync"));
         assert!(resolve_command(".").unwrap_err().contains(".help"));
         assert!(resolve_command(".nope").unwrap_err().contains("'.nope'"));
+    }
+
+    #[test]
+    fn arguments_may_be_quoted() {
+        assert_eq!(
+            split_words(".import  'a b.csv' \"t's\";").unwrap(),
+            [".import", "a b.csv", "t's"]
+        );
+        assert!(split_words(".read 'a").is_err());
     }
 
     #[test]

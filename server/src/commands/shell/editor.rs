@@ -14,7 +14,7 @@ use rustyline::{Config, Context, Editor, Helper};
 
 use super::completion;
 use super::completion::CompletionNames;
-use super::statement::is_complete;
+use crate::commands::script::statement::is_complete;
 use crate::exit::Failure;
 
 /// Maximum number of history entries.

@@ -5,6 +5,10 @@ use quorate_core::shard::ShardError;
 use quorate_io::client::{ConnectError, Error, SqlErrorKind};
 
 use crate::exit::Failure;
+use crate::hrana::StreamError;
+
+const TOKEN_ADVICE: &str = "An admin token is valid only on its node's host; a user's token \
+    (`quorate user token add NAME`) is valid everywhere";
 
 /// A shell error: its message, and the [`Failure`] variant that sets the exit code if it ends a
 /// script.
@@ -12,22 +16,49 @@ use crate::exit::Failure;
 pub(super) struct ShellError {
     pub(super) message: String,
     kind: fn(String) -> Failure,
+    /// The index of the failed statement in its request, if the failure is due to one.
+    pub(super) statement: Option<usize>,
+    /// The message already starts with a line number.
+    has_line: bool,
 }
 
 impl ShellError {
-    /// The error for a failed statement.
-    pub(super) fn from_client(error: &Error, layout: &Layout) -> Self {
-        Self { message: describe_client_error(error, layout), kind: kind(error) }
-    }
-
     /// An error whose outcome is unknown.
     pub(super) fn outcome_unknown(message: &str) -> Self {
-        Self { message: message.to_owned(), kind: Failure::OutcomeUnknown }
+        Self { kind: Failure::OutcomeUnknown, ..message.to_owned().into() }
     }
 
-    /// Prefixes the message with a script line number.
+    /// Prefixes the message with a line number of the input, unless it has one.
     pub(super) fn on_line(self, line: usize) -> Self {
-        Self { message: format!("line {line}: {}", self.message), ..self }
+        self.on_lines(line, line)
+    }
+
+    /// Like [`Self::on_line`], for an error that is somewhere in a range of lines.
+    pub(super) fn on_lines(self, first: usize, last: usize) -> Self {
+        let message = match (self.has_line, first == last) {
+            (true, _) => return self,
+            (false, true) => format!("line {first}: {}", self.message),
+            (false, false) => format!("lines {first} to {last}: {}", self.message),
+        };
+        Self { message, has_line: true, ..self }
+    }
+
+    /// Prefixes the message with the file that its line number refers to.
+    pub(super) fn in_file(self, file: &str) -> Self {
+        Self { message: format!("{file}: {}", self.message), has_line: false, ..self }
+    }
+
+    /// Appends a sentence to the message.
+    pub(super) fn with_note(self, note: &str) -> Self {
+        Self { message: format!("{}. {note}", self.message), ..self }
+    }
+
+    /// Notes that the shell has ended the transaction, in place of advice to do so.
+    pub(super) fn rolled_back(mut self) -> Self {
+        if let Some(advice) = self.message.rfind(". No changes were made; send ROLLBACK") {
+            self.message.truncate(advice);
+        }
+        self.with_note("The transaction was rolled back")
     }
 
     pub(super) fn into_failure(self) -> Failure {
@@ -38,30 +69,34 @@ impl ShellError {
 /// An error raised by the shell itself.
 impl From<String> for ShellError {
     fn from(message: String) -> Self {
-        Self { message, kind: Failure::Refused }
+        Self { message, kind: Failure::Refused, statement: None, has_line: false }
     }
 }
 
-/// Chooses the same exit code as `quorate sql`. Above all, it distinguishes writes that were or may
-/// have been applied from those that were not.
-fn kind(error: &Error) -> fn(String) -> Failure {
-    match error {
-        Error::OutcomeUnknown { .. } | Error::Closed => Failure::OutcomeUnknown,
-        Error::Shard(
-            ShardError::OutcomeUnknown | ShardError::SessionExpired | ShardError::Superseded,
-        ) => Failure::OutcomeUnknown,
-        Error::Shard(ShardError::CommittedBelowQuorum { .. } | ShardError::AlreadyDone { .. }) => {
-            Failure::UnderReplicated
+/// The error for a failed statement.
+impl From<StreamError> for ShellError {
+    fn from(StreamError { code, message, statement }: StreamError) -> Self {
+        let message = message.strip_prefix("SQLite error: ").unwrap_or(&message).to_owned();
+        let error = Self { kind: kind(&code), statement, ..message.into() };
+        match code.as_str() {
+            "COMMITTED_BELOW_QUORUM" | "ALREADY_DONE" => {
+                error.with_note("The write was applied; do not retry it")
+            }
+            "SQLITE_AUTH" | "AUTH_REQUIRED" => error.with_note(TOKEN_ADVICE),
+            _ => error,
         }
-        Error::Shard(ShardError::OwnerAway { .. }) => Failure::OwnerAway,
-        Error::Shard(
-            ShardError::NoQuorum { .. }
-            | ShardError::NotOwner { .. }
-            | ShardError::Unavailable(_)
-            | ShardError::TimedOut,
-        )
-        | Error::TimedOut { .. } => Failure::NoQuorum,
-        Error::PermissionDenied(_) | Error::Refused(_) => Failure::PermissionDenied,
+    }
+}
+
+/// Chooses the same exit code as `quorate sql` for a Hrana error code. Above all, it distinguishes
+/// writes that were or may have been applied from those that were not.
+fn kind(code: &str) -> fn(String) -> Failure {
+    match code {
+        "OUTCOME_UNKNOWN" | "SESSION_EXPIRED" | "SUPERSEDED" => Failure::OutcomeUnknown,
+        "COMMITTED_BELOW_QUORUM" | "ALREADY_DONE" => Failure::UnderReplicated,
+        "OWNER_AWAY" => Failure::OwnerAway,
+        "NO_QUORUM" | "NO_OWNER" | "UNAVAILABLE" | "TIMED_OUT" => Failure::NoQuorum,
+        "SQLITE_AUTH" | "AUTH_REQUIRED" => Failure::PermissionDenied,
         _ => Failure::Refused,
     }
 }
@@ -112,10 +147,9 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
         Error::TimedOut { last_error } => {
             format!("statement timed out and was not applied: {last_error}")
         }
-        Error::PermissionDenied(reason) => format!(
-            "{reason}. No changes were made. An admin token is valid only on its node's host; a \
-             user's token (`quorate user token add NAME`) is valid everywhere"
-        ),
+        Error::PermissionDenied(reason) => {
+            format!("{reason}. No changes were made. {TOKEN_ADVICE}")
+        }
         other => other.to_string(),
     }
 }

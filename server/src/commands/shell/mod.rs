@@ -4,15 +4,16 @@ mod cluster_tables;
 mod completion;
 mod connect;
 mod dot;
+mod dump;
 mod editor;
 mod errors;
+mod import;
+mod interpreter;
 mod output;
-mod script;
 mod server_tracker;
 mod session;
-mod statement;
+mod write_queue;
 
-use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -23,14 +24,15 @@ use self::completion::{CompletionNames, NAMES_MAX};
 use self::editor::{Input, LineEditor};
 use self::errors::ShellError;
 pub(crate) use self::errors::{connect_failure, describe_client_error};
+use self::interpreter::Interpreter;
 use self::output::OutputMode;
-use self::script::{ScriptCommand, ScriptItem};
 pub(crate) use self::server_tracker::ServerTracker;
 use self::session::Session;
+use super::script::{standard_input, statement};
 use crate::cli::DATA_DEFAULT;
 use crate::exit::Failure;
+use crate::output::terminal;
 use crate::output::terminal::printable;
-use crate::output::{print, terminal};
 
 /// Maximum time that loading completion names may delay the prompt.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -44,6 +46,7 @@ Examples:
   quorate shell demo                              connect to the node in ./quorate-data
   quorate shell --url quorate://db1,db2/demo      connect to any server; token in QUORATE_TOKEN
   quorate shell demo < tables.sql                 run a script, stopping at the first error
+  echo .dump | quorate shell demo > demo.sql      export the database as SQL
   echo 'SELECT * FROM t;' | quorate shell demo --mode csv
 
 If its node fails, the shell fails over to another; each statement is applied exactly once. With
@@ -77,25 +80,25 @@ pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     let runtime = terminal::runtime()?;
     let connected = runtime.block_on(connect::connect(args))?;
     let mut session = Session::new(runtime, connected, args.mode)?;
-    if terminal::is_interactive() { interactive(&mut session) } else { run_script(&mut session) }
+    let result = match terminal::is_interactive() {
+        true => session.catch_interrupts().and_then(|()| interactive(&mut session)),
+        false => run_standard_input(&mut session),
+    };
+    if session.in_transaction() {
+        session.roll_back();
+        eprintln!("quorate: the open transaction was rolled back");
+    }
+    result
 }
 
-fn run_script(session: &mut Session) -> Result<(), Failure> {
-    let run_item = |item: ScriptItem| {
-        let result = match item.command {
-            ScriptCommand::Sql(sql) => statement(session, &sql).map(|()| true),
-            ScriptCommand::Dot(line) => command(session, &line),
-        };
-        if let Some(notice) = session.failover_notice() {
-            eprintln!("quorate: {notice}");
-        }
-        result
-    };
-    script::read(io::stdin().lock(), run_item).map_err(ShellError::into_failure)
+fn run_standard_input(session: &mut Session) -> Result<(), Failure> {
+    let input = standard_input()
+        .map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
+    Interpreter::new(session).run_script(input).map(|_| ()).map_err(ShellError::into_failure)
 }
 
 fn interactive(session: &mut Session) -> Result<(), Failure> {
-    session.interruptible = true;
+    let mut shell = Interpreter::new(session);
     let (mut editor, warning) = LineEditor::new()?;
     println!("quorate {}; .help for help, .quit or Ctrl-D to exit", env!("CARGO_PKG_VERSION"));
     if let Some(warning) = warning {
@@ -103,62 +106,41 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
     }
     let mut names_loaded_at: Option<Instant> = None;
     loop {
-        if let Some(notice) = session.failover_notice() {
+        if let Some(notice) = shell.session.failover_notice() {
             println!("{notice}");
         }
         if names_loaded_at.is_none_or(|at| at.elapsed() > COMPLETION_TTL) {
-            editor.set_completions(names(session));
+            editor.set_completions(names(shell.session));
             names_loaded_at = Some(Instant::now());
         }
-        let text = match editor.read(&session.prompt())? {
+        let text = match editor.read(&shell.session.prompt())? {
             Input::Text(text) => text,
             Input::Interrupted => continue,
             Input::Eof => return Ok(()),
         };
         let trimmed = text.trim();
         if trimmed.starts_with('.') {
-            names_loaded_at = names_loaded_at.filter(|_| !trimmed.starts_with(".u"));
-            match command(session, trimmed) {
+            let changes_names = [".u", ".r", ".i"].iter().any(|start| trimmed.starts_with(start));
+            names_loaded_at = names_loaded_at.filter(|_| !changes_names);
+            match shell.command(trimmed) {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
-                Err(problem) => eprintln!("{}", problem.message),
+                Err(problem) => eprintln!("{}", printable(&problem.message)),
             }
             continue;
         }
         for stmt in statement::split(&text) {
             let first = statement::first_word(stmt.text);
-            if matches!(first.as_str(), "CREATE" | "DROP" | "ALTER") {
+            if matches!(first.as_str(), "CREATE" | "DROP" | "ALTER" | "COMMIT" | "END") {
                 names_loaded_at = None;
             }
-            if let Err(problem) = statement(session, stmt.text) {
+            if let Err(problem) = shell.statement(stmt.text) {
                 eprintln!("error: {}", printable(&problem.message));
                 // Later statements may depend on this one.
                 break;
             }
         }
     }
-}
-
-/// Runs a statement and prints its result.
-fn statement(session: &Session, sql: &str) -> Result<(), ShellError> {
-    let (rows, elapsed) = session.run(sql)?;
-    show(&session.mode.format(&rows))?;
-    if session.timer {
-        let ms = elapsed.as_secs_f64() * 1_000.0;
-        show(&format!("took {ms:.1} ms\n"))?;
-    }
-    Ok(())
-}
-
-/// Runs a dot command and returns whether to continue.
-fn command(session: &mut Session, line: &str) -> Result<bool, ShellError> {
-    let Some(output) = dot::run(session, line)? else { return Ok(false) };
-    show(&output)?;
-    Ok(true)
-}
-
-fn show(text: &str) -> Result<(), String> {
-    print(text).map_err(|failure| failure.to_string())
 }
 
 /// Loads the names for completion, on a best-effort basis.

@@ -2,8 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_io::client::{Rows, Value};
+use quorate_core::engine::{Rows, Value};
 
+use crate::commands::script::literals::blob_literal;
 use crate::output::table;
 use crate::output::terminal::printable;
 
@@ -33,10 +34,10 @@ impl OutputMode {
     /// Formats a statement's result. A statement without columns produces output only in table
     /// mode.
     pub(super) fn format(self, rows: &Rows) -> String {
-        let columns: Vec<&str> = rows.columns().collect();
+        let columns: Vec<&str> = rows.columns.iter().map(|column| column.name.as_str()).collect();
         match self {
             Self::Table if columns.is_empty() => {
-                format!("{} affected\n", row_count(rows.rows_affected()))
+                format!("{} affected\n", row_count(rows.affected))
             }
             Self::Table => as_table(&columns, rows),
             Self::Json | Self::Csv if columns.is_empty() => String::new(),
@@ -46,16 +47,16 @@ impl OutputMode {
     }
 }
 
-fn row_count(rows: u64) -> String {
+pub(super) fn row_count(rows: u64) -> String {
     if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
 }
 
 fn as_table(columns: &[&str], rows: &Rows) -> String {
     let mut output = table(columns);
-    for row in rows {
-        output.add_row(row.values().iter().map(cell));
+    for row in &rows.rows {
+        output.add_row(row.iter().map(cell));
     }
-    let count = u64::try_from(rows.len()).unwrap_or(u64::MAX);
+    let count = u64::try_from(rows.rows.len()).unwrap_or(u64::MAX);
     format!("{}\n{}\n", output.trim_fmt(), row_count(count))
 }
 
@@ -67,7 +68,7 @@ fn cell(value: &Value) -> String {
         Value::Integer(integer) => integer.to_string(),
         Value::Real(real) => self::real(*real),
         Value::Text(text) => printable(text),
-        Value::Blob(bytes) => hex(bytes),
+        Value::Blob(bytes) => blob_literal(bytes),
     }
 }
 
@@ -80,10 +81,6 @@ fn real(real: f64) -> String {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-}
-
 /// Formats rows as objects with keys in column order, keeping duplicate names, as the `sqlite3`
 /// shell does. A BLOB is `{"base64": "..."}`, as in the HTTP API.
 fn as_json(columns: &[&str], rows: &Rows) -> String {
@@ -94,7 +91,7 @@ fn as_json(columns: &[&str], rows: &Rows) -> String {
             members.map(|(name, value)| format!("{name}:{}", json_value(value))).collect();
         format!("{{{}}}", members.join(","))
     };
-    let objects: Vec<String> = rows.iter().map(|row| object(row.values())).collect();
+    let objects: Vec<String> = rows.rows.iter().map(|row| object(row)).collect();
     format!("[{}]\n", objects.join(",\n"))
 }
 
@@ -120,8 +117,8 @@ fn json_value(value: &Value) -> String {
 fn as_csv(columns: &[&str], rows: &Rows) -> String {
     let line = |fields: Vec<String>| fields.join(",") + "\n";
     let mut text = line(columns.iter().map(|name| csv_field(name)).collect());
-    for row in rows {
-        text += &line(row.values().iter().map(csv_value).collect());
+    for row in &rows.rows {
+        text += &line(row.iter().map(csv_value).collect());
     }
     text
 }

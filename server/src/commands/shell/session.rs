@@ -1,47 +1,39 @@
 //! A shell session: its connection, current database and statement execution.
 
-use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::MAIN;
-use quorate_core::engine::ConnectionState;
-use quorate_io::client::{Client, Error, Rows, SqlErrorKind};
+use quorate_core::engine::{Rows, Statement, Value};
+use quorate_io::client::{self, Client};
 use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind};
 
 use super::connect::ShellConnection;
 use super::errors::ShellError;
 use super::output::OutputMode;
 use super::server_tracker::ServerTracker;
-use super::statement::first_word;
+use crate::commands::script::statement::first_word;
+use crate::commands::signals;
 use crate::exit::Failure;
-use crate::hrana::sets_foreign_keys;
+use crate::hrana::{EmbeddedStream, StreamError};
 use crate::output::terminal::printable;
+use crate::proxy::ProxyCaller;
 
 /// Timeout for the first layout.
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A notice is printed if a statement takes longer than this.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
-/// First keywords of statements that are tried as reads.
-const READ_KEYWORDS: [&str; 5] = ["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"];
-/// First keywords of transaction control statements.
-const TRANSACTION_KEYWORDS: [&str; 6] =
-    ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
-const TRANSACTIONS_UNSUPPORTED: &str = "transactions are not supported in the shell, which \
-    commits each statement separately. To run several statements atomically, use `quorate sql \
-    DATABASE STATEMENT STATEMENT ...`; to load a whole SQLite database, use `quorate restore \
-    DATABASE FILE`";
-const FOREIGN_KEYS_UNSUPPORTED: &str = "foreign_keys is a database-wide setting and cannot be set \
-    in the shell; nothing was changed. To change it for all clients, use `quorate sql DATABASE \
-    \"PRAGMA foreign_keys = off\"`; to load a whole SQLite database, use `quorate restore \
-    DATABASE FILE`";
 
 /// A shell's connection and settings.
 pub(super) struct Session {
-    pub(super) runtime: Runtime,
+    runtime: Runtime,
     client: Client,
+    caller: ProxyCaller,
+    /// The connection to the current database, with its transaction and settings.
+    stream: Option<EmbeddedStream>,
     /// The local node's data directory, if the shell connected through it.
     pub(super) data: Option<PathBuf>,
     /// The current database, if one is selected.
@@ -49,11 +41,9 @@ pub(super) struct Session {
     shard: Option<String>,
     pub(super) mode: OutputMode,
     pub(super) timer: bool,
-    /// Ctrl-C interrupts the running statement instead of exiting.
-    pub(super) interruptible: bool,
+    /// If set, Ctrl-C interrupts the running statement instead of exiting.
+    interrupts: Option<Signal>,
     tracker: ServerTracker,
-    /// The change counters of the statements run since the database was selected.
-    connection: Cell<ConnectionState>,
 }
 
 impl Session {
@@ -62,7 +52,8 @@ impl Session {
         connected: ShellConnection,
         mode: OutputMode,
     ) -> Result<Self, Failure> {
-        let ShellConnection { client, database, shard, data } = connected;
+        let ShellConnection { client, options, database, shard, data } = connected;
+        let caller = ProxyCaller::standalone(options, client.clone()).map_err(Failure::refused)?;
         let mut watch = client.watch();
         let layout = watch.wait_for(|view| view.layout.cluster.is_some());
         runtime.block_on(async { _ = tokio::time::timeout(LAYOUT_TIMEOUT, layout).await });
@@ -70,14 +61,15 @@ impl Session {
         let mut session = Self {
             runtime,
             client,
+            caller,
+            stream: None,
             data,
             database: None,
             shard: None,
             mode,
             timer: false,
-            interruptible: false,
+            interrupts: None,
             tracker,
-            connection: Cell::default(),
         };
         match database {
             Some(database) => {
@@ -94,25 +86,33 @@ impl Session {
         let mut names: Vec<&str> = layout.shards.iter().map(|s| s.database.as_str()).collect();
         names.dedup();
         if let [only] = names.as_slice() {
-            self.database = Some((*only).to_owned());
-            self.client = self.client.database(only);
+            self.select(only, None);
         }
     }
 
     /// Selects a database or one of its shards.
     ///
     /// # Errors
-    /// It does not exist. The message lists the alternatives.
+    /// A transaction is open, or it does not exist. The message lists the alternatives.
     pub(super) fn use_shard(&mut self, database: &str, shard: Option<&str>) -> Result<(), String> {
+        if self.in_transaction() {
+            return Err("a transaction is open; COMMIT or ROLLBACK first".to_owned());
+        }
         let layout = self.layout();
         if layout.cluster.is_some() && layout.shard(database, shard).is_none() {
             return Err(not_found_message(&layout, database, shard));
         }
-        self.connection.take();
+        self.select(database, shard);
+        Ok(())
+    }
+
+    fn select(&mut self, database: &str, shard: Option<&str>) {
+        // Closing a stream may send a request.
+        let _runtime = self.runtime.enter();
+        self.stream = Some(EmbeddedStream::new(self.caller.with_default_shard(shard), database));
         let client = self.client.database(database);
         self.client = shard.map_or_else(|| client.clone(), |shard| client.shard(shard));
         (self.database, self.shard) = (Some(database.to_owned()), shard.map(str::to_owned));
-        Ok(())
     }
 
     pub(super) fn layout(&self) -> Arc<Layout> {
@@ -134,7 +134,7 @@ impl Session {
         self.tracker.update(&self.client.view())
     }
 
-    /// The interactive prompt.
+    /// The interactive prompt. An asterisk marks an open transaction.
     pub(super) fn prompt(&self) -> String {
         let database = match (&self.database, &self.shard) {
             (None, _) => "(no database)".to_owned(),
@@ -142,79 +142,112 @@ impl Session {
             (Some(database), Some(shard)) => format!("{database}/{shard}"),
         };
         let node = self.node().unwrap_or_else(|| "(no node)".to_owned());
-        printable(&format!("{database}@{node}> "))
+        let transaction = if self.in_transaction() { "*" } else { "" };
+        printable(&format!("{database}@{node}{transaction}> "))
     }
 
-    /// Runs a statement and returns its rows and duration.
-    pub(super) fn run(&self, sql: &str) -> Result<(Rows, Duration), ShellError> {
-        if self.database.is_none() {
-            return Err(no_database_message(&self.layout()).into());
-        }
-        if TRANSACTION_KEYWORDS.contains(&first_word(sql).as_str()) {
-            return Err(TRANSACTIONS_UNSUPPORTED.to_owned().into());
-        }
-        if sets_foreign_keys(sql) {
-            // SQLite dumps start with this pragma and expect it to affect only their connection.
-            return Err(FOREIGN_KEYS_UNSUPPORTED.to_owned().into());
-        }
-        let began = Instant::now();
-        let mut state = self.connection.get();
-        let rows = self.runtime.block_on(async {
-            tokio::select! {
-                rows = execute(&self.client, &mut state, sql) => {
-                    rows.map_err(|error| ShellError::from_client(&error, &self.layout()))
-                }
-                () = self.wait_for_interrupt(), if self.interruptible => Err(ShellError::outcome_unknown(
-                    "interrupted: outcome unknown; the statement may have been applied, or may \
-                     still be"
-                )),
-            }
-        });
-        self.connection.set(state);
-        Ok((rows?, began.elapsed()))
+    /// Makes Ctrl-C interrupt the running statement instead of exiting.
+    pub(super) fn catch_interrupts(&mut self) -> Result<(), Failure> {
+        let _runtime = self.runtime.enter();
+        self.interrupts = Some(signals::catch(SignalKind::interrupt())?);
+        Ok(())
     }
 
-    /// Completes on Ctrl-C. Prints a notice if the wait is long.
-    async fn wait_for_interrupt(&self) {
-        let mut interrupted = std::pin::pin!(async {
-            if tokio::signal::ctrl_c().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        });
-        tokio::select! {
-            () = &mut interrupted => return,
-            () = tokio::time::sleep(WAIT_NOTICE_DELAY) => {}
+    /// See [`EmbeddedStream::in_transaction`].
+    pub(super) fn in_transaction(&self) -> bool {
+        self.stream.as_ref().is_some_and(EmbeddedStream::in_transaction)
+    }
+
+    /// See [`EmbeddedStream::is_writing`].
+    pub(super) fn is_writing(&self) -> bool {
+        self.stream.as_ref().is_some_and(EmbeddedStream::is_writing)
+    }
+
+    /// Runs a statement without parameters.
+    pub(super) fn run(&mut self, sql: &str) -> Result<Rows, ShellError> {
+        self.run_statement(Statement::new(sql))
+    }
+
+    pub(super) fn run_statement(&mut self, statement: Statement) -> Result<Rows, ShellError> {
+        let ends_transaction = matches!(&*first_word(&statement.sql), "COMMIT" | "END" | "RELEASE");
+        let may_commit = ends_transaction || !self.in_transaction();
+        self.call(may_commit, async |stream| stream.execute(statement).await)
+    }
+
+    /// See [`EmbeddedStream::execute_all`].
+    pub(super) fn run_all(&mut self, statements: Vec<Statement>) -> Result<(), ShellError> {
+        self.call(false, async |stream| stream.execute_all(statements).await)
+    }
+
+    /// Runs a query and calls `visit` for each row.
+    pub(super) fn for_each_row(
+        &mut self,
+        sql: &str,
+        mut visit: impl FnMut(&[Value]) -> Result<(), ShellError>,
+    ) -> Result<(), ShellError> {
+        self.run(sql)?.rows.iter().try_for_each(|row| visit(row))
+    }
+
+    /// Rolls back the current transaction, if any.
+    pub(super) fn roll_back(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            self.runtime.block_on(stream.roll_back());
         }
-        let view = self.client.view();
-        let reason = match (&view.current_server, view.connection_errors().as_str()) {
-            (Some(_), _) => String::new(),
-            (None, "") => ": no node is reachable".to_owned(),
-            (None, problems) => format!(": no node is reachable ({problems})"),
+    }
+
+    /// Runs `work` until it completes or the user interrupts it. `may_commit` says whether its
+    /// changes could then still be applied.
+    fn call<T>(
+        &mut self,
+        may_commit: bool,
+        work: impl AsyncFnOnce(&mut EmbeddedStream) -> Result<T, StreamError>,
+    ) -> Result<T, ShellError> {
+        let Some(stream) = &mut self.stream else {
+            return Err(no_database_message(&self.client.layout()).into());
         };
-        eprintln!("still waiting{}; press Ctrl-C to stop waiting", printable(&reason));
-        interrupted.await;
+        let result = self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                () = wait_for_interrupt(self.interrupts.as_mut(), &self.client) => None,
+                result = work(stream) => Some(result),
+            }
+        });
+        if let Some(result) = result {
+            return Ok(result?);
+        }
+        // It is unknown whether the statement ran, so its transaction must never be committed.
+        self.roll_back();
+        Err(match may_commit {
+            true => ShellError::outcome_unknown(
+                "interrupted: outcome unknown; the statement may have been applied, or may still be",
+            ),
+            false => "interrupted; the transaction was rolled back".to_owned().into(),
+        })
     }
 
     /// Runs an internal query with a short timeout, ignoring errors.
-    pub(super) fn try_query(&self, sql: &str, timeout: Duration) -> Option<Rows> {
+    pub(super) fn try_query(&self, sql: &str, timeout: Duration) -> Option<client::Rows> {
         self.database.as_ref()?;
         let client = self.client.timeout(timeout);
         self.runtime.block_on(client.query(sql, ())).ok()
     }
 }
 
-/// Runs `sql` as a read if it looks like one, and retries it as a write if it turns out to write.
-async fn execute(client: &Client, state: &mut ConnectionState, sql: &str) -> Result<Rows, Error> {
-    if READ_KEYWORDS.contains(&first_word(sql).as_str()) {
-        match client.run_with_state(state, sql, false).await {
-            Err(Error::Sql(error)) if error.kind == SqlErrorKind::ReadOnly => {}
-            // The local copy may lag and lack a new column.
-            Err(Error::Sql(error))
-                if error.kind == SqlErrorKind::Statement && first_word(sql) == "WITH" => {}
-            result => return result,
-        }
+/// Completes on Ctrl-C, if that is caught. Prints a notice if the wait is long.
+async fn wait_for_interrupt(interrupts: Option<&mut Signal>, client: &Client) {
+    let Some(interrupts) = interrupts else { return std::future::pending().await };
+    if tokio::time::timeout(WAIT_NOTICE_DELAY, interrupts.recv()).await.is_ok() {
+        return;
     }
-    client.run_with_state(state, sql, true).await
+    let view = client.view();
+    let reason = match (&view.current_server, view.connection_errors().as_str()) {
+        (Some(_), _) => String::new(),
+        (None, "") => ": no node is reachable".to_owned(),
+        (None, problems) => format!(": no node is reachable ({problems})"),
+    };
+    // The escape sequence erases a progress line.
+    eprintln!("\r\x1b[Kstill waiting{}; press Ctrl-C to stop waiting", printable(&reason));
+    interrupts.recv().await;
 }
 
 fn not_found_message(layout: &Layout, database: &str, shard: Option<&str>) -> String {

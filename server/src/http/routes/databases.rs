@@ -97,26 +97,36 @@ pub(crate) async fn change(
     State(app): State<App>,
     JsonBody(request): JsonBody<DatabaseRequest>,
 ) -> Response {
+    commit(&app, request).await.map(Json).into_response()
+}
+
+/// Commits a change and waits for it to take effect.
+pub(super) async fn commit(
+    app: &App,
+    request: DatabaseRequest,
+) -> Result<ChangeResponse, Response> {
     tracing::info!(request = %json!(request), "database change requested");
-    let Some(configuration) = app.handle.layout().configuration else { return not_in_cluster() };
-    let command = match command(&app, &configuration, &request) {
+    let Some(configuration) = app.handle.layout().configuration else {
+        return Err(not_in_cluster());
+    };
+    let command = match command(app, &configuration, &request) {
         Ok(command) => command,
-        Err(RequestError::Refused(problem)) => return refused(&[problem]),
-        Err(RequestError::Invalid(code, problem)) => return error_response(code, &problem),
+        Err(RequestError::Refused(problem)) => return Ok(refused(&[problem])),
+        Err(RequestError::Invalid(code, problem)) => return Err(error_response(code, &problem)),
     };
     if let DatabaseRequest::Configure { shown, .. } = &request {
         // Report all problems at once; applying the command would stop at the first.
         let problems = preview::problems(&configuration, &command);
         if !problems.is_empty() {
-            return refused(&problems);
+            return Ok(refused(&problems));
         }
         let planned = preview::moves(&configuration, &command);
         if shown.as_ref().is_some_and(|shown| *shown != planned) {
-            return refused(&[
+            return Ok(refused(&[
                 "the cluster has changed since the preview, so the request would now have a \
                  different effect; no changes were made. Preview it again"
                     .to_owned(),
-            ]);
+            ]));
         }
     }
     let scope = match request {
@@ -126,7 +136,7 @@ pub(crate) async fn change(
         | DatabaseRequest::SetOffline { name, .. } => BarrierScope::Database(name),
         DatabaseRequest::Drop { .. } => BarrierScope::Configuration,
     };
-    Json(barrier::commit(&app, Command::Change(command), scope).await).into_response()
+    Ok(barrier::commit(app, Command::Change(command), scope).await)
 }
 
 pub(crate) async fn preview(
@@ -145,8 +155,8 @@ pub(crate) async fn preview(
     }
 }
 
-fn refused(problems: &[String]) -> Response {
-    Json(ChangeResponse::Refused { error: problems.join("\n") }).into_response()
+fn refused(problems: &[String]) -> ChangeResponse {
+    ChangeResponse::Refused { error: problems.join("\n") }
 }
 
 /// The reason a request was rejected before it was proposed.

@@ -6,6 +6,7 @@ pub(crate) mod console;
 pub(crate) mod copies;
 pub(crate) mod databases;
 pub(crate) mod events;
+pub(crate) mod import;
 pub(crate) mod metrics;
 pub(crate) mod overview;
 pub(crate) mod preview;

@@ -5,24 +5,24 @@ use quorate_io::sqlite::lexer::{Scanner, Token, Tokens, statements};
 
 /// A statement, with its semicolon if it has one.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Statement<'a> {
+pub(crate) struct Statement<'a> {
     /// The trimmed text.
-    pub(super) text: &'a str,
+    pub(crate) text: &'a str,
     /// Number of newlines before its first word.
-    pub(super) lines_before: usize,
+    pub(crate) lines_before: usize,
     /// Whether it is terminated.
-    pub(super) complete: bool,
+    pub(crate) complete: bool,
 }
 
 /// Whether every statement in `text` is terminated and no comment is open.
-pub(super) fn is_complete(text: &str) -> bool {
+pub(crate) fn is_complete(text: &str) -> bool {
     let mut scanner = Scanner::default();
     scanner.feed(text);
     scanner.is_complete()
 }
 
 /// Splits text into statements, skipping empty ones. The last may be unterminated.
-pub(super) fn split(text: &str) -> Vec<Statement<'_>> {
+pub(crate) fn split(text: &str) -> Vec<Statement<'_>> {
     let offset = |part: &str| part.as_ptr().addr() - text.as_ptr().addr();
     let (mut counted, mut lines_before) = (0, 0);
     let locate = |part: &str| {
@@ -38,7 +38,7 @@ pub(super) fn split(text: &str) -> Vec<Statement<'_>> {
 }
 
 /// The statement's first word in upper case, ignoring leading comments.
-pub(super) fn first_word(text: &str) -> String {
+pub(crate) fn first_word(text: &str) -> String {
     match Tokens(skip_space(text)).next() {
         Some(Token::Word(word)) => word.to_ascii_uppercase(),
         _ => String::new(),

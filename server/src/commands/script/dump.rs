@@ -1,0 +1,117 @@
+//! Recognizes the statements of `sqlite3 .dump` that cannot be run as they are.
+
+use quorate_io::sqlite::lexer::{Token, Tokens};
+
+use super::literals::LiteralInsert;
+
+/// The first two statements of every dump.
+pub(crate) const HEADER: [&str; 2] = ["PRAGMA foreign_keys=OFF;", "BEGIN TRANSACTION;"];
+
+/// Creates `sqlite_sequence` if it is missing. A dump fills that table even if the database no
+/// longer has an `AUTOINCREMENT` column.
+pub(crate) const CREATE_SEQUENCES: [&str; 2] = [
+    "CREATE TABLE \"create sqlite_sequence\"(id INTEGER PRIMARY KEY AUTOINCREMENT)",
+    "DROP TABLE \"create sqlite_sequence\"",
+];
+
+/// What a statement of a script does.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum DumpStatement {
+    /// Inserts constant rows.
+    Insert(LiteralInsert),
+    /// Declares a virtual table by inserting it into `sqlite_schema`. Its shadow tables follow.
+    VirtualTable,
+    /// `PRAGMA writable_schema`, which surrounds such declarations.
+    WritableSchema,
+    /// `DELETE FROM sqlite_sequence` in a dump. Run [`CREATE_SEQUENCES`] before it.
+    ClearSequences,
+    /// Must not be run: it creates `sqlite_sequence`, or fills a statistics table that SQLite no
+    /// longer uses, or comes from Quorate's internal tables in the dump of a backup.
+    Skipped,
+    Other,
+}
+
+/// Classifies the statements of one script, in order.
+#[derive(Default)]
+pub(crate) struct DumpParser {
+    /// How many statements of [`HEADER`] have been seen since the last transaction ended.
+    header_seen: usize,
+}
+
+impl DumpParser {
+    /// Whether the last statement is inside the transaction of a dump.
+    pub(crate) fn in_dump(&self) -> bool {
+        self.header_seen == HEADER.len()
+    }
+
+    pub(crate) fn classify(&mut self, sql: &str) -> DumpStatement {
+        if let Some(next) = HEADER.get(self.header_seen) {
+            self.header_seen = if sql.ends_with(next) { self.header_seen + 1 } else { 0 };
+        }
+        let in_dump = self.in_dump();
+        if let Some(insert) = LiteralInsert::parse(sql) {
+            return match insert.table.as_str() {
+                "sqlite_schema" | "sqlite_master" => DumpStatement::VirtualTable,
+                table if in_dump && is_skipped(table) => DumpStatement::Skipped,
+                _ => DumpStatement::Insert(insert),
+            };
+        }
+        let after = |words: &[&str]| {
+            let mut tokens = Tokens(sql);
+            let is_next = |word: &&str| tokens.next_significant().is_some_and(|next| next.is(word));
+            words.iter().all(is_next).then_some(tokens)
+        };
+        if after(&["pragma", "writable_schema"])
+            .is_some_and(|mut rest| rest.next_significant() == Some(Token::Other('=')))
+        {
+            return DumpStatement::WritableSchema;
+        }
+        if !in_dump {
+            return DumpStatement::Other;
+        }
+        if ["commit", "end", "rollback"].iter().any(|word| after(&[word]).is_some()) {
+            self.header_seen = 0;
+        }
+        let created = after(&["create", "table", "if", "not", "exists"])
+            .or_else(|| after(&["create", "table"]))
+            .and_then(|mut rest| rest.next_name());
+        match created {
+            Some(table) if table == "sqlite_sequence" || is_skipped(&table) => {
+                DumpStatement::Skipped
+            }
+            _ if sql == "DELETE FROM sqlite_sequence;" => DumpStatement::ClearSequences,
+            _ => DumpStatement::Other,
+        }
+    }
+}
+
+fn is_skipped(table: &str) -> bool {
+    matches!(table, "sqlite_stat2" | "sqlite_stat3" | "_quorate_meta" | "_quorate_notes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DumpStatement::{ClearSequences, Other, Skipped, VirtualTable, WritableSchema};
+    use super::*;
+
+    #[test]
+    fn statements_are_skipped_only_inside_a_dump() {
+        let mut parser = DumpParser::default();
+        for (sql, expected) in [
+            ("CREATE TABLE _quorate_meta(a);", Other),
+            (HEADER[0], Other),
+            (HEADER[1], Other),
+            ("CREATE TABLE _quorate_meta(a);", Skipped),
+            ("INSERT INTO \"_quorate_meta\" VALUES(1);", Skipped),
+            ("PRAGMA writable_schema=ON;", WritableSchema),
+            ("PRAGMA writable_schema;", Other),
+            ("INSERT INTO sqlite_master(type,name)VALUES('table','f');", VirtualTable),
+            ("CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);", Skipped),
+            ("DELETE FROM sqlite_sequence;", ClearSequences),
+            ("COMMIT;", Other),
+            ("DELETE FROM sqlite_sequence;", Other),
+        ] {
+            assert_eq!(parser.classify(sql), expected, "{sql}");
+        }
+    }
+}

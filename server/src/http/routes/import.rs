@@ -1,0 +1,75 @@
+//! `POST /db/{db}/import`: creates a database from the uploaded SQLite file.
+//!
+//! The node, not the client, drops the database again if the restore fails, so that a client that
+//! is killed during the upload leaves nothing behind.
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::Deserialize;
+use tracing::warn;
+
+use super::databases;
+use super::restore::{self, RestoreParams};
+use crate::api::admin::ChangeResponse;
+use crate::api::databases::DatabaseRequest;
+use crate::http::{App, error_response, unavailable};
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ImportParams {
+    /// The database configuration as JSON text.
+    config: Option<String>,
+}
+
+pub(crate) async fn import(
+    State(app): State<App>,
+    Path(name): Path<String>,
+    Query(params): Query<ImportParams>,
+    body: Body,
+) -> Response {
+    // A handler is cancelled when its client disconnects, but a task is not.
+    let task = tokio::spawn(create_and_restore(app, name, params.config, body));
+    task.await.unwrap_or_else(unavailable)
+}
+
+async fn create_and_restore(
+    app: App,
+    name: String,
+    config: Option<String>,
+    body: Body,
+) -> Response {
+    let create = DatabaseRequest::Create { name: name.clone(), config };
+    match databases::commit(&app, create).await {
+        Ok(ChangeResponse::Done { .. }) => {}
+        Ok(ChangeResponse::Refused { error }) => {
+            return error_response(StatusCode::CONFLICT, &error);
+        }
+        Ok(ChangeResponse::NoQuorum { error }) => return unavailable(error),
+        Ok(ChangeResponse::OutcomeUnknown { error }) => {
+            let message = format!("{error}. If database {name} exists, it is empty; drop it");
+            return error_response(StatusCode::GATEWAY_TIMEOUT, &message);
+        }
+        Err(response) => return response,
+    }
+    let id = || Some(app.handle.configuration()?.databases.get(&name)?.id);
+    let created = id();
+    let params = Query(RestoreParams::default());
+    let response = restore::restore(State(app.clone()), Path(name.clone()), params, body).await;
+    // After a timeout, the restore may have taken effect and clients may have written since.
+    let status = response.status();
+    if status.is_success() || status == StatusCode::GATEWAY_TIMEOUT || id() != created {
+        return response;
+    }
+    match databases::commit(&app, DatabaseRequest::Drop { name: name.clone() }).await {
+        Ok(ChangeResponse::Done { .. }) => response,
+        _ => {
+            warn!(database = name, "cannot drop the database of a failed import");
+            unavailable(format!(
+                "the import failed, and the empty database could not be dropped; run `quorate db \
+                 drop {name}`"
+            ))
+        }
+    }
+}
