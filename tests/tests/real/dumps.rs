@@ -138,13 +138,13 @@ fn dumps_of_newer_versions_load() {
     }
 }
 
-/// Larger than one request.
+/// Larger than a log entry, a request and a result.
 #[test]
 fn large_dump_is_loaded_and_exported() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 2);
     let script = "CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT);
-        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000)
         INSERT INTO notes SELECT i, hex(randomblob(50)) FROM n;";
     let (original, dump) = database_and_dump(&lab, script);
     nodes[0].run_ok(&["sql", "demo", "DROP TABLE t"]);
@@ -157,7 +157,7 @@ fn large_dump_is_loaded_and_exported() {
     shell.stdin.take().expect("a pipe").write_all(b".dump\n").expect("written");
     let mut first = [0];
     std::io::Read::read_exact(shell.stdout.as_mut().expect("a pipe"), &mut first).expect("output");
-    let change = ["DELETE FROM notes WHERE id > 9000", "PRAGMA user_version = 1"];
+    let change = ["DELETE FROM notes WHERE id > 49000", "PRAGMA user_version = 1"];
     nodes[1].run_ok(&[&["sql", "demo"], &change[..]].concat());
     let rest = shell.wait_with_output().expect("the shell exits").stdout;
     let exported = fs::read(lab.path("exported.sql")).expect("a file");
