@@ -46,17 +46,8 @@ pub fn script(language: Language, name: &str) -> (PathBuf, PathBuf) {
             (PathBuf::from("node"), copy_script(dir, SCRIPTS, name))
         }
         Language::Python => {
-            let dir = PYTHON.get_or_init(|| {
-                install_cached("python", SCRIPTS, &["requirements.txt"], |dir| {
-                    run(Command::new("python3").args(["-m", "venv", "venv"]).current_dir(dir));
-                    let args = ["install", "--quiet", "--no-deps", "--require-hashes"];
-                    let mut pip = Command::new(dir.join("venv/bin/pip"));
-                    run(pip
-                        .args(args)
-                        .args(["--requirement", "requirements.txt"])
-                        .current_dir(dir));
-                })
-            });
+            let dir = PYTHON
+                .get_or_init(|| install_cached("python", SCRIPTS, &["requirements.txt"], pip));
             (dir.join("venv/bin/python"), Path::new(SCRIPTS).join(name))
         }
     }
@@ -100,6 +91,37 @@ pub fn browser(name: &str) -> Browser {
         script: copy_script(dir, BROWSER_SCRIPTS, name),
         chromium,
     }
+}
+
+/// Copies the application `examples/NAME` to the new directory `to`, with a link to its installed
+/// dependencies: `node_modules` or `venv`.
+///
+/// # Panics
+/// See [`script`].
+pub fn example(language: Language, name: &str, to: &Path) {
+    let source = format!("{}/../examples/{name}", env!("CARGO_MANIFEST_DIR"));
+    let (dir, link) = match language {
+        Language::JavaScript => {
+            let files = ["package.json", "package-lock.json"];
+            (install_cached(name, &source, &files, npm), "node_modules")
+        }
+        Language::Python => (install_cached(name, &source, &["requirements.txt"], pip), "venv"),
+    };
+    fs::create_dir(to).expect("a directory");
+    for entry in fs::read_dir(&source).expect("the example exists") {
+        let path = entry.expect("an entry").path();
+        if !path.ends_with(link) {
+            run(Command::new("cp").arg("-r").arg(path).arg(to));
+        }
+    }
+    std::os::unix::fs::symlink(dir.join(link), to.join(link)).expect("a link");
+}
+
+fn pip(dir: &Path) {
+    run(Command::new("python3").args(["-m", "venv", "venv"]).current_dir(dir));
+    let args = ["install", "--quiet", "--no-deps", "--require-hashes"];
+    let mut pip = Command::new(dir.join("venv/bin/pip"));
+    run(pip.args(args).args(["--requirement", "requirements.txt"]).current_dir(dir));
 }
 
 fn npm(dir: &Path) {

@@ -24,6 +24,7 @@ mod deployment;
 mod discovery;
 mod disks;
 mod dumps;
+mod examples;
 mod expected_size;
 mod full_sync;
 mod hrana;
