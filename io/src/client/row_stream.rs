@@ -65,7 +65,7 @@ impl RowStream {
 
 /// Assembles rows from the cells of a spool.
 #[derive(Debug)]
-struct RowAssembler {
+pub struct RowAssembler {
     reader: SpoolReader,
     width: usize,
     /// The complete values of the current row.
@@ -75,11 +75,17 @@ struct RowAssembler {
 }
 
 impl RowAssembler {
-    fn new(lease: &SpoolLease, rows: SpooledRows) -> Self {
+    /// Starts reading `rows`; see [`SpoolLease::read`].
+    #[must_use]
+    pub fn new(lease: &SpoolLease, rows: SpooledRows) -> Self {
         Self { reader: lease.read(rows), width: rows.width, row: Vec::new(), partial: None }
     }
 
-    async fn next(&mut self) -> Result<Option<Vec<Value>>, IncompleteResult> {
+    /// Returns the next row, or `None` after the last one.
+    ///
+    /// # Errors
+    /// The spool or its holder was lost.
+    pub async fn next(&mut self) -> Result<Option<Vec<Value>>, IncompleteResult> {
         loop {
             while let Some(cell) = self.reader.next_cell()? {
                 let value = cell.append_to(self.partial.take());

@@ -15,6 +15,8 @@ use quorate_core::spool::{
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
+pub use super::row_stream::RowAssembler;
+
 /// A lease is renewed this many times per idle timeout, so that one failure does not end it.
 const RENEWALS_PER_TIMEOUT: u32 = 6;
 

@@ -1,13 +1,19 @@
 //! A stream without HTTP, which gives the shell the same connection semantics as a libSQL driver.
 
-use quorate_core::engine::{Rows, Statement};
+use quorate_core::engine::{Rows, Statement, Value};
+use quorate_core::spool::SpooledRows;
+use quorate_io::client::spool::RowAssembler;
 
 use super::holder::StreamHolder;
 use super::proto::Error;
 use super::stream::{Stream, StreamExecutor};
 use super::transaction::TransactionState;
 use crate::http::backend::Backend;
+use crate::output::TABLE_ROWS_MAX;
 use crate::proxy::ProxyCaller;
+
+/// A batch of spooled rows ends with the row that reaches this size.
+const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// Why a statement failed.
 #[derive(Debug)]
@@ -23,6 +29,43 @@ impl From<Error> for StreamError {
     fn from(error: Error) -> Self {
         Self { code: error.code, message: error.message, statement: error.statement }
     }
+}
+
+/// The result of a statement, whose rows may still be on a server.
+pub(crate) struct StreamedRows {
+    /// The columns and counts, and the rows that have arrived but have not been returned.
+    pub(crate) head: Rows,
+    spooled: Option<RowAssembler>,
+}
+
+impl StreamedRows {
+    /// Returns a bounded number of further rows, or none at the end.
+    pub(crate) async fn next_batch(&mut self) -> Result<Vec<Vec<Value>>, StreamError> {
+        let (mut batch, mut bytes) = (std::mem::take(&mut self.head.rows), 0);
+        while let Some(spooled) = &mut self.spooled
+            && batch.len() < TABLE_ROWS_MAX
+            && bytes < BATCH_BYTES
+        {
+            match spooled.next().await.map_err(Error::incomplete)? {
+                Some(row) => {
+                    bytes += values_bytes(&row);
+                    batch.push(row);
+                }
+                None => self.spooled = None,
+            }
+        }
+        Ok(batch)
+    }
+}
+
+/// The approximate size of values in bytes.
+pub(crate) fn values_bytes(values: &[Value]) -> usize {
+    let bytes = |value: &Value| match value {
+        Value::Text(text) => 8 + text.len(),
+        Value::Blob(blob) => 8 + blob.len(),
+        Value::Null | Value::Integer(_) | Value::Real(_) => 8,
+    };
+    values.iter().map(bytes).sum()
 }
 
 /// A stream that is used from within this process.
@@ -50,8 +93,19 @@ impl EmbeddedStream {
     }
 
     /// Runs any one statement.
-    pub(crate) async fn execute(&mut self, statement: Statement) -> Result<Rows, StreamError> {
-        Ok(self.executor().statement(statement).await?)
+    pub(crate) async fn execute(
+        &mut self,
+        statement: Statement,
+    ) -> Result<StreamedRows, StreamError> {
+        let mut executor = self.executor();
+        let mut head = executor.statement(statement).await?;
+        let Some(handle) = SpooledRows::of(&head) else {
+            return Ok(StreamedRows { head, spooled: None });
+        };
+        head.rows.clear();
+        let spooled =
+            executor.held.read(handle).ok_or_else(|| Error::incomplete("the result is lost"))?;
+        Ok(StreamedRows { head, spooled: Some(spooled) })
     }
 
     /// Runs statements that change rows, in one request, until one fails. Requires

@@ -53,7 +53,7 @@ use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-pub(crate) use self::embedded::{EmbeddedStream, StreamError};
+pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows, values_bytes};
 use self::errors::HranaRejection;
 pub(crate) use self::errors::error_code;
 use self::holder::StreamHolder;

@@ -16,7 +16,7 @@ use quorate_core::engine::{Transaction, Value};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, SqlKind};
 use quorate_core::spool::{Cell, MalformedCell, SpoolId, SpooledRows};
-use quorate_io::client::spool::{IncompleteResult, SpoolLease, SpoolReader};
+use quorate_io::client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -89,6 +89,11 @@ impl HeldResults {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Starts reading rows as values. Returns `None` if their spool is not held.
+    pub(crate) fn read(&self, rows: SpooledRows) -> Option<RowAssembler> {
+        Some(RowAssembler::new(self.0.get(&rows.id)?, rows))
     }
 
     /// Checks that all spools can still be read.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 
-use quorate_core::engine::Value;
+use quorate_core::engine::{Statement, Value};
 
 use super::dot::text_of;
 use super::errors::ShellError;
@@ -201,10 +201,14 @@ fn dump_rows(
     // A covering index would change the order of the rows, and with it their new rowids.
     let name = quoted(&table.name, '"');
     let select = format!("SELECT {} FROM main.{name} NOT INDEXED", values.join(", "));
-    session.for_each_row(&select, |row| {
-        let values: Vec<String> = row.iter().map(literal).collect();
-        output.line(&format!("{head} VALUES({});", values.join(",")))
-    })
+    let mut result = session.start(Statement::new(select))?;
+    while let Some(batch) = session.next_batch(&mut result)? {
+        for row in batch {
+            let values: Vec<String> = row.iter().map(literal).collect();
+            output.line(&format!("{head} VALUES({});", values.join(",")))?;
+        }
+    }
+    Ok(())
 }
 
 /// Quotes a name unless it is a plain word and no keyword.

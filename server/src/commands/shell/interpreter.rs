@@ -8,6 +8,7 @@ use quorate_io::sqlite::lexer::Tokens;
 
 use super::dot;
 use super::errors::ShellError;
+use super::output::{OutputMode, RowFormatter, row_count};
 use super::session::Session;
 use super::write_queue::{Write, WriteQueue};
 use crate::commands::script::dump::{CREATE_SEQUENCES, DumpParser, DumpStatement};
@@ -165,10 +166,18 @@ impl<'s> Interpreter<'s> {
             _ => {}
         }
         let began = Instant::now();
-        let rows = self.session.run_statement(statement)?;
+        let mut result = self.session.start(statement)?;
         let elapsed = began.elapsed();
-        if !rows.columns.is_empty() || !(is_quiet || controls_transaction || keyword == "PRAGMA") {
-            self.show(&self.session.mode.format(&rows))?;
+        if !result.head.columns.is_empty() {
+            let mut formatter = RowFormatter::new(self.session.mode, &result.head.columns);
+            while let Some(batch) = self.session.next_batch(&mut result)? {
+                self.show(&formatter.rows(&batch))?;
+            }
+            self.show(&formatter.finish())?;
+        } else if self.session.mode == OutputMode::Table
+            && !(is_quiet || controls_transaction || keyword == "PRAGMA")
+        {
+            self.show(&format!("{} affected\n", row_count(result.head.affected)))?;
         }
         if self.session.timer {
             self.show(&format!("took {:.1} ms\n", elapsed.as_secs_f64() * 1_000.0))?;

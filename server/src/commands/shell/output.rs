@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::engine::{Rows, Value};
+use quorate_core::engine::{Column, Value};
 
 use crate::commands::script::literals::blob_literal;
 use crate::output::table;
@@ -30,19 +30,38 @@ impl OutputMode {
     pub(super) fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
+}
 
-    /// Formats a statement's result. A statement without columns produces output only in table
-    /// mode.
-    pub(super) fn format(self, rows: &Rows) -> String {
-        let columns: Vec<&str> = rows.columns.iter().map(|column| column.name.as_str()).collect();
-        match self {
-            Self::Table if columns.is_empty() => {
-                format!("{} affected\n", row_count(rows.affected))
-            }
-            Self::Table => as_table(&columns, rows),
-            Self::Json | Self::Csv if columns.is_empty() => String::new(),
-            Self::Json => as_json(&columns, rows),
-            Self::Csv => as_csv(&columns, rows),
+/// Formats one result, a batch of rows at a time. In table mode, each batch is its own table.
+pub(super) struct RowFormatter {
+    mode: OutputMode,
+    columns: Vec<String>,
+    count: u64,
+}
+
+impl RowFormatter {
+    pub(super) fn new(mode: OutputMode, columns: &[Column]) -> Self {
+        Self { mode, columns: columns.iter().map(|column| column.name.clone()).collect(), count: 0 }
+    }
+
+    pub(super) fn rows(&mut self, rows: &[Vec<Value>]) -> String {
+        let is_first = self.count == 0;
+        self.count += rows.len() as u64;
+        match self.mode {
+            OutputMode::Table => as_table(&self.columns, rows),
+            OutputMode::Json if is_first => format!("[{}", as_json(&self.columns, rows)),
+            OutputMode::Json => format!(",\n{}", as_json(&self.columns, rows)),
+            OutputMode::Csv => as_csv(is_first.then_some(self.columns.as_slice()), rows),
+        }
+    }
+
+    /// The text after the last row.
+    pub(super) fn finish(mut self) -> String {
+        let start = if self.count == 0 { self.rows(&[]) } else { String::new() };
+        match self.mode {
+            OutputMode::Table => format!("{start}{}\n", row_count(self.count)),
+            OutputMode::Json => format!("{start}]\n"),
+            OutputMode::Csv => start,
         }
     }
 }
@@ -51,13 +70,12 @@ pub(super) fn row_count(rows: u64) -> String {
     if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
 }
 
-fn as_table(columns: &[&str], rows: &Rows) -> String {
+fn as_table(columns: &[String], rows: &[Vec<Value>]) -> String {
     let mut output = table(columns);
-    for row in &rows.rows {
+    for row in rows {
         output.add_row(row.iter().map(cell));
     }
-    let count = u64::try_from(rows.rows.len()).unwrap_or(u64::MAX);
-    format!("{}\n{}\n", output.trim_fmt(), row_count(count))
+    format!("{}\n", output.trim_fmt())
 }
 
 /// Formats a value for a table. Control characters are escaped so that they cannot affect the
@@ -83,7 +101,7 @@ fn real(real: f64) -> String {
 
 /// Formats rows as objects with keys in column order, keeping duplicate names, as the `sqlite3`
 /// shell does. A BLOB is `{"base64": "..."}`, as in the HTTP API.
-fn as_json(columns: &[&str], rows: &Rows) -> String {
+fn as_json(columns: &[String], rows: &[Vec<Value>]) -> String {
     let names: Vec<String> = columns.iter().map(|name| json_text(name)).collect();
     let object = |values: &[Value]| {
         let members = names.iter().zip(values);
@@ -91,8 +109,8 @@ fn as_json(columns: &[&str], rows: &Rows) -> String {
             members.map(|(name, value)| format!("{name}:{}", json_value(value))).collect();
         format!("{{{}}}", members.join(","))
     };
-    let objects: Vec<String> = rows.rows.iter().map(|row| object(row)).collect();
-    format!("[{}]\n", objects.join(",\n"))
+    let objects: Vec<String> = rows.iter().map(|row| object(row)).collect();
+    objects.join(",\n")
 }
 
 fn json_text(text: &str) -> String {
@@ -114,10 +132,11 @@ fn json_value(value: &Value) -> String {
 }
 
 /// Formats rows as RFC 4180 CSV, but with `\n` line endings. NULL is an empty field.
-fn as_csv(columns: &[&str], rows: &Rows) -> String {
+fn as_csv(header: Option<&[String]>, rows: &[Vec<Value>]) -> String {
     let line = |fields: Vec<String>| fields.join(",") + "\n";
-    let mut text = line(columns.iter().map(|name| csv_field(name)).collect());
-    for row in &rows.rows {
+    let header = header.map(|names| line(names.iter().map(|name| csv_field(name)).collect()));
+    let mut text = header.unwrap_or_default();
+    for row in rows {
         text += &line(row.iter().map(csv_value).collect());
     }
     text
@@ -156,6 +175,20 @@ mod tests {
         assert_eq!(csv_value(&Value::Null), "");
         assert_eq!(csv_value(&Value::Text(String::new())), "\"\"");
         assert_eq!(csv_value(&Value::Text("a,\"b\"\nc".to_owned())), "\"a,\"\"b\"\"\nc\"");
+    }
+
+    #[test]
+    fn batches_form_one_result() {
+        let columns = [Column { name: "a".to_owned(), decltype: None }];
+        for (mode, empty, full) in [
+            (OutputMode::Json, "[]\n", "[{\"a\":1},\n{\"a\":2}]\n"),
+            (OutputMode::Csv, "a\n", "a\n1\n2\n"),
+        ] {
+            assert_eq!(RowFormatter::new(mode, &columns).finish(), empty);
+            let mut formatter = RowFormatter::new(mode, &columns);
+            let batches = [1, 2].map(|value| formatter.rows(&[vec![Value::Integer(value)]]));
+            assert_eq!(batches.concat() + &formatter.finish(), full);
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::server_tracker::ServerTracker;
 use crate::commands::script::statement::first_word;
 use crate::commands::signals;
 use crate::exit::Failure;
-use crate::hrana::{EmbeddedStream, StreamError};
+use crate::hrana::{EmbeddedStream, StreamError, StreamedRows};
 use crate::output::terminal::printable;
 use crate::proxy::ProxyCaller;
 
@@ -163,12 +163,17 @@ impl Session {
         self.stream.as_ref().is_some_and(EmbeddedStream::is_writing)
     }
 
-    /// Runs a statement without parameters.
+    /// Runs a statement without parameters, and returns all its rows.
     pub(super) fn run(&mut self, sql: &str) -> Result<Rows, ShellError> {
-        self.run_statement(Statement::new(sql))
+        let (mut result, mut rows) = (self.start(Statement::new(sql))?, Vec::new());
+        while let Some(batch) = self.next_batch(&mut result)? {
+            rows.extend(batch);
+        }
+        Ok(Rows { rows, ..result.head })
     }
 
-    pub(super) fn run_statement(&mut self, statement: Statement) -> Result<Rows, ShellError> {
+    /// Runs a statement. Its rows are fetched by [`Self::next_batch`].
+    pub(super) fn start(&mut self, statement: Statement) -> Result<StreamedRows, ShellError> {
         let ends_transaction = matches!(&*first_word(&statement.sql), "COMMIT" | "END" | "RELEASE");
         let may_commit = ends_transaction || !self.in_transaction();
         self.call(may_commit, async |stream| stream.execute(statement).await)
@@ -179,13 +184,13 @@ impl Session {
         self.call(false, async |stream| stream.execute_all(statements).await)
     }
 
-    /// Runs a query and calls `visit` for each row.
-    pub(super) fn for_each_row(
+    /// Returns further rows of a result, or `None` at its end.
+    pub(super) fn next_batch(
         &mut self,
-        sql: &str,
-        mut visit: impl FnMut(&[Value]) -> Result<(), ShellError>,
-    ) -> Result<(), ShellError> {
-        self.run(sql)?.rows.iter().try_for_each(|row| visit(row))
+        result: &mut StreamedRows,
+    ) -> Result<Option<Vec<Vec<Value>>>, ShellError> {
+        let batch = self.call(false, async |_| result.next_batch().await)?;
+        Ok(Some(batch).filter(|batch| !batch.is_empty()))
     }
 
     /// Rolls back the current transaction, if any.
@@ -216,12 +221,15 @@ impl Session {
             return Ok(result?);
         }
         // It is unknown whether the statement ran, so its transaction must never be committed.
+        let was_in_transaction = self.in_transaction();
         self.roll_back();
-        Err(match may_commit {
-            true => ShellError::outcome_unknown(
+        let interrupted = ShellError::from("interrupted".to_owned());
+        Err(match (may_commit, was_in_transaction) {
+            (true, _) => ShellError::outcome_unknown(
                 "interrupted: outcome unknown; the statement may have been applied, or may still be",
             ),
-            false => "interrupted; the transaction was rolled back".to_owned().into(),
+            (false, true) => interrupted.rolled_back(),
+            (false, false) => interrupted,
         })
     }
 

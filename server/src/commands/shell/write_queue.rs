@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-use quorate_core::engine::{Statement, Value};
+use quorate_core::engine::Statement;
 
 use super::errors::ShellError;
 use super::session::Session;
 use crate::commands::script::literals::LiteralInsert;
+use crate::hrana::values_bytes;
 
 /// The queue is full at this many bytes, or [`STATEMENTS_MAX`] statements after merging.
 const BYTES_MAX: usize = 1024 * 1024;
@@ -32,14 +33,7 @@ impl Write {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Single(statement) => {
-                let bytes = |value: &Value| match value {
-                    Value::Text(text) => text.len(),
-                    Value::Blob(blob) => blob.len(),
-                    _ => 8,
-                };
-                statement.sql.len() + statement.args.iter().map(bytes).sum::<usize>()
-            }
+            Self::Single(statement) => statement.sql.len() + values_bytes(&statement.args),
             Self::Mergeable(insert) => insert.sql.len(),
         }
     }
