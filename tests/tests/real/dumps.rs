@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, Piped, SETTLE_TIMEOUT, await_verified, eventually, with_database,
+    with_database_on,
 };
 use rusqlite::Connection;
 use serde_json::json;
@@ -138,14 +139,14 @@ fn dumps_of_newer_versions_load() {
     }
 }
 
-/// Larger than a log entry, a request and a result.
+/// Larger than a log entry, a request and the largest allowed result.
 #[test]
 fn large_dump_is_loaded_and_exported() {
     let lab = Lab::loopback();
-    let nodes = with_database(&lab, 2);
+    let nodes = with_database_on(&lab, lab.nodes_with(2, ["--max-result-size", "8"]));
     let script = "CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT);
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000)
-        INSERT INTO notes SELECT i, hex(randomblob(50)) FROM n;";
+        INSERT INTO notes SELECT i, hex(randomblob(100)) FROM n;";
     let (original, dump) = database_and_dump(&lab, script);
     nodes[0].run_ok(&["sql", "demo", "DROP TABLE t"]);
     run_on_file(&nodes[0], &["shell", "demo"], &dump);

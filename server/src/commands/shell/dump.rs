@@ -201,14 +201,43 @@ fn dump_rows(
     // A covering index would change the order of the rows, and with it their new rowids.
     let name = quoted(&table.name, '"');
     let select = format!("SELECT {} FROM main.{name} NOT INDEXED", values.join(", "));
-    let mut result = session.start(Statement::new(select))?;
-    while let Some(batch) = session.next_batch(&mut result)? {
-        for row in batch {
-            let values: Vec<String> = row.iter().map(literal).collect();
-            output.line(&format!("{head} VALUES({});", values.join(",")))?;
+    for_each_row(session, &select, |row| {
+        let values: Vec<String> = row.iter().map(literal).collect();
+        output.line(&format!("{head} VALUES({});", values.join(",")))
+    })
+}
+
+/// Runs a query in the current transaction, in pages that are halved until the server can hold one.
+fn for_each_row(
+    session: &mut Session,
+    select: &str,
+    mut visit: impl FnMut(&[Value]) -> Result<(), ShellError>,
+) -> Result<(), ShellError> {
+    let (mut limit, mut offset) = (i64::MAX, 0_i64);
+    loop {
+        let page = Statement::new(format!("{select} LIMIT {limit} OFFSET {offset}"));
+        let mut result = match session.start(page) {
+            Err(error) if error.is_too_large && limit > 1 => {
+                let count = session.run(&format!("SELECT count(*) FROM ({select})"))?.rows;
+                let Some([Value::Integer(count)]) = count.first().map(Vec::as_slice) else {
+                    return Err(error);
+                };
+                limit = (limit.min(count - offset) / 2).max(1);
+                continue;
+            }
+            result => result?,
+        };
+        let start = offset;
+        while let Some(batch) = session.next_batch(&mut result)? {
+            for row in &batch {
+                visit(row)?;
+                offset += 1;
+            }
+        }
+        if offset - start < limit {
+            return Ok(());
         }
     }
-    Ok(())
 }
 
 /// Quotes a name unless it is a plain word and no keyword.

@@ -18,6 +18,8 @@ pub(super) struct ShellError {
     kind: fn(String) -> Failure,
     /// The index of the failed statement in its request, if the failure is due to one.
     pub(super) statement: Option<usize>,
+    /// The statement or its result exceeded a size limit or the disk space.
+    pub(super) is_too_large: bool,
     /// The message already starts with a line number.
     has_line: bool,
 }
@@ -69,7 +71,13 @@ impl ShellError {
 /// An error raised by the shell itself.
 impl From<String> for ShellError {
     fn from(message: String) -> Self {
-        Self { message, kind: Failure::Refused, statement: None, has_line: false }
+        Self {
+            message,
+            kind: Failure::Refused,
+            statement: None,
+            is_too_large: false,
+            has_line: false,
+        }
     }
 }
 
@@ -77,7 +85,8 @@ impl From<String> for ShellError {
 impl From<StreamError> for ShellError {
     fn from(StreamError { code, message, statement }: StreamError) -> Self {
         let message = message.strip_prefix("SQLite error: ").unwrap_or(&message).to_owned();
-        let error = Self { kind: kind(&code), statement, ..message.into() };
+        let is_too_large = matches!(code.as_str(), "SQLITE_TOOBIG" | "SQLITE_FULL");
+        let error = Self { kind: kind(&code), statement, is_too_large, ..message.into() };
         match code.as_str() {
             "COMMITTED_BELOW_QUORUM" | "ALREADY_DONE" => {
                 error.with_note("The write was applied; do not retry it")
