@@ -52,7 +52,9 @@ impl Example {
         self.nodes[1].run_ok(&["sql", "blog", &sql, "--timeout", "300"]);
     }
 
+    /// The first row of a query, once every copy has applied the last migration.
     fn row(&self, sql: &str) -> Value {
+        await_verified(&self.nodes[0], "blog");
         self.nodes[1].query("blog", sql).expect("the query succeeds").swap_remove(0)
     }
 
@@ -68,7 +70,6 @@ impl Example {
         assert_eq!(self.row(sql), json!([200_000, 199_999, 1, 1]));
         let orphan = "INSERT INTO posts(author, title) VALUES(0, '')";
         self.nodes[1].sql("blog", orphan).assert(1, &["FOREIGN KEY"]);
-        await_verified(&self.nodes[0], "blog");
     }
 }
 
