@@ -96,6 +96,10 @@ faults! {
     TokenIgnoredAfterSwitch = "token-ignored-after-switch",
     /// A client treats a reply on a closed connection as the response to its oldest request.
     ReplyOfEarlierConnection = "reply-of-an-earlier-connection",
+    /// A client continues a replayed transaction although its results differ.
+    ReplayNotCompared = "replay-not-compared",
+    /// A client replays a transaction whose commit is in doubt, instead of resolving the commit.
+    ReplayInDoubtCommit = "replay-of-a-commit-in-doubt",
     /// A server that runs an older release is sent packets that it cannot decode.
     SentToOlderRelease = "sent-to-an-older-release",
     /// A copy commits the chunks of a run that has no commit entry.

@@ -56,6 +56,7 @@ pub mod configuration;
 pub mod engine;
 mod faults;
 mod ids;
+mod interruption;
 mod log_types;
 pub mod marks;
 pub mod node;

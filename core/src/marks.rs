@@ -138,6 +138,12 @@ marks! {
     OutcomeInDoubt = "outcome-in-doubt",
     /// A client loses a transaction together with its connection.
     TransactionLost = "transaction-lost-with-its-connection",
+    /// A client replays a lost transaction and continues with the next statement.
+    TransactionReplayed = "transaction-replayed",
+    /// A client replays a transaction whose commit provably failed, and commits it again.
+    CommitReplayed = "commit-replayed",
+    /// A replayed statement gives a different result.
+    ReplayMismatch = "replay-mismatch",
     /// A transaction begins after its request was abandoned, and is rolled back.
     OrphanRolledBack = "orphan-transaction-rolled-back",
     /// A client's session expires, and its unapplied requests move to a new one.

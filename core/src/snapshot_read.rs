@@ -20,7 +20,7 @@ const MARKER: &str = "QUORATE_SNAPSHOT";
 pub struct SnapshotKey(pub u64);
 
 /// Identifies a snapshot in the cluster.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SnapshotId {
     /// The server that holds it.
     pub holder: NodeId,

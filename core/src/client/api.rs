@@ -59,6 +59,9 @@ pub struct ClientConfig {
     pub backoff_min: Duration,
     /// Maximum retry delay.
     pub backoff_max: Duration,
+    /// A transaction can be replayed after a failover while its statements and their arguments take
+    /// at most this many bytes.
+    pub replay_bytes_max: usize,
 }
 
 impl ClientConfig {
@@ -75,6 +78,7 @@ impl ClientConfig {
             dial_stagger: Duration::from_millis(200),
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_secs(1),
+            replay_bytes_max: 4 * 1024 * 1024,
         }
     }
 
@@ -112,8 +116,8 @@ pub enum RequestKind {
     /// transaction blocks all other writes to the shard, so the owner aborts it if it takes too
     /// long.
     Begin,
-    /// Runs the next statements of an interactive transaction, without retries. If the outcome is
-    /// unknown, the transaction is rolled back with [`ShardError::TransactionLost`]. After any
+    /// Runs the next statements of an interactive transaction. If the transaction loses its server
+    /// and cannot be replayed, it is rolled back with [`ShardError::TransactionLost`]. After any
     /// other error it stays open, and only the failed statement is rolled back.
     Step(TransactionId),
     /// Commits an interactive transaction exactly once. Takes no statements. After an error the

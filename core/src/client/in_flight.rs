@@ -11,6 +11,8 @@ use super::Client;
 use super::api::{ConnectionId, Output, RequestKind, TicketId, ToServer};
 use super::requests::{Requests, ShardKey};
 use crate::engine::{SqlLimits, Transaction};
+use crate::faults::{self, Fault};
+use crate::interruption;
 use crate::marks::sometimes;
 use crate::shard::{PROGRESS_GRACE, SqlKind};
 use crate::time::Time;
@@ -144,10 +146,14 @@ impl Client {
     fn request_lost(&mut self, ticket: TicketId) {
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         pending.sent_on = None;
-        if let RequestKind::Step(_) = pending.request.kind {
+        let is_lost = match pending.request.kind {
+            RequestKind::Step(_) => true,
+            RequestKind::Finish(_) => faults::active(Fault::ReplayInDoubtCommit),
+            _ => false,
+        };
+        if is_lost {
             sometimes!(TransactionLost);
-            let reason = "the connection to the server was lost while a statement was running";
-            self.lose_transaction(ticket, reason);
+            self.lose_transaction(ticket, interruption::SERVER_DISCONNECTED);
             return;
         }
         sometimes!(pending.request.kind.can_commit(), WriteInDoubt);

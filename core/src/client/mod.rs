@@ -14,14 +14,18 @@
 //!   new one.
 //! * A read at the default level ([`ReadConsistency::Session`]) reflects this client's earlier
 //!   reads and writes, on any server.
-//! * All state is bounded: requests, connections and unacknowledged sequence numbers.
+//! * A transaction that loses its server or owner is replayed, and continues only if all its
+//!   results are the same. At most one of its incarnations commits.
+//! * All state is bounded: requests, connections, journals and unacknowledged sequence numbers.
 //!
 //! This module also contains the server side of a client connection ([`Service`]) and builds the
 //! layout that servers send ([`Layout::from_config`]).
 
 mod api;
 mod in_flight;
+mod journal;
 mod layout;
+mod replay;
 mod requests;
 mod serve;
 mod servers;
@@ -69,6 +73,8 @@ pub struct ClientUsage {
     pub sessions: usize,
     /// Shards of existing databases for which a log position is remembered.
     pub seen: usize,
+    /// Bytes of statements kept for replays; at most 16 times [`ClientConfig::replay_bytes_max`].
+    pub journal_bytes: usize,
 }
 
 /// The client state machine. See the module documentation.
@@ -82,6 +88,7 @@ pub struct Client {
     copies: Vec<(LogId, NodeId, CopyReport)>,
     servers: servers::Servers,
     requests: requests::Requests,
+    replays: replay::Replays,
     /// The reason, if all servers rejected this client on the last attempt.
     refused: Option<String>,
     out: VecDeque<Output>,
@@ -100,6 +107,7 @@ impl Client {
             copies: Vec::new(),
             servers: servers::Servers::default(),
             requests: requests::Requests::default(),
+            replays: replay::Replays::default(),
             refused: None,
             out: VecDeque::new(),
         };
@@ -113,7 +121,11 @@ impl Client {
         match input {
             Input::Timer => {}
             Input::Request(ticket, request) => self.on_request(ticket, request),
-            Input::Cancel(ticket) => _ = self.remove_request(ticket),
+            Input::Cancel(ticket) => {
+                if let Some(canceled) = self.remove_request(ticket) {
+                    self.cancel_call(ticket, &canceled.request.shard_key());
+                }
+            }
             Input::Received(id, message) => self.on_received(id, message),
             Input::Progress(id) => self.on_progress(id),
             Input::Closed(id) => self.on_connection_lost(id),

@@ -9,6 +9,7 @@ use super::api::{
 };
 use super::in_flight::{InFlight, InFlightKind};
 use super::layout::Layout;
+use super::replay::Continuation;
 use super::session::{SeenPosition, Session, SessionKey};
 use super::transactions::transaction_result;
 use super::{Client, ClientUsage, backoff};
@@ -16,6 +17,7 @@ use crate::configuration::MAIN;
 use crate::engine::{Position, Transaction};
 use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
+use crate::interruption;
 use crate::marks::sometimes;
 use crate::shard::{
     Consistency, ConsistencyToken, IdempotencyKey, Reply, ShardError, ShardId, SqlKind,
@@ -41,17 +43,19 @@ impl Request {
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub(super) request: Request,
-    deadline: Time,
+    pub(super) deadline: Time,
     /// The connection and wire ID, while the request is in flight.
     pub(super) sent_on: Option<(ConnectionId, u64)>,
     /// For a write, the session and sequence number that servers deduplicate it by.
-    sequence: Option<(SessionKey, u64)>,
+    pub(super) sequence: Option<(SessionKey, u64)>,
+    /// For a `Begin`, the session that was open when it was sent.
+    pub(super) begun_in: Option<SessionKey>,
     /// Whether an earlier attempt may have been applied.
     pub(super) in_doubt: bool,
     /// Consecutive failed attempts.
     failures: u32,
     last_error: Option<ShardError>,
-    retry_at: Option<Time>,
+    pub(super) retry_at: Option<Time>,
     /// The connection on which the last attempt failed.
     avoid: Option<ConnectionId>,
 }
@@ -61,6 +65,21 @@ impl PendingRequest {
     /// must arrive in time, or the outcome would be unknown.
     fn reply_margin(&self) -> Duration {
         (self.request.timeout / 8).min(Duration::from_secs(1))
+    }
+
+    pub(super) fn new(request: Request, deadline: Time) -> Self {
+        Self {
+            request,
+            deadline,
+            sent_on: None,
+            sequence: None,
+            begun_in: None,
+            in_doubt: false,
+            failures: 0,
+            last_error: None,
+            retry_at: None,
+            avoid: None,
+        }
     }
 }
 
@@ -188,20 +207,17 @@ impl Client {
             return;
         }
         let deadline = self.now + request.timeout;
-        let pending = PendingRequest {
-            request,
-            deadline,
-            sent_on: None,
-            sequence: None,
-            in_doubt: false,
-            failures: 0,
-            last_error: None,
-            retry_at: None,
-            avoid: None,
-        };
+        self.track_call(ticket, &mut request);
+        self.enqueue(ticket, PendingRequest::new(request, deadline));
+    }
+
+    fn enqueue(&mut self, ticket: TicketId, pending: PendingRequest) {
+        self.requests.due.insert((pending.deadline, ticket));
+        match pending.retry_at {
+            Some(at) => _ = self.requests.due.insert((at, ticket)),
+            None => self.requests.ready.push_back(ticket),
+        }
         self.requests.pending.insert(ticket, pending);
-        self.requests.due.insert((deadline, ticket));
-        self.requests.ready.push_back(ticket);
     }
 
     /// Fails expired requests, and sends those that are ready.
@@ -339,10 +355,11 @@ impl Client {
     /// Whether the shard has a session that will still be open when a transaction that begins now
     /// commits. If not, queues the request and opens one.
     fn has_session(&mut self, ticket: TicketId, connection: ConnectionId) -> bool {
-        let Some(pending) = self.requests.pending.get(&ticket) else { return false };
+        let Some(pending) = self.requests.pending.get_mut(&ticket) else { return false };
         let shard = pending.request.shard_key();
         let session = self.requests.sessions.entry(shard.clone()).or_default();
         if session.will_last(self.now) {
+            pending.begun_in = session.key();
             return true;
         }
         session.waiting.push_back(ticket);
@@ -583,7 +600,7 @@ impl Client {
             _ => None,
         };
         if let (RequestKind::Step(_), ShardError::OutcomeUnknown) = (kind, &error) {
-            self.lose_transaction(ticket, "the server that holds the transaction did not respond");
+            self.lose_transaction(ticket, interruption::OWNER_SILENT);
             return;
         }
         if let ShardError::TokenOfAnotherHistory { at } = error
@@ -691,9 +708,18 @@ impl Client {
     /// Fails a request whose deadline has passed or whose outcome can no longer be determined.
     fn give_up(&mut self, ticket: TicketId) {
         let Some(pending) = self.requests.pending.get(&ticket) else { return };
-        let no_response = || match self.servers.connections.is_empty() {
-            true => "no server is reachable".to_owned(),
-            false => "no server responded".to_owned(),
+        let timeout = pending.request.timeout;
+        let is_alive = |(connection, _): (ConnectionId, u64)| {
+            self.servers.last_heard(connection).filter(|(_, at)| *at + timeout > pending.deadline)
+        };
+        let no_response = || match pending.sent_on.and_then(is_alive) {
+            Some((node, _)) => format!(
+                "it was still running or waiting on server '{}' after its timeout of {} ms",
+                self.layout.name_of(node),
+                timeout.as_millis()
+            ),
+            None if self.servers.connections.is_empty() => "no server is reachable".to_owned(),
+            None => "no server responded".to_owned(),
         };
         let last = pending.last_error.as_ref().map_or_else(no_response, ToString::to_string);
         let kind = pending.request.kind;
@@ -731,15 +757,18 @@ impl Client {
         }
     }
 
+    /// Returns a request's result to the application, unless a replay continues under its ticket.
     pub(super) fn complete(&mut self, ticket: TicketId, result: ClientResult) {
-        if self.remove_request(ticket) {
-            self.out.push_back(Output::Completed(ticket, result));
+        let Some(done) = self.remove_request(ticket) else { return };
+        match self.on_result(ticket, done, result) {
+            Continuation::Complete(result) => self.out.push_back(Output::Completed(ticket, result)),
+            Continuation::Send(next) => self.enqueue(ticket, *next),
         }
     }
 
-    /// Removes a request so that it is never resent. Returns whether it was pending.
-    pub(super) fn remove_request(&mut self, ticket: TicketId) -> bool {
-        let Some(pending) = self.requests.pending.remove(&ticket) else { return false };
+    /// Removes a request so that it is never resent. Returns it if it was pending.
+    pub(super) fn remove_request(&mut self, ticket: TicketId) -> Option<PendingRequest> {
+        let pending = self.requests.pending.remove(&ticket)?;
         self.requests.due.remove(&(pending.deadline, ticket));
         if let Some(retry_at) = pending.retry_at {
             self.requests.due.remove(&(retry_at, ticket));
@@ -758,7 +787,7 @@ impl Client {
             // bound.
             self.requests.ready.retain(|ready| *ready != ticket);
         }
-        let Some(session) = self.requests.sessions.get_mut(&shard) else { return true };
+        let Some(session) = self.requests.sessions.get_mut(&shard) else { return Some(pending) };
         session.waiting.retain(|waiting| *waiting != ticket);
         if let Some((id, sequence)) = pending.sequence {
             session.completed(id, sequence);
@@ -768,7 +797,7 @@ impl Client {
             self.requests.remove_idle_session(&shard);
         }
         self.requests.ready.extend(next);
-        true
+        Some(pending)
     }
 
     /// The current sizes of the client's collections.
@@ -782,6 +811,7 @@ impl Client {
             addresses: self.servers.addresses(),
             sessions: self.requests.sessions.len(),
             seen: self.requests.seen.len(),
+            journal_bytes: self.replays.journals.bytes(),
         }
     }
 

@@ -92,6 +92,12 @@ impl Servers {
         self.targets.len()
     }
 
+    /// The server of an established connection, and when it last showed a sign of life.
+    pub(super) fn last_heard(&self, id: ConnectionId) -> Option<(NodeId, Time)> {
+        let connection = self.connections.get(&id)?;
+        Some((connection.node?, connection.last_heard))
+    }
+
     /// Records the wire ID and response deadline of a request that was abandoned in flight.
     pub(super) fn track_abandoned(&mut self, id: ConnectionId, request: (u64, Time)) {
         if let Some(connection) = self.connections.get_mut(&id) {

@@ -128,7 +128,7 @@ impl Session {
 
     /// Marks a sequence number as completed or abandoned. It will not be sent again.
     pub(super) fn completed(&mut self, session: SessionKey, sequence: u64) {
-        if self.open.is_none_or(|known| known != session) {
+        if self.open.is_none_or(|known| known != session) || sequence <= self.acknowledged {
             return;
         }
         self.failures = 0;

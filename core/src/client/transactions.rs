@@ -4,17 +4,20 @@
 //! rolls back each transaction that it gives up on, if a server is reachable; otherwise the owner
 //! aborts it after an idle timeout.
 //!
-//! Statements are sent only once: if a response is lost, so is the transaction. The commit can be
-//! retried, because it runs in a session that was opened before the transaction began.
+//! Statements are sent only once: if a response is lost, so is the transaction, which
+//! [`super::replay`] may then repeat from its start. The commit can be retried, because it runs in
+//! a session that was opened before the transaction began.
 
 use super::api::{
     ClientError, ClientResponse, ClientResult, ConnectionId, RequestKind, TicketId, ToServer,
 };
+use super::journal::Handle;
 use super::requests::{PendingRequest, Requests, ShardKey};
 use super::{Client, Output};
 use crate::engine::{Position, Transaction};
 use crate::marks::sometimes;
-use crate::shard::{Reply, ShardError, SqlKind, TransactionId};
+use crate::shard::{Consistency, Reply, ShardError, SqlKind};
+use crate::snapshot_read::SnapshotRequest;
 
 /// Maximum number of abandoned `Begin` requests to track. The owner times out any others.
 const ORPHANS_MAX: usize = 64;
@@ -60,7 +63,7 @@ impl Client {
         {
             let (shard, reason) = (request.shard_key(), reason.to_owned());
             self.complete(ticket, Err(ClientError::Shard(ShardError::TransactionLost { reason })));
-            self.abandon(shard, id);
+            self.release(&shard, Handle::Transaction(id));
         }
     }
 
@@ -73,19 +76,27 @@ impl Client {
         let shard = self.requests.orphans.remove(&wire_id).map(|(_, shard)| shard);
         if let (Some(shard), Reply::Began { transaction }) = (shard, reply) {
             sometimes!(OrphanRolledBack);
-            self.abandon(shard, *transaction);
+            self.release(&shard, Handle::Transaction(*transaction));
         }
     }
 
-    /// Sends a rollback if a server is reachable, without waiting for the response.
-    fn abandon(&mut self, (database, shard): ShardKey, txn: TransactionId) {
+    /// Rolls back a transaction or closes a snapshot if a server is reachable, without waiting for
+    /// the response.
+    pub(super) fn release(&mut self, shard: &ShardKey, handle: Handle) {
         let Some(connection) = self.choose(None) else { return };
+        let (database, shard) = shard.clone();
+        let (kind, statements) = match handle {
+            Handle::Transaction(id) => (SqlKind::Rollback(id), Vec::new()),
+            Handle::Snapshot(id) => {
+                (SqlKind::Read(Consistency::Local), vec![SnapshotRequest::Close(id).marker()])
+            }
+        };
         let message = ToServer::Sql {
             id: self.requests.next_wire_id(),
             database,
             shard,
-            transaction: Transaction::default(),
-            kind: SqlKind::Rollback(txn),
+            transaction: Transaction { statements },
+            kind,
             timeout_ms: ROLLBACK_TIMEOUT_MS,
         };
         self.out.push_back(Output::Send(connection, message));

@@ -10,7 +10,7 @@
 //! * A transaction that has ended is never run again. If it was finished within a session, any
 //!   owner answers retries from the session table.
 //! * A leadership transfer to the preferred owner and a restore wait for it, and block new ones.
-//!   Shutdown, sealing and a change of the owner's rights abort it immediately.
+//!   A shutdown waits for a limited time. Sealing and a change of the owner's rights abort it.
 //!
 //! A finish that reaches the engine always ends the transaction: if a deferred foreign key fails,
 //! everything is rolled back. This differs from SQLite, where a failed COMMIT leaves the
@@ -25,6 +25,7 @@ use super::types::TransactionId;
 use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, ShardLimits, Write, WriteKind};
 use crate::engine::{Outcome, Position, SqlLimits, StepResult, Transaction, WriteRights};
 use crate::faults::{self, Fault};
+use crate::interruption;
 use crate::time::Time;
 
 /// Maximum number of queued requests per interactive transaction.
@@ -232,14 +233,12 @@ impl Shard {
         let reason = match known.map(|(_, ended)| ended) {
             Some(TransactionEnd::Finished(at)) => match self.committed_term(at.index) {
                 Some(term) if term == at.term => return ShardError::AlreadyDone { at: *at },
-                Some(_) => "the shard's owner changed before the transaction committed",
+                Some(_) => interruption::OWNER_CHANGED_AT_COMMIT,
                 None => return ShardError::OutcomeUnknown,
             },
             Some(TransactionEnd::Finishing) => return ShardError::OutcomeUnknown,
             Some(TransactionEnd::Lost(reason)) => reason,
-            None if self.is_term_over(transaction_id) => {
-                "the shard's owner changed after the transaction began"
-            }
+            None if self.is_term_over(transaction_id) => interruption::OWNER_CHANGED,
             None => "the shard's owner does not know this transaction",
         };
         ShardError::TransactionLost { reason: reason.to_owned() }
@@ -366,8 +365,12 @@ impl Shard {
     /// Records that a finishing transaction was rolled back before it was appended to the log.
     pub(super) fn record_rolled_back(&mut self, write: &Write) {
         if let WriteKind::Finish(transaction_id, _) = write.kind {
-            let reason = "it could not be appended to the shard's log".to_owned();
-            self.writer.history.record(transaction_id, TransactionEnd::Lost(reason));
+            let deposed = !self.raft.is_leader() || self.is_term_over(transaction_id);
+            let reason = match deposed || self.raft.is_transferring() {
+                true => interruption::OWNER_CHANGED_AT_COMMIT,
+                false => "it could not be appended to the shard's log",
+            };
+            self.writer.history.record(transaction_id, TransactionEnd::Lost(reason.to_owned()));
         }
     }
 
@@ -403,7 +406,7 @@ impl Shard {
             return Some("the shard is being moved to another cluster".to_owned());
         }
         if self.raft.is_transferring() {
-            return Some("ownership of the shard is being transferred to another server".into());
+            return Some(interruption::OWNER_TRANSFERRING.to_owned());
         }
         if open.rights != self.rights() {
             return Some("the shard's static owner changed".to_owned());

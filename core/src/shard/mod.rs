@@ -320,10 +320,16 @@ impl Shard {
         result
     }
 
+    /// Whether a leadership transfer would abort an interactive transaction or a long statement.
+    #[must_use]
+    pub fn has_open_transaction(&self) -> bool {
+        self.writer.interactive.is_some() || self.apply_state.blocks_transfer()
+    }
+
     /// Transfers leadership to `to` because this node is shutting down.
     pub fn transfer_ownership(&mut self, now: Time, to: NodeId) {
         self.now = now;
-        self.abort_interactive("ownership of the shard is being transferred to another server");
+        self.abort_interactive(crate::interruption::OWNER_TRANSFERRING);
         // Fails if the target is not a voter. The peers then elect a leader after this node stops.
         let _ = self.raft.transfer(now, to);
         self.drive();

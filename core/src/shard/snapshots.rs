@@ -46,7 +46,8 @@ impl From<Loss> for ShardError {
             Loss::CopyClosed => "ended because the copy was restored, resynced or reopened",
             Loss::Released => "was released because the WAL grew too large or a read failed",
             Loss::Unknown => {
-                "no longer exists (it expired, its server restarted or the database was dropped)"
+                let reason = crate::interruption::SNAPSHOT_UNKNOWN.to_owned();
+                return Self::TransactionLost { reason };
             }
         };
         Self::TransactionLost { reason: format!("its read snapshot {cause}") }

@@ -434,7 +434,7 @@ impl Shard {
     pub(super) fn rollback_open(&mut self) {
         if !faults::active(faults::Fault::InteractiveSurvivesTerm) {
             sometimes!(self.writer.interactive.is_some(), InteractiveAbortedByTerm);
-            self.abort_interactive("the shard's owner changed after the transaction began");
+            self.abort_interactive(crate::interruption::OWNER_CHANGED);
         }
         let aborted = self.abort_outgoing_run();
         self.rollback_if(aborted.is_some());

@@ -263,7 +263,7 @@ impl SessionModel {
             // This error is final, so the transaction must not have been committed.
             Reply::Failed(ShardError::TransactionLost { .. }) => executed.is_none(),
             Reply::Failed(ShardError::Superseded) => {
-                if self.acknowledged.get(&request.0).is_some_and(|known| *known >= request.1) {
+                if self.acknowledged.get(&request.0).copied().unwrap_or(0) >= request.1 {
                     return Ok(());
                 }
                 let detail = format!(

@@ -61,6 +61,7 @@ mod streams;
 mod stuck_shard;
 mod time_limits;
 mod tls;
+mod transaction_failover;
 mod transactions;
 mod users;
 mod verify;

@@ -151,7 +151,7 @@ fn run_javascript_writers_during_faults(scheme: &str) {
 }
 
 #[test]
-fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
+fn transaction_is_replayed_after_owner_failure_unless_its_results_differ() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &seed_url(&nodes, "")]);
@@ -172,16 +172,24 @@ fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
     };
     let mut acknowledged = BTreeSet::new();
     for id in [1_i64, 2] {
-        let response =
-            request(&Value::Null, &["BEGIN", &format!("INSERT INTO t VALUES ({id}, 0, 0)")]);
+        // The application sees a random value in the first round only.
+        let returning = if id == 1 { "number" } else { "id" };
+        let insert = format!("INSERT INTO t VALUES ({id}, 0, random()) RETURNING {returning}");
+        let response = request(&Value::Null, &["BEGIN", &insert]);
         assert_eq!(codes(&response), ["ok", "ok"]);
         // Other streams do not see uncommitted rows.
         let other = request(&Value::Null, &[&format!("SELECT count(*) FROM t WHERE id = {id}")]);
         assert_eq!(other["results"][0]["response"]["result"]["rows"][0][0]["value"], "0");
         let owner = owner(&mut nodes);
         owner.kill();
-        let response = request(&response["baton"], &["SELECT 1", "ROLLBACK"]);
-        assert_eq!(codes(&response), ["TRANSACTION_LOST", "ok"], "{response}");
+        let response = request(&response["baton"], &["COMMIT"]);
+        if id == 1 {
+            assert_eq!(codes(&response), ["TRANSACTION_LOST"], "{response}");
+            assert!(response.to_string().contains("different results"), "{response}");
+        } else {
+            assert_eq!(codes(&response), ["ok"], "{response}");
+            acknowledged.insert(id);
+        }
         let insert = format!("INSERT INTO t VALUES ({}, 0, 0)", id + 10);
         let response = request(&response["baton"], &["BEGIN", &insert]);
         assert_eq!(
@@ -197,7 +205,7 @@ fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
         await_copies_online(&nodes);
     }
     // The owner does not respond to the commit in time. The proxy retries until it knows the
-    // outcome, and reports either success or a lost transaction.
+    // outcome, and replays the transaction if the commit was not applied.
     let insert = "INSERT INTO t VALUES (3, 0, 0)";
     let response = request(&Value::Null, &["BEGIN", insert]);
     assert_eq!(codes(&response), ["ok", "ok"]);
@@ -205,16 +213,13 @@ fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
     frozen.freeze();
     let response = request(&response["baton"], &["COMMIT"]);
     frozen.thaw();
-    match codes(&response)[0].as_str() {
-        "ok" => _ = acknowledged.insert(3),
-        "TRANSACTION_LOST" => {}
-        other => panic!("{other}: {response}"),
-    }
+    assert_eq!(codes(&response), ["ok"], "{response}");
+    acknowledged.insert(3);
     await_exact_ids(&nodes, &acknowledged);
 }
 
 /// The node that owns the database.
-fn owner(nodes: &mut [Node]) -> &mut Node {
+pub(super) fn owner(nodes: &mut [Node]) -> &mut Node {
     let name = eventually("the database has an owner", SETTLE_TIMEOUT, || {
         let (_, layout) = nodes[0].get("/layout").or_else(|_| nodes[1].get("/layout"))?;
         layout["shards"][0]["owner"].as_str().map(str::to_owned).ok_or(layout.to_string())

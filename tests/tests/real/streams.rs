@@ -307,6 +307,23 @@ fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
 }
 
 #[test]
+fn stream_finishes_its_transaction_while_its_node_shuts_down() {
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    // The third node has no copy, so it only forwards the transaction.
+    let mut stream = cluster.stream(&addresses[2]);
+    stream.sequence("CREATE TABLE a (n); BEGIN; INSERT INTO a VALUES (1)").unwrap();
+    cluster.nodes[2].terminate();
+    cluster.nodes[2].await_log("before shutdown", DEADLINE);
+    cluster.stream(&addresses[2]).run("BEGIN").expect_err("new transactions are refused");
+    stream.sequence("INSERT INTO a VALUES (2); COMMIT").unwrap();
+    eventually("both rows are committed", DEADLINE, || {
+        let rows = cluster.stream(&addresses[0]).run("SELECT n FROM a")?;
+        if rows == "1 2" { Ok(()) } else { Err(rows) }
+    });
+}
+
+#[test]
 fn read_only_transaction_is_a_snapshot() {
     let cluster = Cluster::start();
     for address in cluster.addresses() {

@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 41] = [
+const FAULTS: [&str; 43] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -46,6 +46,8 @@ const FAULTS: [&str; 41] = [
     "read-index-skipped",
     "token-ignored-after-switch",
     "reply-of-an-earlier-connection",
+    "replay-not-compared",
+    "replay-of-a-commit-in-doubt",
     "sent-to-an-older-release",
     "abandoned-run-committed",
     "run-not-replayed",

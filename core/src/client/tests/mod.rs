@@ -5,6 +5,7 @@ mod explore;
 mod hanging;
 mod layouts;
 mod regressions;
+mod replay;
 mod serve;
 mod sessions;
 mod transactions;

@@ -9,7 +9,7 @@ use crate::marks::reaches;
 use crate::shard::{ShardError, SqlKind, TransactionId};
 
 /// Begins a transaction while all servers are healthy.
-fn begin(world: &mut World) -> TransactionId {
+pub(super) fn begin(world: &mut World) -> TransactionId {
     let ticket = world.request(RequestKind::Begin, 0, 2000);
     world.run_until_idle();
     let Ok(response) = &world.results[&ticket] else { panic!("{:?}", world.results) };
@@ -91,22 +91,20 @@ fn failed_statement_leaves_the_transaction_open() {
 }
 
 #[test]
-fn lost_step_response_rolls_back_the_transaction() {
+fn step_with_a_lost_response_runs_once_in_a_new_transaction() {
     reaches!(TransactionLost);
     for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
         let txn = begin(&mut world);
+        world.request_ok(RequestKind::Step(txn), 1);
         let first = world.server();
         world.set_behavior(first, behavior.clone());
-        let step = world.request(RequestKind::Step(txn), 1, 2000);
-        world.deliver_and_run_for(100);
-        assert!(is_lost(world.results.get(&step)), "{behavior:?}: {:?}", world.results);
-        world.set_behavior(first, Behavior::Healthy);
-        world.run_for(2000);
-        // If the connection was lost too, the owner's idle timeout ends the transaction instead.
-        let is_cleaned_up = behavior == Behavior::AppliesAndDisconnects || world.open.is_none();
-        assert!(is_cleaned_up, "{behavior:?}: the transaction is still open");
-        assert!(world.keys.is_empty());
+        let step = world.request(RequestKind::Step(txn), 2, 2000);
+        world.deliver_and_run_for(1000);
+        assert!(world.succeeded(step), "{behavior:?}: {:?}", world.results);
+        let current = world.client.current_transaction(txn);
+        assert_ne!(current, txn);
+        assert_eq!(world.open, Some((current, vec![1, 2])), "{behavior:?}");
     }
 }
 
@@ -310,7 +308,10 @@ fn explore(seed: u64) -> [bool; 3] {
                 world.set_behavior(server, behaviors[usize::try_from(random(5)).unwrap()].clone());
             }
             94..99 => world.set_behavior(server, Behavior::Healthy),
-            _ => {}
+            _ => {
+                world.rowid += i64::from(random(4) == 0);
+                world.change_owner();
+            }
         }
         advance_all(&mut world, &mut txns);
     }

@@ -9,9 +9,11 @@ use super::super::*;
 use crate::configuration::CopyStatus;
 use crate::engine::{Position, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
+use crate::interruption;
 use crate::shard::{
     Consistency, IdempotencyKey, Reply, SessionId, ShardError, ShardId, SqlKind, TransactionId,
 };
+use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 
 pub(super) const LOG: LogId = LogId(7);
 pub(super) const DATABASE: DatabaseId = DatabaseId(1);
@@ -61,7 +63,13 @@ pub(super) struct World {
     pub index: u64,
     /// The open interactive transaction and the keys that it has inserted.
     pub open: Option<(TransactionId, Vec<i64>)>,
-    begun: u64,
+    pub begun: u64,
+    /// The owner's term. Transactions and snapshots of earlier terms are lost.
+    term: Term,
+    /// The rowid that the next statement in a transaction reports.
+    pub rowid: i64,
+    /// The open snapshots.
+    pub snapshots: BTreeSet<SnapshotKey>,
     tickets: u64,
     pub dialed: Vec<SocketAddr>,
     pub layout: Layout,
@@ -119,6 +127,9 @@ impl World {
             index: 0,
             open: None,
             begun: 0,
+            term: Term(1),
+            rowid: 1,
+            snapshots: BTreeSet::new(),
             tickets: 0,
             dialed: Vec::new(),
             layout,
@@ -360,7 +371,10 @@ impl World {
                 self.run(to, kind, key);
                 return true;
             }
-            _ => self.run(to, kind, key),
+            _ => match SnapshotRequest::of(&transaction.statements) {
+                Some(request) => self.run_snapshot_request(request, kind),
+                None => self.run(to, kind, key),
+            },
         };
         let shard_id = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
         let no_shard = matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
@@ -378,12 +392,12 @@ impl World {
                 self.sessions.insert(session);
                 Reply::Session { session }
             }
-            SqlKind::IdempotentWrite(dedup) => self.apply_once(dedup, Some(vec![key])),
+            SqlKind::IdempotentWrite(dedup) => self.apply_once(dedup, Ok(vec![key])),
             SqlKind::Begin if self.open.is_some() => Reply::Failed(ShardError::TimedOut),
             SqlKind::Begin => {
                 self.begun += 1;
                 let shard = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
-                let transaction = TransactionId { shard, term: Term(1), number: self.begun };
+                let transaction = TransactionId { shard, term: self.term, number: self.begun };
                 self.open = Some((transaction, Vec::new()));
                 Reply::Began { transaction }
             }
@@ -400,14 +414,13 @@ impl World {
                 }
                 Some((id, keys)) if *id == txn => {
                     keys.push(key);
-                    let rows = vec![Rows { affected: 1, ..Rows::default() }];
-                    Reply::Stepped { rows, error: None }
+                    Reply::Stepped { rows: vec![self.statement_result()], error: None }
                 }
-                _ => lost(),
+                _ => self.lost(txn),
             },
             SqlKind::Finish(txn, Some(dedup)) => {
                 let keys = self.open.take_if(|(id, _)| *id == txn).map(|(_, keys)| keys);
-                self.apply_once(dedup, keys)
+                self.apply_once(dedup, keys.ok_or(txn))
             }
             SqlKind::Rollback(txn) => {
                 self.open.take_if(|(id, _)| *id == txn);
@@ -428,9 +441,53 @@ impl World {
         }
     }
 
-    /// Applies a write unless it is a duplicate. `keys` is `None` if its transaction is no longer
+    fn statement_result(&self) -> Rows {
+        Rows { affected: 1, last_insert_rowid: Some(self.rowid), ..Rows::default() }
+    }
+
+    fn lost(&self, txn: TransactionId) -> Reply {
+        let reason = match txn.term < self.term {
+            true => interruption::OWNER_CHANGED,
+            false => "the transaction is unknown to the owner",
+        };
+        Reply::Failed(ShardError::TransactionLost { reason: reason.to_owned() })
+    }
+
+    /// Starts a new term, which ends the open transaction and all snapshots.
+    pub(super) fn change_owner(&mut self) {
+        (self.term, self.open) = (Term(self.term.0 + 1), None);
+        self.snapshots.clear();
+    }
+
+    fn run_snapshot_request(&mut self, request: SnapshotRequest, kind: SqlKind) -> Reply {
+        if matches!(kind, SqlKind::Read(Consistency::Since(token)) if token.log != self.log) {
+            return Reply::Failed(ShardError::StaleToken { database: "demo".to_owned() });
+        }
+        let mut rows = vec![self.statement_result()];
+        match request {
+            SnapshotRequest::Open => {
+                self.begun += 1;
+                let id = SnapshotId { holder: NodeId(1), key: SnapshotKey(self.begun) };
+                self.snapshots.insert(id.key);
+                id.append_to(&mut rows);
+            }
+            SnapshotRequest::Read(id) if self.snapshots.contains(&id.key) => {}
+            SnapshotRequest::Read(_) => {
+                let reason = interruption::HOLDER_UNREACHABLE.to_owned();
+                return Reply::Failed(ShardError::TransactionLost { reason });
+            }
+            SnapshotRequest::Close(id) => _ = self.snapshots.remove(&id.key),
+        }
+        Reply::Done { at: Position { index: Index(self.index), term: Term(1) }, rows }
+    }
+
+    /// Applies a write unless it is a duplicate. `keys` is an error if its transaction is no longer
     /// open.
-    fn apply_once(&mut self, dedup: IdempotencyKey, keys: Option<Vec<i64>>) -> Reply {
+    fn apply_once(
+        &mut self,
+        dedup: IdempotencyKey,
+        keys: Result<Vec<i64>, TransactionId>,
+    ) -> Reply {
         if !self.sessions.contains(&dedup.session) || dedup.log != self.log {
             return Reply::Failed(ShardError::SessionExpired);
         }
@@ -439,7 +496,10 @@ impl World {
             if dedup.sequence <= dedup.acknowledged {
                 return Reply::Failed(ShardError::Superseded);
             }
-            let Some(keys) = keys else { return lost() };
+            let keys = match keys {
+                Ok(keys) => keys,
+                Err(txn) => return self.lost(txn),
+            };
             self.index += 1;
             self.executed.insert(request, (self.index, keys.first().copied().unwrap_or_default()));
             keys.into_iter().for_each(|key| *self.keys.entry(key).or_default() += 1);
@@ -517,11 +577,6 @@ impl World {
 
 pub(super) fn insert(key: i64) -> Statement {
     Statement::with("INSERT", [Value::Integer(key)])
-}
-
-fn lost() -> Reply {
-    let reason = "the transaction is unknown to the owner".to_owned();
-    Reply::Failed(ShardError::TransactionLost { reason })
 }
 
 fn layout_server(number: u8) -> LayoutServer {

@@ -41,6 +41,14 @@ pub struct Timings {
     pub pause: Duration,
 }
 
+impl Timings {
+    /// How long a graceful shutdown waits for open transactions. The rest of its time remains for
+    /// handing over leadership.
+    pub(crate) fn drain(&self) -> Duration {
+        self.leave / 2
+    }
+}
+
 impl Default for Timings {
     fn default() -> Self {
         Self {

@@ -1,5 +1,5 @@
-//! Graceful shutdown: hands over leadership, notifies the coordinator, and waits until no log needs
-//! this node's vote.
+//! Graceful shutdown: drains open transactions, hands over leadership, notifies the coordinator,
+//! and waits until no log needs this node's vote.
 
 use std::sync::Arc;
 
@@ -17,6 +17,8 @@ use crate::time::Time;
 pub(crate) struct LeaveState {
     command: Option<CommandId>,
     deadline: Time,
+    /// Open transactions may continue until this time.
+    drain_until: Time,
     requested: bool,
     /// The stop reason that follows from the coordinator's response. Shards may still need this
     /// node.
@@ -41,6 +43,11 @@ impl LeaveState {
     pub(crate) fn deadline(&self) -> Time {
         self.deadline
     }
+
+    /// Whether the shutdown is waiting for open transactions.
+    pub(crate) fn is_draining(&self, now: Time) -> bool {
+        now < self.drain_until
+    }
 }
 
 impl Node {
@@ -48,6 +55,7 @@ impl Node {
         self.leaving.command = Some(command);
         let in_cluster = matches!(self.state, State::Member | State::Returning);
         self.leaving.deadline = self.now + self.config.timings.leave;
+        self.leaving.drain_until = self.now + self.config.timings.drain();
         self.set_state(State::Leaving);
         self.on_peer_leaving();
         let config = self.cluster_config.as_ref();
@@ -67,6 +75,14 @@ impl Node {
         }
         if self.now >= self.leaving.deadline {
             return self.finish_leaving(StopReason::LeftUnacknowledged);
+        }
+        if self.leaving.is_draining(self.now) {
+            if self.has_open_transactions() {
+                // Shards without an open transaction need not wait.
+                self.hand_over_shards();
+                return;
+            }
+            self.leaving.drain_until = self.now;
         }
         if let Some(reason) = self.leaving.outcome.clone() {
             // A successor that is also shutting down may have handed a shard back.
@@ -103,6 +119,13 @@ impl Node {
             self.leaving.requested = true;
             self.submit_leave();
         }
+    }
+
+    /// Whether a transaction would be lost if this node stopped now: one that is open here, or one
+    /// of a client of this node.
+    fn has_open_transactions(&self) -> bool {
+        self.shards().any(|(_, shard)| shard.has_open_transaction() || shard.snapshot_count() > 0)
+            || self.sql.has_open_transactions(self.now, self.config.timings.drain())
     }
 
     /// Whether this node is a dynamic coordinator while other voters are also shutting down. If it

@@ -3,6 +3,7 @@
 pub(crate) mod availability;
 pub(crate) mod cleanup;
 pub(crate) mod duties;
+mod open_transactions;
 pub(crate) mod read_watermark;
 pub(crate) mod registry;
 pub(crate) mod sql_router;

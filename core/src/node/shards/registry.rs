@@ -436,7 +436,9 @@ impl Node {
             let Some(local) = self.shards.all.get(&log) else { continue };
             let Some(successor) = self.shard_successor(local.log()) else { continue };
             pending = true;
-            if !local.log().is_transferring()
+            let waits = self.leaving.is_draining(self.now) && local.has_open_transaction();
+            if !waits
+                && !local.log().is_transferring()
                 && let Some(local) = self.shards.touch(log)
             {
                 local.transfer_ownership(self.now, successor);
@@ -500,7 +502,7 @@ impl Node {
                 self.sql.on_shard_reply(sql_context!(self), id, reply);
             }
             if let Some(owner) = new_owner {
-                self.sql.on_owner_changed(view!(self), log, owner);
+                self.sql.on_owner_changed(context!(self), log, owner);
             }
             if let Some(install) = install {
                 // A snapshot transfer in progress would write to the same generation.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand_core::Rng as _;
 
+use super::open_transactions::OpenTransactions;
 use super::read_watermark::ReadWatermarks;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
@@ -32,7 +33,7 @@ use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::spool::SpoolRequest;
 use crate::time::Time;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
-use crate::{faults, wire};
+use crate::{faults, interruption, wire};
 
 /// The retry interval for a request that found no server to run it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -98,6 +99,7 @@ pub(crate) struct SqlRouter {
     pub(crate) verify: Verifications,
     pub(crate) restores: Restores,
     pub(crate) watermarks: ReadWatermarks,
+    transactions: OpenTransactions,
 }
 
 /// A request's shard, statements, kind and timeout.
@@ -140,10 +142,21 @@ impl SqlRouter {
         first.into_iter().chain(self.verify.next()).min()
     }
 
+    /// Whether a client has a request pending in an interactive transaction, or has used one that
+    /// is still open within the last `period`.
+    pub(crate) fn has_open_transactions(&self, now: Time, period: Duration) -> bool {
+        let in_transaction = |pending: &PendingSql| {
+            matches!(pending.kind, SqlKind::Begin | SqlKind::Step(_) | SqlKind::Finish(..))
+        };
+        self.transactions.last_used().is_some_and(|used| now.since(used) < period)
+            || self.pending.values().any(in_transaction)
+    }
+
     pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: SqlRequest) {
         let SqlRequest { database, shard, transaction, kind, timeout } = request;
         let as_configured = kind == SqlKind::Read(Consistency::AsConfigured);
-        let target = shard_named(cx, &database, shard.as_deref());
+        let is_draining = cx.state == State::Leaving && continues_transaction(kind, &transaction);
+        let target = shard_named(cx, &database, shard.as_deref(), is_draining);
         let resolved =
             target.and_then(|target| Ok((target, self.resolve_kind(cx, &database, target, kind)?)));
         let (target, kind) = match resolved {
@@ -229,7 +242,9 @@ impl SqlRouter {
         (link, peer, id): (LinkId, NodeId, u64),
         request: RoutedRequest,
     ) {
-        if !cx.is_server(peer) {
+        // While this node shuts down, new transactions wait for the next owner.
+        let is_too_late = cx.state == State::Leaving && request.2 == SqlKind::Begin;
+        if !cx.is_server(peer) || is_too_late {
             let reply = Reply::Failed(ShardError::NotOwner { owner: None });
             self.send_reply(cx, SqlRequester::Peer { link, id }, reply);
             return;
@@ -339,8 +354,7 @@ impl SqlRouter {
         let link =
             holder.or_else(|| self.forward_target(cx, id)).and_then(|node| cx.links.usable(node));
         let Some(link) = link else {
-            let lost =
-                |_| transaction_lost("the server that holds its read snapshot is unreachable");
+            let lost = |_| transaction_lost(interruption::HOLDER_UNREACHABLE);
             match holder.map(lost).or_else(|| self.check_quorum_timeout(cx, id)) {
                 Some(error) => self.fail(cx, id, error),
                 None => self.retry_later(cx.now, id),
@@ -543,6 +557,9 @@ impl SqlRouter {
         let reply = if unknown { Reply::Failed(ShardError::OutcomeUnknown) } else { reply };
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
+        if let SqlRequester::Local { .. } = pending.requester {
+            self.transactions.record(cx.now, pending.kind, &reply);
+        }
         self.send_reply(cx, pending.requester, reply);
     }
 
@@ -645,7 +662,7 @@ impl SqlRouter {
 
     /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
     /// be paused and never reply.
-    pub(crate) fn on_owner_changed(&mut self, cx: &View, log: LogId, owner: NodeId) {
+    pub(crate) fn on_owner_changed(&mut self, cx: &Context, log: LogId, owner: NodeId) {
         let elsewhere = |p: &PendingSql| match p.location {
             Some(SqlLocation::Remote(link)) if p.log == log && !p.kind.can_use_any_copy() => {
                 cx.links.all.get(&link).is_some_and(|link_state| link_state.peer != owner)
@@ -659,6 +676,9 @@ impl SqlRouter {
                     pending.maybe_applied = true
                 }
                 SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin | SqlKind::Rollback(_) => {
+                }
+                // The retry reports that the transaction is lost.
+                SqlKind::Step(txn) if cx.shards.shard(log).is_some_and(|s| s.is_term_over(txn)) => {
                 }
                 // These are not safe to repeat, so keep waiting for the previous owner.
                 SqlKind::Write
@@ -685,8 +705,7 @@ impl SqlRouter {
                 // It is unknown which statements of the step ran, so the transaction cannot
                 // continue.
                 SqlKind::Step(_) => {
-                    let reason = "the connection to the server that runs the transaction was lost";
-                    self.fail(cx, id, transaction_lost(reason));
+                    self.fail(cx, id, transaction_lost(interruption::OWNER_DISCONNECTED));
                 }
                 // Retrying is safe, because the session deduplicates the write.
                 SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => {
@@ -768,8 +787,24 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
     cx.cluster_config.is_some_and(|config| config.cluster == cluster)
 }
 
-fn shard_named(cx: &View, database: &str, shard: Option<&str>) -> Result<ShardId, ShardError> {
-    let config = cx.cluster_config.filter(|_| cx.accepts_requests());
+/// Whether a request belongs to a transaction that is already open. A node that is shutting down
+/// still accepts these.
+fn continues_transaction(kind: SqlKind, transaction: &Transaction) -> bool {
+    let snapshot = || SnapshotRequest::of(&transaction.statements);
+    match kind {
+        SqlKind::Step(_) | SqlKind::Finish(..) | SqlKind::Rollback(_) => true,
+        SqlKind::Read(_) => snapshot().and_then(SnapshotRequest::holder).is_some(),
+        _ => false,
+    }
+}
+
+fn shard_named(
+    cx: &View,
+    database: &str,
+    shard: Option<&str>,
+    is_draining: bool,
+) -> Result<ShardId, ShardError> {
+    let config = cx.cluster_config.filter(|_| cx.accepts_requests() || is_draining);
     let Some(config) = config else {
         let reason = match cx.state {
             State::Member | State::Returning => {
@@ -806,7 +841,7 @@ fn serve_snapshot_request(
     let (now, holder) = (cx.now, cx.id());
     let shard = cx.shards.touch(log).ok_or_else(|| match request {
         SnapshotRequest::Open => ShardError::NotOwner { owner: None },
-        _ => transaction_lost("the copy that held its read snapshot was removed"),
+        _ => transaction_lost(interruption::HOLDER_REMOVED),
     })?;
     read.transaction.statements.pop();
     read.snapshot = Some(match request {

@@ -157,3 +157,56 @@ fn orphaned_transaction_does_not_block_writes() {
     assert!(world.until(SECOND / 2, answered), "the write is blocked by an orphaned transaction");
     assert_done(&world[owner].sql_replies[&id]);
 }
+
+#[test]
+fn stopping_node_waits_for_the_open_transaction() {
+    for (stops_owner, via_owner) in [(true, true), (true, false), (false, false)] {
+        let (mut world, log, owner, other) = owner_and_follower();
+        let third = 3 - owner - other;
+        let stopping = if stops_owner { owner } else { other };
+        let via = if via_owner { owner } else { other };
+        let txn = begin(&mut world, via);
+        world.stop(stopping);
+        let next = send(&mut world, third, SqlKind::Begin);
+        for key in [1, 2] {
+            world.run(SECOND / 2);
+            let reply = step(&mut world, via, txn, insert(key));
+            assert_matches!(reply, Reply::Stepped { error: None, .. });
+        }
+        assert_done(&finish(&mut world, via, txn, None));
+        assert_eq!(world.await_stop(SECOND, stopping), StopReason::Left);
+        let Reply::Began { transaction } = await_reply(&mut world, third, next) else {
+            panic!("the next transaction did not begin");
+        };
+        assert_done(&finish(&mut world, third, transaction, None));
+        assert_eq!(keys(&world, third, log), [1, 2]);
+    }
+}
+
+#[test]
+fn stopping_node_waits_for_a_limited_time() {
+    let (mut world, _, owner, other) = owner_and_follower();
+    let open =
+        Transaction { statements: vec![crate::snapshot_read::SnapshotRequest::Open.marker()] };
+    assert_done(&world.query(owner, "demo", SqlKind::Read(Consistency::Local), open));
+    world.stop(owner);
+    assert_done(&write(&mut world, other, insert(1)));
+    world.run(SECOND * 4);
+    assert_eq!(world[owner].stopped, None, "the snapshot is still open");
+    assert_eq!(world.await_stop(SECOND * 2, owner), StopReason::Left);
+}
+
+#[test]
+fn step_at_a_silent_owner_fails_once_its_successor_is_known() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let third = 3 - owner - other;
+    let txn = begin(&mut world, other);
+    for peer in [other, third] {
+        world.block(owner, peer);
+        world.block(peer, owner);
+    }
+    let id = world.sql(other, "demo", SqlKind::Step(txn), insert(1));
+    world.wait(SECOND * 5, |w| w.leads(other, log) || w.leads(third, log));
+    world.run(SECOND / 10);
+    assert_lost(&world[other].sql_replies[&id], "owner changed");
+}

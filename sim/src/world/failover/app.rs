@@ -363,6 +363,9 @@ impl World {
             return Ok(());
         }
         let Some(at) = reply.applied_at() else { return Ok(()) };
+        if let Some(transfer) = &pending.transfer {
+            self.check_transfer_origin(transfer, (cluster, log), at.index)?;
+        }
         let model = self.checks.shard(cluster, log).map(|ledger| &ledger.content);
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let guarantees = &mut failover.apps[app_index].guarantees;

@@ -4,17 +4,20 @@
 //! or rolls back. A lack of isolation would change the total balance. The key shows whether the
 //! transaction was committed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_core::Index;
 use quorate_core::client::{ClientError, ClientResult, Input, RequestKind, TicketId};
 use quorate_core::engine::Statement;
 use quorate_core::shard::{ShardError, TransactionId};
 
 use super::World;
 use super::app::{AppRequest, OPERATION_ID_BIT, request};
-use crate::checks::workloads::{Operation, first_integer};
+use crate::checks::ShardKey;
+use crate::checks::workloads::{Operation, ShardProgress, first_integer};
 use crate::counts::Count;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::trace::trace_event;
 use crate::view::{Lane, RequestRef, TraceEvent};
 use crate::world::workload::{append, draw_transfer, read_balances, write_balances};
@@ -39,6 +42,8 @@ pub(super) struct Transfer {
     amount: i64,
     key: i64,
     key_inserted: bool,
+    /// The progress of each shard when the application learned that the transaction had begun.
+    begun: BTreeMap<ShardKey, ShardProgress>,
 }
 
 impl World {
@@ -53,6 +58,7 @@ impl World {
             amount,
             key: failover.unique(),
             key_inserted: false,
+            begun: BTreeMap::new(),
         };
         self.send_transfer_step(
             app_index,
@@ -136,6 +142,7 @@ impl World {
             Stage::Begin => {
                 transfer.transaction = answer.as_ref().ok().and_then(|result| result.transaction);
                 transfer.stage = Stage::Read;
+                transfer.begun = self.checks.all_shard_progress();
                 (RequestKind::Step, Operation::Step, read_balances(transfer.accounts))
             }
             Stage::Read if balances.len() == transfer.accounts.len() => {
@@ -168,6 +175,26 @@ impl World {
             return Ok(true);
         };
         self.send_transfer_step(app_index, transfer, kind(id), op, statements).map(|()| true)
+    }
+
+    /// Checks a transfer that committed at index `at` of `shard`.
+    /// Reports `replayed-across-restore` if it began on another shard or before a restore.
+    pub(super) fn check_transfer_origin(
+        &self,
+        transfer: &Transfer,
+        shard: ShardKey,
+        at: Index,
+    ) -> CheckResult {
+        let origin = transfer.transaction.map(|id| (id.shard.cluster, id.shard.log));
+        let ledger = self.checks.shard(shard.0, shard.1);
+        let restored = ledger.map_or(Index::ZERO, |ledger| ledger.content.last_restore_at(at));
+        let begun = transfer.begun.get(&shard).map_or(Index::ZERO, |progress| progress.committed);
+        ensure(origin == Some(shard) && restored <= begun, "replayed-across-restore", || {
+            format!(
+                "a transaction of {origin:?} that began by index {begun} committed at index {at} \
+                 of {shard:?}, which was last restored at index {restored}"
+            )
+        })
     }
 
     /// Drops a transfer after an error. It was never committed, so its key must stay absent.

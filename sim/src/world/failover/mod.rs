@@ -37,6 +37,9 @@ use crate::random::{RngStream, SimRng};
 use crate::trace::trace_client;
 use crate::view::MessageId;
 
+/// Enough for one transfer, and so little that the journals of abandoned ones are evicted.
+const REPLAY_BYTES_MAX: usize = 2048;
+
 /// An event of a failover client or one of its connections. Connections are identified by a
 /// run-wide number.
 #[derive(Clone, Debug)]
@@ -275,6 +278,7 @@ impl World {
             idle_timeout: plan.idle_timeout,
             dial_stagger: plan.idle_timeout / 5,
             backoff_max: plan.backoff_max,
+            replay_bytes_max: REPLAY_BYTES_MAX,
             ..ClientConfig::new(seeds)
         };
         app.client = Some(Client::new(config, seed, app.clock.local(self.now)));
@@ -355,6 +359,7 @@ impl World {
             ("connections", usage.connections, HOSTS_MAX + 8),
             ("known addresses", usage.addresses, 3 * HOSTS_MAX),
             ("sessions", usage.sessions, 3 * requests_limit + 8),
+            ("bytes in journals", usage.journal_bytes, 16 * REPLAY_BYTES_MAX),
         ];
         match bounds.iter().find(|(_, length, bound)| length > bound) {
             None if app.pending.len() == usage.requests => Ok(()),
@@ -445,6 +450,9 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let app = &mut failover.apps[app_index];
         let key = match kind {
+            // A replay asks whether its session exists. This is not recorded, so the checks fail if
+            // it is ever executed.
+            SqlKind::Finish(txn, _) if txn.number == 0 => return Ok(()),
             SqlKind::IdempotentWrite(key) | SqlKind::Finish(_, Some(key)) => key,
             SqlKind::OpenSession => {
                 if std::mem::replace(&mut app.had_session, true) {
@@ -454,8 +462,11 @@ impl World {
             }
             _ => return Ok(()),
         };
-        let request = app.pending.values_mut().find(|request| match (kind, &request.transfer) {
-            (SqlKind::Finish(txn, _), Some(transfer)) => transfer.transaction == Some(*txn),
+        let current = |id| Some(app.client.as_ref()?.current_transaction(id));
+        let request = app.pending.values().find(|request| match (kind, &request.transfer) {
+            (SqlKind::Finish(txn, _), Some(transfer)) => {
+                transfer.transaction.and_then(current) == Some(*txn)
+            }
             (SqlKind::Finish(..), None) | (_, Some(_)) => false,
             (_, None) => request.statements == transaction.statements,
         });

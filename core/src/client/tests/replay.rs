@@ -1,0 +1,255 @@
+//! Tests of replaying transactions after a failover.
+
+use std::time::Duration;
+
+use super::super::*;
+use super::transactions::begin;
+use super::world::*;
+use crate::engine::{Statement, Transaction};
+use crate::ids::LogId;
+use crate::marks::reaches;
+use crate::shard::{ShardError, TransactionId};
+use crate::snapshot_read::{SnapshotId, SnapshotRequest};
+
+/// A transaction that has inserted the key 1 and then lost its owner.
+fn interrupted() -> (World, TransactionId) {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.request_ok(RequestKind::Step(txn), 1);
+    world.change_owner();
+    (world, txn)
+}
+
+/// Checks that the request lost its transaction, and that nothing is left open or was committed.
+#[track_caller]
+fn assert_lost(world: &mut World, ticket: TicketId, expected: &str) {
+    world.deliver_and_run_for(2000);
+    let result = &world.results[&ticket];
+    let Err(ClientError::Shard(ShardError::TransactionLost { reason })) = result else {
+        panic!("{result:?}")
+    };
+    assert!(reason.contains(expected), "{reason}");
+    assert!(world.open.is_none() && world.snapshots.is_empty() && world.keys.is_empty());
+    assert_eq!(world.client.usage().journal_bytes, 0);
+}
+
+#[test]
+fn transaction_survives_repeated_owner_changes() {
+    reaches!(TransactionReplayed, CommitReplayed);
+    let (mut world, txn) = interrupted();
+    let failed = world.request(RequestKind::Step(txn), -1, 1000);
+    world.run_until_idle();
+    assert!(matches!(world.results[&failed], Err(ClientError::Shard(ShardError::Sql(_)))));
+    world.change_owner();
+    world.request_ok(RequestKind::Step(txn), 2);
+    world.change_owner();
+    world.request_ok(RequestKind::Finish(txn), 0);
+    assert_eq!(world.keys, [(1, 1), (2, 1)].into());
+    assert_eq!(world.client.usage().journal_bytes, 0);
+}
+
+#[test]
+fn replay_restarts_if_it_is_interrupted_at_any_point() {
+    for messages in 0..12 {
+        let (mut world, txn) = interrupted();
+        let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+        (0..messages).for_each(|_| _ = world.deliver_to_server() || world.deliver_to_client());
+        world.change_owner();
+        world.close_all();
+        world.deliver_and_run_for(1000);
+        assert!(world.succeeded(finish), "{messages}: {:?}", world.results);
+        assert_eq!(world.keys, [(1, 1)].into(), "{messages}");
+    }
+}
+
+#[test]
+fn commit_in_doubt_is_resolved_instead_of_replayed() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.request_ok(RequestKind::Step(txn), 1);
+    let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+    world.deliver_to_server();
+    world.change_owner();
+    world.close_all();
+    world.deliver_and_run_for(1000);
+    assert!(world.succeeded(finish), "{:?}", world.results);
+    assert_eq!((world.begun, &world.keys), (1, &[(1, 1)].into()));
+}
+
+#[test]
+fn different_result_ends_the_transaction() {
+    reaches!(ReplayMismatch);
+    for kind in [RequestKind::Step, RequestKind::Finish] {
+        let (mut world, txn) = interrupted();
+        world.rowid += 1;
+        let ticket = world.request(kind(txn), 2, 1000);
+        assert_lost(&mut world, ticket, "different results");
+    }
+}
+
+#[test]
+fn transaction_is_not_replayed_across_a_restore_or_drop() {
+    for is_dropped in [false, true] {
+        let (mut world, txn) = interrupted();
+        match is_dropped {
+            true => world.log = LogId(LOG.0 + 1),
+            false => world.sessions.clear(),
+        }
+        let step = world.request(RequestKind::Step(txn), 2, 1000);
+        assert_lost(&mut world, step, "restored or dropped");
+    }
+}
+
+#[test]
+fn transaction_that_the_owner_ended_is_not_replayed() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.open = None;
+    let step = world.request(RequestKind::Step(txn), 1, 1000);
+    assert_lost(&mut world, step, "unknown to the owner");
+    assert_eq!(world.begun, 1);
+}
+
+#[test]
+fn oversized_transaction_continues_but_is_not_replayed() {
+    let mut world = World::with_config(3, |config| config.replay_bytes_max = 1000);
+    world.run_until_idle();
+    let txn = begin(&mut world);
+    for key in 0..20 {
+        world.request_ok(RequestKind::Step(txn), key);
+        assert!(world.client.usage().journal_bytes <= 1000);
+    }
+    world.change_owner();
+    let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+    assert_lost(&mut world, finish, "too large");
+}
+
+#[test]
+fn journals_of_transactions_that_never_end_are_evicted() {
+    let mut world = World::with_config(3, |config| config.replay_bytes_max = 200);
+    world.run_until_idle();
+    for key in 0..100 {
+        let txn = begin(&mut world);
+        world.request_ok(RequestKind::Step(txn), key);
+        world.open = None;
+    }
+    assert!((1..=16 * 200).contains(&world.client.usage().journal_bytes));
+}
+
+#[test]
+fn transaction_with_a_canceled_or_overlapping_step_is_not_replayed() {
+    for is_canceled in [false, true] {
+        let mut world = World::of(3);
+        let txn = begin(&mut world);
+        let first = world.request(RequestKind::Step(txn), 1, 1000);
+        if is_canceled {
+            world.cancel(first);
+        }
+        world.request_ok(RequestKind::Step(txn), 2);
+        world.change_owner();
+        let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+        assert_lost(&mut world, finish, "overlapped or were canceled");
+    }
+}
+
+#[test]
+fn partly_replayed_transaction_cannot_be_committed() {
+    let (mut world, txn) = interrupted();
+    let step = world.request(RequestKind::Step(txn), 2, 1000);
+    while world.open.is_none() {
+        assert!(world.deliver_to_server() || world.deliver_to_client());
+    }
+    world.deliver_to_client();
+    let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+    assert_lost(&mut world, finish, "owner changed");
+    assert_lost(&mut world, step, "owner changed");
+}
+
+#[test]
+fn rollback_ends_the_replayed_transaction() {
+    let (mut world, txn) = interrupted();
+    world.request_ok(RequestKind::Step(txn), 2);
+    world.request_ok(RequestKind::Abandon(txn), 0);
+    assert_eq!(world.open, None);
+}
+
+#[test]
+fn new_transaction_gives_way_to_a_replay() {
+    let (mut world, txn) = interrupted();
+    let other = world.request(RequestKind::Begin, 0, 10_000);
+    world.deliver_and_run_for(100);
+    assert!(!world.results.contains_key(&other));
+    world.request_ok(RequestKind::Finish(txn), 0);
+    world.run_for(100);
+    assert!(world.succeeded(other), "{:?}", world.results);
+}
+
+#[test]
+fn new_transaction_does_not_wait_for_an_abandoned_one() {
+    let (mut world, _) = interrupted();
+    let other = world.request(RequestKind::Begin, 0, 10_000);
+    world.deliver_and_run_for(2000);
+    assert!(world.succeeded(other), "{:?}", world.results);
+}
+
+fn snapshot_read(world: &mut World, request: SnapshotRequest) -> TicketId {
+    let ticket = world.submit_request(Request {
+        database: "demo".to_owned(),
+        shard: None,
+        transaction: Transaction { statements: vec![Statement::new("SELECT"), request.marker()] },
+        kind: RequestKind::Read(ReadConsistency::Local),
+        timeout: Duration::from_secs(1),
+    });
+    world.run_until_idle();
+    ticket
+}
+
+/// A snapshot that has been read twice and then lost its holder.
+fn interrupted_snapshot() -> (World, SnapshotId) {
+    let mut world = World::of(3);
+    let opened = snapshot_read(&mut world, SnapshotRequest::Open);
+    let id = SnapshotId::take_from(&mut world.response(opened).rows.clone()).expect("an id");
+    snapshot_read(&mut world, SnapshotRequest::Read(id));
+    world.change_owner();
+    (world, id)
+}
+
+#[test]
+fn snapshot_moves_to_another_copy_if_its_reads_match() {
+    let (mut world, id) = interrupted_snapshot();
+    for _ in 0..2 {
+        let read = snapshot_read(&mut world, SnapshotRequest::Read(id));
+        assert_eq!(world.response(read).rows.len(), 1);
+        assert_eq!((world.begun, world.snapshots.len()), (2, 1));
+    }
+    snapshot_read(&mut world, SnapshotRequest::Close(id));
+    assert!(world.snapshots.is_empty());
+    assert_eq!(world.client.usage().journal_bytes, 0);
+}
+
+#[test]
+fn snapshot_is_lost_if_its_reads_differ_or_its_database_was_dropped() {
+    let (mut world, id) = interrupted_snapshot();
+    world.rowid += 1;
+    let read = snapshot_read(&mut world, SnapshotRequest::Read(id));
+    assert_lost(&mut world, read, "different results");
+
+    let (mut world, id) = interrupted_snapshot();
+    world.log = LogId(LOG.0 + 1);
+    let read = snapshot_read(&mut world, SnapshotRequest::Read(id));
+    assert_lost(&mut world, read, "dropped");
+}
+
+#[test]
+fn timeout_distinguishes_a_slow_request_from_a_silent_server() {
+    for (behavior, expected) in
+        [(Behavior::Hangs, "still running or waiting on server"), (Behavior::Frozen, "responded")]
+    {
+        let mut world = World::of(3);
+        world.set_all(&behavior);
+        let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 1000);
+        world.deliver_and_run_for(1000);
+        let error = world.results[&read].clone().expect_err("it timed out").to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,41 @@
+//! Tracks the interactive transactions of this node's clients, so that a graceful shutdown can wait
+//! for them. They may be open at another server, but a Hrana stream cannot move there.
+
+use std::collections::BTreeMap;
+
+use crate::shard::{Reply, ShardError, SqlKind, TransactionId};
+use crate::time::Time;
+
+/// The most transactions that are tracked. A client may end its transaction through another node,
+/// or never, so the least recently used entry is evicted.
+const TRACKED_MAX: usize = 256;
+
+/// When each open transaction last received a reply from this node.
+#[derive(Default, Debug)]
+pub(crate) struct OpenTransactions(BTreeMap<TransactionId, Time>);
+
+impl OpenTransactions {
+    /// Records the reply to a local client's request.
+    pub(super) fn record(&mut self, now: Time, kind: SqlKind, reply: &Reply) {
+        match (kind, reply) {
+            (SqlKind::Finish(id, _) | SqlKind::Rollback(id), _)
+            | (SqlKind::Step(id), Reply::Failed(ShardError::TransactionLost { .. })) => {
+                self.0.remove(&id);
+            }
+            (SqlKind::Step(id), _) | (_, &Reply::Began { transaction: id }) => {
+                self.0.insert(id, now);
+            }
+            _ => {}
+        }
+        if self.0.len() > TRACKED_MAX
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, used)| **used)
+        {
+            self.0.remove(&oldest);
+        }
+    }
+
+    /// When an open transaction was last used.
+    pub(super) fn last_used(&self) -> Option<Time> {
+        self.0.values().copied().max()
+    }
+}
