@@ -1,7 +1,7 @@
 //! End-to-end simulations of failover clients, with only scripted faults.
 
 use quorate_sim::outcome::Report;
-use quorate_sim::plan::{Action, Plan, ScheduledAction};
+use quorate_sim::plan::{Action, AppWorkload, Plan, ScheduledAction};
 use quorate_sim::{Options, run_plan};
 
 fn at(ms: u64, action: Action) -> ScheduledAction {
@@ -72,4 +72,24 @@ fn isolated_server_causes_no_client_errors() {
         };
         simulate(seed, [(0, 0), (1, 1), (2, 2)].map(isolate).to_vec());
     }
+}
+
+#[test]
+fn interrupted_transactions_are_replayed_or_rejected() {
+    let mut plan = Plan::fault_free(1, 3, 30_000).with_database().with_failover();
+    plan.trigger_every_ms = 10_000;
+    let failover = plan.failover.as_mut().expect("the plan has failover clients");
+    failover.apps.retain(|app| app.workload == AppWorkload::Bank);
+    (failover.fault_every_ms, failover.fault_weights) = (5_000, [0, 0, 0, 1, 0]);
+    let marks = ["transaction-replayed", "commit-replayed", "replay-mismatch"];
+    let mut missing = marks.to_vec();
+    for seed in 0..40 {
+        let (report, _) = run_plan(Plan { seed, ..plan.clone() }, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        missing.retain(|mark| report.marks.get(*mark).is_none_or(|count| *count == 0));
+        if missing.is_empty() && seed >= 3 {
+            return;
+        }
+    }
+    panic!("never reached: {missing:?}");
 }

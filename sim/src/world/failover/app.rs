@@ -136,7 +136,7 @@ impl World {
         self.begin_app_request(app_index)
     }
 
-    fn begin_app_request(&mut self, app_index: usize) -> CheckResult {
+    pub(super) fn begin_app_request(&mut self, app_index: usize) -> CheckResult {
         let is_final_write = self.fault_free.is_some();
         if let Some(failover) = self.failover.as_mut().filter(|_| !is_final_write) {
             let app = &failover.apps[app_index];

@@ -1,8 +1,12 @@
 //! Faults that affect only failover clients: two-way and one-way partitions, connection resets and
-//! clock errors.
+//! clock errors. Transactions are too short for random faults to hit them often, so some faults are
+//! aimed at them.
+
+use quorate_core::shard::ShardId;
 
 use super::FailoverEvent;
 use crate::network::MS;
+use crate::outcome::CheckResult;
 use crate::plan::FailoverPlan;
 use crate::trace::trace_event;
 use crate::view::TraceEvent;
@@ -82,6 +86,37 @@ impl World {
             lasts / MS
         );
         self.queue.push(next, FailoverEvent::Fault.into());
+    }
+
+    /// Sometimes schedules a fault for about the time when a transaction's request is being served.
+    pub(super) fn aim_fault_at_transaction(&mut self, app: usize, shard: ShardId) {
+        let Some(failover) = &mut self.failover else { return };
+        if failover.plan.fault_every_ms > 0 && failover.rng.one_in(5) {
+            let delay = failover.rng.below(4 * failover.base_delay[app][0] + 1);
+            self.schedule_in(delay, FailoverEvent::InterruptTransaction(app, shard));
+        }
+    }
+
+    /// Resets a client's connections or, in runs with targeted crashes, kills the shard's owner.
+    pub(super) fn interrupt_transaction(&mut self, app: usize, shard: ShardId) -> CheckResult {
+        let owner = self.running().find_map(|(host, node)| {
+            let is_owner = node.shard(shard.log).is_some_and(|local| local.is_owner());
+            (is_owner && node.cluster() == Some(shard.cluster)).then_some(host)
+        });
+        let owner = owner.filter(|_| self.plan.trigger_every_ms > 0);
+        let Some(failover) = self.failover.as_mut().filter(|_| self.fault_free.is_none()) else {
+            return Ok(());
+        };
+        if let Some(host) = owner.filter(|_| failover.rng.one_in(4)) {
+            let down = 1 + failover.rng.long_tailed(500 * MS);
+            return self.kill(host, false, Some(down));
+        }
+        let connections: Vec<u64> = failover.apps[app].connections.values().copied().collect();
+        connections.into_iter().for_each(|connection| self.reset_connection(connection));
+        let event = TraceEvent::ClientFault(app, "client-resets", 0);
+        trace_event!(self, event, "FAULT client-resets of client {app}, inside a transaction");
+        // A competing request, which may change the accounts before the replay reads them.
+        self.begin_app_request(app)
     }
 
     /// Heals all client partitions and stops clock drift.

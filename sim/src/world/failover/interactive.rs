@@ -174,6 +174,7 @@ impl World {
         let (Some(id), (kind, op, statements)) = (transfer.transaction, next) else {
             return Ok(true);
         };
+        self.aim_fault_at_transaction(app_index, id.shard);
         self.send_transfer_step(app_index, transfer, kind(id), op, statements).map(|()| true)
     }
 

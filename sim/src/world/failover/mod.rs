@@ -71,6 +71,8 @@ pub(crate) enum FailoverEvent {
     Retransmit(u64, bool),
     /// The next client fault is injected.
     Fault,
+    /// A fault hits a client's open transaction on this shard.
+    InterruptTransaction(usize, ShardId),
     /// The client partition with this id heals.
     Heal(u64),
 }
@@ -255,6 +257,9 @@ impl World {
                 self.retransmit_connection(connection, to_host)
             }
             FailoverEvent::Fault => self.inject_client_fault(),
+            FailoverEvent::InterruptTransaction(app, shard) => {
+                self.interrupt_transaction(app, shard)?;
+            }
             FailoverEvent::Heal(cut) => {
                 if let Some(failover) = &mut self.failover {
                     failover.partitions.retain(|entry| entry.number != cut);
