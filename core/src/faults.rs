@@ -108,6 +108,8 @@ faults! {
     RunNotReplayed = "run-not-replayed",
     /// A log is compacted up to the last applied chunk instead of the copy's position.
     CompactedIntoRun = "compacted-into-a-run",
+    /// A demoted transaction writes although the data that it has read has changed.
+    DemotedReadsNotValidated = "demoted-reads-not-validated",
 }
 
 #[cfg(quorate_faults)]

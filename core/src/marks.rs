@@ -102,6 +102,14 @@ marks! {
     InstallRefused = "install-refused",
     /// An interactive transaction is rolled back because its owner's term has ended.
     InteractiveAbortedByTerm = "interactive-aborted-by-term",
+    /// An idle deferred transaction releases the write lock.
+    TransactionDemoted = "transaction-demoted",
+    /// A demoted transaction reads from its snapshot.
+    DemotedTransactionRead = "demoted-transaction-read",
+    /// A demoted transaction takes the lock again after other writes, and its reads are still valid.
+    DemotedTransactionValidated = "demoted-transaction-validated",
+    /// A demoted transaction cannot write, because data that it has read has changed.
+    DemotedTransactionConflicted = "demoted-transaction-conflicted",
 
     // Snapshot transfers.
     /// A transfer reuses chunks from an earlier attempt.

@@ -309,11 +309,14 @@ pub struct ExecuteResult {
 pub struct StepResult {
     /// The results of the statements that succeeded, in order.
     pub rows: Vec<Rows>,
-    /// The error of the next statement, which was rolled back. Later statements did not run.
+    /// The error of the next statement, which was rolled back unless its conflict resolution is
+    /// `FAIL`. Later statements did not run.
     pub error: Option<SqlError>,
     /// Whether the error rolled back the whole transaction (`ON CONFLICT ROLLBACK`, an interrupt, a
     /// full disk).
     pub lost: bool,
+    /// Whether the transaction has written, in this step or an earlier one.
+    pub changed: bool,
 }
 
 /// The effects of one committed entry.

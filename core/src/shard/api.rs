@@ -130,7 +130,8 @@ pub enum SqlKind {
     IdempotentWrite(IdempotencyKey),
     /// Opens a session. Has no statements.
     OpenSession,
-    /// Begins an interactive transaction, which blocks other writes while open. Has no statements.
+    /// Begins an interactive transaction, which blocks other writes while open. Has no statements,
+    /// or [`super::deferred_begin`].
     Begin,
     /// Runs the next statements of an interactive transaction.
     Step(TransactionId),
@@ -216,8 +217,8 @@ pub enum Reply {
     Stepped {
         /// The results of the statements that ran, in order.
         rows: Vec<Rows>,
-        /// The error of the next statement, if it failed. That statement was rolled back, and later
-        /// ones were not run.
+        /// The error of the next statement, if it failed. That statement was rolled back, unless it
+        /// failed with `OR FAIL`, and later ones were not run.
         error: Option<SqlError>,
     },
 }
@@ -594,6 +595,9 @@ pub struct ShardLimits {
     pub interactive_timeout: Duration,
     /// How long an interactive transaction may be idle while it blocks other writes.
     pub interactive_idle_timeout: Duration,
+    /// The longest that a deferred transaction that has not written may be idle and block other
+    /// writes before it is demoted to a snapshot.
+    pub demotion_delay: Duration,
     /// How long an interactive transaction or a read snapshot may be idle in any case.
     pub abandoned_timeout: Duration,
     /// Initial backoff before a failed copy is reopened. Doubles up to 64 times this value.
@@ -635,6 +639,7 @@ impl Default for ShardLimits {
             statement_timeout: Duration::from_secs(3600),
             interactive_timeout: Duration::from_secs(3600),
             interactive_idle_timeout: Duration::from_secs(5),
+            demotion_delay: Duration::from_secs(2),
             abandoned_timeout: Duration::from_secs(300),
             reopen_backoff: Duration::from_millis(50),
             grace_period: Duration::from_millis(500),

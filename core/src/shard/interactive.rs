@@ -5,6 +5,7 @@
 //!
 //! * No other write transaction runs while it is open. Other writers wait in order of arrival, and
 //!   while one waits the transaction may be idle only briefly.
+//! * A deferred one releases the write lock instead, if it has not written: see [`deferred`].
 //! * It never outlives its Raft term or a reopening of the copy. An abort rolls it back entirely,
 //!   and its next request receives the reason.
 //! * A transaction that has ended is never run again. If it was finished within a session, any
@@ -17,13 +18,20 @@
 //! transaction open. Here a finish may be delivered twice, and the duplicate could commit while the
 //! client is still repairing the violation.
 
+mod deferred;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
+pub(super) use self::deferred::DemotedTransactions;
+pub use self::deferred::deferred_begin;
 use super::apply::PendingEngineCall;
+use super::read_set::ReadSet;
 use super::types::TransactionId;
 use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, ShardLimits, Write, WriteKind};
-use crate::engine::{Outcome, Position, SqlLimits, StepResult, Transaction, WriteRights};
+use crate::engine::{
+    Outcome, Position, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, WriteRights,
+};
 use crate::faults::{self, Fault};
 use crate::interruption;
 use crate::time::Time;
@@ -65,6 +73,7 @@ impl QueuedRequest {
 /// The transaction's engine call in flight.
 #[derive(Debug)]
 enum RunningCall {
+    /// Takes the write lock, for a new transaction or for a step of a demoted one.
     Begin(Write),
     /// A step and its deadline.
     Step(RequestId, Time),
@@ -89,6 +98,12 @@ pub(super) struct InteractiveTransaction {
     idle_since: Time,
     running: Option<RunningCall>,
     waiting: VecDeque<QueuedRequest>,
+    /// Set while the transaction is deferred and has not written.
+    reads: Option<ReadSet>,
+    /// The running step, if it is to be recorded in `reads`.
+    running_statements: Option<Transaction>,
+    /// The index in `reads` of the step that the engine is repeating.
+    validating: Option<usize>,
 }
 
 impl InteractiveTransaction {
@@ -139,6 +154,28 @@ impl TransactionHistory {
     }
 }
 
+/// Starts the reason for a transaction that a statement's error rolled back. The error's code and
+/// message follow. Part of the protocol.
+const IMPLICIT_ROLLBACK: &str = "SQLite rolled it back with error ";
+
+fn implicit_rollback_reason(error: &SqlError) -> String {
+    format!("{IMPLICIT_ROLLBACK}{}: {error}", error.code)
+}
+
+impl ShardError {
+    /// The constraint violation that rolled back the transaction, if that is why it was lost:
+    /// `ON CONFLICT ROLLBACK` or `RAISE(ROLLBACK, …)`.
+    #[must_use]
+    pub fn rolled_back_by_constraint(&self) -> Option<SqlError> {
+        const SQLITE_CONSTRAINT: i32 = 19;
+        let Self::TransactionLost { reason } = self else { return None };
+        let (code, message) = reason.strip_prefix(IMPLICIT_ROLLBACK)?.split_once(": ")?;
+        let code = code.parse().ok().filter(|code: &i32| code & 0xff == SQLITE_CONSTRAINT)?;
+        let (kind, message) = (SqlErrorKind::Constraint, message.to_owned());
+        Some(SqlError { kind, code, message, statement: 0 })
+    }
+}
+
 impl Shard {
     /// Runs the next statements of an interactive transaction. See [`Shard::next_reply`] for the
     /// reply.
@@ -155,6 +192,8 @@ impl Shard {
             } else {
                 self.fail(step.id, ShardError::Busy);
             }
+        } else if self.writer.demoted.contains(step.transaction_id) {
+            self.step_demoted(step);
         } else {
             let error = self.ended_transaction_error(step.transaction_id);
             self.fail(step.id, error);
@@ -177,6 +216,7 @@ impl Shard {
             if self.writer.interactive.as_ref().is_some_and(|open| open.id == transaction_id) {
                 self.abort_interactive("the client rolled it back");
             }
+            self.end_demoted(transaction_id, "the client rolled it back");
             self.reply(id, Reply::Done { at: self.apply_state.position, rows: Vec::new() });
         }
         self.drive();
@@ -199,6 +239,13 @@ impl Shard {
     /// that transaction, or the session table is up to date and can answer. Otherwise returns
     /// `write`.
     pub(super) fn try_finish_immediately(&mut self, write: Write) -> Option<Write> {
+        if let WriteKind::Finish(id, _) = write.kind
+            && self.writer.demoted.contains(id)
+            && !self.is_term_over(id)
+        {
+            self.finish_demoted(&write, id);
+            return None;
+        }
         let (WriteKind::Finish(transaction_id, _), Some(open)) =
             (write.kind, &mut self.writer.interactive)
         else {
@@ -246,19 +293,36 @@ impl Shard {
 
     /// Begins an interactive transaction if one is at the head of the queue.
     pub(super) fn begin_next(&mut self) {
-        let begins = |write: &Write| write.kind == WriteKind::Begin;
+        let begins = |write: &Write| matches!(write.kind, WriteKind::Begin | WriteKind::Resume(_));
         if self.writer.transfer_pending || !self.writer.queue.front().is_some_and(begins) {
             return;
         }
         let Some(shard) = self.policy.shard else { return };
         let Some(write) = self.writer.queue.pop_front() else { return };
-        self.writer.history.count += 1;
-        let term = self.raft.term();
-        let id = TransactionId { shard, term, number: self.writer.history.count };
-        let rights = self.rights();
-        let (begun, idle_since) = (self.now, self.now);
+        let (id, begun, reads) = if let WriteKind::Resume(id) = write.kind {
+            let Some((begun, reads)) = self.take_demoted(id) else {
+                return self.fail(write.id, self.ended_transaction_error(id));
+            };
+            (id, begun, Some(reads))
+        } else {
+            self.writer.history.count += 1;
+            let (term, number) = (self.raft.term(), self.writer.history.count);
+            let reads = deferred::is_deferred(&write).then(ReadSet::default);
+            (TransactionId { shard, term, number }, self.now, reads)
+        };
+        let (rights, idle_since) = (self.rights(), self.now);
         let (running, waiting) = (Some(RunningCall::Begin(write)), VecDeque::new());
-        let open = InteractiveTransaction { id, rights, begun, idle_since, running, waiting };
+        let open = InteractiveTransaction {
+            id,
+            rights,
+            begun,
+            idle_since,
+            running,
+            waiting,
+            reads,
+            running_statements: None,
+            validating: None,
+        };
         self.writer.interactive = Some(open);
         let time_ms = u64::try_from(self.limits.statement_timeout.as_millis()).unwrap_or(u64::MAX);
         let call = EngineCallKind::Begin(SqlLimits { time_ms, ..self.base_sql_limits() });
@@ -271,10 +335,14 @@ impl Shard {
         };
         let now = self.now;
         let open = self.writer.interactive.as_mut().filter(|open| open.id == id);
-        if let Some(open) = open
-            && let Some(RunningCall::Begin(write)) = open.running.take()
-        {
+        let Some(open) = open else { return };
+        if let Some(RunningCall::Begin(Write { kind: WriteKind::Resume(_), .. })) = open.running {
+            self.validate_from(0);
+        } else if let Some(RunningCall::Begin(write)) = open.running.take() {
             open.idle_since = now;
+            if let Some(reads) = &mut open.reads {
+                reads.at = self.apply_state.position;
+            }
             self.reply(write.id, Reply::Began { transaction: id });
         }
     }
@@ -291,14 +359,16 @@ impl Shard {
         else {
             return;
         };
-        let StepResult { rows, error, lost } = stepped;
+        if let Some(index) = open.validating.take() {
+            return self.on_step_repeated(index, &stepped);
+        }
+        let StepResult { rows, error, lost, changed } = stepped;
         let error = error.or(self.writer.schema_gate.take_error(id));
         match error {
-            Some(error) if lost => {
-                self.abort_interactive(&format!("SQLite rolled it back: {error}"))
-            }
+            Some(error) if lost => self.abort_interactive(&implicit_rollback_reason(&error)),
             error => {
                 (open.running, open.idle_since) = (None, now);
+                self.record_step(&rows, error.as_ref(), changed);
                 self.reply(id, Reply::Stepped { rows, error });
             }
         }
@@ -306,6 +376,7 @@ impl Shard {
 
     /// Aborts the open transaction if necessary, or submits its next request to the engine.
     pub(super) fn drive_interactive(&mut self) {
+        self.drive_deferred();
         if let Some(reason) = self.abort_reason() {
             self.abort_interactive(&reason);
         }
@@ -318,6 +389,7 @@ impl Shard {
                 Some(QueuedRequest::Step(step)) => {
                     let TransactionStep { id, transaction_id, transaction, deadline } = step;
                     open.running = Some(RunningCall::Step(id, deadline));
+                    self.before_step(&transaction);
                     let refusal = self.policy.ddl_refusal.as_deref();
                     let statements = self.writer.schema_gate.filter_step(id, transaction, refusal);
                     let pending = PendingEngineCall::Step(transaction_id, id);
@@ -382,12 +454,15 @@ impl Shard {
         })
     }
 
+    /// Whether anything waits for the write lock.
+    fn has_waiters(&self) -> bool {
+        !self.writer.queue.is_empty() || self.writer.transfer_pending || self.restore.is_waiting()
+    }
+
     /// How long the open transaction may be idle, which depends on whether anything waits for it.
     fn idle_limit(&self) -> Duration {
         let ShardLimits { interactive_idle_timeout, abandoned_timeout, .. } = self.limits;
-        let blocks = !self.writer.queue.is_empty()
-            || self.writer.transfer_pending
-            || self.restore.is_waiting();
+        let blocks = self.has_waiters() && self.demotion_due().is_none();
         if blocks { interactive_idle_timeout.min(abandoned_timeout) } else { abandoned_timeout }
     }
 
@@ -396,7 +471,11 @@ impl Shard {
         let open = self.writer.interactive.as_ref()?;
         let idle = open.is_idle().then(|| open.idle_since + self.idle_limit());
         let limit = open.begun + self.limits.interactive_timeout;
-        [idle, open.first_deadline()].into_iter().flatten().chain([limit]).min()
+        [idle, open.first_deadline(), self.demotion_due()]
+            .into_iter()
+            .flatten()
+            .chain([limit])
+            .min()
     }
 
     /// Why the open transaction must be aborted now, if it must.
@@ -454,6 +533,9 @@ impl Shard {
 
     /// Fails or requeues the transaction's queued requests.
     fn drain_queued_requests(&mut self, open: InteractiveTransaction) {
+        if let Some(reads) = &open.reads {
+            self.release_snapshot(reads.snapshot);
+        }
         for request in open.waiting {
             match request {
                 QueuedRequest::Step(step) => {

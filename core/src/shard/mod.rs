@@ -27,6 +27,7 @@ mod interactive;
 mod log_clock;
 mod log_decoder;
 mod progress;
+mod read_set;
 mod reads;
 mod recovery;
 mod replies;
@@ -53,7 +54,7 @@ pub use api::{
 };
 pub use entry::{effects, is_chunk, is_mark, records, restored_stage};
 pub use identity::CopyIdentity;
-pub use interactive::TransactionStep;
+pub use interactive::{TransactionStep, deferred_begin};
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
 pub use restore::{RestoreInstall, RestoreState};
@@ -295,6 +296,7 @@ impl Shard {
             self.next_expiry_check,
             self.apply_state.delay_deadline(),
             self.interactive_deadline(),
+            self.demoted_deadline(),
             self.reads.next_expiry(&self.limits),
             self.progress.next_probe,
         ];
@@ -523,7 +525,9 @@ impl Shard {
     }
 
     fn reply(&mut self, id: RequestId, reply: Reply) {
-        self.replies.push_back((id, reply));
+        if let Some(reply) = self.writer.demoted.intercept(id, reply) {
+            self.replies.push_back((id, reply));
+        }
     }
 
     fn fail(&mut self, id: RequestId, error: ShardError) {

@@ -60,6 +60,10 @@ impl Reads {
         self.running.iter().map(|(id, _)| *id)
     }
 
+    pub(super) fn release_snapshot(&mut self, key: SnapshotKey) {
+        self.snapshots.close(key);
+    }
+
     fn count(&self) -> usize {
         let confirming = self.confirming.as_ref().map_or(0, |(_, list)| list.len());
         self.unconfirmed.len() + confirming + self.waiting.len()
@@ -70,6 +74,11 @@ impl Shard {
     /// Runs a read-only transaction. See [`Shard::next_reply`] for the reply.
     pub fn read(&mut self, now: Time, read: Read) {
         self.now = now;
+        self.queue_read(read);
+        self.drive();
+    }
+
+    pub(super) fn queue_read(&mut self, read: Read) {
         let linearizable = !read.consistency.can_use_any_copy();
         if let Some(SnapshotAccess::Existing(key)) = read.snapshot {
             self.read_snapshot(key, read);
@@ -97,7 +106,6 @@ impl Shard {
                 }
             }
         }
-        self.drive();
     }
 
     /// Queues a read of an open snapshot, which does not have to wait for any log entry.

@@ -195,7 +195,10 @@ impl SessionTable {
         let (mut per_session, mut entry_bytes) = (BTreeMap::<u64, usize>::new(), 0);
         for (write, outcome) in executed {
             match write.kind {
-                WriteKind::Plain | WriteKind::Begin | WriteKind::Finish(_, None) => {}
+                WriteKind::Plain
+                | WriteKind::Begin
+                | WriteKind::Resume(_)
+                | WriteKind::Finish(_, None) => {}
                 WriteKind::OpenSession if outcome.is_ok() => records.opened.push(time_to_live),
                 WriteKind::OpenSession => {}
                 // A caretaker rejected it. Do not cache that, because the owner may still run it.

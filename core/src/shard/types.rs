@@ -161,13 +161,19 @@ pub enum WriteKind {
     Begin,
     /// Commits an interactive transaction, exactly once if a key is given. Runs no statements.
     Finish(TransactionId, Option<IdempotencyKey>),
+    /// A step of a demoted transaction that needs the write lock. Created only by the shard.
+    Resume(TransactionId),
 }
 
 impl WriteKind {
     pub(super) fn idempotency_key(&self) -> Option<&IdempotencyKey> {
         match self {
             Self::Idempotent(key) | Self::Finish(_, Some(key)) => Some(key),
-            Self::Plain | Self::OpenSession | Self::Begin | Self::Finish(_, None) => None,
+            Self::Plain
+            | Self::OpenSession
+            | Self::Begin
+            | Self::Resume(_)
+            | Self::Finish(_, None) => None,
         }
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::api::WriteOutcome;
 use super::apply::PendingEngineCall;
-use super::interactive::{InteractiveTransaction, TransactionHistory};
+use super::interactive::{DemotedTransactions, InteractiveTransaction, TransactionHistory};
 use super::log_clock::LogClock;
 use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
@@ -61,7 +61,7 @@ pub(super) struct WriteBatch {
 
 impl WriteBatch {
     /// A batch for a single request that needs no execution.
-    fn single(at: Position, write: &Write, outcome: WriteOutcome) -> Self {
+    pub(super) fn single(at: Position, write: &Write, outcome: WriteOutcome) -> Self {
         let results = vec![ExecutedWrite { id: write.id, deadline: write.deadline, outcome }];
         Self { at, results, bytes: 0, records: SessionRecords::default() }
     }
@@ -95,6 +95,8 @@ pub(super) struct Writer {
     pub awaiting_quorum: BTreeMap<Index, QuorumWait>,
     /// The open interactive transaction. It excludes all other writes.
     pub interactive: Option<InteractiveTransaction>,
+    /// The interactive transactions that are open without the write lock.
+    pub demoted: DemotedTransactions,
     /// Recently ended interactive transactions.
     pub history: TransactionHistory,
     /// A leadership transfer is waiting, so no new interactive transaction may begin.
@@ -252,7 +254,7 @@ impl Shard {
                     }
                 }
                 WriteKind::Finish(txn, _) => self.finish_ended(write, txn, time),
-                WriteKind::Begin => {
+                WriteKind::Begin | WriteKind::Resume(_) => {
                     self.writer.queue.push_front(write);
                     break;
                 }

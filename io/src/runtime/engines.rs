@@ -316,7 +316,12 @@ impl WriterState {
                 EngineResponse::Stepped(match engine.step(&statements) {
                     Err(Fault::Corrupt(cause)) => {
                         let error = self.handle_corruption(position_before, cause)?;
-                        StepResult { rows: Vec::new(), error: Some(error), lost: true }
+                        StepResult {
+                            rows: Vec::new(),
+                            error: Some(error),
+                            lost: true,
+                            changed: false,
+                        }
                     }
                     stepped => stepped?,
                 })

@@ -210,6 +210,11 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
         queue_max: rng.pick(&[2, defaults.queue_max, defaults.queue_max]),
         interactive_timeout: rng.pick(&[Duration::from_millis(400), Duration::from_secs(5)]),
         interactive_idle_timeout: rng.pick(&[Duration::from_millis(150), Duration::from_secs(2)]),
+        demotion_delay: rng.pick(&[
+            Duration::ZERO,
+            Duration::from_millis(20),
+            defaults.demotion_delay,
+        ]),
         ..defaults
     };
     let (call_min_us, call_max_us) = rng.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);

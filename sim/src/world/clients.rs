@@ -197,7 +197,7 @@ impl World {
             let lost = self.clients.requests.remove(&id).map(|request| request.record.operation);
             self.clients.all[client_index].pending_request = None;
             if lost.is_none_or(|operation| operation.is_interactive()) {
-                self.on_step_reply(client_index, None);
+                self.on_step_reply(client_index, None)?;
             }
         }
         let hosts = self.hosts.len();
@@ -365,7 +365,7 @@ impl World {
                 }
                 _ => {}
             }
-            self.on_step_reply(client_index, Some(reply));
+            self.on_step_reply(client_index, Some(reply))?;
         }
         self.update_client(client_index, &request.record, reply);
         Ok(())

@@ -3,17 +3,21 @@
 //! A transfer reads two accounts, writes the new balances, and commits or rolls back. A lack of
 //! isolation would change the total balance. If the table for keys exists, the transfer also
 //! inserts a unique key that shows whether it was committed.
+//!
+//! Half of the transfers are deferred, so they may be demoted between any two steps. Each reads its
+//! accounts again in the step that writes them: a different balance would be a lost update.
 
 use std::collections::BTreeMap;
 
 use quorate_core::engine::Statement;
-use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
+use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId, deferred_begin};
 
 use super::World;
 use super::workload::{append, draw_transfer, read_balances, write_balances};
 use crate::checks::ShardKey;
 use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
+use crate::outcome::{CheckResult, ensure};
 use crate::plan::ClientWorkload;
 
 /// The next step of a transfer.
@@ -77,14 +81,21 @@ impl World {
         }
         let limit = self.plan.databases.as_ref()?.limits.interactive_timeout;
         let abandons = self.rng.client.one_in(6);
+        let is_deferred = self.rng.client.one_in(2);
         let now = self.now;
         let transfer = self.clients.transactions.0.get_mut(&client_index)?;
         let statements = match transfer.stage {
             Stage::Begin | Stage::Ended => {
-                return Some((Operation::Step, SqlKind::Begin, Vec::new()));
+                let statements = is_deferred.then(deferred_begin).into_iter().collect();
+                return Some((Operation::Step, SqlKind::Begin, statements));
             }
-            Stage::Read => read_balances(transfer.accounts),
-            Stage::Write => write_balances(transfer.accounts, &transfer.balances, transfer.amount),
+            Stage::Read => {
+                vec![read_balances(transfer.accounts).swap_remove(transfer.balances.len())]
+            }
+            Stage::Write => {
+                let writes = write_balances(transfer.accounts, &transfer.balances, transfer.amount);
+                [read_balances(transfer.accounts), writes].concat()
+            }
             Stage::AddKey => append(transfer.key).1,
             Stage::End => {
                 transfer.stage = Stage::Ended;
@@ -121,9 +132,15 @@ impl World {
 
     /// Advances a client's transfer with the reply to its last step. `None` means the reply was
     /// lost.
-    pub(super) fn on_step_reply(&mut self, client_index: usize, reply: Option<&Reply>) {
+    pub(super) fn on_step_reply(
+        &mut self,
+        client_index: usize,
+        reply: Option<&Reply>,
+    ) -> CheckResult {
         let now = self.now;
-        let Some(transfer) = self.clients.transactions.0.get_mut(&client_index) else { return };
+        let Some(transfer) = self.clients.transactions.0.get_mut(&client_index) else {
+            return Ok(());
+        };
         match (transfer.stage, reply) {
             (Stage::Begin, Some(Reply::Began { transaction })) => {
                 (transfer.transaction, transfer.begun_at) = (Some(*transaction), now);
@@ -131,14 +148,24 @@ impl World {
                 self.counts.add(Count::InteractiveBegun);
             }
             (Stage::Read, Some(Reply::Stepped { rows, error: None })) => {
-                transfer.balances = rows.iter().filter_map(first_integer).collect();
-                let found_both = transfer.balances.len() == transfer.accounts.len();
-                transfer.stage = if found_both { Stage::Write } else { Stage::Ended };
-                if !found_both {
+                match rows.first().and_then(first_integer) {
+                    Some(balance) => transfer.balances.push(balance),
+                    None => transfer.stage = Stage::Ended,
+                }
+                if transfer.stage == Stage::Ended {
                     self.drop_transfer(client_index);
+                } else if transfer.balances.len() == transfer.accounts.len() {
+                    transfer.stage = Stage::Write;
                 }
             }
-            (Stage::Write, Some(Reply::Stepped { error: None, .. })) => {
+            (Stage::Write, Some(Reply::Stepped { rows, error: None })) => {
+                let current: Vec<i64> = rows.iter().filter_map(first_integer).collect();
+                ensure(current == transfer.balances, "lost-update", || {
+                    format!(
+                        "client {client_index} read {:?} but overwrites {current:?}",
+                        transfer.balances
+                    )
+                })?;
                 transfer.stage = Stage::AddKey;
             }
             (Stage::AddKey, Some(Reply::Stepped { error, .. })) => {
@@ -153,6 +180,7 @@ impl World {
                 self.drop_transfer(client_index);
             }
         }
+        Ok(())
     }
 
     /// Forgets a client's transfer. If its end was never requested, its key must stay absent.

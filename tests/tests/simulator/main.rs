@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 43] = [
+const FAULTS: [&str; 44] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -52,6 +52,7 @@ const FAULTS: [&str; 43] = [
     "abandoned-run-committed",
     "run-not-replayed",
     "compacted-into-a-run",
+    "demoted-reads-not-validated",
 ];
 
 /// Returns the exit code, and standard output followed by standard error.

@@ -44,6 +44,7 @@ impl MemoryEngine {
                 }
             }
         }
+        stepped.changed = !changes.is_empty();
         if !stepped.lost {
             (self.interactive, self.open) = (Some(interactive), Some(changes));
         }

@@ -325,7 +325,7 @@ impl SqlRouter {
                     shard.write(now, write(WriteKind::Idempotent(key), transaction))
                 }
                 SqlKind::OpenSession => shard.write(now, write(WriteKind::OpenSession, empty)),
-                SqlKind::Begin => shard.write(now, write(WriteKind::Begin, empty)),
+                SqlKind::Begin => shard.write(now, write(WriteKind::Begin, transaction)),
                 SqlKind::Step(transaction_id) => {
                     shard.step(now, TransactionStep { id, transaction_id, transaction, deadline })
                 }

@@ -17,6 +17,7 @@ mod copies;
 mod corrupt_logs;
 mod crashes;
 mod databases;
+mod deferred;
 mod discovery;
 mod duplicate_id;
 mod failures;

@@ -100,6 +100,7 @@ impl Executor {
         }
         // Close the spool, which could otherwise not be deleted before the next step.
         txn.results = ResultBudget::new(&txn.limits, &[]);
+        result.changed = txn.flags.writes || txn.flags.schema || !self.capture().is_empty();
         if state.is_some() {
             let deferred_violation = has_deferred_violations(&self.conn);
             let state = ConnectionState { deferred_violation, ..self.counters.current() };

@@ -19,7 +19,7 @@ impl Copies {
     /// Runs a step that must succeed.
     #[track_caller]
     fn step(&mut self, statements: &[&str]) -> Vec<Rows> {
-        let StepResult { rows, error, lost } = self.try_step(statements);
+        let StepResult { rows, error, lost, .. } = self.try_step(statements);
         assert_eq!((error, lost), (None, false), "{statements:?}");
         rows
     }
@@ -27,7 +27,7 @@ impl Copies {
     /// Runs one statement that must fail without ending the transaction.
     #[track_caller]
     fn fails(&mut self, statement: &str) -> SqlError {
-        let StepResult { rows, error, lost } = self.try_step(&[statement]);
+        let StepResult { rows, error, lost, .. } = self.try_step(&[statement]);
         assert_eq!((rows.len(), lost), (0, false), "{statement}");
         error.expect("the statement should fail")
     }
