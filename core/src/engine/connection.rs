@@ -30,6 +30,9 @@ pub struct ConnectionState {
     /// Whether the open transaction violates a deferred foreign key, so that `COMMIT` would fail.
     /// Reported by the engine and never sent to it.
     pub deferred_violation: bool,
+    /// Whether a single-request transaction failed in a statement whose earlier changes SQLite would
+    /// have kept (`OR FAIL`). It was rolled back all the same. Never sent to the engine.
+    pub failed_with_changes: bool,
 }
 
 /// The client's side.
@@ -75,8 +78,9 @@ impl ConnectionState {
         }
     }
 
-    fn decode([last_insert_rowid, changes, total_changes, violation]: [i64; 4]) -> Self {
-        Self { last_insert_rowid, changes, total_changes, deferred_violation: violation != 0 }
+    fn decode([last_insert_rowid, changes, total_changes, flags]: [i64; 4]) -> Self {
+        let (deferred_violation, failed_with_changes) = (flags & 1 != 0, flags & 2 != 0);
+        Self { last_insert_rowid, changes, total_changes, deferred_violation, failed_with_changes }
     }
 }
 
@@ -115,7 +119,8 @@ impl ConnectionState {
     }
 
     fn encode(self) -> [i64; 4] {
-        [self.last_insert_rowid, self.changes, self.total_changes, self.deferred_violation.into()]
+        let flags = i64::from(self.deferred_violation) + 2 * i64::from(self.failed_with_changes);
+        [self.last_insert_rowid, self.changes, self.total_changes, flags]
     }
 }
 

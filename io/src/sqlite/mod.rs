@@ -92,6 +92,7 @@ use replicate::chunks::SpoolReader;
 pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::reader::SqliteReader;
 pub(crate) use execute::reader::check_copy_integrity;
+pub use execute::savepoints::SavepointCommand;
 #[cfg(test)]
 pub(crate) use execute::statement::PANIC_SQL;
 pub(crate) use execute::watch::StatementWatch;

@@ -71,9 +71,12 @@ impl From<AuthRejection> for HranaRejection {
 
 impl IntoResponse for HranaRejection {
     fn into_response(self) -> Response {
-        let Error { message, code, .. } = self.error;
+        let Error { message, code, extended_code, .. } = self.error;
         // The Go driver reads the message from `error`.
-        let body = json!({ "message": message, "code": code, "error": message });
+        let mut body = json!({ "message": message, "code": code, "error": message });
+        if let Some(extended_code) = extended_code {
+            body["extended_code"] = extended_code.into();
+        }
         let mut response = (self.status, Json(body)).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             let scheme = HeaderValue::from_static("Bearer realm=\"quorate\"");
@@ -89,7 +92,10 @@ impl IntoResponse for HranaRejection {
 /// The code that a libSQL driver receives for `error`.
 pub(crate) fn error_code(error: &ShardError) -> String {
     match error {
-        ShardError::Sql(error) => Error::from_sql(error).code,
+        ShardError::Sql(error) => {
+            let Error { code, extended_code, .. } = Error::from_sql(error);
+            extended_code.unwrap_or(code)
+        }
         other => cluster_code(&other.clone().into()),
     }
 }
@@ -104,8 +110,17 @@ impl Error {
         Self::new("RESULT_INCOMPLETE", format!("{cause}. The request has run and was not undone"))
     }
 
+    /// Creates an error. The name of an extended SQLite code is split as in sqld: `code` gets the
+    /// primary one, whose name is its first two words.
     pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: code.to_owned(), statement: None }
+        let end = code.match_indices('_').nth(1).filter(|_| code.starts_with("SQLITE_"));
+        let primary = end.map_or(code, |(end, _)| &code[..end]).to_owned();
+        Self {
+            message: message.into(),
+            code: primary,
+            extended_code: end.map(|_| code.to_owned()),
+            statement: None,
+        }
     }
 
     /// A protocol violation by the client.
@@ -175,6 +190,7 @@ fn name(code: i32) -> &'static str {
         2579 => "SQLITE_CONSTRAINT_ROWID",
         2835 => "SQLITE_CONSTRAINT_PINNED",
         3091 => "SQLITE_CONSTRAINT_DATATYPE",
+        517 => "SQLITE_BUSY_SNAPSHOT",
         267 => "SQLITE_CORRUPT_VTAB",
         257 => "SQLITE_ERROR_MISSING_COLLSEQ",
         1 => "SQLITE_ERROR",
@@ -214,7 +230,9 @@ mod tests {
 
     fn code_for(kind: SqlErrorKind, code: i32) -> String {
         let error = SqlError { kind, code, message: "m".to_owned(), statement: 0 };
-        Error::from_sql(&error).code
+        let Error { code, extended_code, .. } = Error::from_sql(&error);
+        assert!(code.matches('_').count() == 1 && extended_code.as_ref() != Some(&code));
+        extended_code.unwrap_or(code)
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod holder;
 mod proto;
 mod replica;
 mod route;
+mod savepoints;
 mod snapshot;
 mod stored_sql;
 mod stream;
@@ -58,8 +59,8 @@ use self::errors::HranaRejection;
 pub(crate) use self::errors::error_code;
 use self::holder::StreamHolder;
 use self::proto::{
-    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, ROW_FORMAT, StreamResult,
-    V1Response,
+    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, ROW_FORMAT, StreamRequest,
+    StreamResult, V1Response,
 };
 use self::route::{DatabaseSelector, Endpoint};
 pub(crate) use self::route::{HranaRoute, match_route};
@@ -179,7 +180,7 @@ async fn respond(
         Endpoint::Batch => context.batch(body).await,
         Endpoint::Cursor => context.cursor(body).await,
         Endpoint::Pipeline | Endpoint::Probe | Endpoint::WebSocket | Endpoint::Replica => {
-            context.pipeline(body).await
+            context.pipeline(body, route::is_version_3(parts.uri.path())).await
         }
     }
 }
@@ -277,7 +278,7 @@ impl<'a> RequestContext<'a> {
         Some(baton)
     }
 
-    async fn pipeline(self, body: Bytes) -> Result<Response, HranaRejection> {
+    async fn pipeline(self, body: Bytes, is_version_3: bool) -> Result<Response, HranaRejection> {
         let PipelineRequest { baton, requests } = json(&body).await?;
         if requests.len() > REQUESTS_MAX {
             return Err(HranaRejection::malformed(format!(
@@ -286,10 +287,26 @@ impl<'a> RequestContext<'a> {
             )));
         }
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
+        lease.stream().sees_autocommit = is_version_3;
         let mut results = Vec::with_capacity(requests.len());
+        let is_work = |request: &StreamRequest| {
+            !matches!(request, StreamRequest::GetAutocommit | StreamRequest::Close)
+        };
+        let closes = matches!(requests.last(), Some(StreamRequest::Close));
+        let last_before_close = requests.iter().rposition(is_work).filter(|_| closes);
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
-        for request in requests {
-            results.push(match executor.request(request).await {
+        for (index, request) in requests.into_iter().enumerate() {
+            let was_autocommit = executor.stream.is_autocommit();
+            let mut result = executor.request(request).await;
+            if last_before_close == Some(index)
+                && was_autocommit
+                && executor.stream.is_in_savepoint_transaction()
+                && executor.statement_count == 1
+            {
+                executor.abort_transaction().await;
+                result = Err(savepoints::closed_at_once());
+            }
+            results.push(match result {
                 Ok(response) => StreamResult::Ok { response },
                 Err(error) => StreamResult::Error { error },
             });
@@ -302,6 +319,7 @@ impl<'a> RequestContext<'a> {
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
         let proto::CursorRequest { baton, batch } = json(&body).await?;
         let mut lease = self.lease_stream(baton.as_deref(), &body)?;
+        lease.stream().sees_autocommit = true;
         let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
         let steps = batch::run(&mut executor, batch).await;
         let held = executor.held;

@@ -241,6 +241,9 @@ pub(super) struct Error {
     /// The index of the failed statement in its request to the backend.
     #[serde(skip)]
     pub(super) statement: Option<usize>,
+    /// The name of SQLite's extended result code, if it differs from `code`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) extended_code: Option<String>,
 }
 
 /// The response to a pipeline request.

@@ -59,6 +59,11 @@ fn parse_websocket_route(path: &str) -> Option<HranaRoute> {
     Some(HranaRoute { selector, endpoint: Endpoint::WebSocket })
 }
 
+/// Whether the path of an HTTP endpoint selects Hrana 3.
+pub(super) fn is_version_3(path: &str) -> bool {
+    matches!(segments(path).as_slice(), [.., "v3", _])
+}
+
 fn segments(path: &str) -> Vec<&str> {
     path.split('/').filter(|part| !part.is_empty()).collect()
 }

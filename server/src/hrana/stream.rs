@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use quorate_core::engine::{ConnectionState, Rows, SqlErrorKind, Statement, Value};
 use quorate_core::shard::{ConsistencyToken, ShardError};
+use quorate_io::sqlite::SavepointCommand;
 
 use super::classify::{BeginMode, StatementKind};
 use super::execute::first_result;
 use super::holder::StreamHolder;
 use super::proto::{Error, SqlText, Stmt, StmtResult, StreamRequest, StreamResponse};
+use super::savepoints::Savepoints;
 use super::stored_sql::StoredSql;
 use super::transaction::TransactionState;
 use super::{batch, classify, transaction};
@@ -29,6 +31,9 @@ const SMALL_RESULT_BYTES: usize = 16 * 1024;
 /// Once a response has this many bytes in memory, further statements are rejected.
 pub(super) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// An autocommit statement up to this size is kept, to be run again if it fails with `OR FAIL`.
+const RETRY_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// The state of one stream.
 pub(super) struct Stream {
     /// The client that the stream belongs to.
@@ -42,6 +47,9 @@ pub(super) struct Stream {
     /// The stream's `PRAGMA foreign_keys` override. `None` uses the database's setting.
     pub(super) foreign_keys: Option<bool>,
     pub(super) transaction: TransactionState,
+    pub(super) savepoints: Savepoints,
+    /// Whether the client can ask if a transaction is open, which it can from Hrana 3 on.
+    pub(super) sees_autocommit: bool,
     /// The current or most recent request did more than read.
     pub(super) has_written: bool,
     /// The client has closed the stream.
@@ -58,6 +66,8 @@ impl Stream {
             stored: StoredSql::default(),
             foreign_keys: None,
             transaction: TransactionState::Autocommit,
+            savepoints: Savepoints::default(),
+            sees_autocommit: false,
             has_written: false,
             is_closed: false,
         }
@@ -137,6 +147,8 @@ pub(super) struct StreamExecutor<'r> {
     response_bytes: usize,
     /// Total size of the SQL referenced by the request so far, in bytes.
     sql_bytes: usize,
+    /// The number of statements that the request has run one by one so far.
+    pub(super) statement_count: usize,
 }
 
 impl<'r> StreamExecutor<'r> {
@@ -152,6 +164,7 @@ impl<'r> StreamExecutor<'r> {
             held: HeldResults::default(),
             response_bytes: 0,
             sql_bytes: 0,
+            statement_count: 0,
         }
     }
 
@@ -247,7 +260,12 @@ impl<'r> StreamExecutor<'r> {
 
     /// Dispatches a statement according to its kind and the transaction state.
     pub(super) async fn statement(&mut self, statement: Statement) -> Result<Rows, Error> {
-        let kind = classify::kind(&statement.sql);
+        self.statement_count += 1;
+        let savepoint = SavepointCommand::parse(&statement.sql);
+        let (kind, savepoint) = match savepoint {
+            Some(command) if self.stream.is_committed_by(&command) => (StatementKind::Commit, None),
+            _ => (classify::kind(&statement.sql), savepoint),
+        };
         if !matches!(kind, StatementKind::Commit | StatementKind::Rollback) {
             // A later ROLLBACK must not appear to undo this statement.
             if matches!(self.stream.transaction, TransactionState::CommitFailed) {
@@ -263,6 +281,9 @@ impl<'r> StreamExecutor<'r> {
                 TransactionState::Orphaned(error) => return Err(error.clone()),
                 _ => {}
             }
+        }
+        if let Some(command) = savepoint {
+            return self.savepoint(command, statement).await.map(|()| Rows::default());
         }
         match kind {
             StatementKind::Begin(mode) => self.begin(mode).await.map(|()| Rows::default()),
@@ -322,7 +343,20 @@ impl<'r> StreamExecutor<'r> {
     /// Runs one writing statement in its own transaction.
     async fn autocommit_write(&mut self, statement: Statement) -> Result<Rows, Error> {
         self.check_write_permission()?;
+        self.check_not_rolled_back()?;
+        let before = ConnectionState { failed_with_changes: false, ..self.stream.connection };
+        self.stream.connection = before;
+        let values = statement.args.iter().chain(statement.named.iter().map(|(_, value)| value));
+        let bytes = statement.sql.len() + values.map(value_size).sum::<usize>();
+        let retry = (bytes <= RETRY_BYTES_MAX).then(|| statement.clone());
         let result = self.run_atomically(vec![statement], true).await;
+        if result.is_err()
+            && self.stream.connection.failed_with_changes
+            && let Some(statement) = retry
+        {
+            self.stream.connection = before;
+            return self.run_and_commit(statement).await;
+        }
         if let Err(BackendError::Shard(ShardError::Sql(error))) = &result {
             self.stream.connection.autocommit_failed(error);
         }
@@ -338,11 +372,12 @@ impl<'r> StreamExecutor<'r> {
     }
 
     /// Runs `BEGIN`.
-    async fn begin(&mut self, mode: BeginMode) -> Result<(), Error> {
+    pub(super) async fn begin(&mut self, mode: BeginMode) -> Result<(), Error> {
         if self.stream.in_transaction() {
             let message = "SQLite error: cannot start a transaction within a transaction";
             return Err(Error::new("SQLITE_ERROR", message));
         }
+        self.stream.savepoints = Savepoints::default();
         match mode {
             // A reader needs only a snapshot.
             BeginMode::Deferred if !self.may_write() => {
@@ -351,7 +386,7 @@ impl<'r> StreamExecutor<'r> {
             BeginMode::ReadOnly => self.stream.transaction = TransactionState::ReadOnly(None),
             BeginMode::Deferred | BeginMode::Immediate => {
                 self.check_write_permission()?;
-                match self.begin_at_owner().await {
+                match self.begin_at_owner(mode).await {
                     // A proxy learns only now that the client is a reader.
                     Err(BackendError::PermissionDenied(_)) if mode == BeginMode::Deferred => {
                         self.stream.transaction = TransactionState::ReadOnly(None);

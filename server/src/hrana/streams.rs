@@ -324,7 +324,7 @@ impl Baton {
             last_insert_rowid: counter(),
             changes: counter(),
             total_changes: counter(),
-            deferred_violation: false,
+            ..ConnectionState::default()
         };
         Some(Self { node, stream, sequence, summary, connection })
     }

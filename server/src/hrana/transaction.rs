@@ -1,16 +1,16 @@
 //! Interactive transactions on a stream.
 //!
-//! A transaction that may write is opened at the shard's owner and blocks other writers from
-//! `BEGIN` on, even if it is `DEFERRED`, so that its reads stay valid for its writes. The owner
-//! aborts it if it runs or idles for too long. A `READONLY` transaction blocks nothing, because it
-//! reads from a snapshot.
+//! A transaction that may write is opened at the shard's owner and takes the write lock at `BEGIN`.
+//! If it is `DEFERRED`, the owner may demote it to a snapshot while it only reads. A `READONLY`
+//! transaction blocks nothing, because it reads from a snapshot from the start.
 
 use std::mem;
 
 use quorate_core::engine::{Rows, SqlErrorKind, Statement};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
+use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId, deferred_begin};
 
+use super::classify::BeginMode;
 use super::execute::{first_result, set_foreign_keys};
 use super::proto::Error;
 use super::snapshot::Snapshot;
@@ -24,6 +24,9 @@ pub(super) enum TransactionState {
     /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
     /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
     CommitFailed,
+    /// A statement rolled the transaction back (`OR ROLLBACK`), and the client has no way to ask.
+    /// Writes fail until it ends the transaction, because they would otherwise autocommit.
+    RolledBack,
     /// In a read-only transaction. The snapshot is opened by the first read.
     ReadOnly(Option<Snapshot>),
     /// In a transaction that is open at the owner.
@@ -83,10 +86,11 @@ pub(super) fn transaction_lost(reason: &str) -> Error {
 
 impl StreamExecutor<'_> {
     /// Begins a transaction at the owner.
-    pub(super) async fn begin_at_owner(&mut self) -> Result<(), BackendError> {
+    pub(super) async fn begin_at_owner(&mut self, mode: BeginMode) -> Result<(), BackendError> {
         let overridden = self.foreign_keys_override().await?;
+        let statements = (mode == BeginMode::Deferred).then(deferred_begin).into_iter().collect();
         let Reply::Began { transaction: id } =
-            self.send_request(Vec::new(), SqlKind::Begin).await?
+            self.send_request(statements, SqlKind::Begin).await?
         else {
             return Err(ShardError::OutcomeUnknown.into());
         };
@@ -126,6 +130,15 @@ impl StreamExecutor<'_> {
             Ok(_) => ShardError::OutcomeUnknown.into(),
             Err(error) => error,
         };
+        if let BackendError::Shard(error) = &error
+            && let Some(violation) = error.rolled_back_by_constraint()
+        {
+            self.stream.transaction = match self.stream.sees_autocommit {
+                true => TransactionState::Autocommit,
+                false => TransactionState::RolledBack,
+            };
+            return Err(Error::from_sql(&violation));
+        }
         match error {
             // The statement did not run, and the transaction is intact.
             BackendError::Shard(ShardError::Busy | ShardError::TimedOut)
@@ -141,6 +154,26 @@ impl StreamExecutor<'_> {
                 let message = self.to_hrana_error(&other).message;
                 Err(self.mark_lost(message))
             }
+        }
+    }
+
+    /// Runs an autocommit statement in a transaction of its own, and commits even if it fails. This
+    /// keeps the changes that SQLite keeps with `OR FAIL`.
+    pub(super) async fn run_and_commit(&mut self, statement: Statement) -> Result<Rows, Error> {
+        self.begin(BeginMode::Immediate).await?;
+        let result = self.run_in_transaction(statement).await;
+        let committed = if self.stream.in_transaction() { self.commit().await } else { Ok(()) };
+        self.abort_transaction().await;
+        committed.and(result)
+    }
+
+    /// Fails if the client still believes that it is in a transaction that was rolled back.
+    pub(super) fn check_not_rolled_back(&self) -> Result<(), Error> {
+        match self.stream.transaction {
+            TransactionState::RolledBack => {
+                Err(transaction_lost("an earlier statement rolled it back"))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -173,6 +206,7 @@ impl StreamExecutor<'_> {
         }
         match mem::replace(&mut self.stream.transaction, TransactionState::CommitFailed) {
             TransactionState::Lost(reason) => return Err(lost_at_commit(&reason)),
+            TransactionState::RolledBack => return Err(no_active_transaction("commit")),
             TransactionState::Orphaned(error) => return Err(error),
             TransactionState::Open(open) => self.finish(open).await?,
             _ => {}

@@ -14,3 +14,17 @@ fn libsql_client_gets_counters_snapshots_and_open_transactions() {
     args.extend(addresses.iter().map(String::as_str));
     cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
 }
+
+#[test]
+fn drivers_get_deferred_transactions_savepoints_and_primary_error_codes() {
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    for (language, name) in
+        [(Language::JavaScript, "locking.mjs"), (Language::Python, "savepoint.py")]
+    {
+        let (program, script) = script(language, name);
+        // The node without a copy, and the proxy.
+        let args = [script.to_str().unwrap(), &cluster.writer, &addresses[2], &addresses[3]];
+        cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
+    }
+}

@@ -86,8 +86,11 @@ impl Stream<'_> {
         let mut reply: Value = serde_json::from_str(&body).expect("JSON");
         self.baton = reply["baton"].take();
         let result = &reply["results"][0];
-        match ["code", "message"].map(|field| result["error"][field].as_str()) {
-            [Some(code), Some(message)] => Err(format!("{code}: {message}")),
+        match ["code", "extended_code", "message"].map(|field| result["error"][field].as_str()) {
+            [Some(code), Some(extended), Some(message)] => {
+                Err(format!("{code} ({extended}): {message}"))
+            }
+            [Some(code), None, Some(message)] => Err(format!("{code}: {message}")),
             _ => Ok(result["response"].clone()),
         }
     }
@@ -256,6 +259,60 @@ fn shell_keeps_change_counters_between_statements() {
 }
 
 #[test]
+fn savepoints_and_conflict_resolutions_match_sqlite() {
+    let script = "
+        RELEASE nope
+        ROLLBACK TO nope
+        SAVEPOINT a
+        INSERT INTO p VALUES (1)
+        BEGIN
+        SAVEPOINT A
+        INSERT INTO p VALUES (2)
+        RELEASE nope
+        RELEASE a
+        SAVEPOINT b
+        INSERT INTO c VALUES (3)
+        RELEASE a
+        ROLLBACK TO b
+        RELEASE a
+        RELEASE a
+        SAVEPOINT a
+        DELETE FROM p
+        ROLLBACK TO a
+        COMMIT
+        INSERT OR FAIL INTO p VALUES (5), (1), (6)
+        BEGIN
+        INSERT OR FAIL INTO p VALUES (7), (1), (8)
+        COMMIT
+        BEGIN
+        INSERT INTO p VALUES (9)
+        INSERT OR ROLLBACK INTO p VALUES (10), (1)
+        INSERT INTO p VALUES (11)
+        ROLLBACK
+        CREATE TRIGGER t BEFORE INSERT ON p BEGIN INSERT INTO log (c) VALUES (new.id); \
+            SELECT RAISE(FAIL, 'f') WHERE new.id = 20; SELECT RAISE(ROLLBACK, 'r') WHERE new.id = 21; END
+        INSERT INTO p VALUES (20)
+        SAVEPOINT a
+        INSERT INTO p VALUES (22), (21)
+        RELEASE a
+        SELECT id FROM p UNION ALL SELECT c FROM log";
+    let cluster = Cluster::start();
+    for address in &cluster.addresses()[2..] {
+        let sqlite = reset_tables(&cluster, address);
+        let mut stream = cluster.stream(address);
+        stream.compare(&sqlite, script);
+        stream.assert_fails("RELEASE nope", "SQLITE_ERROR: ");
+        let duplicate = "SQLITE_CONSTRAINT (SQLITE_CONSTRAINT_PRIMARYKEY): ";
+        stream.assert_fails("INSERT INTO p VALUES (1)", duplicate);
+        stream.run("BEGIN").unwrap();
+        stream.assert_fails("INSERT OR ROLLBACK INTO p VALUES (1)", duplicate);
+        let mut reader = Stream { token: &cluster.reader, ..cluster.stream(address) };
+        reader.sequence("SAVEPOINT a; SELECT 1; SAVEPOINT b; ROLLBACK TO a; RELEASE a").unwrap();
+    }
+    await_verified(&cluster.nodes[0], "demo");
+}
+
+#[test]
 fn failed_commit_leaves_the_transaction_open() {
     let cluster = Cluster::start();
     for address in cluster.addresses() {
@@ -298,7 +355,7 @@ fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
         stream.run("ROLLBACK").unwrap();
         assert_eq!(stream.run("SELECT * FROM p").unwrap(), "2");
 
-        stream.run("BEGIN").unwrap();
+        stream.run("BEGIN IMMEDIATE").unwrap();
         cluster.stream(address).run("INSERT INTO p VALUES (3)").unwrap();
         stream.assert_fails("COMMIT", "TRANSACTION_LOST");
         stream.run("INSERT INTO p VALUES (4)").unwrap();

@@ -33,6 +33,8 @@ pub(crate) struct Executor {
     pub(crate) stale: bool,
     /// Whether the open batch has changed the schema.
     pub(crate) schema_changed: bool,
+    /// Whether the last statement failed and SQLite kept its earlier changes (`OR FAIL`).
+    pub(crate) failed_with_changes: bool,
     /// Full-text indexes whose merging made an interactive transaction too large.
     pub(crate) to_merge: Vec<String>,
     /// The memory limit from which the connection's length limits were last derived.
@@ -64,6 +66,7 @@ impl Executor {
             has_virtual_tables: false,
             stale: true,
             schema_changed: false,
+            failed_with_changes: false,
             to_merge: Vec::new(),
             memory_limit: 0,
         };

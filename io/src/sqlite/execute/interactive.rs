@@ -1,7 +1,7 @@
 //! Executes interactive transactions, whose statements arrive in several calls.
 //!
-//! Each statement runs in its own savepoint, so a failed one is rolled back completely, whatever
-//! its conflict clause, and its captured effects are discarded. Full-text indexes are flushed after
+//! Each statement runs in its own savepoint, so a failed one is rolled back together with its
+//! captured effects, unless SQLite kept its changes (`OR FAIL`). Full-text indexes are flushed after
 //! each statement while capture is on. Otherwise the next savepoint would flush them while it is
 //! off.
 
@@ -131,12 +131,12 @@ impl Executor {
         self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
         match result {
-            Ok(rows) => {
+            Ok(outcome) => {
                 // Releasing frees the statement journal, which was charged to the transaction.
                 txn.memory.unlimited(|| self.run_internal(RELEASE)).map_err(fault)?;
                 txn.flags = txn.flags.union(flags);
                 txn.count += 1;
-                Ok(Ok(rows))
+                Ok(outcome)
             }
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {
@@ -154,15 +154,23 @@ impl Executor {
         }
     }
 
+    /// Runs one statement. The inner error is that of a statement whose changes are kept.
     fn run_step(
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,
         results: &mut ResultBudget,
         flags: &mut TransactionFlags,
-    ) -> Result<Rows, ExecError> {
+    ) -> Result<Result<Rows, SqlError>, ExecError> {
         self.check_time(limits)?;
-        let rows = self.run_statement(statement, limits, results, flags)?;
+        self.failed_with_changes = false;
+        let rows = match self.run_statement(statement, limits, results, flags) {
+            Err(ExecError::Sql(error)) if self.failed_with_changes => {
+                self.check_capture()?;
+                Err(error)
+            }
+            result => Ok(result?),
+        };
         if flags.writes && self.has_virtual_tables {
             self.statements.authorizer.set_enforcing(false);
             self.flush_virtual_tables()?;

@@ -2,6 +2,7 @@
 
 pub(crate) mod authorizer;
 pub(crate) mod compatibility;
+mod conflict;
 pub(crate) mod counters;
 pub(crate) mod describe;
 pub(crate) mod executor;

@@ -19,15 +19,19 @@ pub(crate) struct Savepoint {
 
 /// A savepoint statement, with the savepoint's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum SavepointCommand {
+pub enum SavepointCommand {
+    /// `SAVEPOINT`.
     Set(String),
+    /// `RELEASE`.
     Release(String),
+    /// `ROLLBACK TO`.
     RollbackTo(String),
 }
 
 impl SavepointCommand {
     /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
-    pub(crate) fn parse(sql: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(sql: &str) -> Option<Self> {
         let is =
             |word: &Word, keyword: &str| !word.quoted && word.text.eq_ignore_ascii_case(keyword);
         let mut words = Words(sql);
@@ -185,7 +189,11 @@ impl InteractiveState {
     /// The index of the innermost savepoint with this name.
     fn find(&self, name: &str) -> Result<usize, ExecError> {
         let found = self.savepoints.iter().rposition(|saved| saved.name.eq_ignore_ascii_case(name));
-        found.ok_or_else(|| refusal(SqlErrorKind::Statement, format!("no such savepoint: {name}")))
+        found.ok_or_else(|| {
+            let (kind, code) = (SqlErrorKind::Statement, rusqlite::ffi::SQLITE_ERROR);
+            let message = format!("no such savepoint: {name}");
+            ExecError::Sql(SqlError { kind, code, message, statement: 0 })
+        })
     }
 }
 

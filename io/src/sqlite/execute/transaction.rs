@@ -11,6 +11,7 @@ use quorate_core::engine::{
 use rusqlite::config::DbConfig;
 
 use super::compatibility;
+use super::conflict::kept_changes;
 use super::describe::strip_describe;
 use super::executor::Executor;
 use super::statement::{ResultBudget, bind, set_length_limit};
@@ -144,7 +145,8 @@ impl Executor {
             }
             let mut end = self.run_transaction(transaction, limits)?;
             if let (_, Some(_)) = ConnectionState::split(&transaction.statements) {
-                end.report(self.counters.current());
+                let failed_with_changes = self.failed_with_changes;
+                end.report(ConnectionState { failed_with_changes, ..self.counters.current() });
             }
             match end {
                 TransactionEnd::Completed(outcome) => outcomes.push(outcome),
@@ -221,6 +223,7 @@ impl Executor {
     ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
         let (statements, state) = ConnectionState::split(&transaction.statements);
         self.counters.load(Some(state.unwrap_or_default()));
+        self.failed_with_changes = false;
         let mark = self.capture().begin_transaction();
         // If nothing was written before, a full rollback is enough and no savepoint is needed.
         let is_first = self.capture().is_empty();
@@ -393,11 +396,20 @@ impl Executor {
         if info.nested_changes_call {
             self.align_changes()?;
         }
+        let captured = self.capture().size();
         let run = || self.statements.run(&mut prepared, budget);
         let run = || self.counters.track(&self.conn, info.writes, run);
         let (result, created_table) = self.capturing_stat_tables(run);
         drop(prepared);
         self.schema_changed |= created_table;
+        if let Err(ExecError::Sql(error)) = &result
+            && self.capture().size() != captured
+        {
+            self.statements.authorizer.set_enforcing(false);
+            self.failed_with_changes = kept_changes(&self.conn, &statement.sql, error);
+            // The statement did not reach its update of `sqlite_sequence`, but followers will.
+            flags.sequences |= self.failed_with_changes;
+        }
         let mut rows = result?;
         self.check_capture()?;
         if self.conn.is_autocommit() {

@@ -50,7 +50,7 @@ fn fts_indexes_and_sequences_replicate_across_steps() {
     copies.step(&["CREATE VIRTUAL TABLE ft USING fts5(x)"]);
     copies.step(&["CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT, x UNIQUE)"]);
     copies.step(&["INSERT INTO ft VALUES('one two')", "INSERT INTO t(x) VALUES(1), (2)"]);
-    assert_kind(&copies.fails("INSERT OR FAIL INTO t(x) VALUES(3), (1)"), Constraint, "t.x");
+    assert_kind(&copies.fails("INSERT INTO t(x) VALUES(3), (1)"), Constraint, "t.x");
     copies.step(&["INSERT INTO ft SELECT 'word ' || value FROM json_each('[1,2,3]')"]);
     let matches = copies.step(&["SELECT rowid FROM ft WHERE ft MATCH 'word'"]);
     assert_eq!(matches[0].rows.len(), 3);
@@ -316,5 +316,49 @@ fn nested_savepoints_roll_back_and_release() {
     assert_eq!(query(&copies.follower, "PRAGMA foreign_keys"), [[int(1)]]);
     let count_sql = "SELECT count(*) FROM sqlite_schema WHERE name = 'gone'";
     assert_eq!(query(&copies.follower, count_sql), [[int(0)]]);
+    copies.finish();
+}
+
+#[test]
+fn failed_statement_keeps_exactly_the_changes_that_sqlite_keeps() {
+    let schema = [
+        "CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT, x UNIQUE, y NOT NULL ON CONFLICT FAIL DEFAULT 0)",
+        "CREATE TABLE log(x)",
+        "CREATE VIRTUAL TABLE ft USING fts5(x)",
+        "CREATE TRIGGER before BEFORE INSERT ON t BEGIN
+            INSERT INTO log VALUES(new.x);
+            SELECT RAISE(FAIL, 'fail') WHERE new.x = -1;
+            SELECT RAISE(ABORT, 'abort') WHERE new.x = -2;
+        END",
+        "CREATE TRIGGER after AFTER INSERT ON t WHEN new.x = -3 BEGIN SELECT RAISE(FAIL, 'late'); END",
+        "INSERT INTO t(x) VALUES(1)",
+        "INSERT INTO ft(rowid, x) VALUES(1, 'one')",
+    ];
+    let state = "SELECT (SELECT group_concat(k || ':' || x) FROM t) || ';' || (SELECT group_concat(x) FROM log)
+        || ';' || (SELECT group_concat(x) FROM ft) || ';' || (SELECT seq FROM sqlite_sequence)";
+    let (mut copies, sqlite) = (Copies::with(&schema), crate::sqlite::open_plain(":memory:"));
+    sqlite.execute_batch(&schema.join(";")).unwrap();
+    for sql in [
+        "INSERT OR FAIL INTO t(x) VALUES(2), (1)",
+        "INSERT OR FAIL INTO t(x) VALUES(1)",
+        "INSERT INTO t(x) VALUES(3), (1)",
+        "INSERT INTO t(x, y) VALUES(4, 0), (5, NULL)",
+        "INSERT INTO t(x, y) VALUES(6, NULL)",
+        "INSERT INTO t(x) VALUES(-1)",
+        "INSERT INTO t(x) VALUES(7), (-2)",
+        "INSERT INTO t(x) VALUES(8), (-3), (9)",
+        "INSERT OR FAIL INTO t(x) VALUES(10), (1) ON CONFLICT(x) DO UPDATE SET x = 2",
+        "UPDATE OR FAIL t SET x = 100",
+        "INSERT OR FAIL INTO ft(rowid, x) VALUES(2, 'two'), (1, 'again')",
+        "INSERT INTO ft(rowid, x) VALUES(3, 'three'), (1, 'again')",
+    ] {
+        copies.begin();
+        copies.fails(sql);
+        copies.end().unwrap();
+        sqlite.execute_batch(sql).unwrap_err();
+        let expected: String = sqlite.query_row(state, [], |row| row.get(0)).unwrap();
+        let expected = quorate_core::engine::Value::Text(expected);
+        assert_eq!(query(&copies.follower, state), [[expected]], "{sql}");
+    }
     copies.finish();
 }

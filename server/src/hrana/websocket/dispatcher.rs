@@ -35,6 +35,7 @@ pub(super) struct Dispatcher {
     completion_sender: mpsc::Sender<Completion>,
     in_flight: usize,
     in_flight_bytes: usize,
+    is_version_3: bool,
 }
 
 /// An open stream. Dropping the handle closes the stream after its queued requests.
@@ -52,7 +53,7 @@ enum Action {
 }
 
 impl Dispatcher {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(is_version_3: bool) -> Self {
         let (completion_sender, completions) = mpsc::channel(1);
         Self {
             streams: BTreeMap::new(),
@@ -62,6 +63,7 @@ impl Dispatcher {
             completion_sender,
             in_flight: 0,
             in_flight_bytes: 0,
+            is_version_3,
         }
     }
 
@@ -172,7 +174,8 @@ impl Dispatcher {
         }
         // Release the tasks of closed streams.
         while self.workers.try_join_next().is_some() {}
-        let stream = Stream::new(login.holder.clone(), login.database.clone());
+        let mut stream = Stream::new(login.holder.clone(), login.database.clone());
+        stream.sees_autocommit = self.is_version_3;
         let (jobs, queue) = mpsc::unbounded_channel();
         self.workers.spawn(worker::run(stream, queue, self.completion_sender.clone()));
         self.streams.insert(stream_id, StreamHandle { jobs, cursor_id: None });

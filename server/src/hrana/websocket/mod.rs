@@ -67,9 +67,11 @@ pub(super) async fn accept(
     };
     let mut headers = parts.headers;
     headers.remove(header::AUTHORIZATION);
+    let protocol = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
+    let is_version_3 = protocol.is_some_and(|protocol| protocol == "hrana3");
     tokio::spawn(async move {
         if let Some(socket) = handshake::socket(upgrade).await {
-            Connection { socket, guard, gateway, headers, selector }.run().await;
+            Connection { socket, guard, gateway, headers, selector }.run(is_version_3).await;
         }
     });
     Ok(response)
@@ -124,8 +126,8 @@ struct Connection {
 }
 
 impl Connection {
-    async fn run(mut self) {
-        let mut dispatcher = Dispatcher::new();
+    async fn run(mut self, is_version_3: bool) {
+        let mut dispatcher = Dispatcher::new(is_version_3);
         let disconnect = match self.first_hello().await {
             Ok(login) => {
                 let Err(disconnect) = self.serve(login, &mut dispatcher).await;

@@ -71,7 +71,7 @@ async function errors(client) {
     await client.execute("INSERT INTO js (name) VALUES ('once')");
     await rejects(
         client.execute("INSERT INTO js (name) VALUES ('once')"),
-        "SQLITE_CONSTRAINT_UNIQUE",
+        "SQLITE_CONSTRAINT",
         /SQLite error: UNIQUE constraint failed: js\.name/,
     );
     await rejects(client.execute("SELEC 1"), "SQLITE_ERROR", /syntax error/);
@@ -103,7 +103,7 @@ async function batches(client) {
         "write",
     );
     await assert.rejects(failing, (error) => {
-        assert.equal(error.code, "SQLITE_CONSTRAINT_PRIMARYKEY", error.message);
+        assert.equal(error.code, "SQLITE_CONSTRAINT", error.message);
         assert.equal(error.statementIndex, 1);
         return true;
     });
@@ -124,7 +124,7 @@ async function migrations(client) {
     await client.execute("CREATE TABLE child (parent INTEGER REFERENCES parent (id))");
     await rejects(
         client.execute("INSERT INTO child VALUES (7)"),
-        "SQLITE_CONSTRAINT_FOREIGNKEY",
+        "SQLITE_CONSTRAINT",
         /FOREIGN KEY/,
     );
     // migrate() disables foreign keys and restores the setting afterwards.
@@ -136,7 +136,7 @@ async function migrations(client) {
     assert.equal((await client.execute("SELECT more FROM child")).rows.length, 1);
     await rejects(
         client.execute("INSERT INTO child VALUES (8, '')"),
-        "SQLITE_CONSTRAINT_FOREIGNKEY",
+        "SQLITE_CONSTRAINT",
         /FOREIGN KEY/,
     );
     await assert.rejects(client.migrate(["DROP TABLE child", "DROP TABLE nosuch"]), /nosuch/);

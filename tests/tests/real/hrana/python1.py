@@ -36,7 +36,7 @@ async def check_statements(url):
         assert read.rows[0].astuple() == (big, "é\n\"\\\U0001f600", -0.1, blob), read.rows
         await assert_fails(
             client.execute("INSERT INTO py (name) SELECT name FROM py"),
-            "SQLITE_CONSTRAINT_UNIQUE",
+            "SQLITE_CONSTRAINT",
             "py.name",
         )
         await assert_fails(client.execute("SELECT * FROM nosuch"), "SQLITE_ERROR", "no such table")
@@ -51,7 +51,7 @@ async def check_statements(url):
         assert results[2].rows[0][0] == "a" and results[1].rows_affected == 1
         await assert_fails(
             client.batch(["INSERT INTO py (id) VALUES (2)", "INSERT INTO py (id) VALUES (1)"]),
-            "SQLITE_CONSTRAINT_PRIMARYKEY",
+            "SQLITE_CONSTRAINT",
             "py.id",
         )
         count = await client.execute("SELECT count(*) FROM py")

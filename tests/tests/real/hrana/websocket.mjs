@@ -26,7 +26,7 @@ async function retry(codes, work) {
 }
 
 // On a busy machine, the owner may expire a transaction, or the wait for its lock may time out.
-const TRANSIENT = ["TRANSACTION_LOST", "TIMED_OUT", "BUSY"];
+const TRANSIENT = ["TRANSACTION_LOST", "TIMED_OUT", "SQLITE_BUSY"];
 
 // A connection that sends hand-written messages.
 class Raw {

@@ -189,7 +189,7 @@ impl Capture {
     }
 
     /// The size that the batch's effects would have in a log entry.
-    fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.effects.len() + effects::gathering_overhead(self.stored_checksums)
     }
 
