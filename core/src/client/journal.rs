@@ -13,6 +13,7 @@ use super::session::SessionKey;
 use crate::engine::{Rows, SqlError, Transaction};
 use crate::shard::{ConsistencyToken, ShardError, TransactionId};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
+use crate::spool::comparable;
 use crate::time::Time;
 
 /// The most journals of one client.
@@ -98,7 +99,7 @@ impl ResultHash {
 
     fn of_outcome(outcome: Result<&[Rows], &SqlError>) -> Option<Self> {
         let mut hasher = DefaultHasher::new();
-        hasher.write(&postcard::to_allocvec(&outcome).ok()?);
+        hasher.write(&postcard::to_allocvec(&outcome.map(comparable)).ok()?);
         Some(Self(hasher.finish()))
     }
 }

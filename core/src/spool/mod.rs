@@ -15,6 +15,7 @@
 
 mod cells;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -105,6 +106,19 @@ impl SpooledRows {
     }
 }
 
+/// Returns `results` with each handle reduced to its digest, so that two executions that spool the
+/// same rows compare equal.
+#[must_use]
+pub fn comparable(results: &[Rows]) -> Cow<'_, [Rows]> {
+    let mut comparable = Cow::Borrowed(results);
+    for (index, result) in results.iter().enumerate() {
+        if let Some(handle) = SpooledRows::of(result) {
+            comparable.to_mut()[index].rows = vec![Vec::new(), encode(&handle.digest)];
+        }
+    }
+    comparable
+}
+
 /// A request to the holder of a spool. Each is safe to repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SpoolRequest {
@@ -184,6 +198,17 @@ mod tests {
             assert_eq!(split_hint(&statements[0].sql), (expected, sql));
             assert_eq!(statements[1], marker);
         }
+    }
+
+    #[test]
+    fn handles_compare_by_content() {
+        let results = |key, digest| {
+            let id = SpoolId { holder: NodeId(1), key };
+            let handle = SpooledRows { id, start: 0, end: 9, width: 1, digest: [digest; 32] };
+            [Rows::default(), Rows { rows: handle.to_rows(), ..Rows::default() }]
+        };
+        assert_eq!(comparable(&results(1, 7)), comparable(&results(2, 7)));
+        assert_ne!(comparable(&results(1, 7)), comparable(&results(1, 8)));
     }
 
     #[test]
