@@ -53,6 +53,8 @@ impl Protocol {
     /// A transaction may span several shard log entries ([`crate::shard::LogDecoder`]), and peers
     /// report their disk space: [`crate::wire::Packet::DiskSpace`].
     pub const LARGE_TRANSACTIONS: Self = Self(5);
+    /// Followers rebuild their files when the owner runs `VACUUM`.
+    pub const VACUUM: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

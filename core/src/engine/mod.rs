@@ -111,7 +111,7 @@ pub struct Transaction {
 
 impl Transaction {
     /// Whether this is a single statement that may scan whole tables and that the application
-    /// cannot split into smaller ones: a schema change, `REINDEX` or `ANALYZE`.
+    /// cannot split into smaller ones: a schema change, `REINDEX`, `ANALYZE` or `VACUUM`.
     #[must_use]
     pub fn is_indivisible(&self) -> bool {
         let ([statement], _) = ConnectionState::split(&self.statements) else { return false };
@@ -140,7 +140,7 @@ impl Transaction {
 }
 
 /// The leading keywords of statements that cannot be split.
-const INDIVISIBLE: [&str; 5] = ["alter", "analyze", "create", "drop", "reindex"];
+const INDIVISIBLE: [&str; 6] = ["alter", "analyze", "create", "drop", "reindex", "vacuum"];
 
 /// A result column.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -173,7 +173,7 @@ pub enum SqlErrorKind {
     Constraint,
     /// A value has the wrong type for a STRICT column or a key.
     Type,
-    /// The statement cannot be replicated (`VACUUM`, `ATTACH`, a PRAGMA that changes the file), or
+    /// The statement cannot be replicated (`ATTACH`, a PRAGMA that changes the file), or
     /// accesses Quorate's internal tables.
     Unsupported,
     /// The effects, a value or a result exceed their size limit.

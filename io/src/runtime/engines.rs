@@ -255,7 +255,7 @@ fn run_writer(
 ) {
     let log = state.log;
     while let Some(EngineCall { epoch, kind }) =
-        calls.recv_or_idle(IDLE_TIMEOUT, || state.release_idle_resources())
+        calls.recv_or_idle(state.idle_timeout(), || state.release_idle_resources())
     {
         if state.failed_epoch == Some(epoch) {
             continue;
@@ -284,6 +284,12 @@ fn run_writer(
 }
 
 impl WriterState {
+    /// The time without calls after which idle work starts. That work includes a pending vacuum.
+    fn idle_timeout(&self) -> Duration {
+        let vacuum = self.engine.as_ref().and_then(SqliteEngine::vacuum_delay);
+        vacuum.map_or(IDLE_TIMEOUT, |delay| delay.max(Duration::from_secs(1)))
+    }
+
     fn release_idle_resources(&mut self) {
         let Some(engine) = &mut self.engine else { return };
         if let Err(fault) = engine.release_idle_resources() {

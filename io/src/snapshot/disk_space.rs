@@ -70,7 +70,7 @@ pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {
 ///
 /// # Errors
 /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
-pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
+pub(crate) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
     let (free, reserve) = free_and_reserve(dir)?;
     let needed = bytes.saturating_add(reserve);
     if free >= needed {

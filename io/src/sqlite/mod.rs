@@ -30,6 +30,7 @@
 //!   immediately, even inside a transaction, and stays in effect on every copy. A new database
 //!   enforces foreign keys. `PRAGMA defer_foreign_keys` lasts until its transaction ends.
 //! - `PRAGMA user_version` and `application_id` are replicated as SQL.
+//! - **`VACUUM`** keeps the content, rowids included. Each copy rebuilds its own file.
 //! - Pragmas that only tune SQLite are answered without being executed.
 //!
 //! `INSERT INTO b SELECT * FROM a` always runs row by row, so that each row is captured. If the
@@ -37,7 +38,7 @@
 //!
 //! Interactive transactions support nested savepoints.
 //!
-//! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM`,
+//! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM INTO`,
 //! `ATTACH` and `DETACH`; temporary tables; virtual tables of other modules; pragmas that
 //! change the results of statements; tables whose columns hide the rowid; and objects named
 //! `_quorate…` or foreign keys that refer to them.
@@ -67,6 +68,7 @@ pub mod lexer;
 mod replicate;
 #[cfg(test)]
 mod tests;
+mod vacuum;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -88,6 +90,7 @@ use files::open::{
 };
 use replicate::apply::{Applier, ApplyStream, ApplySummary, entry_fault};
 use replicate::chunks::SpoolReader;
+use vacuum::PendingVacuum;
 
 pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::reader::SqliteReader;
@@ -156,6 +159,7 @@ pub struct SqliteEngine {
     /// The executor has changed the schema since the applier last loaded it.
     applier_stale: bool,
     cache_share: CacheShare,
+    pending_vacuum: Option<PendingVacuum>,
 }
 
 impl SqliteEngine {
@@ -192,6 +196,7 @@ impl SqliteEngine {
             spool: None,
             applier_stale: false,
             cache_share,
+            pending_vacuum: PendingVacuum::recover(path),
         })
     }
 
@@ -259,7 +264,7 @@ impl SqliteEngine {
         if self.state != EngineState::Idle {
             return Ok(());
         }
-        let truncated = self.syncer.truncate_idle_wal();
+        let truncated = self.run_pending_vacuum().and_then(|()| self.syncer.truncate_idle_wal());
         self.fail_on_fault(truncated)
     }
 
@@ -401,7 +406,10 @@ impl SqliteEngine {
             self.executor.set_foreign_keys(meta.foreign_keys).map_err(fault)?;
         }
         self.meta = meta;
-        Ok(())
+        if let Some(mode) = applied.vacuum {
+            self.pending_vacuum = Some(PendingVacuum::new(mode));
+        }
+        self.run_pending_vacuum()
     }
 }
 
@@ -423,6 +431,8 @@ impl Engine for SqliteEngine {
         limits: &SqlLimits,
     ) -> Result<ExecuteResult, Fault> {
         self.require_state("execute", EngineState::Idle)?;
+        let batch = self.rebuild_before(batch, limits);
+        let batch = self.fail_on_fault(batch)?;
         self.syncer.note_wal_size();
         let output = self.executor.execute_batch(batch, limits);
         self.conclude(output, batch, limits)
@@ -528,7 +538,8 @@ impl Engine for SqliteEngine {
         if result.is_ok() && self.state == EngineState::Idle {
             let conns = [&self.executor.conn, &self.applier.conn];
             let adjusted = self.cache_share.adjust(conns).map_err(fault);
-            result = self.syncer.bound_wal().and(adjusted).and(result);
+            let bounded = self.run_pending_vacuum().and_then(|()| self.syncer.bound_wal());
+            result = bounded.and(adjusted).and(result);
         }
         self.fail_on_fault(result)
     }

@@ -195,7 +195,9 @@ impl AtomicBatch {
         let count = steps[first..].iter().take_while(|step| plain(step.kind)).count();
         let body = first..first + count;
         let is_savepoint = |i: usize| classify::is_savepoint_statement(&steps[i].statement.sql);
-        if !body.clone().all(|i| chained(i).is_some() && !is_savepoint(i)) {
+        // Sent on its own, a VACUUM would run instead of failing as it must after BEGIN.
+        let is_vacuum = |i: usize| classify::is_vacuum(&steps[i].statement.sql);
+        if !body.clone().all(|i| chained(i).is_some() && !is_savepoint(i) && !is_vacuum(i)) {
             return None;
         }
         let commit = body.end;

@@ -25,6 +25,9 @@ impl StreamExecutor<'_> {
         if !writes {
             return self.read(statements).await;
         }
+        if matches!(&statements[..], [only] if super::classify::is_vacuum(&only.sql)) {
+            return self.request_rows(statements, SqlKind::Write).await;
+        }
         let Some((wanted, original)) = self.foreign_keys_override().await? else {
             return self.request_rows(statements, SqlKind::Write).await;
         };

@@ -212,7 +212,7 @@ fn failed_sql_reports_the_error_and_changes_nothing() {
             "UNIQUE",
         ),
         (&["sql", "demo", "SELECT * FROM nowhere"], 1, "no such table: nowhere"),
-        (&["sql", "demo", "VACUUM"], 1, "VACUUM"),
+        (&["sql", "demo", "VACUUM INTO 'x'"], 1, "VACUUM INTO"),
         (&["sql", "demo", "INSERT INTO t VALUES (9,9,9)", "--query"], 1, "read"),
         (&["sql", "nothing", "SELECT 1"], 1, "database 'nothing' does not exist"),
         (&["sql", "demo/nothing", "SELECT 1"], 1, "has no shard 'nothing'"),

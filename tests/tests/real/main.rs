@@ -64,5 +64,6 @@ mod tls;
 mod transaction_failover;
 mod transactions;
 mod users;
+mod vacuum;
 mod verify;
 mod websocket;

@@ -88,12 +88,13 @@ pub(crate) fn functions_of(sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn significant_tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
+/// The tokens of a statement, without whitespace, comments and semicolons.
+pub(crate) fn significant_tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
     Tokens(sql).filter(|token| !matches!(token, Token::Space | Token::Semicolon))
 }
 
 /// The text of an identifier, without its quotes.
-fn name(token: Token<'_>) -> Option<&str> {
+pub(crate) fn name(token: Token<'_>) -> Option<&str> {
     match token {
         Token::Word(word) => Some(word),
         Token::Quoted(text) => text.get(1..text.len() - 1),

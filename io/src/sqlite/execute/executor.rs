@@ -16,6 +16,7 @@ use crate::sqlite::ffi::preupdate::ObservedConnection;
 use crate::sqlite::files::open::{self, ConnectionRole};
 use crate::sqlite::replicate::capture::{Capture, CaptureMode};
 use crate::sqlite::replicate::sequences::Sequences;
+use crate::sqlite::vacuum::VacuumState;
 
 /// The connection that executes write transactions.
 pub(crate) struct Executor {
@@ -39,6 +40,7 @@ pub(crate) struct Executor {
     pub(crate) to_merge: Vec<String>,
     /// The memory limit from which the connection's length limits were last derived.
     pub(crate) memory_limit: u64,
+    pub(crate) vacuum: VacuumState,
 }
 
 impl Executor {
@@ -69,6 +71,7 @@ impl Executor {
             failed_with_changes: false,
             to_merge: Vec::new(),
             memory_limit: 0,
+            vacuum: VacuumState::default(),
         };
         executor.set_foreign_keys(foreign_keys).map_err(fault)?;
         Ok(executor)

@@ -21,6 +21,7 @@ use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, read_meta, run};
 use crate::sqlite::replicate::alter_column::AlterColumn;
+use crate::sqlite::vacuum::VacuumCommand;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
@@ -137,7 +138,9 @@ impl SqliteReader {
             return Err(read_only());
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
-        if writes(&prepared, &info) {
+        let vacuums = VacuumCommand::parse(&statement.sql).map(|vacuum| vacuum.writes(&self.conn));
+        let vacuums = vacuums.transpose().map_err(|error| self.statements.map_error(&error))?;
+        if vacuums == Some(true) || writes(&prepared, &info) {
             return Err(read_only());
         }
         bind(&mut prepared, statement, limits)?;

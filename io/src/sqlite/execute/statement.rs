@@ -331,8 +331,11 @@ fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
         return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
     }
     // SQLite does not call the authorizer for VACUUM.
-    if Statement::first_word(sql).eq_ignore_ascii_case("vacuum") {
-        let message = "VACUUM cannot be replicated because it may change rowids";
+    if Statement::first_word(sql).eq_ignore_ascii_case("vacuum")
+        && lexer::Tokens(sql).any(|token| token.is("into"))
+    {
+        let message = "VACUUM INTO is not supported because it would write a file on the server; \
+                       use `quorate backup`";
         return Err(refusal(SqlErrorKind::Unsupported, message));
     }
     Ok(())

@@ -28,6 +28,7 @@ use crate::sqlite::replicate::effects;
 use crate::sqlite::replicate::fts_merge::with_fts_advice;
 use crate::sqlite::replicate::sequences::Sequences;
 use crate::sqlite::replicate::spool::CapturedEffects;
+use crate::sqlite::vacuum::VacuumCommand;
 
 /// The result of a batch.
 pub(crate) struct BatchOutput {
@@ -368,6 +369,9 @@ impl Executor {
         if let Some(table) = Declaration::parse(&statement.sql) {
             flags.schema = true;
             return self.declare_virtual_table(&table, limits);
+        }
+        if let Some(command) = VacuumCommand::parse(&statement.sql) {
+            return self.vacuum_statement(command);
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
         if info.adds_rows && limits.rights == WriteRights::Caretaker {

@@ -113,16 +113,29 @@ impl Syncer {
         Ok(at)
     }
 
-    /// Truncates the WAL if it exceeds [`WAL_BYTES_MAX`], waiting briefly for readers. Call while
-    /// the writer has no open transaction.
+    /// Truncates the WAL if it exceeds [`WAL_BYTES_MAX`] or the database has shrunk, waiting
+    /// briefly for readers. Call while the writer has no open transaction.
     ///
     /// # Errors
     /// A [`Fault`], as for [`Syncer::sync`].
     pub(crate) fn bound_wal(&mut self) -> Result<(), Fault> {
-        if self.wal_bytes() > WAL_BYTES_MAX {
+        if self.wal_bytes() > WAL_BYTES_MAX || self.shrink_file()? {
             self.checkpoint("TRUNCATE")?;
         }
         Ok(())
+    }
+
+    /// Tries to shrink a file that is larger than the database, as after a vacuum. That takes a
+    /// complete checkpoint. Returns whether there was one.
+    fn shrink_file(&mut self) -> Result<bool, Fault> {
+        let sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
+        let size = |conn: &Connection| conn.prepare_cached(sql)?.query_row([], |row| row.get(0));
+        let bytes: i64 = size(&self.conn).map_err(fault)?;
+        if self.path.metadata().is_ok_and(|file| file.len() > bytes.unsigned_abs()) {
+            let (in_wal, checkpointed) = self.checkpoint("PASSIVE")?;
+            return Ok(in_wal == checkpointed);
+        }
+        Ok(false)
     }
 
     /// Whether the WAL is so large that readers must have been blocking its truncation.

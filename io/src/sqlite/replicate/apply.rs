@@ -24,6 +24,7 @@ use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, COMMIT, Meta, ROLLBACK, run, write_meta, write_records,
 };
+use crate::sqlite::vacuum::{AutoVacuum, VacuumEffect};
 
 /// Lists the tables with a foreign key whose child or parent column is generated.
 const CHILDREN_OF_GENERATED_KEYS: &str = r#"
@@ -160,6 +161,8 @@ pub(crate) fn entry_fault(failure: ApplyError, at: Position) -> Fault {
 pub(crate) struct ApplySummary {
     /// The schema may have changed.
     pub(crate) schema_changed: bool,
+    /// The file is to be rebuilt with this mode.
+    pub(crate) vacuum: Option<AutoVacuum>,
 }
 
 impl Applier {
@@ -317,6 +320,7 @@ impl Applier {
             .map_err(|failure| entry_fault(failure, entry.at))?;
         *meta = stream.meta;
         applied.schema_changed |= stream.applied.schema_changed;
+        applied.vacuum = stream.applied.vacuum.or(applied.vacuum);
         Ok(())
     }
 
@@ -395,7 +399,10 @@ impl Applier {
                 Segment::Script(sql) => {
                     targets.clear();
                     self.forget_schema();
-                    self.conn.execute_batch(sql)?;
+                    match VacuumEffect::decode(sql) {
+                        None => self.conn.execute_batch(sql)?,
+                        Some(effect) => effect.apply(&self.conn, &mut applied.vacuum)?,
+                    }
                     applied.schema_changed = true;
                 }
                 Segment::Sequences { all, names } => sequences::apply(&self.conn, all, &names)?,

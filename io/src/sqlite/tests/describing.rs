@@ -82,7 +82,7 @@ fn invalid_statements_fail_to_be_described() {
         ("DESCRIBE SELECT * FROM nosuch", SqlErrorKind::Statement, "no such table"),
         ("DESCRIBE ", SqlErrorKind::Statement, "no SQL"),
         ("DESCRIBE SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
-        ("DESCRIBE VACUUM", Unsupported, "VACUUM"),
+        ("DESCRIBE VACUUM INTO 'x'", Unsupported, "VACUUM"),
         ("DESCRIBE COMMIT", Unsupported, "COMMIT"),
         ("DESCRIBE SELECT * FROM _quorate_meta", Unsupported, "is reserved for Quorate"),
         ("DESCRIBE DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),

@@ -186,7 +186,7 @@ fn transaction_control_statements_are_rejected() {
         "COMMIT",
         "END",
         "ROLLBACK",
-        "VACUUM",
+        "VACUUM INTO 'x'",
         "ATTACH ':memory:' AS o",
     ] {
         assert_eq!(copies.fails(sql).kind, Unsupported, "{sql}");

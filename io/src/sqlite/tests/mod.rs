@@ -22,6 +22,7 @@ mod refusals;
 mod rows;
 mod schema;
 mod transactions;
+mod vacuum;
 mod visible_schema;
 
 use bytes::Bytes;

@@ -8,7 +8,7 @@ const ACCEPTED: [&str; 26] = [
     "cache_size = -7", "temp_store = MEMORY", "mmap_size = 268435456", "mmap_size = 30000000000",
     "wal_autocheckpoint = 1", "wal_checkpoint(TRUNCATE)", "journal_mode = WAL", "threads = 4",
     "journal_size_limit = 50000000", "analysis_limit = 400", "page_size = 8192", "shrink_memory",
-    "auto_vacuum = INCREMENTAL", "incremental_vacuum", "encoding = 'UTF-8'", "query_only = 0",
+    "auto_vacuum = NONE", "incremental_vacuum", "encoding = 'UTF-8'", "query_only = 0",
     "legacy_alter_table = OFF", "locking_mode = NORMAL", "secure_delete = false",
     "trusted_schema = ON", "cipher_version", "no_such_pragma = 1",
 ];

@@ -64,9 +64,8 @@ fn cached_internal_statements_are_rejected_for_clients() {
 }
 
 #[test]
-fn vacuum_attach_and_detach_are_refused() {
+fn vacuum_into_attach_and_detach_are_refused() {
     let mut copies = table();
-    assert_unsupported(&mut copies, "VACUUM", "VACUUM");
     assert_unsupported(
         &mut copies,
         "/* x */ -- y\n vacuum INTO '/tmp/quorate-refused.db'",

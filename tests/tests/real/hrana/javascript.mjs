@@ -79,7 +79,9 @@ async function errors(client) {
     await rejects(client.execute({ sql: "SELECT ?", args: [] }), "ARGS_INVALID", /no value was given/);
     await rejects(client.execute("SELECT 1; SELECT 2"), "SQL_MANY_STATEMENTS", /second statement/);
     await rejects(client.execute(" -- nothing"), "SQL_NO_STATEMENT", /no SQL statement/);
-    await rejects(client.execute("VACUUM"), "NOT_SUPPORTED", /VACUUM/);
+    await client.execute("VACUUM");
+    await rejects(client.batch(["VACUUM"], "write"), "SQLITE_ERROR", /within a transaction/);
+    await rejects(client.execute("VACUUM INTO 'x'"), "NOT_SUPPORTED", /VACUUM INTO/);
     await rejects(client.execute("COMMIT"), "SQLITE_ERROR", /no transaction is active/);
     await rejects(client.execute(`SELECT '${"x".repeat(10_000_000)}'`), "REQUEST_TOO_LARGE", /split it/);
     await client.execute("DELETE FROM js");

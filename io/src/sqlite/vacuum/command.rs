@@ -1,0 +1,105 @@
+//! Recognizes the statements that reclaim space.
+
+use std::fmt;
+
+use rusqlite::Connection;
+
+use crate::sqlite::execute::compatibility::{name, significant_tokens};
+use crate::sqlite::lexer::Token;
+
+/// A value of `PRAGMA auto_vacuum`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum AutoVacuum {
+    None,
+    Full,
+    Incremental,
+}
+
+impl AutoVacuum {
+    /// Parses a mode's name or number.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        match text.to_ascii_lowercase().as_str() {
+            "0" | "none" => Some(Self::None),
+            "1" | "full" => Some(Self::Full),
+            "2" | "incremental" => Some(Self::Incremental),
+            _ => None,
+        }
+    }
+
+    /// The mode of the connection's file.
+    pub(crate) fn of(conn: &Connection) -> rusqlite::Result<Self> {
+        // The pragma reports the mode as of the connection's last read.
+        conn.query_row("PRAGMA main.page_count", [], |_| Ok(()))?;
+        Ok(match conn.query_row("PRAGMA main.auto_vacuum", [], |row| row.get(0))? {
+            1 => Self::Full,
+            2 => Self::Incremental,
+            _ => Self::None,
+        })
+    }
+}
+
+impl fmt::Display for AutoVacuum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "none",
+            Self::Full => "full",
+            Self::Incremental => "incremental",
+        })
+    }
+}
+
+/// A statement that reclaims space in the main database.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum VacuumCommand {
+    /// `VACUUM`.
+    Vacuum,
+    /// `PRAGMA auto_vacuum = MODE`.
+    SetMode(AutoVacuum),
+    /// `PRAGMA incremental_vacuum(N)`, where 0 means all free pages.
+    ReleasePages(u32),
+}
+
+impl VacuumCommand {
+    /// Returns `None` for any other statement, including a malformed one.
+    pub(crate) fn parse(sql: &str) -> Option<Self> {
+        let mut tokens = significant_tokens(sql);
+        let first = tokens.next().filter(|first| first.is("vacuum") || first.is("pragma"))?;
+        let tokens: Vec<Token<'_>> = tokens.take(8).collect();
+        let is = |token: Token<'_>, word: &str| {
+            name(token).is_some_and(|name| name.eq_ignore_ascii_case(word))
+        };
+        let (pragma, rest) = match &tokens[..] {
+            [] => return first.is("vacuum").then_some(Self::Vacuum),
+            [schema] if first.is("vacuum") => return is(*schema, "main").then_some(Self::Vacuum),
+            _ if first.is("vacuum") => return None,
+            [schema, Token::Other('.'), pragma, rest @ ..] if is(*schema, "main") => {
+                (*pragma, rest)
+            }
+            [pragma, rest @ ..] => (*pragma, rest),
+        };
+        let value = match rest {
+            [] => None,
+            [Token::Other('='), value @ ..]
+            | [Token::Other('('), value @ .., Token::Other(')')] => match value {
+                [value] => Some(name(*value)?),
+                [Token::Other('-'), Token::Word(_)] => Some("0"),
+                _ => return None,
+            },
+            _ => return None,
+        };
+        if is(pragma, "auto_vacuum") {
+            return AutoVacuum::parse(value?).map(Self::SetMode);
+        }
+        let pages = value.and_then(|value| value.parse().ok()).unwrap_or(0);
+        is(pragma, "incremental_vacuum").then_some(Self::ReleasePages(pages))
+    }
+
+    /// Whether the statement could change anything in the connection's file.
+    pub(crate) fn writes(self, conn: &Connection) -> rusqlite::Result<bool> {
+        Ok(match self {
+            Self::Vacuum => true,
+            Self::SetMode(mode) => mode != AutoVacuum::of(conn)?,
+            Self::ReleasePages(_) => AutoVacuum::of(conn)? == AutoVacuum::Incremental,
+        })
+    }
+}
