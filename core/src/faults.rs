@@ -100,6 +100,10 @@ faults! {
     ReplayNotCompared = "replay-not-compared",
     /// A client replays a transaction whose commit is in doubt, instead of resolving the commit.
     ReplayInDoubtCommit = "replay-of-a-commit-in-doubt",
+    /// An owner uploads entries to the backup store before they are committed.
+    UncommittedEntriesArchived = "uncommitted-entries-archived",
+    /// A new owner continues the backup from its commit index instead of the end of the backup.
+    BackupResumedAtCommit = "backup-resumed-at-commit",
     /// A server that runs an older release is sent packets that it cannot decode.
     SentToOlderRelease = "sent-to-an-older-release",
     /// A copy commits the chunks of a run that has no commit entry.

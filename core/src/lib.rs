@@ -13,7 +13,8 @@
 //! node.next_timeout() -> Option    when to send Input::Timer, if no other input comes first
 //! ```
 //!
-//! * `now` is monotonic, not wall-clock time.
+//! * `now` is monotonic, not wall-clock time. A driver that enables continuous backup also calls
+//!   [`Node::set_wall_clock`] before each input.
 //! * Storage is asynchronous. Each [`Output::Persist`] is confirmed by an [`Input::Persisted`], in
 //!   order, and outputs that depend on a write are held back until then. A crash may preserve any
 //!   prefix of the outstanding writes.
@@ -51,6 +52,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+pub mod backup;
 pub mod client;
 pub mod configuration;
 pub mod engine;
@@ -88,7 +90,7 @@ pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{
     HardState, Identity, Recovered, RecoveredLog, StorageOp, UnloadedEntries, Window,
 };
-pub use time::Time;
+pub use time::{Time, WallTime};
 
 #[cfg(quorate_faults)]
 pub use faults::{active as has_fault, set as set_fault};

@@ -121,6 +121,16 @@ marks! {
     /// A new, empty copy replays the log instead of waiting for a snapshot.
     EmptyCopyReplaysLog = "empty-copy-replays-log",
 
+    // Continuous backup.
+    /// A new owner finds that the backup lacks committed entries, and continues it.
+    BackupResumed = "backup-resumed",
+    /// The backup reaches a restore entry and needs a new snapshot.
+    BackupAfterRestore = "backup-after-restore",
+    /// The log is compacted past the end of the backup, which needs a new snapshot.
+    BackupAfterCompaction = "backup-after-compaction",
+    /// Objects older than the retention period are deleted from the backup.
+    BackupPruned = "backup-pruned",
+
     // Clusters.
     /// A node stops because its data directory contradicts what its peers remember.
     StaleDirectory = "stale-directory",

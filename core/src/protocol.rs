@@ -55,6 +55,9 @@ impl Protocol {
     pub const LARGE_TRANSACTIONS: Self = Self(5);
     /// Followers rebuild their files when the owner runs `VACUUM`.
     pub const VACUUM: Self = Self(5);
+    /// Entries carry their commit time, and owners report on their backups:
+    /// [`crate::wire::Packet::Backups`].
+    pub const BACKUP: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

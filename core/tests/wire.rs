@@ -133,6 +133,7 @@ fn other_samples() -> Vec<Packet> {
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
+        Packet::Backups { cluster, reports: vec![(log, Default::default())] },
     ]);
     all
 }

@@ -6,6 +6,8 @@
 
 #![deny(unsafe_code)]
 
+#[cfg(feature = "node")]
+pub mod backup;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod config;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::backup::Backup;
+use crate::commands::backups::Backups;
 use crate::commands::db::Db;
 use crate::commands::merge::Merge;
 use crate::commands::playground::PlaygroundArgs;
@@ -82,6 +83,9 @@ pub(crate) enum Command {
     Sync(SyncArgs),
     /// Back up a database to a file, without blocking writes
     Backup(Backup),
+    /// List or verify continuous backups
+    #[command(subcommand)]
+    Backups(Backups),
     /// Replace the contents of a database or shard with a backup
     Restore(Restore),
     /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict

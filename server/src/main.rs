@@ -41,6 +41,7 @@ fn main() -> ExitCode {
         Command::Verify(args) => commands::verify::run(&args),
         Command::Sync(args) => commands::sync::run(&args),
         Command::Backup(args) => commands::backup::run(&args),
+        Command::Backups(args) => commands::backups::run(&args),
         Command::Restore(args) => commands::restore::run(&args),
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),

@@ -24,6 +24,14 @@ counts! {
     DatagramsDamaged = "datagrams-damaged",
     /// A packet was delivered to a host.
     Packets = "packets",
+    /// A snapshot was stored in the continuous backup.
+    BackupSnapshots = "backup-snapshots",
+    /// A segment was stored in the continuous backup.
+    BackupSegments = "backup-segments",
+    /// A request to the backup store failed.
+    BackupFailures = "backup-failures",
+    /// At the end of the run, a backup had a gap between two restorable ranges.
+    BackupGaps = "backup-gaps",
     /// A link came up.
     Links = "links",
     /// A link was reset by a fault.

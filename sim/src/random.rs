@@ -38,6 +38,8 @@ pub(crate) enum RngStream {
     Failover = 12,
     /// Join options, and the events that make clusters with conflicting databases merge.
     Merges = 20,
+    /// The plan for continuous backup, and the delays and failures of its store.
+    Backup = 30,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

@@ -1,7 +1,8 @@
 //! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
+use quorate_core::backup::BackupSettings;
 use quorate_sim::plan::{
-    Action, CrashPoint, DatabaseRequest, Plan, RestoreSource, ScheduledAction, SwapStep,
+    Action, BackupPlan, CrashPoint, DatabaseRequest, Plan, RestoreSource, ScheduledAction, SwapStep,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -83,6 +84,32 @@ fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
             assert_eq!(crashes, 1, "{name}, seed {seed}: {:?}", report.counts);
             assert!(report.counts["full-copies"] > 0, "{name}, seed {seed}");
         }
+    }
+}
+
+#[test]
+fn backup_has_no_gap_despite_crashes_and_a_failing_store() {
+    for seed in 0..4 {
+        let crash = |n: u64| {
+            at(
+                3_000 + n * 1_900,
+                Action::Crash { hosts: 1 << (n % 3), power: true, down: 900_000_000 },
+            )
+        };
+        let snapshot_interval = std::time::Duration::from_secs(2);
+        let settings = BackupSettings { snapshot_interval, ..BackupSettings::default() };
+        let backup =
+            BackupPlan { settings, latency_max_ms: 300, fail_ppm: 200_000, outage_ms: 2_000 };
+        let plan = Plan { backup: Some(backup), ..scripted(seed, (0..6).map(crash).collect()) };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        let count = |name: &str| report.counts[name];
+        assert!(
+            count("shard-elections") > 1 && count("backup-failures") > 0,
+            "{:?}",
+            report.counts
+        );
+        assert_eq!(count("backup-gaps"), 0, "seed {seed}");
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::context::context;
 use super::persist::LogBatch;
 use super::shards::sql_router::sql_context;
-use super::{Node, Output, State};
+use super::{Node, Output, State, StopReason};
 use crate::ids::LogId;
 use crate::time::Time;
 use crate::wire::Packet;
@@ -32,6 +32,7 @@ impl Node {
             self.copies.dropped.retry_archiving(context!(self));
             self.run_copies();
             self.sql.drive(sql_context!(self));
+            self.backups.drive(context!(self));
             self.stats.drive(context!(self));
             self.drive_barriers();
         }
@@ -41,6 +42,9 @@ impl Node {
         }
         self.schedule.set_due((!self.stopped).then(|| self.next_deadline()));
         if let Some(reason) = self.stopping.take() {
+            if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
+                self.backups.finish_all(context!(self));
+            }
             self.out.push_back(Output::Stop(reason));
         }
     }
@@ -213,6 +217,7 @@ impl Node {
             self.sql.next(),
             self.sql.restores.next(),
             self.stats.next(),
+            self.backups.next(),
             self.requests.barriers.next(),
             (!self.shards.all.is_empty()).then(|| self.copies.next()).flatten(),
         ];

@@ -36,7 +36,7 @@ use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, PersistId};
 use crate::raft::{Message, Raft, RaftSettings, SnapshotData};
 use crate::shard::Shard;
 use crate::storage::{Recovered, RecoveredLog};
-use crate::time::Time;
+use crate::time::{Time, WallTime};
 use crate::wire::{self, Packet, PeerInfo};
 
 pub use self::api::*;
@@ -88,6 +88,7 @@ pub struct Node {
     duties: shards::duties::ShardDuties,
     sql: shards::sql_router::SqlRouter,
     copies: sync::Copies,
+    backups: shards::backups::Backups,
     stats: status::stats::StatsCollector,
     counters: Counters,
     schedule: schedule::Schedule,
@@ -137,6 +138,7 @@ impl Node {
             duties: shards::duties::ShardDuties::default(),
             sql: shards::sql_router::SqlRouter::default(),
             copies: sync::Copies::default(),
+            backups: shards::backups::Backups::default(),
             stats: status::stats::StatsCollector::default(),
             counters: Counters::default(),
             schedule: schedule::Schedule::new(now),
@@ -172,6 +174,12 @@ impl Node {
         self.detect_pause();
         self.route(input);
         self.advance();
+    }
+
+    /// Sets the wall-clock time of the next input. It labels log entries and backups, and is
+    /// ignored unless [`NodeConfig::backup`] is set.
+    pub fn set_wall_clock(&mut self, wall: WallTime) {
+        self.shards.wall = self.config.backup.map(|_| wall);
     }
 
     /// The next output, or `None` when all are drained.
@@ -243,6 +251,7 @@ impl Node {
                 | Input::Spool { .. }
                 | Input::DiskSpace { .. }
                 | Input::Traffic { .. }
+                | Input::Backup(_)
         );
         if !shard_level {
             self.schedule.mark_dirty();
@@ -288,10 +297,12 @@ impl Node {
                 if let Some(shard) = self.shards.touch(log) {
                     shard.log_read(self.now, id, result);
                 }
+                self.backups.on_log_read(log);
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
             Input::Spool { id, reply } => self.sql.on_shard_reply(sql_context!(self), id, reply),
             Input::DiskSpace { spare_bytes } => self.on_disk_space(spare_bytes),
+            Input::Backup(result) => self.backups.on_result(context!(self), result),
             Input::Traffic { traffic } => {
                 let stats = self.stats(self.now, traffic);
                 self.stats.on_traffic(context!(self), &stats);
@@ -353,6 +364,7 @@ impl Node {
             | Packet::SqlCancel { .. }
             | Packet::Copy { .. }
             | Packet::Copies { .. }
+            | Packet::Backups { .. }
             | Packet::Verify { .. }
             | Packet::Verified { .. }
             | Packet::Barrier { .. }
@@ -400,6 +412,7 @@ impl Node {
             Packet::Logs { cluster, .. }
             | Packet::Copy { cluster, .. }
             | Packet::Copies { cluster, .. }
+            | Packet::Backups { cluster, .. }
                 if Some(cluster) != own_cluster => {}
             Packet::Logs { messages, .. } => {
                 for (log, message) in messages {
@@ -408,6 +421,9 @@ impl Node {
             }
             Packet::Copy { log, message, .. } => self.on_copy_message(peer, log, message),
             Packet::Copies { copies, .. } => self.on_reports(peer, copies),
+            Packet::Backups { reports, .. } => {
+                self.backups.on_reports(context!(self), peer, reports)
+            }
             Packet::Sql { id, log, transaction, kind, timeout_ms } => {
                 let request = (log, transaction, kind, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(sql_context!(self), (link, peer, id), request);

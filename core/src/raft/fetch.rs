@@ -34,6 +34,7 @@ pub struct UnreadableEntry {
 enum Reader {
     Member(NodeId),
     Copy,
+    Backup,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +62,8 @@ pub(super) struct Fetches {
     unreported: Option<Index>,
     /// The result of the local copy's read.
     for_copy: Option<Result<Vec<Entry>, UnreadableEntry>>,
+    /// The result of the continuous backup's read.
+    for_backup: Option<Result<Vec<Entry>, UnreadableEntry>>,
 }
 
 impl Fetches {
@@ -102,6 +105,7 @@ impl Raft {
         match (pending.reader, result) {
             (Reader::Copy, Some(result)) => self.fetches.for_copy = Some(result),
             (Reader::Copy, None) => {}
+            (Reader::Backup, result) => self.fetches.for_backup = result,
             (Reader::Member(member), result) => {
                 self.on_member_read(now, member, id, pending, result)
             }
@@ -112,10 +116,25 @@ impl Raft {
     /// arrive through [`Raft::take_fetched`]. If the log changes meanwhile, nothing arrives and the
     /// caller must retry.
     pub fn fetch(&mut self, from: Index, bytes_max: usize) {
+        self.fetch_committed(Reader::Copy, from, bytes_max);
+    }
+
+    /// Like [`Raft::fetch`], for the continuous backup. The entries arrive through
+    /// [`Raft::take_backup_entries`].
+    pub fn fetch_for_backup(&mut self, from: Index, bytes_max: usize) {
+        self.fetch_committed(Reader::Backup, from, bytes_max);
+    }
+
+    fn fetch_committed(&mut self, reader: Reader, from: Index, bytes_max: usize) {
         let to = self.log.window_start().min(self.commit.next());
-        if from < to && !self.fetches.has_read_for(Reader::Copy) {
-            self.fetches.issue(Reader::Copy, from, to, bytes_max);
+        if from < to && !self.fetches.has_read_for(reader) {
+            self.fetches.issue(reader, from, to, bytes_max);
         }
+    }
+
+    /// Takes the result of [`Raft::fetch_for_backup`].
+    pub fn take_backup_entries(&mut self) -> Option<Result<Vec<Entry>, UnreadableEntry>> {
+        self.fetches.for_backup.take()
     }
 
     /// Takes the result of [`Raft::fetch`].

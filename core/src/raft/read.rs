@@ -63,17 +63,30 @@ impl Raft {
         leading.reads.ready.pop_front()
     }
 
+    /// On the leader, the number of the next heartbeat round.
+    #[must_use]
+    pub fn next_round(&self) -> Option<u64> {
+        let RoleState::Leader(leading) = &self.role_state else { return None };
+        Some(leading.round + 1)
+    }
+
+    /// Whether a quorum has answered heartbeat `round` of this term. That proves that this node
+    /// still led when the round began.
+    #[must_use]
+    pub fn is_round_confirmed(&self, round: u64) -> bool {
+        let RoleState::Leader(leading) = &self.role_state else { return false };
+        Quorum::of(self.log.membership()).is_met(|node| {
+            node == self.settings.node
+                || leading.progress.get(&node).is_some_and(|p| p.round >= round)
+        })
+    }
+
     pub(super) fn serve_reads(&mut self) {
-        let me = self.settings.node;
         let RoleState::Leader(leading) = &self.role_state else { return };
         if leading.reads.waiting.is_empty() {
             return;
         }
-        let confirmed = |round: u64| {
-            Quorum::of(self.log.membership()).is_met(|node| {
-                node == me || leading.progress.get(&node).is_some_and(|p| p.round >= round)
-            })
-        };
+        let confirmed = |round: u64| self.is_round_confirmed(round);
         let count = leading.reads.waiting.iter().take_while(|(_, _, r)| confirmed(*r)).count();
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         for (token, index, _) in leading.reads.waiting.drain(..count) {

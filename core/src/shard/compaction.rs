@@ -113,7 +113,7 @@ impl Shard {
             sometimes!(UnreadableEntrySkipped);
             let empty_batch = entry::encode(&SessionRecords::default(), &Bytes::new());
             // If the proposal fails, the peer will ask again.
-            let _proposed = self.raft.propose(empty_batch);
+            let _proposed = self.raft.propose(self.with_commit_time(empty_batch));
         }
         self.drive();
     }
@@ -131,6 +131,7 @@ impl Shard {
             return;
         }
         let cut = self.local_compaction_limit().min(self.peer_compaction_limit());
+        let cut = self.backup_compaction_limit().map_or(cut, |limit| cut.min(limit));
         if first.is_none_or(|first| first > cut) {
             return;
         }
@@ -166,8 +167,20 @@ impl Shard {
 
     /// The minimum number of bytes to retain, reduced when many shards share the disk.
     fn retain_bytes(&self) -> u64 {
-        let share = NODE_RETAIN_BYTES / self.policy.local_shard_count.max(1) as u64;
-        self.limits.retain_bytes.min(share)
+        self.limits.retain_bytes.min(self.share_of_node_bytes())
+    }
+
+    fn share_of_node_bytes(&self) -> u64 {
+        NODE_RETAIN_BYTES / self.policy.local_shard_count.max(1) as u64
+    }
+
+    /// The index up to which no entry is retained for the continuous backup. The size limit keeps
+    /// an unreachable store from filling the disk; the backup then continues from a new snapshot.
+    fn backup_compaction_limit(&self) -> Option<Index> {
+        let hold = self.backup.hold()?;
+        let bytes_max = self.limits.retain_bytes_max.min(self.share_of_node_bytes());
+        let end = self.raft.appended_bytes();
+        Some(hold.max(self.retention.latest_point_before(end, bytes_max, |_| true)))
     }
 
     /// The index up to which this node's own copy no longer needs the log.

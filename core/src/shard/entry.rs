@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{SessionRecords, StageId, VerifyMark};
 use crate::ids::{Index, Term};
+use crate::time::WallTime;
 
 /// The effects of a batch of transactions.
 const EFFECTS: u8 = 1;
@@ -20,6 +21,8 @@ const SESSIONS: u8 = 4;
 const CHUNK: u8 = 5;
 /// Commits a run of chunks: its [`RunSummary`] and the session records.
 const COMMIT: u8 = 6;
+/// A prefix for an entry that changes the content: its commit time, a little-endian `u64`.
+const TIMED: u8 = 16;
 
 /// Identifies a run of chunk entries and their content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -112,8 +115,27 @@ fn decode_id(rest: &[u8]) -> Option<(Term, u64)> {
     Some((Term(u64::from_le_bytes(*term)), u64::from_le_bytes(number.try_into().ok()?)))
 }
 
+/// Prefixes an encoded entry with its commit time.
+pub(super) fn timed(time: WallTime, data: &Bytes) -> Bytes {
+    [&[TIMED], &time.0.to_le_bytes()[..], data].concat().into()
+}
+
+/// The time at which the owner finished the entry's transactions and appended it. Present only if
+/// the shard was being backed up.
+#[must_use]
+pub fn commit_time(data: &Bytes) -> Option<WallTime> {
+    let (time, _) = data.strip_prefix(&[TIMED])?.split_first_chunk()?;
+    Some(WallTime(u64::from_le_bytes(*time)))
+}
+
+/// The entry without its commit time.
+fn untimed(data: &Bytes) -> Bytes {
+    data.slice(commit_time(data).map_or(0, |time| 1 + size_of_val(&time.0))..)
+}
+
 /// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
 pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
+    let data = untimed(data);
     match data.first() {
         Some(&EFFECTS) => Some(EntryContent::Effects(SessionRecords::default(), data.slice(1..))),
         Some(&SESSIONS) => decode_with_sessions(&data.slice(1..)),
@@ -161,7 +183,7 @@ pub fn effects(data: &Bytes) -> Option<Bytes> {
 /// The session records in an entry, if it has any.
 #[must_use]
 pub fn records(data: &Bytes) -> Option<SessionRecords> {
-    let has_records = matches!(data.first(), Some(&(SESSIONS | COMMIT)));
+    let has_records = matches!(untimed(data).first(), Some(&(SESSIONS | COMMIT)));
     match has_records.then(|| decode(data)).flatten()? {
         EntryContent::Effects(records, _) | EntryContent::Commit(_, records) => {
             Some(records).filter(|records| !records.is_empty())
@@ -196,6 +218,9 @@ mod tests {
         assert_eq!(records(&encoded), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);
         assert_eq!(decode(&encoded.slice(..6)), None, "a truncated entry must not decode");
+        let with_time = timed(WallTime(9), &encoded);
+        assert_eq!((commit_time(&with_time), commit_time(&encoded)), (Some(WallTime(9)), None));
+        assert_eq!((decode(&with_time), records(&with_time)), (decode(&encoded), Some(some)));
         let verify_mark = VerifyMark { term: Term(7), number: 1 << 40 };
         assert_eq!(decode(&mark(verify_mark)), Some(EntryContent::Mark(verify_mark)));
         assert!(is_mark(&mark(verify_mark)) && !is_mark(&encoded));

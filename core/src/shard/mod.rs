@@ -18,6 +18,7 @@
 mod api;
 mod apply;
 mod backoff;
+mod backup;
 mod catch_up;
 mod compaction;
 mod entry;
@@ -52,7 +53,7 @@ pub use api::{
     Reply, RequestId, ShardError, ShardLimits, ShardPolicy, SnapshotAccess, SqlKind, StaticOwner,
     Supervision, Write,
 };
-pub use entry::{effects, is_chunk, is_mark, records, restored_stage};
+pub use entry::{commit_time, effects, is_chunk, is_mark, records, restored_stage};
 pub use identity::CopyIdentity;
 pub use interactive::{TransactionStep, deferred_begin};
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
@@ -117,6 +118,7 @@ pub struct Shard {
     apply_state: apply::ApplyState,
     catch_up: catch_up::CatchUp,
     retention: compaction::LogRetention,
+    backup: backup::BackupInputs,
     reads: reads::Reads,
     progress: progress::Progress,
     restore: restore::Restore,
@@ -173,6 +175,7 @@ impl Shard {
             apply_state: apply::ApplyState::default(),
             catch_up: catch_up::CatchUp::default(),
             retention,
+            backup: backup::BackupInputs::default(),
             reads: reads::Reads::default(),
             progress: progress::Progress::default(),
             restore: restore::Restore::default(),

@@ -271,8 +271,9 @@ impl Shard {
             && self.apply_state.next > self.raft.last_index()
         {
             // If the proposal fails, a later call tries again.
-            let _proposed =
-                self.raft.propose(entry::encode(&SessionRecords::default(), &Bytes::new()));
+            let _proposed = self.raft.propose(
+                self.with_commit_time(entry::encode(&SessionRecords::default(), &Bytes::new())),
+            );
         }
     }
 

@@ -370,7 +370,8 @@ impl Shard {
         let ran: Vec<(&Write, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
         let records = self.sessions.records(batch.time, &self.limits, &ran);
         let has_changes = bytes > 0 || !records.is_empty();
-        let proposed = has_changes.then(|| self.raft.propose(encode(&records)));
+        let proposed =
+            has_changes.then(|| self.raft.propose(self.with_commit_time(encode(&records))));
         let at = match proposed {
             None => self.apply_state.position,
             Some(Ok((index, term))) => Position { index, term },

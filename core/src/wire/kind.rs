@@ -13,13 +13,13 @@ impl PacketKind {
         // An enum is encoded as its variant index, which takes one byte below 128.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
-            0..=3 | 18..=20 => Self::Links,
+            0..=3 | 18..=20 | 27 => Self::Links,
             4 => Self::of_raft_message(rest),
             5 => Self::Alive,
             6 | 7 | 21..=23 => Self::Requests,
             8 => Self::Batches,
             9 | 12 | 24..=26 => Self::Sql,
-            10 | 11 | 17 => Self::Copies,
+            10 | 11 | 17 | 28 => Self::Copies,
             13 | 14 => Self::Comparisons,
             15 | 16 => Self::Measures,
             _ => Self::Unknown,
@@ -63,6 +63,7 @@ impl Packet {
             }
             Self::Fragment { .. } => Protocol::FRAGMENTS,
             Self::SqlProgress { .. } | Self::SqlCancel { .. } => Protocol::SQL_PROGRESS,
+            Self::Backups { .. } => Protocol::BACKUP,
             _ => Protocol::FIRST,
         }
     }
@@ -102,7 +103,10 @@ impl Packet {
             | Self::Fragment { .. }
             | Self::SqlProgress { .. }
             | Self::SqlCancel { .. } => PacketKind::Sql,
-            Self::Copy { .. } | Self::Copies { .. } | Self::RelayedConfig(_) => PacketKind::Copies,
+            Self::Copy { .. }
+            | Self::Copies { .. }
+            | Self::Backups { .. }
+            | Self::RelayedConfig(_) => PacketKind::Copies,
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
             Self::StatsRequest { .. } | Self::StatsResponse { .. } => PacketKind::Measures,
         }

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::backup::BackupReport;
 use crate::configuration::{
     Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
     Rejection,
@@ -223,6 +224,13 @@ pub enum Packet {
     DiskSpace {
         /// The free bytes beyond the reserve for its logs.
         spare_bytes: u64,
+    },
+    /// The state of the continuous backup of the shards that the sender owns.
+    Backups {
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
+        cluster: ClusterId,
+        /// By log; at most [`LOGS_MAX`].
+        reports: Vec<(LogId, BackupReport)>,
     },
 }
 
@@ -498,6 +506,11 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::Merge(message) => message.is_within_bounds(),
+        Packet::Backups { reports, .. } => {
+            let mut errors = reports.iter().filter_map(|(_, report)| report.error.as_ref());
+            reports.len() <= LOGS_MAX
+                && errors.all(|error| error.len() <= BackupReport::ERROR_BYTES_MAX)
+        }
         Packet::Hello(hello) => hello.name.len() <= 64,
         Packet::StatsResponse { stats, .. } => stats.is_within_bounds(),
         Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_core::backup::BackupResult;
 use quorate_core::configuration::{Addresses, Configuration};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{self, SqlKind};
@@ -25,6 +26,7 @@ use super::log_reader::{EntryReader, LogReadResponse};
 use super::readers::TaggedResponse;
 use super::transfers::{CopyResponse, Transfers};
 use super::usage::{CommitTimer, UsageProbe};
+use crate::backup::{BackupStore, BackupWorker, wall_clock};
 use crate::discovery::{self, SeedUpdate, Sources};
 use crate::log_store::{Completion, DataDir, Options, Store, StoreError};
 use crate::net::{NetConfig, NetEvent, NetNotice, StartError, Transport};
@@ -64,6 +66,8 @@ pub struct RuntimeConfig {
     pub client: Option<SocketAddr>,
     /// The limit on the spooled rows of one request, in bytes.
     pub result_bytes_max: u64,
+    /// The store for continuous backup. Must be set if [`NodeConfig::backup`] is.
+    pub backup: Option<BackupStore>,
 }
 
 /// An error while starting a node.
@@ -108,6 +112,8 @@ pub struct Runtime {
     entries: mpsc::UnboundedReceiver<LogReadResponse>,
     transfers: Transfers,
     copy_responses: mpsc::UnboundedReceiver<CopyResponse>,
+    backup: Option<BackupWorker>,
+    backup_results: mpsc::UnboundedReceiver<BackupResult>,
     replies: BTreeMap<CommandId, oneshot::Sender<Reply>>,
     sql_replies: BTreeMap<CommandId, PendingSql>,
     /// Rollback requests for transactions whose caller was gone when they began. Each would
@@ -147,12 +153,13 @@ enum RuntimeEvent {
     Entries(LogReadResponse),
     Copy(CopyResponse),
     Spool(SpoolReply),
+    Backup(BackupResult),
     Request(NodeRequest),
     Seeds(SeedUpdate),
 }
 
 /// The number of event sources, excluding the timer.
-const SOURCES: usize = 8;
+const SOURCES: usize = 9;
 
 /// The result of [`Runtime::run`].
 #[derive(Debug)]
@@ -191,8 +198,15 @@ impl Runtime {
     /// # Panics
     /// If called outside a Tokio runtime.
     pub fn open(setup: RuntimeConfig, dir: DataDir) -> Result<Self, RuntimeError> {
-        let RuntimeConfig { node: mut config, net, discovery, http, client, result_bytes_max } =
-            setup;
+        let RuntimeConfig {
+            node: mut config,
+            net,
+            discovery,
+            http,
+            client,
+            result_bytes_max,
+            backup,
+        } = setup;
         let (completion_tx, completions) = mpsc::unbounded_channel();
         let complete = move |completion| {
             // The receiver is gone once the node has stopped.
@@ -204,6 +218,10 @@ impl Runtime {
         let data = dir.path().to_owned();
         let (copy_tx, copy_responses) = mpsc::unbounded_channel();
         let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
+        let (backup_tx, backup_results) = mpsc::unbounded_channel();
+        let start_backup =
+            |store| BackupWorker::start(store, CopyFiles::new(dir.path()), backup_tx);
+        let backup = backup.map(start_backup).transpose().map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
         let files = CopyFiles::new(dir.path());
         files.reserve_log_space();
@@ -250,6 +268,8 @@ impl Runtime {
             entries,
             transfers,
             copy_responses,
+            backup,
+            backup_results,
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
             unclaimed: Vec::new(),
@@ -338,6 +358,9 @@ impl Runtime {
             let now = self.clock.now();
             let due = || self.node.next_timeout().filter(|due| now >= *due).map(|_| Input::Timer);
             if let Some(input) = input.or_else(due) {
+                if self.backup.is_some() {
+                    self.node.set_wall_clock(wall_clock());
+                }
                 self.node.handle(now, input);
             }
         };
@@ -348,6 +371,9 @@ impl Runtime {
         self.spool_sweeper.abort();
         let name = self.node.status(self.clock.now()).name;
         self.transport.shutdown().await;
+        if let Some(backup) = self.backup {
+            backup.shutdown().await;
+        }
         let (mut engines, mut transfers) = (self.engines, self.transfers);
         // Join on a blocking thread, because this one still handles signals and HTTP.
         let files = tokio::task::spawn_blocking(move || {
@@ -390,6 +416,7 @@ impl Runtime {
                 4 => self.copy_responses.try_recv().ok().map(RuntimeEvent::Copy),
                 5 => inbox.requests.try_recv().ok().map(RuntimeEvent::Request),
                 6 => self.spool_replies.try_recv().ok().map(RuntimeEvent::Spool),
+                7 => self.backup_results.try_recv().ok().map(RuntimeEvent::Backup),
                 _ => self.seeds.try_recv().ok().map(RuntimeEvent::Seeds),
             };
             if event.is_some() {
@@ -441,6 +468,7 @@ impl Runtime {
             Some(entries) = self.entries.recv() => RuntimeEvent::Entries(entries),
             Some(response) = self.copy_responses.recv() => RuntimeEvent::Copy(response),
             Some(reply) = self.spool_replies.recv() => RuntimeEvent::Spool(reply),
+            Some(result) = self.backup_results.recv() => RuntimeEvent::Backup(result),
             Some(request) = inbox.requests.recv() => RuntimeEvent::Request(request),
             Some(update) = self.seeds.recv() => RuntimeEvent::Seeds(update),
         }
@@ -462,6 +490,7 @@ impl Runtime {
             RuntimeEvent::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
             RuntimeEvent::Copy((log, response)) => Some(Input::Copy { log, answer: response }),
             RuntimeEvent::Spool((id, reply)) => Some(Input::Spool { id, reply }),
+            RuntimeEvent::Backup(result) => Some(Input::Backup(result)),
             RuntimeEvent::Request(request) => self.handle_request(request),
             RuntimeEvent::Seeds(SeedUpdate { addrs, sources, join_targets }) => {
                 Some(Input::Seeds { addrs, sources, join_targets })
@@ -635,6 +664,11 @@ impl Runtime {
                     // The receiver is gone if the node has stopped.
                     let serve = move || _ = replies.send((id, spooler.serve(request)));
                     tokio::task::spawn_blocking(serve);
+                }
+                Output::Backup(call) => {
+                    if let Some(backup) = &mut self.backup {
+                        backup.call(call);
+                    }
                 }
                 Output::CountTraffic => self.traffic_requested = true,
                 Output::Event(event) => self.handle_core_event(event, inbox, owners),

@@ -36,6 +36,7 @@ fn setup(seeds: Vec<SocketAddr>) -> RuntimeConfig {
         http: None,
         client: None,
         result_bytes_max: RESULT_BYTES_DEFAULT,
+        backup: None,
     }
 }
 

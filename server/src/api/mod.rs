@@ -1,6 +1,7 @@
 //! JSON types shared by the HTTP handlers and the commands that call them.
 
 pub(crate) mod admin;
+pub(crate) mod backup;
 pub(crate) mod cluster_stats;
 pub(crate) mod copy_status;
 pub(crate) mod databases;

@@ -10,9 +10,11 @@ use quorate_core::configuration::{
 use quorate_core::node::{BootstrapBlocker, RecoveryAdvice, SeedSource, StuckShard};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
+use quorate_io::backup::wall_clock;
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
 
+use super::backup::BackupView;
 use super::cluster_stats::{ClusterStats, NO_USABLE_COPY};
 use super::copy_status::{CopyStatusView, copy_views};
 
@@ -78,6 +80,9 @@ pub(crate) struct StatusView {
     /// Shards where no reachable copy can apply the log.
     #[serde(default)]
     pub(crate) stuck: Vec<StuckShard>,
+    /// Continuous backup, if any server has it enabled.
+    #[serde(default)]
+    pub(crate) backup: Option<BackupView>,
     /// Protocol counters since the node started.
     pub(crate) counters: Counters,
     pub(crate) warnings: Vec<String>,
@@ -206,6 +211,7 @@ impl StatusView {
                 .unwrap_or_default(),
             unserved,
             stuck: status.stuck.clone(),
+            backup: BackupView::new(status, wall_clock()),
             counters: status.counters,
             warnings,
             gathered: ClusterStats::default(),

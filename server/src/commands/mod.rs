@@ -1,6 +1,7 @@
 //! The subcommands, one module each with its arguments, and the helpers that they share.
 
 pub(crate) mod backup;
+pub(crate) mod backups;
 mod database_file;
 pub(crate) mod db;
 mod db_config;

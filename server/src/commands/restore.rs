@@ -1,12 +1,13 @@
 //! `quorate restore`: replaces a shard's contents with an SQLite file or dump.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_core::configuration::MAIN;
 use quorate_core::node::StuckShard;
 
 use super::backup::stuck_shard;
+use super::backups::restore::{self as point_in_time, PointInTime};
 use super::database_file::DatabaseSource;
 use super::warn_if_pending;
 use crate::api::databases::DatabaseView;
@@ -24,6 +25,9 @@ Examples:
   quorate restore demo demo.sqlite
   quorate restore world/client_usa usa.sqlite --yes
   sqlite3 old.sqlite .dump | quorate restore demo - --yes
+  quorate restore demo --from s3://bucket/prefix --at 2026-03-01T12:00:05Z
+  quorate restore demo --from /mnt/backups --lsn 4711 --as demo_before
+  quorate restore demo --from /mnt/backups --output demo.sqlite
 
 The file can be the output of `quorate backup`, any SQLite database, or SQL text such as a dump.
 SQL is first run on a temporary database in TMPDIR or /var/tmp. Any node accepts the database. It
@@ -35,28 +39,44 @@ If `quorate status` reports the shard as STUCK, take a backup and restore it. Th
 past the entry that cannot be applied and reports which entries are lost.")]
 pub(crate) struct Restore {
     /// DB or DB/SHARD [default shard: main]
-    database: String,
+    pub(super) database: String,
     /// SQL dump, or SQLite database that is not open in another program; - for standard input
-    file: PathBuf,
+    #[arg(required_unless_present = "from", conflicts_with = "from")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) backup: PointInTime,
     /// Do not prompt for confirmation
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Time limit in seconds, counted from the end of the upload
     #[arg(long, value_name = "SECONDS", default_value_t = 3600,
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
     /// Print JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
 }
 
 pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
-    let (database, shard) = parse_database_name(&args.database)?;
+    match &args.file {
+        Some(file) => replace_contents(args, &args.database, (file, None), args.yes),
+        None => point_in_time::run(args),
+    }
+}
+
+/// Replaces the shard `destination` with a file, which messages call `description` if there is one.
+pub(super) fn replace_contents(
+    args: &Restore,
+    destination: &str,
+    (file, description): (&Path, Option<String>),
+    confirmed: bool,
+) -> Result<(), Failure> {
+    let (database, shard) = parse_database_name(destination)?;
     let shard = shard.unwrap_or(MAIN);
-    let source = DatabaseSource::open(&args.file)?;
-    let name = source.name.clone();
+    let source = DatabaseSource::open(file)?;
+    let name = description.unwrap_or_else(|| source.name.clone());
     let client = Client::find(&args.target)?;
     // Catch a misspelled name before uploading the file.
     let view: DatabaseView = client.get(&format!("/db/{database}"))?;
@@ -64,7 +84,7 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
         let problem = format!("database '{database}' has no shard '{shard}'");
         return Err(Failure::Refused(problem));
     }
-    if !args.yes {
+    if !confirmed {
         if let Some(stuck) = stuck_shard(&client, database, shard) {
             eprintln!("warning: {stuck}");
         }

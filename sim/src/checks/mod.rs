@@ -4,6 +4,7 @@
 //! they compute quorums independently of core. Incremental checks run after every event, and a full
 //! sweep runs periodically. Each check takes plain values, so tests can feed it an invalid history.
 
+mod backup;
 mod cluster_config;
 mod consensus;
 mod content;
@@ -24,6 +25,7 @@ mod sweep;
 mod tests;
 pub(crate) mod workloads;
 
+pub(crate) use backup::StoredTimeline;
 pub(crate) use cluster_config::ReportedConfig;
 pub(crate) use consensus::RaftView;
 pub(crate) use content::{ShardContent, StagedFiles, restored_stage, sum_integers};

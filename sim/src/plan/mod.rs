@@ -4,6 +4,7 @@
 //! The whole plan is drawn before the run starts. `--verbose` prints it.
 
 mod action;
+mod backup;
 mod case;
 mod databases;
 mod failover;
@@ -18,6 +19,7 @@ mod targeted;
 pub use action::{
     Action, CrashPoint, DatabaseRequest, OperatorRequest, RestoreSource, SwapStep, TriggeredAction,
 };
+pub use backup::BackupPlan;
 pub use case::{Case, RANDOM_FAULTS, RandomFault};
 pub use databases::{ClientPlan, ClientWorkload, DatabasePlan, IsolatedHost};
 pub use failover::{AppPlan, AppWorkload, FailoverPlan};
@@ -195,6 +197,8 @@ pub struct Plan {
     pub failover: Option<FailoverPlan>,
     /// How clusters with conflicting databases merge.
     pub merges: MergePlan,
+    /// Continuous backup, if it is enabled.
+    pub backup: Option<BackupPlan>,
     /// Actions that tests add to the generated schedule.
     pub script: Vec<ScheduledAction>,
     /// The indexes of direct clients that send no requests.
@@ -278,6 +282,7 @@ impl Plan {
             databases,
             failover,
             merges,
+            backup: BackupPlan::draw(seed),
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,
@@ -334,6 +339,7 @@ impl Plan {
         plan.initial_partition = None;
         plan.databases = None;
         plan.failover = None;
+        plan.backup = None;
         plan.merges = MergePlan::default();
         plan.network = NetworkPlan {
             delay_min_us: 100,
@@ -473,6 +479,9 @@ impl fmt::Display for Plan {
         match &self.databases {
             Some(databases) => writeln!(f, "  {databases:?}")?,
             None => writeln!(f, "  no databases")?,
+        }
+        if let Some(backup) = &self.backup {
+            writeln!(f, "  {backup:?}")?;
         }
         match &self.failover {
             Some(failover) => writeln!(f, "  {failover:?}"),

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 47] = [
+pub(super) const KINDS: [(&str, u8); 48] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -68,6 +68,7 @@ pub(super) const KINDS: [(&str, u8); 47] = [
     ("barrier reached", 3),
     ("merge", 3),
     ("disk space", 3),
+    ("backup reports", 8),
 ];
 
 /// The kind and key numbers of a message.
@@ -100,7 +101,7 @@ impl MessageInfo {
 
     /// Whether this is a periodic message, such as a heartbeat, that rarely carries news.
     pub(crate) fn is_routine(self) -> bool {
-        matches!(self.kind, 0 | 14 | 15 | 17 | 20)
+        matches!(self.kind, 0 | 14 | 15 | 17 | 20 | 47)
     }
 }
 
@@ -137,6 +138,7 @@ impl From<&Packet> for MessageInfo {
             Packet::BarrierReached { .. } => Self::of(44),
             Packet::Merge(_) => Self::of(45),
             Packet::DiskSpace { .. } => Self::of(46),
+            Packet::Backups { reports, .. } => Self { count: Some(reports.len()), ..Self::of(47) },
         }
     }
 }

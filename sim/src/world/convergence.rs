@@ -127,6 +127,7 @@ impl World {
         if assessment.problems.is_empty() {
             settled &= self.run_probes(&assessment.probes)?.is_empty();
             settled &= assessment.problems_after_probes.is_empty();
+            settled &= self.lagging_backups().is_empty();
             settled &= self.unfinished_operations(&assessment.probes).is_empty();
             for stall in self.stalled_clients(&assessment.probes) {
                 match stall {
@@ -164,6 +165,7 @@ impl World {
         let detail = match unexplained.as_slice() {
             [] => {
                 let failed = self.run_probes(&probes)?;
+                let backups = self.lagging_backups().join("; ");
                 let unfinished = self.unfinished_operations(&probes).join("; ");
                 let unexpected_stall = |stall| match stall {
                     ClientStall::Unexpected(reason) => Some(reason),
@@ -175,7 +177,7 @@ impl World {
                 let (failed, remaining) = (failed.join("; "), problems_after_probes.join("; "));
                 format!(
                     "the cluster did not stabilize; failed probe writes: {failed}; {remaining}; \
-                     unfinished session operations: {unfinished}; {clients}"
+                     unfinished session operations: {unfinished}; {clients}; {backups}"
                 )
             }
             problems => problems.join("; "),

@@ -20,6 +20,7 @@ const DATAGRAMS_WAITING_MAX: usize = 256;
 impl World {
     /// Delivers an input to a host's process, or queues it if the process is paused.
     pub(super) fn deliver(&mut self, host: usize, input: Input, pre_vote: bool) -> CheckResult {
+        let wall = self.wall_clock();
         let host_state = &mut self.hosts[host];
         if host_state.node.is_none() {
             return Ok(());
@@ -45,6 +46,7 @@ impl World {
             }
             _ => {}
         }
+        node.set_wall_clock(wall);
         node.handle(local, input);
         self.drain_outputs(host, pre_vote)
     }
@@ -302,6 +304,9 @@ impl World {
             )?;
             if decision.is_some() {
                 self.counts.add(Count::ShardCommits);
+                if let Some(cluster) = directory.written_log.cluster {
+                    self.record_commit_time(cluster, log, state.commit);
+                }
                 self.checks.record_all_caught_up(&self.disks, log);
                 trace_host!(
                     self,

@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use quorate_core::backup::BackupResult;
 use quorate_core::raft::LogRead;
 use quorate_core::shard::EngineCall;
 use quorate_core::{DialError, LogId};
 
 use super::FailoverEvent;
+use super::backups::StoreRequest;
 use crate::disk::DirId;
 use crate::network::{LinkRef, Side, StreamPacket};
 use crate::view::MessageId;
@@ -51,6 +53,10 @@ pub(crate) enum SimEvent {
     Files { process: ProcessId, log: LogId },
     /// A read-only call on a copy completes.
     Query { process: ProcessId, log: LogId, call: Box<EngineCall> },
+    /// A request arrives at the backup store, even if its process has died.
+    StoreRequest { process: ProcessId, request: Box<StoreRequest> },
+    /// A response from the backup store arrives.
+    StoreReply { process: ProcessId, result: Box<BackupResult> },
     /// A direct client may send its next request.
     ClientTurn(usize),
     /// An exactly-once operation is due for its next attempt, unless a later turn was scheduled.

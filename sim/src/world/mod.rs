@@ -5,6 +5,7 @@
 
 mod archives;
 mod attempts;
+mod backups;
 mod clients;
 mod convergence;
 mod deliver;
@@ -100,6 +101,8 @@ pub(crate) struct World {
     clients: DirectClients,
     /// The shard backups that operators have made, oldest first.
     backups: Vec<Vec<u8>>,
+    /// The store for continuous backup.
+    store: backups::BackupStore,
     poison: Option<poison::Poison>,
     /// The probe writes of the fault-free phase.
     probes: Probes,
@@ -158,6 +161,7 @@ impl World {
             issued: Vec::new(),
             clients: DirectClients::of(direct_clients),
             backups: Vec::new(),
+            store: backups::BackupStore::new(seed),
             poison: None,
             probes: Probes::default(),
             fault_free: None,
@@ -252,6 +256,7 @@ impl World {
             | SimEvent::Files { process, .. }
             | SimEvent::Query { process, .. }
             | SimEvent::LogRead { process, .. }
+            | SimEvent::StoreReply { process, .. }
             | SimEvent::Traffic(process)
             | SimEvent::AddressAssigned(process)
             | SimEvent::ProviderRecovered(process)
@@ -280,6 +285,10 @@ impl World {
             SimEvent::Engine { process, log } => self.complete_engine_call(process, log)?,
             SimEvent::Files { process, log } => self.complete_file_call(process, log)?,
             SimEvent::Query { process, log, call } => self.complete_query(process, log, *call)?,
+            SimEvent::StoreRequest { process, request } => {
+                self.on_store_request(process, *request)?
+            }
+            SimEvent::StoreReply { process, result } => self.on_store_reply(process, *result)?,
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,
@@ -320,6 +329,7 @@ impl World {
         self.sweep()?;
         self.checks.check_all_replies()?;
         self.check_client_histories()?;
+        self.check_backups()?;
         self.check_converged()
     }
 

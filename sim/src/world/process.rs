@@ -162,6 +162,7 @@ impl World {
             sqlite_version: quorate_core::SqliteVersion::UNREPORTED,
             import_target: None,
             join: self.join_options(host),
+            backup: self.backup_settings(host),
         }
     }
 

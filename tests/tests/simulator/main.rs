@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 44] = [
+const FAULTS: [&str; 46] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -48,6 +48,8 @@ const FAULTS: [&str; 44] = [
     "reply-of-an-earlier-connection",
     "replay-not-compared",
     "replay-of-a-commit-in-doubt",
+    "uncommitted-entries-archived",
+    "backup-resumed-at-commit",
     "sent-to-an-older-release",
     "abandoned-run-committed",
     "run-not-replayed",

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::backup::BackupSettings;
 use crate::configuration::{Addresses, Defaults, Registration, Role};
 use crate::ids::ClusterId;
 use crate::node::{LocalAccess, SeedSource};
@@ -112,6 +113,8 @@ pub struct NodeConfig {
     pub import_target: Option<ClusterId>,
     /// Options for joining a cluster.
     pub join: JoinOptions,
+    /// Continuous backup of the shards that this node owns; `None` disables it.
+    pub backup: Option<BackupSettings>,
 }
 
 /// An operator's choices about how a node joins a cluster.
@@ -161,6 +164,7 @@ impl NodeConfig {
             sqlite_version: SqliteVersion::UNREPORTED,
             import_target: None,
             join: JoinOptions::default(),
+            backup: None,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::backup::BackupResult;
 use crate::configuration::{Addresses, ConfigCommand, Registration, Role};
 use crate::engine::Transaction;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, PersistId};
@@ -169,6 +170,8 @@ pub enum Input {
         /// The free bytes beyond the reserve for the logs.
         spare_bytes: u64,
     },
+    /// The result of an [`Output::Backup`](super::Output::Backup) call.
+    Backup(BackupResult),
     /// The result of [`Output::CountTraffic`](super::Output::CountTraffic).
     Traffic {
         /// Traffic counters per peer.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::backup::BackupCall;
 use crate::configuration::Rejection;
 use crate::ids::{
     ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
@@ -216,6 +217,9 @@ pub enum Output {
         /// The request.
         request: SpoolRequest,
     },
+    /// Run an operation on the backup store, then always send
+    /// [`Input::Backup`](super::Input::Backup). Calls may complete in any order.
+    Backup(BackupCall),
     /// Read the traffic counters of all links, then always send
     /// [`Input::Traffic`](super::Input::Traffic).
     CountTraffic,

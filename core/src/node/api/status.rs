@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupStatus;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId, Term};
 use crate::node::{BootstrapBlocker, LocalCopyStatus, RecoveryAdvice, SeedSource, StuckShard};
@@ -142,6 +143,8 @@ pub struct Status {
     pub own_copies: BTreeMap<LogId, LocalCopyStatus>,
     /// Shards that need an operator because no reachable copy can apply the log.
     pub stuck: Vec<StuckShard>,
+    /// The state of continuous backup.
+    pub backup: BackupStatus,
     /// Event counters.
     pub counters: Counters,
 }

@@ -1,6 +1,7 @@
 //! The shards that this node holds, and the routing of SQL requests to them.
 
 pub(crate) mod availability;
+pub(crate) mod backups;
 pub(crate) mod cleanup;
 pub(crate) mod duties;
 mod open_transactions;

@@ -20,7 +20,7 @@ use crate::node::{Event, Node, Output, StopReason};
 use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
 use crate::shard::{Shard, ShardId, ShardPolicy, StaticOwner};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
-use crate::time::Time;
+use crate::time::{Time, WallTime};
 use crate::transfer::CopyState;
 use crate::wire::{LOGS_MAX, Packet, Request};
 
@@ -43,6 +43,8 @@ pub(crate) struct ShardRegistry {
     next_leader_tasks: Option<Time>,
     /// The last reported leader and term of each shard.
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
+    /// The wall-clock time of the current input, if this node backs up its shards.
+    pub(crate) wall: Option<WallTime>,
 }
 
 impl ShardRegistry {
@@ -64,6 +66,7 @@ impl ShardRegistry {
 
     pub(crate) fn touch(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
+        shard.set_wall_clock(self.wall);
         self.touched.insert(log);
         Some(shard)
     }
@@ -109,6 +112,7 @@ impl ShardRegistry {
     pub(crate) fn each_shard(&mut self, now: Time, mut f: impl FnMut(&mut Shard, Time)) {
         for (log, shard) in &mut self.all {
             self.touched.insert(*log);
+            shard.set_wall_clock(self.wall);
             f(shard, now);
         }
     }
@@ -195,6 +199,7 @@ impl Node {
             self.shards.recovered.remove(&log);
             self.drop_log(log);
         }
+        self.backups.retain_shards(|log| listed.contains_key(log));
         self.copies.retain_servers(|node| config.servers.contains_key(node));
         self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
     }
@@ -259,6 +264,7 @@ impl Node {
 
     /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, log: LogId) {
+        self.backups.finish(context!(self), log);
         self.shards.all.remove(&log);
         self.shards.owners.remove(&log);
         self.shards.touched.remove(log);

@@ -226,6 +226,7 @@ impl Node {
             copies: self.copies.known_copies(view!(self), &self.shards, |_| true),
             own_copies: self.copies.receiver.local_copy_statuses(&self.shards),
             stuck: shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect(),
+            backup: self.backups.status(view!(self)),
             counters: Counters { campaigns: raft.map_or(0, Raft::campaigns), ..self.counters },
         }
     }

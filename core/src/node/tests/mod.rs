@@ -11,6 +11,7 @@ macro_rules! assert_matches {
 }
 
 mod admission;
+mod backups;
 mod barrier;
 mod conflicts;
 mod copies;

@@ -5,7 +5,7 @@ use super::*;
 use crate::shard::Reply;
 
 /// A database file with the table `t` and these keys.
-fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
+pub(super) fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
     let mut database = MemoryEngine::default();
     let mut batch = vec![sql(TABLE, &[])];
     batch.extend(keys.map(insert));
@@ -44,7 +44,7 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     assert!(world[slow].files[&log].backups.len() == 1, "the slow copy used its staged file");
 }
 
-fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
+pub(super) fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
     let id = start_restore(world, at, content);
     await_reply(world, at, id)
 }

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::backups::TestStore;
+use crate::backup::BackupCall;
 use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{
@@ -101,6 +103,7 @@ enum WorldEvent {
     Copied(LogId, CopyResult),
     Traffic,
     Spool(crate::shard::RequestId),
+    Backup(BackupCall),
 }
 
 #[derive(Default)]
@@ -125,6 +128,8 @@ pub(super) struct World {
     pub dials: usize,
     /// The total number of packets sent.
     pub packets: usize,
+    /// The backup store that all machines share.
+    pub store: TestStore,
 }
 
 pub(super) const STEP: Duration = Duration::from_millis(1);
@@ -545,6 +550,9 @@ impl World {
                 Input::Spool { id, reply: crate::spool::SpoolRequest::reply(page) }
             }
             WorldEvent::Copied(log, answer) => Input::Copy { log, answer },
+            WorldEvent::Backup(call) => {
+                Input::Backup(self.store.execute(self.now, &self.machines[due.to], call))
+            }
         };
         self.input(due.to, input);
     }
@@ -567,6 +575,7 @@ impl World {
     pub(super) fn input(&mut self, number: usize, input: Input) {
         let now = self.now;
         if let Some(node) = &mut self.machines[number].node {
+            node.set_wall_clock(TestStore::wall(now));
             node.handle(now, input);
         }
         self.drain(number);
@@ -657,6 +666,12 @@ impl World {
                 self.schedule(at, number, WorldEvent::Copy(log, call));
             }
             Output::Spool { id, .. } => self.post(number, WorldEvent::Spool(id)),
+            // A segment arrives even if the process stops next.
+            Output::Backup(call) if TestStore::is_segment(&call) => {
+                self.store.execute(self.now, &self.machines[number], call.clone());
+                self.post(number, WorldEvent::Backup(call));
+            }
+            Output::Backup(call) => self.post(number, WorldEvent::Backup(call)),
             Output::CountTraffic => self.post(number, WorldEvent::Traffic),
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {

@@ -11,6 +11,7 @@ use quorate_core::node::JoinOptions;
 use quorate_io::config::PublicAddress;
 use quorate_io::runtime::RESULT_BYTES_DEFAULT;
 
+use super::backup::BackupArgs;
 use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
 use crate::http::request_body::RequestSizeArgs;
@@ -118,6 +119,8 @@ pub(crate) struct Start {
     pub(super) new_identity: bool,
     #[command(flatten)]
     pub(super) membership: Membership,
+    #[command(flatten)]
+    pub(super) backup: BackupArgs,
     /// Log SQL requests that take at least this many milliseconds, without their parameters and
     /// literals. 0 disables the log
     #[arg(long, env = "QUORATE_SLOW_QUERY_MS", value_name = "MS", default_value_t = 1000)]

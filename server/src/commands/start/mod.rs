@@ -2,6 +2,7 @@
 
 mod advertise;
 mod args;
+mod backup;
 pub(crate) mod directory;
 mod discovery;
 mod loopback;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
 use quorate_core::shard::ShardLimits;
 use quorate_core::{NodeConfig, Protocol};
+use quorate_io::backup::BackupStore;
 use quorate_io::config::{
     ConfigError, DatabaseConfig, Hazelcast, Level, Secret, Settings, Variables,
 };
@@ -29,6 +30,7 @@ pub(super) struct StartupConfig {
     node: NodeConfig,
     pub(super) net: NetConfig,
     discovery: Sources,
+    backup: Option<BackupStore>,
     pub(super) advertise: Advertise,
     /// Whether the node stays on loopback because no password was given.
     pub(super) loopback_default: bool,
@@ -69,6 +71,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     let transaction_bytes_max = args
         .max_transaction_size
         .map_or(ShardLimits::default().transaction_bytes_max, |megabytes| megabytes * 1_000_000);
+    let (backup_settings, backup) = args.backup.prepare()?.unzip();
     let node = NodeConfig {
         limits: quorate_core::Limits::default(),
         shards: Some(ShardLimits {
@@ -92,6 +95,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         sqlite_version: quorate_io::sqlite::sqlite_version(),
         import_target: None,
         join: args.membership.join_options(),
+        backup: backup_settings,
     };
     let discovery = discovery::sources(args, &settings)?;
     if settings.multicast.is_none() && discovery.is_empty() {
@@ -104,6 +108,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         node,
         net,
         discovery,
+        backup,
         advertise,
         loopback_default,
         warnings,
@@ -130,6 +135,7 @@ impl StartupConfig {
             http: self.advertise.http(http),
             client: self.advertise.client(client),
             result_bytes_max: self.result_bytes_max,
+            backup: self.backup.clone(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! `GET /metrics`: node status in the Prometheus text format. For traffic between servers, each
 //! node reports its own side.
 
+mod backup;
 mod peers;
 mod storage;
 
@@ -31,6 +32,9 @@ pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> 
     node_metrics(&mut metrics, &view, &app.client_metrics);
     peers::peer_metrics(&mut metrics, configuration.as_deref(), &stats);
     storage::storage_metrics(&mut metrics, &usage);
+    if let Some(backup) = &view.backup {
+        backup::backup_metrics(&mut metrics, backup);
+    }
     metrics.family(
         "copies",
         "Number of shard copies on this node.",

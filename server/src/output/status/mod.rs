@@ -1,5 +1,6 @@
 //! Renders `quorate status` as text: a summary, the server table, and a list of problems.
 
+mod backup;
 mod grid;
 mod sections;
 #[cfg(test)]
@@ -42,7 +43,8 @@ pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> S
 
 /// The problems of the node and of the cluster statistics in `view`, with advice for each.
 pub(crate) fn all_problems(view: &StatusView) -> Vec<String> {
-    [problems(view), sections::problems(view)].concat()
+    let backup = view.backup.as_ref().map(backup::problems).unwrap_or_default();
+    [problems(view), sections::problems(view), backup].concat()
 }
 
 fn write_summary(text: &mut String, view: &StatusView) {
@@ -59,6 +61,7 @@ fn write_summary(text: &mut String, view: &StatusView) {
     if !view.databases.is_empty() {
         let _ = writeln!(text, "databases: {}", view.databases.join(", "));
     }
+    text.extend(view.backup.as_ref().map(backup::summary));
 }
 
 fn quorum(view: &StatusView) -> String {

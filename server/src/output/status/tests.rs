@@ -62,6 +62,7 @@ pub(super) fn view() -> StatusView {
         damaged: false,
         copies: vec![],
         stuck: Vec::new(),
+        backup: None,
         unserved: vec![],
         start: Some(1),
         log: LogView { term: 2, last: 9, commit: 9 },

@@ -1,0 +1,323 @@
+//! Decides what the owner of one shard uploads and deletes, for the duration of one term.
+//!
+//! Two operations can be in flight: an *upload* (the initial listing, then segments) and a
+//! *maintenance* operation (a snapshot or pruning). A slow snapshot therefore delays no segment.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::catalog::is_restore;
+use super::{
+    Attempts, BackupOp, BackupOutput, BackupReport, BackupSettings, Segment, SnapshotName,
+    Timeline, Watermark,
+};
+use crate::engine::Position;
+use crate::faults::{self, Fault};
+use crate::ids::{Index, Term};
+use crate::marks::sometimes;
+use crate::raft::{Entry, Raft, UnreadableEntry, size_of_entry};
+use crate::shard::Shard;
+use crate::time::{Time, WallTime};
+
+/// Maximum number of watermarks that wait for their confirmation and their entries.
+const CANDIDATES_MAX: usize = 16;
+
+const DIVERGED_MESSAGE: &str = "the backup has entries that this shard's log lacks, probably \
+    because data directories were cloned or restored from a machine snapshot; give this cluster \
+    another backup location";
+
+/// The end of the entries that can be replayed from a snapshot in the store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Chain {
+    /// The store has not been listed yet.
+    Unknown,
+    /// The next segment starts after this position.
+    Open(Position),
+    /// Segments can continue only from a snapshot at this index or later.
+    NeedsSnapshot(Index),
+}
+
+/// What an archiver does with a free upload slot.
+#[derive(Debug)]
+pub(crate) enum UploadStep {
+    /// Nothing is due.
+    Idle,
+    /// Entries are being read from disk.
+    Reading,
+    /// Run this operation, and pass the outcome to [`Archiver::on_upload`].
+    Call(BackupOp),
+}
+
+/// The backup state of a shard that this node owns.
+#[derive(Debug)]
+pub(crate) struct Archiver {
+    timeline: Timeline,
+    term: Term,
+    settings: BackupSettings,
+    chain: Chain,
+    /// The chain once the segment in flight is stored.
+    chain_after_upload: Chain,
+    /// The snapshots in the store. Retention bounds their number.
+    snapshots: BTreeSet<SnapshotName>,
+    /// The index before which objects are being deleted.
+    pruning: Index,
+    upload: Attempts,
+    maintenance: Attempts,
+    next_segment: Time,
+    /// Future watermarks, oldest first, each with the heartbeat round that confirms it.
+    candidates: VecDeque<(Watermark, u64)>,
+    watermark: Option<Watermark>,
+}
+
+impl Archiver {
+    pub(crate) fn new(timeline: Timeline, term: Term, settings: BackupSettings) -> Self {
+        Self {
+            timeline,
+            term,
+            settings,
+            chain: Chain::Unknown,
+            chain_after_upload: Chain::Unknown,
+            snapshots: BTreeSet::new(),
+            pruning: Index::ZERO,
+            upload: Attempts::default(),
+            maintenance: Attempts::default(),
+            next_segment: Time::ZERO,
+            candidates: VecDeque::new(),
+            watermark: None,
+        }
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        self.term
+    }
+
+    pub(crate) fn watermark(&self) -> Option<Watermark> {
+        self.watermark
+    }
+
+    /// Updates the shard's report, keeping the previous owner's values until this one has its own.
+    pub(crate) fn update_report(&self, wall: WallTime, report: &mut BackupReport) {
+        (report.term, report.time) = (self.term, wall);
+        if let Chain::Open(end) = self.chain {
+            report.archived = end.index;
+        }
+        report.current_until = self.watermark.map(|mark| mark.time).or(report.current_until);
+        report.snapshot = self.snapshots.last().map(|newest| newest.time).or(report.snapshot);
+        report.error = self.upload.error().or(self.maintenance.error()).cloned();
+    }
+
+    /// Records the commit index at `wall`, and promotes the records whose entries are in the store.
+    ///
+    /// As in a linearizable read, a later heartbeat round must confirm that this node still led.
+    /// Otherwise a deposed owner would declare an outdated backup to be current.
+    pub(crate) fn track_commit(&mut self, wall: WallTime, raft: &Raft) {
+        let Some(round) = raft.next_round().filter(|_| raft.term() == self.term) else { return };
+        if self.candidates.len() == CANDIDATES_MAX {
+            self.candidates.pop_back();
+        }
+        let mark = Watermark { log: self.timeline.log, index: raft.commit(), time: wall };
+        self.candidates.push_back((mark, round));
+        let Chain::Open(end) = self.chain else { return };
+        let is_valid = |(mark, round): &mut (Watermark, u64)| {
+            mark.index <= end.index && raft.is_round_confirmed(*round)
+        };
+        while let Some((mark, _)) = self.candidates.pop_front_if(is_valid) {
+            self.watermark = Some(mark);
+        }
+    }
+
+    /// Starts the listing or the next segment, if one is due.
+    pub(crate) fn next_upload(
+        &mut self,
+        now: Time,
+        wall: WallTime,
+        shard: &mut Shard,
+    ) -> UploadStep {
+        let fetched = shard.take_backup_entries();
+        if !self.upload.is_ready(now) {
+            return UploadStep::Idle;
+        }
+        self.check_chain(now, shard.log());
+        let after = match self.chain {
+            Chain::Unknown if self.upload.is_ready(now) => {
+                self.upload.begin();
+                return UploadStep::Call(BackupOp::List(self.timeline.clone()));
+            }
+            Chain::Open(end) if end.index < shard.log().commit() && now >= self.next_segment => end,
+            _ => return UploadStep::Idle,
+        };
+        let first = after.index.next();
+        let fetched = match fetched {
+            Some(Ok(entries)) if entries.first().is_some_and(|entry| entry.index == first) => {
+                entries
+            }
+            Some(Err(UnreadableEntry { index })) if index >= first => {
+                self.chain = Chain::NeedsSnapshot(index);
+                return UploadStep::Idle;
+            }
+            _ => Vec::new(),
+        };
+        let Some(segment) = self.seal(wall, after, fetched, shard.log()) else {
+            shard.fetch_for_backup(first, self.settings.segment_bytes);
+            return UploadStep::Reading;
+        };
+        let name = segment.name();
+        if name.last.index >= shard.log().commit() {
+            // Slightly early, so that timer jitter does not postpone it by a whole tick.
+            self.next_segment = now + self.settings.interval * 9 / 10;
+        }
+        self.chain_after_upload = Self::chain_at(name.last, name.ends_with_restore);
+        self.upload.begin();
+        UploadStep::Call(BackupOp::PutSegment(self.timeline.clone(), segment))
+    }
+
+    /// A last segment with the remaining committed entries. Sent when the term ends or the shard is
+    /// dropped, because there may be no next owner.
+    pub(crate) fn finish(self, wall: WallTime, raft: &Raft) -> Option<BackupOp> {
+        let Chain::Open(after) = self.chain else { return None };
+        let continues = raft.term_at(after.index) == Some(after.term);
+        let segment = self.seal(wall, after, Vec::new(), raft);
+        let segment = segment.filter(|_| continues && self.upload.error().is_none())?;
+        Some(BackupOp::PutSegment(self.timeline, segment))
+    }
+
+    fn chain_at(end: Position, is_restore: bool) -> Chain {
+        sometimes!(is_restore, BackupAfterRestore);
+        if is_restore { Chain::NeedsSnapshot(end.index) } else { Chain::Open(end) }
+    }
+
+    /// Checks that the log can continue the chain, and otherwise moves on to a later snapshot.
+    fn check_chain(&mut self, now: Time, raft: &Raft) {
+        let base = raft.snapshot().index;
+        if matches!(self.chain, Chain::Open(end) if end.index < base) {
+            sometimes!(BackupAfterCompaction);
+            self.chain = Chain::NeedsSnapshot(base);
+        }
+        if let Chain::NeedsSnapshot(index) = self.chain {
+            let index = index.max(base);
+            let snapshot = self.snapshots.iter().find(|snapshot| snapshot.at.index >= index);
+            self.chain =
+                snapshot.map_or(Chain::NeedsSnapshot(index), |found| Chain::Open(found.at));
+        }
+        // An owner that does not know yet that it was deposed also gets here.
+        if let Chain::Open(end) = self.chain
+            && (end.index > raft.commit() || raft.term_at(end.index) != Some(end.term))
+        {
+            self.chain = Chain::Unknown;
+            self.upload.fail(now, self.settings.interval, DIVERGED_MESSAGE.to_owned());
+        }
+    }
+
+    /// Assembles a segment from `fetched` and the committed entries in memory that follow it.
+    fn seal(
+        &self,
+        wall: WallTime,
+        after: Position,
+        fetched: Vec<Entry>,
+        raft: &Raft,
+    ) -> Option<Segment> {
+        let uncommitted = faults::active(Fault::UncommittedEntriesArchived);
+        let last = if uncommitted { raft.last_index() } else { raft.commit() };
+        let from = fetched.last().map_or(after.index, |entry| entry.index).next();
+        let in_memory = (from.0..=last.0).map_while(|index| raft.entry(Index(index)).cloned());
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for entry in fetched.into_iter().chain(in_memory) {
+            bytes += size_of_entry(&entry);
+            let is_last = bytes >= self.settings.segment_bytes || is_restore(&entry);
+            entries.push(entry);
+            if is_last {
+                break;
+            }
+        }
+        (!entries.is_empty()).then_some(Segment { after, sealed: wall, entries })
+    }
+
+    /// Handles the outcome of the operation from [`Archiver::next_upload`].
+    pub(crate) fn on_upload(
+        &mut self,
+        now: Time,
+        outcome: Result<BackupOutput, String>,
+        raft: &Raft,
+    ) {
+        match outcome {
+            Err(error) => return self.upload.fail(now, self.settings.interval, error),
+            Ok(BackupOutput::Listed(catalog)) => {
+                let resume = catalog.resume_point();
+                sometimes!(resume.is_some_and(|(end, _)| end.index < raft.commit()), BackupResumed);
+                self.chain = match (resume, raft.term_at(raft.commit())) {
+                    (Some(_), Some(term)) if faults::active(Fault::BackupResumedAtCommit) => {
+                        Chain::Open(Position { index: raft.commit(), term })
+                    }
+                    (Some((end, is_restore)), _) => Self::chain_at(end, is_restore),
+                    (None, _) => Chain::NeedsSnapshot(Index::ZERO),
+                };
+                self.snapshots = catalog.snapshots;
+            }
+            Ok(_) => self.chain = self.chain_after_upload,
+        }
+        self.check_chain(now, raft);
+        if self.chain != Chain::Unknown {
+            self.upload.succeed();
+        }
+    }
+
+    /// Starts a snapshot or pruning, if either is due.
+    pub(crate) fn next_maintenance(
+        &mut self,
+        now: Time,
+        wall: WallTime,
+        shard: &mut Shard,
+    ) -> Option<BackupOp> {
+        if !self.maintenance.is_ready(now) {
+            return None;
+        }
+        let (position, newest) = (shard.position().index, self.snapshots.last());
+        let snapshot_due = match self.chain {
+            Chain::Unknown => return None,
+            Chain::NeedsSnapshot(index) if position < index => {
+                shard.advance_copy_position(now, index);
+                false
+            }
+            Chain::NeedsSnapshot(index) => newest.is_none_or(|newest| newest.at.index < index),
+            // Wait until the segments have reached the newest snapshot; `Catalog::resume_point`
+            // looks no further back.
+            Chain::Open(end) => newest.is_some_and(|newest| {
+                newest.at.index <= end.index
+                    && newest.at.index < position
+                    && wall.since(newest.time) >= self.settings.snapshot_interval
+            }),
+        };
+        let live = shard.generation().filter(|_| snapshot_due && shard.is_open());
+        // Pruning goes first, so that continuous snapshots cannot starve it.
+        let op = match self.prunable(wall) {
+            Some(index) if live.is_none() || self.maintenance.error().is_none() => {
+                self.pruning = index;
+                BackupOp::Prune(self.timeline.clone(), index)
+            }
+            _ => BackupOp::PutSnapshot(self.timeline.clone(), live?),
+        };
+        self.maintenance.begin();
+        Some(op)
+    }
+
+    /// The index of the snapshot from which the start of the retention period is restored, if there
+    /// are older snapshots.
+    fn prunable(&self, wall: WallTime) -> Option<Index> {
+        let is_old =
+            |snapshot: &&SnapshotName| wall.since(snapshot.time) >= self.settings.retention;
+        let keep = self.snapshots.iter().rfind(is_old)?.at.index;
+        (self.snapshots.first()?.at.index < keep).then_some(keep)
+    }
+
+    /// Handles the outcome of the operation from [`Archiver::next_maintenance`].
+    pub(crate) fn on_maintenance(&mut self, now: Time, outcome: Result<BackupOutput, String>) {
+        match outcome {
+            Err(error) => return self.maintenance.fail(now, self.settings.interval, error),
+            Ok(BackupOutput::Snapshot(snapshot)) => _ = self.snapshots.insert(snapshot),
+            Ok(_) => {
+                sometimes!(BackupPruned);
+                self.snapshots.retain(|snapshot| snapshot.at.index >= self.pruning);
+            }
+        }
+        self.maintenance.succeed();
+    }
+}

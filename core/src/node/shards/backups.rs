@@ -1,0 +1,284 @@
+//! Runs the archivers of the shards that this node owns, limits their concurrency, and exchanges
+//! their state with the other servers. See [`crate::backup`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::backup::{
+    Archiver, Attempts, BackupCall, BackupOp, BackupReport, BackupResult, BackupSettings,
+    BackupStatus, Timeline, UploadStep,
+};
+use crate::ids::{LogId, NodeId, Term};
+use crate::node::Output;
+use crate::node::context::{Context, View};
+use crate::protocol::Protocol;
+use crate::time::{Time, WallTime};
+use crate::wire::{LOGS_MAX, Packet};
+
+/// Maximum number of listings and segments in flight, which bounds their memory.
+const UPLOADS_MAX: usize = 16;
+/// Maximum number of snapshots and prunings in flight.
+const MAINTENANCE_MAX: usize = 4;
+/// The archivers run this many times per [`BackupSettings::interval`].
+const TICKS_PER_INTERVAL: u32 = 5;
+/// Watermarks are stored once per this many intervals.
+const INTERVALS_PER_WATERMARK: u32 = 5;
+
+/// The issuer of a call in flight.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Caller {
+    Upload(LogId, Term),
+    Maintenance(LogId, Term),
+    Watermarks,
+}
+
+/// Shards that wait for a slot, in order of arrival and without duplicates.
+#[derive(Default, Debug)]
+struct WaitQueue {
+    order: VecDeque<LogId>,
+    members: BTreeSet<LogId>,
+}
+
+impl WaitQueue {
+    fn push(&mut self, log: LogId) {
+        if self.members.insert(log) {
+            self.order.push_back(log);
+        }
+    }
+
+    fn pop(&mut self) -> Option<LogId> {
+        self.order.pop_front().inspect(|log| _ = self.members.remove(log))
+    }
+}
+
+/// The node's continuous backup.
+#[derive(Default, Debug)]
+pub(crate) struct Backups {
+    archivers: BTreeMap<LogId, Archiver>,
+    /// The latest report about each shard in the configuration.
+    reports: BTreeMap<LogId, BackupReport>,
+    calls: BTreeMap<u64, Caller>,
+    last_call: u64,
+    /// Shards whose next segment is being read from disk. Each occupies an upload slot.
+    reading: BTreeSet<LogId>,
+    uploads: WaitQueue,
+    maintenance: WaitQueue,
+    watermarks: Attempts,
+    errors: u64,
+    next_tick: Option<Time>,
+    next_report: Time,
+    next_watermarks: Time,
+}
+
+impl Backups {
+    pub(crate) fn next(&self) -> Option<Time> {
+        self.next_tick
+    }
+
+    pub(crate) fn status(&self, view: &View) -> BackupStatus {
+        let shards = self.reports.iter().map(|(log, report)| (*log, report.clone())).collect();
+        BackupStatus { enabled: view.config.backup.is_some(), errors: self.errors, shards }
+    }
+
+    /// Runs the work that is due. Called after every input.
+    pub(crate) fn drive(&mut self, cx: &mut Context) {
+        let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };
+        if cx.shards.all.is_empty() {
+            self.next_tick = None;
+            return;
+        }
+        if self.next_tick.is_none_or(|at| at <= cx.now) {
+            self.next_tick = Some(cx.now.after_multiple(settings.interval / TICKS_PER_INTERVAL));
+            self.follow_ownership(cx, settings);
+            self.update_reports(cx, settings, wall);
+            self.store_watermarks(cx, settings);
+        }
+        self.start_uploads(cx, wall);
+        self.start_maintenance(cx, wall);
+    }
+
+    /// Starts and ends archivers as this node gains and loses shards.
+    fn follow_ownership(&mut self, cx: &mut Context, settings: BackupSettings) {
+        let Some(cluster) = cx.identity.known_cluster() else { return };
+        let mut ended = Vec::new();
+        for (log, shard) in &mut cx.shards.all {
+            let term = shard.log().is_established_leader().then(|| shard.log().term());
+            match (self.archivers.get(log).map(Archiver::term), term) {
+                (Some(started), _) if Some(started) != term => ended.push(*log),
+                (None, Some(term)) => {
+                    let Some((database, name)) = cx.shards.names.get(log).cloned() else {
+                        continue;
+                    };
+                    let timeline = Timeline { database, shard: name, cluster, log: *log };
+                    self.archivers.insert(*log, Archiver::new(timeline, term, settings));
+                }
+                // Discard a read that completed after its archiver had ended.
+                (None, None) => drop(shard.take_backup_entries()),
+                (Some(_), _) => {}
+            }
+        }
+        ended.into_iter().for_each(|log| self.finish(cx, log));
+    }
+
+    /// Ends the archiver of a shard, if there is one, and uploads its remaining entries.
+    pub(crate) fn finish(&mut self, cx: &mut Context, log: LogId) {
+        self.reading.remove(&log);
+        let Some(archiver) = self.archivers.remove(&log) else { return };
+        let caller = Caller::Upload(log, archiver.term());
+        if let (Some(wall), Some(shard)) = (cx.shards.wall, cx.shards.shard(log))
+            && let Some(op) = archiver.finish(wall, shard.log())
+        {
+            self.call(cx, caller, op);
+        }
+    }
+
+    /// Ends all archivers because the node is shutting down gracefully.
+    pub(crate) fn finish_all(&mut self, cx: &mut Context) {
+        while let Some(log) = self.archivers.keys().next().copied() {
+            self.finish(cx, log);
+        }
+    }
+
+    /// Forgets the reports about shards that no longer exist.
+    pub(crate) fn retain_shards(&mut self, exists: impl Fn(&LogId) -> bool) {
+        self.reports.retain(|log, _| exists(log));
+    }
+
+    fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: WallTime) {
+        let is_due = cx.now >= self.next_report;
+        let mut outgoing = Vec::new();
+        for (log, archiver) in &mut self.archivers {
+            let Some(shard) = cx.shards.all.get_mut(log) else { continue };
+            archiver.track_commit(wall, shard.log());
+            self.uploads.push(*log);
+            self.maintenance.push(*log);
+            let report = self.reports.entry(*log).or_default();
+            if report.term <= archiver.term() {
+                archiver.update_report(wall, report);
+                report.error = report.error.take().or_else(|| self.watermarks.error().cloned());
+                shard.set_archived(report.archived);
+                outgoing.extend(is_due.then(|| (*log, report.clone())));
+            }
+        }
+        let (Some(config), false) = (cx.cluster_config, outgoing.is_empty()) else { return };
+        self.next_report = cx.now + settings.interval;
+        let links = cx.links;
+        let peers = config.servers.keys().filter_map(|node| links.usable(*node));
+        for link in peers.filter(|link| links.supports(*link, Protocol::BACKUP)) {
+            for reports in outgoing.chunks(LOGS_MAX).map(<[_]>::to_vec) {
+                cx.send_packet(link, &Packet::Backups { cluster: config.cluster, reports });
+            }
+        }
+    }
+
+    /// Stores the reports of another owner.
+    pub(crate) fn on_reports(
+        &mut self,
+        cx: &mut Context,
+        peer: NodeId,
+        reports: Vec<(LogId, BackupReport)>,
+    ) {
+        let Some(config) = cx.cluster_config.filter(|_| cx.is_server(peer)) else { return };
+        let listed = config.shards_by_log();
+        for (log, report) in reports.into_iter().filter(|(log, _)| listed.contains_key(log)) {
+            let known = self.reports.entry(log).or_default();
+            if report.term >= known.term {
+                if let Some(shard) = cx.shards.all.get_mut(&log) {
+                    shard.set_archived(report.archived);
+                }
+                *known = report;
+            }
+        }
+    }
+
+    fn store_watermarks(&mut self, cx: &mut Context, settings: BackupSettings) {
+        if cx.now < self.next_watermarks || !self.watermarks.is_ready(cx.now) {
+            return;
+        }
+        let marks: Vec<_> = self.archivers.values().filter_map(Archiver::watermark).collect();
+        if let Some(cluster) = cx.identity.known_cluster().filter(|_| !marks.is_empty()) {
+            self.next_watermarks = cx.now + settings.interval * INTERVALS_PER_WATERMARK;
+            self.watermarks.begin();
+            let op = BackupOp::PutWatermarks(cluster, cx.id(), marks);
+            self.call(cx, Caller::Watermarks, op);
+        }
+    }
+
+    fn count_calls(&self, filter: impl Fn(&Caller) -> bool) -> usize {
+        self.calls.values().filter(|caller| filter(caller)).count()
+    }
+
+    fn start_uploads(&mut self, cx: &mut Context, wall: WallTime) {
+        let now = cx.now;
+        while self.reading.len() + self.count_calls(|caller| matches!(caller, Caller::Upload(..)))
+            < UPLOADS_MAX
+            && let Some(log) = self.uploads.pop()
+        {
+            let Some(archiver) = self.archivers.get_mut(&log) else { continue };
+            let Some(shard) = cx.shards.touch(log) else { continue };
+            match archiver.next_upload(now, wall, shard) {
+                UploadStep::Idle => {}
+                UploadStep::Reading => _ = self.reading.insert(log),
+                UploadStep::Call(op) => {
+                    let caller = Caller::Upload(log, archiver.term());
+                    self.call(cx, caller, op);
+                }
+            }
+        }
+    }
+
+    fn start_maintenance(&mut self, cx: &mut Context, wall: WallTime) {
+        let now = cx.now;
+        while self.count_calls(|caller| matches!(caller, Caller::Maintenance(..))) < MAINTENANCE_MAX
+            && let Some(log) = self.maintenance.pop()
+        {
+            if let Some(archiver) = self.archivers.get_mut(&log)
+                && let Some(shard) = cx.shards.touch(log)
+                && let Some(op) = archiver.next_maintenance(now, wall, shard)
+            {
+                let caller = Caller::Maintenance(log, archiver.term());
+                self.call(cx, caller, op);
+            }
+        }
+    }
+
+    fn call(&mut self, cx: &mut Context, caller: Caller, op: BackupOp) {
+        self.last_call += 1;
+        self.calls.insert(self.last_call, caller);
+        cx.out.push_back(Output::Backup(BackupCall { id: self.last_call, op }));
+    }
+
+    /// Resumes the shard's archiver if it waits for a disk read. It goes first, because it already
+    /// had a slot and holds the entries in memory.
+    pub(crate) fn on_log_read(&mut self, log: LogId) {
+        if self.reading.remove(&log) {
+            self.uploads.order.retain(|queued| *queued != log);
+            self.uploads.order.push_front(log);
+            self.uploads.members.insert(log);
+        }
+    }
+
+    pub(crate) fn on_result(
+        &mut self,
+        cx: &mut Context,
+        BackupResult { id, outcome }: BackupResult,
+    ) {
+        let (Some(caller), Some(settings)) = (self.calls.remove(&id), cx.config.backup) else {
+            return;
+        };
+        self.errors += u64::from(outcome.is_err());
+        let (Caller::Upload(log, term) | Caller::Maintenance(log, term)) = caller else {
+            return match outcome {
+                Ok(_) => self.watermarks.succeed(),
+                Err(error) => self.watermarks.fail(cx.now, settings.interval, error),
+            };
+        };
+        let archiver = self.archivers.get_mut(&log).filter(|archiver| archiver.term() == term);
+        let (Some(archiver), Some(shard)) = (archiver, cx.shards.shard(log)) else { return };
+        match caller {
+            Caller::Upload(..) => archiver.on_upload(cx.now, outcome, shard.log()),
+            _ => archiver.on_maintenance(cx.now, outcome),
+        }
+        self.uploads.push(log);
+        self.maintenance.push(log);
+    }
+}

@@ -1,0 +1,57 @@
+//! The shard's part in continuous backup: commit times, log retention and reading old entries.
+
+use bytes::Bytes;
+
+use super::{Shard, entry};
+use crate::ids::Index;
+use crate::protocol::Protocol;
+use crate::raft::{Entry, UnreadableEntry};
+use crate::time::WallTime;
+
+/// The shard's inputs from continuous backup.
+#[derive(Default, Debug)]
+pub(super) struct BackupInputs {
+    /// The current wall-clock time. `None` if this node does not back up.
+    wall: Option<WallTime>,
+    /// The last index that is known to be in the backup store.
+    archived: Index,
+}
+
+impl BackupInputs {
+    /// The index after which the backup still needs the log.
+    pub(super) fn hold(&self) -> Option<Index> {
+        self.wall.map(|_| self.archived)
+    }
+}
+
+impl Shard {
+    /// Sets the wall-clock time of the current input, or `None` if this node does not back up.
+    pub(crate) fn set_wall_clock(&mut self, wall: Option<WallTime>) {
+        self.backup.wall = wall;
+    }
+
+    /// Retains the entries after `archived`, up to a size limit. Followers do so too, because any
+    /// of them may have to continue the backup.
+    pub(crate) fn set_archived(&mut self, archived: Index) {
+        self.backup.archived = archived;
+    }
+
+    /// See [`crate::raft::Raft::fetch_for_backup`].
+    pub(crate) fn fetch_for_backup(&mut self, from: Index, bytes_max: usize) {
+        self.raft.fetch_for_backup(from, bytes_max);
+    }
+
+    /// Takes the result of [`Shard::fetch_for_backup`].
+    pub(crate) fn take_backup_entries(&mut self) -> Option<Result<Vec<Entry>, UnreadableEntry>> {
+        self.raft.take_backup_entries()
+    }
+
+    /// Adds the commit time to an entry that is about to be proposed, if the shard is backed up and
+    /// all of its servers can read the result.
+    pub(super) fn with_commit_time(&self, data: Bytes) -> Bytes {
+        match self.backup.wall {
+            Some(wall) if self.policy.protocol >= Protocol::BACKUP => entry::timed(wall, &data),
+            _ => data,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! What a backup holds about one timeline, and the choice among several timelines of a shard.
+
+use quorate_core::backup::{Catalog, RestorableRange, Timeline, Watermark};
+use quorate_core::{Index, WallTime};
+
+/// The listing of one timeline.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct History {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// Its objects.
+    pub catalog: Catalog,
+    /// Its watermarks, at most one per node.
+    pub watermarks: Vec<Watermark>,
+}
+
+impl History {
+    /// The last index that is known to have been archived, even if its segment is missing now.
+    #[must_use]
+    pub fn last_index(&self) -> Index {
+        let snapshots = self.catalog.snapshots.iter().map(|snapshot| snapshot.at.index);
+        let segments = self.catalog.segments.iter().map(|segment| segment.last.index);
+        let marks = self.watermarks.iter().map(|mark| mark.index);
+        snapshots.chain(segments).chain(marks).max().unwrap_or_default()
+    }
+
+    /// The latest time at which nothing after `index` was committed, according to the watermarks.
+    #[must_use]
+    pub fn unchanged_until(&self, index: Index) -> Option<WallTime> {
+        self.watermarks.iter().filter(|mark| mark.index <= index).map(|mark| mark.time).max()
+    }
+
+    /// The latest time that `range` covers.
+    #[must_use]
+    pub fn end_time(&self, range: &RestorableRange) -> WallTime {
+        let RestorableRange { end, ends_with_restore, .. } = *range;
+        let last = if ends_with_restore { end.index.previous() } else { end.index };
+        self.unchanged_until(last).unwrap_or_default().max(range.end_time)
+    }
+
+    /// The times of the oldest snapshot and of the last sign of activity.
+    fn lifetime(&self) -> Option<(WallTime, WallTime)> {
+        let snapshots = self.catalog.snapshots.iter().map(|snapshot| snapshot.time);
+        let segments = self.catalog.segments.iter().map(|segment| segment.sealed);
+        let marks = self.watermarks.iter().map(|mark| mark.time);
+        snapshots.clone().min().zip(snapshots.chain(segments).chain(marks).max())
+    }
+
+    /// Whether `self` replaced `other`: it is a later database of the same cluster, or it began
+    /// after `other` had ended.
+    fn supersedes(&self, other: &Self) -> bool {
+        if self.timeline.cluster == other.timeline.cluster {
+            return self.timeline.log > other.timeline.log;
+        }
+        self.lifetime().zip(other.lifetime()).is_some_and(|((start, _), (_, end))| start > end)
+    }
+}
+
+/// The one history that a restore must mean, given its target time if it has one. `None` if there
+/// is none, or if the operator has to choose.
+#[must_use]
+pub fn select_history(histories: &[History], time: Option<WallTime>) -> Option<&History> {
+    if let [only] = histories {
+        return Some(only);
+    }
+    let time = time?;
+    let has_begun = |history: &&History| history.lifetime().is_some_and(|(start, _)| start <= time);
+    let begun = || histories.iter().filter(has_begun);
+    let mut current = begun().filter(|history| !begun().any(|other| other.supersedes(history)));
+    current.next().filter(|_| current.next().is_none())
+}

@@ -1,0 +1,109 @@
+//! The text form of object names and times.
+
+use jiff::Timestamp;
+use quorate_core::backup::{SegmentName, SnapshotName, Timeline};
+use quorate_core::engine::Position;
+use quorate_core::{ClusterId, Index, LogId, Term, WallTime};
+
+const SNAPSHOT_SUFFIX: &str = ".sqlite.zst";
+const SEGMENT_SUFFIX: &str = ".log.zst";
+const RESTORE_SUFFIX: &str = ".restore";
+
+fn timestamp(time: WallTime) -> Timestamp {
+    let micros = i64::try_from(time.0).ok();
+    micros.and_then(|micros| Timestamp::from_microsecond(micros).ok()).unwrap_or(Timestamp::MAX)
+}
+
+/// Formats a time in RFC 3339, in UTC and with microseconds.
+#[must_use]
+pub fn format_time(time: WallTime) -> String {
+    format!("{:.6}", timestamp(time))
+}
+
+/// Parses an RFC 3339 or ISO 8601 time. `None` if it is invalid, has no UTC offset or precedes 1970.
+#[must_use]
+pub fn parse_time(text: &str) -> Option<WallTime> {
+    u64::try_from(text.parse::<Timestamp>().ok()?.as_microsecond()).ok().map(WallTime)
+}
+
+/// A time in the basic format of ISO 8601, which has no characters that are special in names.
+fn compact_time(time: WallTime) -> String {
+    format_time(time).replace(['-', ':'], "")
+}
+
+/// The folder for the segments that were sealed in the same hour as `time`. Sorts by time.
+pub(super) fn hour_folder(time: WallTime) -> String {
+    compact_time(time).chars().take("YYYYMMDDThh".len()).collect()
+}
+
+/// The name of a timeline's folder, which identifies it among those of its shard.
+#[must_use]
+pub fn timeline_id(timeline: &Timeline) -> String {
+    format!("{}-{}", timeline.cluster, timeline.log.0)
+}
+
+pub(super) fn parse_timeline_id(text: &str) -> Option<(ClusterId, LogId)> {
+    let (cluster, log) = text.split_once('-')?;
+    Some((ClusterId::parse(cluster)?, LogId(log.parse().ok()?)))
+}
+
+pub(super) fn snapshot_file(SnapshotName { at, time }: SnapshotName) -> String {
+    format!("{:020}-{}-{}{SNAPSHOT_SUFFIX}", at.index.0, at.term, compact_time(time))
+}
+
+pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
+    let [index, term, time] = fields(file.strip_suffix(SNAPSHOT_SUFFIX)?)?;
+    Some(SnapshotName { at: position(index, term)?, time: parse_time(time)? })
+}
+
+pub(super) fn segment_file(name: SegmentName) -> String {
+    let SegmentName { first, last: Position { index, term }, .. } = name;
+    let (committed, sealed) = (compact_time(name.committed), compact_time(name.sealed));
+    let restore = if name.ends_with_restore { RESTORE_SUFFIX } else { "" };
+    format!("{:020}-{:020}-{term}-{committed}-{sealed}{restore}{SEGMENT_SUFFIX}", first.0, index.0)
+}
+
+pub(super) fn parse_segment_file(file: &str) -> Option<SegmentName> {
+    let stem = file.strip_suffix(SEGMENT_SUFFIX)?;
+    let before_restore = stem.strip_suffix(RESTORE_SUFFIX);
+    let [first, last, term, committed, sealed] = fields(before_restore.unwrap_or(stem))?;
+    Some(SegmentName {
+        first: Index(first.parse().ok()?),
+        last: position(last, term)?,
+        committed: parse_time(committed)?,
+        sealed: parse_time(sealed)?,
+        ends_with_restore: before_restore.is_some(),
+    })
+}
+
+fn fields<const N: usize>(stem: &str) -> Option<[&str; N]> {
+    stem.split('-').collect::<Vec<_>>().try_into().ok()
+}
+
+fn position(index: &str, term: &str) -> Option<Position> {
+    Some(Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_stable_and_round_trip() {
+        let time = parse_time("2026-03-01 13:00:05.25+01:00").unwrap();
+        assert_eq!(format_time(time), "2026-03-01T12:00:05.250000Z");
+        assert_eq!(hour_folder(time), "20260301T12");
+        let at = Position { index: Index(42), term: Term(3) };
+        let snapshot = SnapshotName { at, time };
+        let file = "00000000000000000042-3-20260301T120005.250000Z.sqlite.zst";
+        assert_eq!(snapshot_file(snapshot), file);
+        assert_eq!(parse_snapshot_file(file), Some(snapshot));
+        for ends_with_restore in [false, true] {
+            let (first, committed) = (Index(7), WallTime(0));
+            let name = SegmentName { first, last: at, committed, sealed: time, ends_with_restore };
+            assert_eq!(parse_segment_file(&segment_file(name)), Some(name));
+        }
+        assert_eq!(parse_segment_file("notes.log.zst"), None);
+        assert_eq!(parse_time("2026-03-01 13:00:05"), None, "the time zone would be a guess");
+    }
+}

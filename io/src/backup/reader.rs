@@ -1,0 +1,325 @@
+//! Restores and verifies backups. Needs no node.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Read, Write as _};
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf as _, Bytes};
+use object_store::ObjectStoreExt as _;
+use quorate_core::backup::{
+    Catalog, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotName, Timeline,
+};
+use quorate_core::engine::{ContentHash, Engine as _, Fault};
+use quorate_core::{Index, WallTime};
+use tokio::runtime::Runtime;
+
+use super::store::damaged;
+use super::{BackupError, BackupStore, History, format_time, store_runtime};
+use crate::sqlite::{SqliteEngine, adopt};
+
+/// Bytes of a snapshot per request. Each request has its own timeout and retries.
+const DOWNLOAD_BYTES: u64 = 8 << 20;
+/// The number of segments that are downloaded concurrently.
+const PREFETCH: usize = 16;
+/// The name of the database file in the working directory.
+const FILE: &str = "restored.sqlite";
+
+/// A point in a shard's history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RestorePoint {
+    /// The last included entry.
+    pub index: Index,
+    /// A time at which the shard had this content.
+    pub time: WallTime,
+}
+
+impl std::fmt::Display for RestorePoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "LSN {} ({})", self.index, format_time(self.time))
+    }
+}
+
+/// Blocking, read-only access to a backup. Must not be used from an asynchronous task.
+#[derive(Debug)]
+pub struct BackupReader {
+    store: BackupStore,
+    runtime: Runtime,
+}
+
+impl BackupReader {
+    /// Opens a location; see [`BackupStore::open`].
+    ///
+    /// # Errors
+    /// The location is invalid, or a thread cannot be started.
+    pub fn open(location: &str) -> Result<Self, BackupError> {
+        Ok(Self { store: BackupStore::open(location)?, runtime: store_runtime()? })
+    }
+
+    /// The timelines of one database or of all, sorted by database and shard.
+    ///
+    /// # Errors
+    /// The store cannot be listed.
+    pub fn timelines(&self, database: Option<&str>) -> Result<Vec<Timeline>, BackupError> {
+        self.runtime.block_on(self.store.timelines(database))
+    }
+
+    /// Lists the objects of each timeline.
+    ///
+    /// # Errors
+    /// The store cannot be listed.
+    pub fn histories(&self, timelines: Vec<Timeline>) -> Result<Vec<History>, BackupError> {
+        let (mut by_cluster, mut histories) = (BTreeMap::new(), Vec::new());
+        for timeline in timelines {
+            // Read the watermarks first, so that they name no segment that the listing lacks.
+            let marks = match by_cluster.entry(timeline.cluster) {
+                Entry::Occupied(marks) => marks.into_mut(),
+                Entry::Vacant(marks) => {
+                    marks.insert(self.runtime.block_on(self.store.watermarks(timeline.cluster))?)
+                }
+            };
+            let watermarks =
+                marks.iter().filter(|mark| mark.log == timeline.log).copied().collect();
+            let catalog = self.runtime.block_on(self.store.catalog(&timeline))?;
+            histories.push(History { timeline, catalog, watermarks });
+        }
+        Ok(histories)
+    }
+
+    /// Builds the database as of `target` in the private directory `dir`, and returns the file,
+    /// which is durable and self-contained. Damaged objects are bypassed if others cover them.
+    ///
+    /// # Errors
+    /// The target cannot be reached, or the store or the local disk fails.
+    pub fn restore(
+        &self,
+        history: &History,
+        target: RestoreTarget,
+        dir: &Path,
+    ) -> Result<(PathBuf, RestorePoint), BackupError> {
+        let (mut catalog, mut damage) = (history.catalog.clone(), None);
+        let (snapshot, mut engine) = loop {
+            let Some(snapshot) = target.snapshot_in(&catalog) else {
+                return Err(no_snapshot(history, damage));
+            };
+            match self.open_snapshot(&history.timeline, snapshot, dir) {
+                Ok(engine) => break (snapshot, engine),
+                Err(error @ BackupError::Damaged { .. }) => damage = damage.or(Some(error)),
+                Err(error) => return Err(error),
+            }
+            catalog.snapshots.remove(&snapshot);
+        };
+        let replayed = self.replay(history, &mut catalog, (snapshot, &mut engine), target);
+        let point = replayed.map_err(|error| match (error, damage) {
+            (BackupError::Incomplete { reason, last, is_behind }, Some(damage)) => {
+                BackupError::Incomplete { reason: format!("{damage}; {reason}"), last, is_behind }
+            }
+            (error, _) => error,
+        })?;
+        drop(engine);
+        let file = dir.join(FILE);
+        adopt(&file, true).map_err(|error| BackupError::Local(error.to_string()))?;
+        Ok((file, point))
+    }
+
+    /// Replays every snapshot up to the next one and compares the results, using the private
+    /// directory `dir`. Returns the problems found.
+    ///
+    /// # Errors
+    /// The store or the local disk fails.
+    pub fn verify(&self, history: &History, dir: &Path) -> Result<Vec<String>, BackupError> {
+        let mut problems = Vec::new();
+        if history.catalog.snapshots.is_empty() {
+            problems.push(no_snapshot(history, None).to_string());
+        }
+        let (mut catalog, mut replayed) = (history.catalog.clone(), None);
+        let mut snapshots = history.catalog.snapshots.iter().copied().peekable();
+        while let Some(snapshot) = snapshots.next() {
+            let next = snapshots.peek().map_or(history.last_index(), |next| next.at.index);
+            let range = catalog.range_from(snapshot);
+            // The content between a restore entry and the next snapshot is never in the backup.
+            let replaced = range.ends_with_restore && range.end.index <= next;
+            let end = if replaced { range.end.index.previous() } else { next };
+            let expected: Option<ContentHash> = replayed.take();
+            let mut check = || {
+                let mut engine = self.open_snapshot(&history.timeline, snapshot, dir)?;
+                let actual = engine.content_hash()?;
+                if expected.is_some_and(|hash| hash.at == actual.at && hash != actual) {
+                    let index = snapshot.at.index;
+                    problems.push(format!("the snapshot at LSN {index} differs from the log"));
+                }
+                let target = RestoreTarget::Index(end);
+                self.replay(history, &mut catalog, (snapshot, &mut engine), target)?;
+                Ok::<_, BackupError>(engine.content_hash()?)
+            };
+            match check() {
+                Ok(hash) => replayed = Some(hash),
+                Err(error @ (BackupError::Damaged { .. } | BackupError::Incomplete { .. })) => {
+                    problems.push(error.to_string());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(problems)
+    }
+
+    /// Downloads and decompresses a snapshot, replacing any earlier one in `dir`.
+    fn open_snapshot(
+        &self,
+        timeline: &Timeline,
+        name: SnapshotName,
+        dir: &Path,
+    ) -> Result<SqliteEngine, BackupError> {
+        for suffix in ["", "-wal", "-shm"] {
+            match std::fs::remove_file(dir.join(format!("{FILE}{suffix}"))) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error)?,
+                _ => {}
+            }
+        }
+        let (path, file) = (self.store.snapshot_path(timeline, name), dir.join(FILE));
+        let size = self.runtime.block_on(self.store.objects.head(&path))?.size;
+        let (buffer, error) = (Bytes::new(), None);
+        let mut download = Download { reader: self, path: &path, offset: 0, size, buffer, error };
+        let mut decoder = BufReader::with_capacity(1 << 20, zstd::Decoder::new(&mut download)?);
+        let mut output = File::create_new(&file)?;
+        let corruption = loop {
+            match decoder.fill_buf() {
+                Ok([]) => break None,
+                Ok(plain) => {
+                    let len = plain.len();
+                    output.write_all(plain)?;
+                    decoder.consume(len);
+                }
+                Err(error) => break Some(error),
+            }
+        };
+        drop((decoder, output));
+        if let Some(corruption) = corruption {
+            return Err(download.error.unwrap_or_else(|| damaged(&path, corruption)));
+        }
+        match SqliteEngine::open(&file) {
+            Ok(engine) if engine.position() == name.at => Ok(engine),
+            Ok(_) => Err(damaged(&path, "its content does not match its name")),
+            Err(fault @ (Fault::Full(_) | Fault::Io(_))) => Err(fault.into()),
+            Err(fault) => Err(damaged(&path, fault)),
+        }
+    }
+
+    /// Applies segments to the content of a snapshot until `target`. Removes damaged segments from
+    /// `catalog`.
+    fn replay(
+        &self,
+        history: &History,
+        catalog: &mut Catalog,
+        (snapshot, engine): (SnapshotName, &mut SqliteEngine),
+        target: RestoreTarget,
+    ) -> Result<RestorePoint, BackupError> {
+        let mut replay = Replay::new(snapshot, target);
+        let point =
+            |replay: &Replay| RestorePoint { index: replay.position().index, time: replay.time() };
+        let mut segments = self.segments(&history.timeline, catalog.chain(snapshot.at.index));
+        let mut damage = None;
+        while replay.end().is_none()
+            && let Some((name, segment)) = segments.next()
+        {
+            let last = point(&replay);
+            match segment.map(|segment| replay.feed(&segment, engine)) {
+                Ok(Ok(())) => damage = None,
+                Ok(Err(fault @ (Fault::Full(_) | Fault::Io(_)))) => return Err(fault.into()),
+                Ok(Err(fault)) => {
+                    let reason = fault.to_string();
+                    return Err(BackupError::Incomplete { reason, last, is_behind: false });
+                }
+                Err(error @ BackupError::Damaged { .. }) => {
+                    damage = Some(error.to_string());
+                    catalog.segments.remove(&name);
+                    segments = self.segments(&history.timeline, catalog.chain(last.index));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let mut last = point(&replay);
+        let (next, mut is_behind) = (last.index.next(), false);
+        let reason = match replay.end() {
+            Some(ReplayEnd::Reached) => return Ok(last),
+            Some(ReplayEnd::RestoreEntry) => format!(
+                "a restore replaced the content at LSN {next}, and the backup resumes only with \
+                 the next snapshot"
+            ),
+            Some(ReplayEnd::Unreadable) => {
+                format!("LSN {next} cannot be decoded; a newer version may have written it")
+            }
+            Some(ReplayEnd::Mismatch) => format!("LSN {next} belongs to a different history"),
+            None => {
+                last.time = history.unchanged_until(last.index).unwrap_or_default().max(last.time);
+                if matches!(target, RestoreTarget::Time(time) if time <= last.time) {
+                    return Ok(point(&replay));
+                }
+                is_behind = history.last_index() <= last.index;
+                damage.unwrap_or_else(|| match is_behind {
+                    true => "the backup ends before the requested point".to_owned(),
+                    false => format!("the log segment with LSN {next} is missing"),
+                })
+            }
+        };
+        Err(BackupError::Incomplete { reason, last, is_behind })
+    }
+
+    /// Downloads segments ahead of their use, and yields them in order.
+    fn segments(
+        &self,
+        timeline: &Timeline,
+        names: Vec<SegmentName>,
+    ) -> impl Iterator<Item = (SegmentName, Result<Segment, BackupError>)> {
+        let mut downloads = names.into_iter().map(move |name| {
+            let (store, timeline) = (self.store.clone(), timeline.clone());
+            (name, self.runtime.spawn(async move { store.get_segment(&timeline, name).await }))
+        });
+        let mut in_flight = VecDeque::new();
+        std::iter::from_fn(move || {
+            let free = PREFETCH - in_flight.len();
+            in_flight.extend(downloads.by_ref().take(free));
+            let (name, download) = in_flight.pop_front()?;
+            let result = self.runtime.block_on(download);
+            Some((name, result.unwrap_or_else(|error| Err(BackupError::Local(error.to_string())))))
+        })
+    }
+}
+
+fn no_snapshot(history: &History, damage: Option<BackupError>) -> BackupError {
+    BackupError::NoSnapshot(match (damage, history.catalog.snapshots.first()) {
+        (Some(damage), _) => format!("{damage}; there is no earlier snapshot to start from"),
+        (None, Some(first)) => {
+            let first = RestorePoint { index: first.at.index, time: first.time };
+            format!("the requested point is too early; the first restorable point is {first}")
+        }
+        (None, None) => "the backup has no snapshot, so no point is restorable".to_owned(),
+    })
+}
+
+/// Reads an object through range requests.
+struct Download<'a> {
+    reader: &'a BackupReader,
+    path: &'a object_store::path::Path,
+    offset: u64,
+    size: u64,
+    buffer: Bytes,
+    /// The failure of a request, which must not be mistaken for corruption.
+    error: Option<BackupError>,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, output: &mut [u8]) -> std::io::Result<usize> {
+        if self.buffer.is_empty() && self.offset < self.size {
+            let range = self.offset..self.size.min(self.offset + DOWNLOAD_BYTES);
+            let request = self.reader.store.objects.get_range(self.path, range);
+            self.buffer = self.reader.runtime.block_on(request).map_err(|error| {
+                self.error = Some(error.into());
+                std::io::Error::other("download failed")
+            })?;
+            self.offset += self.buffer.len() as u64;
+        }
+        (&mut self.buffer).reader().read(output)
+    }
+}

@@ -1,0 +1,351 @@
+//! Reads and writes the objects of a backup.
+
+use std::error::Error as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt as _, RetryConfig};
+use quorate_core::backup::{Catalog, Segment, SegmentName, SnapshotName, Timeline, Watermark};
+use quorate_core::{ClusterId, Index, NodeId, WallTime};
+
+use super::{BackupError, names};
+
+/// The first bytes of a decompressed segment. The last one is the format version.
+const SEGMENT_MAGIC: &[u8] = b"QRTLOG\x01";
+/// Contains a dot, which no database name does.
+const WATERMARKS: &str = "quorate.watermarks";
+const SNAPSHOTS: &str = "snapshots";
+const LOG: &str = "log";
+/// The fastest regular level, because backups compete with writes for CPU time.
+const COMPRESSION_LEVEL: i32 = 1;
+/// How long before a snapshot the segments that follow it may have been sealed, allowing for clock
+/// differences. Missing one only causes its entries to be uploaded again.
+const LISTING_MARGIN_MICROS: u64 = 600_000_000;
+
+/// A backup location: a directory, or a prefix in an S3 bucket.
+#[derive(Clone)]
+pub struct BackupStore {
+    pub(super) objects: Arc<dyn ObjectStore>,
+    prefix: Path,
+    /// The location, if it is a directory.
+    directory: Option<PathBuf>,
+}
+
+impl std::fmt::Debug for BackupStore {
+    /// Omits the client, which holds credentials.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackupStore").field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+impl BackupStore {
+    /// Opens `s3://BUCKET/PREFIX`, `file:///DIRECTORY` or a path, without accessing it. S3 is
+    /// configured by the `AWS_*` environment variables.
+    ///
+    /// # Errors
+    /// [`BackupError::Location`], which does not repeat the location.
+    pub fn open(location: &str) -> Result<Self, BackupError> {
+        match location.split_once("://") {
+            Some(("s3", rest)) => Self::s3(rest),
+            Some(("file", path)) if path.starts_with('/') => Self::directory(path),
+            None => Self::directory(location),
+            Some(_) => Err(invalid("expected s3://BUCKET/PREFIX, file:///DIRECTORY or a path")),
+        }
+    }
+
+    fn s3(location: &str) -> Result<Self, BackupError> {
+        let mut builder = AmazonS3Builder::from_env();
+        let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+        let endpoint = endpoints.iter().find_map(|key| builder.get_config_value(key));
+        let endpoint = endpoint.unwrap_or_default();
+        if location.contains(['@', '?']) || endpoint.contains('@') {
+            return Err(invalid(
+                "URLs take no credentials or parameters; set AWS_ACCESS_KEY_ID, \
+                 AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL instead",
+            ));
+        }
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        if bucket.is_empty() || !bucket.chars().all(is_valid) {
+            return Err(invalid("expected a bucket name after s3://"));
+        }
+        if endpoint.starts_with("http://") {
+            builder = builder.with_allow_http(true);
+        } else if !endpoint.is_empty() && !endpoint.starts_with("https://") {
+            return Err(invalid("AWS_ENDPOINT_URL must start with https:// or http://"));
+        }
+        // reqwest uses the process-wide provider. This fails only if one is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // Report failures soon. The node retries with its own backoff.
+        let retry_timeout = Duration::from_secs(10);
+        let retry = RetryConfig { max_retries: 3, retry_timeout, ..RetryConfig::default() };
+        let objects =
+            builder.with_bucket_name(bucket).with_retry(retry).build().map_err(invalid)?;
+        let prefix = Path::parse(prefix).map_err(invalid)?;
+        Ok(Self { objects: Arc::new(objects), prefix, directory: None })
+    }
+
+    fn directory(path: &str) -> Result<Self, BackupError> {
+        let absolute = std::path::absolute(path).map_err(invalid)?;
+        let resolved = absolute
+            .canonicalize()
+            .ok()
+            .or_else(|| Some(absolute.parent()?.canonicalize().ok()?.join(absolute.file_name()?)));
+        let directory = resolved.unwrap_or(absolute);
+        let prefix = Path::from_absolute_path(&directory).map_err(invalid)?;
+        let objects = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
+        Ok(Self { objects: Arc::new(objects), prefix, directory: Some(directory) })
+    }
+
+    /// Creates the location if it is a directory, but not its parents, which may be a missing
+    /// mount. The first upload reports a failure.
+    pub(super) fn create_directory(&self) {
+        use std::os::unix::fs::DirBuilderExt as _;
+        if let Some(directory) = &self.directory {
+            let _ = std::fs::DirBuilder::new().mode(0o700).create(directory);
+        }
+    }
+
+    /// Fails if the location is a directory that has disappeared. Recreating it could fill the disk
+    /// beneath a mount point.
+    pub(super) async fn check_directory(&self) -> Result<(), BackupError> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let checked = tokio::fs::read_dir(directory).await.map(drop);
+        checked.map_err(|error| BackupError::Store(format!("{}: {error}", directory.display())))
+    }
+
+    fn path(&self, parts: &[&str]) -> Path {
+        parts.iter().fold(self.prefix.clone(), |path, part| path.join(*part))
+    }
+
+    fn folder(&self, timeline: &Timeline, folder: &str) -> Path {
+        self.path(&[&timeline.database, &timeline.shard, &names::timeline_id(timeline), folder])
+    }
+
+    pub(super) fn snapshot_path(&self, timeline: &Timeline, name: SnapshotName) -> Path {
+        self.folder(timeline, SNAPSHOTS).join(names::snapshot_file(name))
+    }
+
+    fn segment_path(&self, timeline: &Timeline, name: SegmentName) -> Path {
+        let hour = self.folder(timeline, LOG).join(names::hour_folder(name.sealed));
+        hour.join(names::segment_file(name))
+    }
+
+    /// The sorted names of the folders in `path`.
+    async fn folders(&self, path: &Path) -> Result<Vec<String>, BackupError> {
+        let listed = self.objects.list_with_delimiter(Some(path)).await?;
+        let names = listed.common_prefixes.iter().filter_map(Path::filename);
+        let mut names: Vec<String> = names.map(str::to_owned).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// The objects under `path` whose names `parse` accepts, in any order.
+    async fn files<T>(
+        &self,
+        path: &Path,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>, BackupError> {
+        let (mut listing, mut parsed) = (self.objects.list(Some(path)), Vec::new());
+        while let Some(object) = listing.try_next().await? {
+            parsed.extend(object.location.filename().and_then(parse));
+        }
+        Ok(parsed)
+    }
+
+    /// The timelines of one database or of all.
+    pub(super) async fn timelines(
+        &self,
+        database: Option<&str>,
+    ) -> Result<Vec<Timeline>, BackupError> {
+        self.check_directory().await?;
+        let databases = match database {
+            Some(name) => vec![name.to_owned()],
+            None => self.folders(&self.prefix).await?,
+        };
+        let mut timelines = Vec::new();
+        for database in databases.iter().filter(|name| *name != WATERMARKS) {
+            for shard in self.folders(&self.path(&[database])).await? {
+                let ids = self.folders(&self.path(&[database, &shard])).await?;
+                for (cluster, log) in ids.iter().filter_map(|id| names::parse_timeline_id(id)) {
+                    let (database, shard) = (database.clone(), shard.clone());
+                    timelines.push(Timeline { database, shard, cluster, log });
+                }
+            }
+        }
+        Ok(timelines)
+    }
+
+    /// Lists all objects of a timeline.
+    pub(super) async fn catalog(&self, timeline: &Timeline) -> Result<Catalog, BackupError> {
+        let mut catalog = self.snapshots(timeline).await?;
+        let log = self.folder(timeline, LOG);
+        catalog.segments.extend(self.files(&log, names::parse_segment_file).await?);
+        Ok(catalog)
+    }
+
+    async fn snapshots(&self, timeline: &Timeline) -> Result<Catalog, BackupError> {
+        let folder = self.folder(timeline, SNAPSHOTS);
+        let snapshots = self.files(&folder, names::parse_snapshot_file).await?;
+        Ok(Catalog { snapshots: snapshots.into_iter().collect(), ..Catalog::default() })
+    }
+
+    /// Lists the snapshots, and the segments from shortly before the newest one. This keeps a
+    /// failover fast however long the retention period is.
+    pub(super) async fn recent_catalog(&self, timeline: &Timeline) -> Result<Catalog, BackupError> {
+        let mut catalog = self.snapshots(timeline).await?;
+        let Some(newest) = catalog.snapshots.last() else { return Ok(catalog) };
+        let since = WallTime(newest.time.0.saturating_sub(LISTING_MARGIN_MICROS));
+        let (log, since) = (self.folder(timeline, LOG), names::hour_folder(since));
+        let hours = self.folders(&log).await?;
+        let skipped = hours.partition_point(|hour| *hour < since).saturating_sub(1);
+        for hour in hours.into_iter().skip(skipped) {
+            let folder = log.clone().join(hour);
+            catalog.segments.extend(self.files(&folder, names::parse_segment_file).await?);
+        }
+        Ok(catalog)
+    }
+
+    pub(super) async fn put_segment(
+        &self,
+        timeline: &Timeline,
+        segment: Segment,
+    ) -> Result<(), BackupError> {
+        let path = self.segment_path(timeline, segment.name());
+        let encode = move || {
+            let mut encoder = compressor()?;
+            let plain = postcard::to_extend(&segment, SEGMENT_MAGIC.to_vec());
+            std::io::Write::write_all(&mut encoder, &plain.map_err(std::io::Error::other)?)?;
+            encoder.finish()
+        };
+        let bytes = tokio::task::spawn_blocking(encode).await.map_err(std::io::Error::other)??;
+        self.objects.put(&path, bytes.into()).await?;
+        Ok(())
+    }
+
+    pub(super) async fn get_segment(
+        &self,
+        timeline: &Timeline,
+        name: SegmentName,
+    ) -> Result<Segment, BackupError> {
+        let path = self.segment_path(timeline, name);
+        let compressed = self.objects.get(&path).await?.bytes().await?;
+        let plain = zstd::decode_all(&compressed[..]).map_err(|error| damaged(&path, error))?;
+        let body = plain.strip_prefix(SEGMENT_MAGIC);
+        let body = body.ok_or_else(|| damaged(&path, "it is empty or has a newer format"))?;
+        let segment: Segment = postcard::from_bytes(body).map_err(|error| damaged(&path, error))?;
+        if segment.name() != name {
+            return Err(damaged(&path, "its content does not match its name"));
+        }
+        Ok(segment)
+    }
+
+    /// Deletes the objects before the snapshot at `index`. Snapshots go first, so that an
+    /// interruption leaves none whose segments are missing.
+    pub(super) async fn prune(&self, timeline: &Timeline, index: Index) -> Result<(), BackupError> {
+        let catalog = self.catalog(timeline).await?;
+        if !catalog.snapshots.iter().any(|snapshot| snapshot.at.index >= index) {
+            // Something else has deleted the snapshot, so the older objects are still needed.
+            return Ok(());
+        }
+        let Catalog { snapshots, segments } = catalog.before(index);
+        let snapshots = snapshots.into_iter().map(|name| self.snapshot_path(timeline, name));
+        self.delete(snapshots.collect()).await?;
+        self.delete(segments.into_iter().map(|name| self.segment_path(timeline, name)).collect())
+            .await
+    }
+
+    async fn delete(&self, paths: Vec<Path>) -> Result<(), BackupError> {
+        let mut results = self.objects.delete_stream(stream::iter(paths).map(Ok).boxed());
+        while let Some(result) = results.next().await {
+            // A former owner may be deleting the same objects.
+            if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                result?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn put_watermarks(
+        &self,
+        cluster: ClusterId,
+        node: NodeId,
+        marks: &[Watermark],
+    ) -> Result<(), BackupError> {
+        let path = self.path(&[WATERMARKS, &cluster.to_string(), &format!("{node}.json")]);
+        let json = serde_json::to_vec(marks).map_err(std::io::Error::other)?;
+        self.objects.put(&path, json.into()).await?;
+        Ok(())
+    }
+
+    /// The watermarks of all nodes of a cluster. Unreadable ones are skipped, which only makes the
+    /// backup appear older.
+    pub(super) async fn watermarks(
+        &self,
+        cluster: ClusterId,
+    ) -> Result<Vec<Watermark>, BackupError> {
+        let folder = self.path(&[WATERMARKS, &cluster.to_string()]);
+        let mut marks = Vec::new();
+        for file in self.files(&folder, |name| Some(name.to_owned())).await? {
+            let json = self.objects.get(&folder.clone().join(file)).await?.bytes().await?;
+            marks.extend(serde_json::from_slice::<Vec<Watermark>>(&json).unwrap_or_default());
+        }
+        Ok(marks)
+    }
+}
+
+/// A compressor that writes one frame with a checksum to a buffer.
+pub(super) fn compressor() -> std::io::Result<zstd::Encoder<'static, Vec<u8>>> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
+    encoder.include_checksum(true)?;
+    Ok(encoder)
+}
+
+fn invalid(reason: impl ToString) -> BackupError {
+    BackupError::Location(reason.to_string())
+}
+
+pub(super) fn damaged(path: &Path, reason: impl ToString) -> BackupError {
+    BackupError::Damaged { object: path.to_string(), reason: reason.to_string() }
+}
+
+impl From<object_store::Error> for BackupError {
+    fn from(error: object_store::Error) -> Self {
+        let mut message = error.to_string();
+        let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
+        if let Some(cause) = cause.map(ToString::to_string).filter(|text| !message.contains(text)) {
+            message = format!("{message}: {cause}");
+        }
+        Self::Store(without_response_body(&message))
+    }
+}
+
+/// Replaces an XML response in `message` with its error code, because S3 repeats the access key and
+/// the session token of a rejected request. The code comes first, so that it survives truncation.
+fn without_response_body(message: &str) -> String {
+    let Some((head, body)) = message.split_once('<') else { return message.to_owned() };
+    let code = body.split_once("Code>").and_then(|(_, rest)| rest.split_once('<'));
+    let head = head.trim_end_matches([' ', ':', '\n']);
+    code.map_or_else(|| head.to_owned(), |(code, _)| format!("{code}: {head}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_do_not_repeat_credentials() {
+        let response = "status 403: <?xml?><Error><Code>SignatureDoesNotMatch</Code>\
+            <CanonicalRequest>x-amz-security-token:hunter2</CanonicalRequest></Error>";
+        assert_eq!(without_response_body(response), "SignatureDoesNotMatch: status 403");
+        for location in ["s3://key:hunter2@bucket", "s3://b?secret=hunter2", "ftp://hunter2", ""] {
+            let error = BackupStore::open(location).unwrap_err().to_string();
+            assert!(error.starts_with("invalid") && !error.contains("hunter2"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Writes backups of a real copy to a directory, damages them, and restores them.
+
+use std::path::PathBuf;
+
+use quorate_core::backup::{
+    BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, RestoreTarget, Segment,
+    SnapshotName, Timeline, Watermark,
+};
+use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
+use quorate_core::raft::{Entry, Payload};
+use quorate_core::{ClusterId, Generation, Index, LogId, NodeId, Term};
+use tempfile::TempDir;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use super::*;
+use crate::snapshot::CopyFiles;
+use crate::sqlite::SqliteEngine;
+
+const LOG: LogId = LogId(1);
+/// The first byte of a log entry that holds effects.
+const EFFECTS: u8 = 1;
+
+fn timeline(cluster: u128, log: u64) -> Timeline {
+    let (database, shard) = ("demo".to_owned(), "main".to_owned());
+    Timeline { database, shard, cluster: ClusterId(cluster), log: LogId(log) }
+}
+
+/// A copy whose every write becomes one segment.
+struct Fixture {
+    engine: SqliteEngine,
+    worker: BackupWorker,
+    results: UnboundedReceiver<BackupResult>,
+    reader: BackupReader,
+    dir: TempDir,
+}
+
+impl Fixture {
+    /// A table, created by entry 1, and a snapshot of it.
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let files = CopyFiles::new(&dir.path().join("data"));
+        let engine = files.create(LOG, Generation(1)).unwrap();
+        let location = dir.path().join("store").display().to_string();
+        let (sender, results) = unbounded_channel();
+        let worker = BackupWorker::start(BackupStore::open(&location).unwrap(), files, sender);
+        let (worker, reader) = (worker.unwrap(), BackupReader::open(&location).unwrap());
+        let mut fixture = Self { engine, worker, results, reader, dir };
+        fixture.write("CREATE TABLE t (id INTEGER PRIMARY KEY, data)");
+        fixture.snapshot();
+        fixture
+    }
+
+    fn call(&mut self, op: BackupOp) -> BackupOutput {
+        self.worker.call(BackupCall { id: 1, op });
+        self.results.blocking_recv().unwrap().outcome.unwrap()
+    }
+
+    fn write(&mut self, sql: &str) {
+        let after = self.engine.position();
+        let (index, term) = (after.index.next(), Term(1));
+        let batch = [Transaction { statements: vec![Statement::new(sql)] }];
+        let effects = self.engine.execute(&batch, &SqlLimits::default()).unwrap().effects;
+        self.engine.commit(Position { index, term }, &[]).unwrap();
+        let payload = Payload::Data([&[EFFECTS], &effects[..]].concat().into());
+        let entries = vec![Entry { index, term, payload }];
+        self.call(BackupOp::PutSegment(
+            timeline(1, 1),
+            Segment { after, sealed: wall_clock(), entries },
+        ));
+    }
+
+    fn insert(&mut self, count: usize) {
+        (0..count).for_each(|_| self.write("INSERT INTO t (data) VALUES (1)"));
+    }
+
+    fn snapshot(&mut self) {
+        self.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(1)));
+    }
+
+    fn history(&self) -> History {
+        self.reader.histories(self.reader.timelines(None).unwrap()).unwrap().remove(0)
+    }
+
+    /// The number of rows at `target`, or the error message.
+    fn rows(&self, target: RestoreTarget) -> Result<i64, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let restored = self.reader.restore(&self.history(), target, dir.path());
+        let (file, _) = restored.map_err(|error| error.to_string())?;
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no WAL remains");
+        let conn = rusqlite::Connection::open(file).unwrap();
+        Ok(conn.query_row("SELECT count(*) FROM t", [], |row| row.get(0)).unwrap())
+    }
+
+    fn problems(&self) -> Vec<String> {
+        self.reader.verify(&self.history(), tempfile::tempdir().unwrap().path()).unwrap()
+    }
+
+    /// The object whose name starts with `index` and ends with `suffix`.
+    fn object(&self, index: u64, suffix: &str) -> PathBuf {
+        let mut paths = vec![self.dir.path().join("store")];
+        loop {
+            let path = paths.pop().unwrap();
+            let name = path.file_name().unwrap().to_str().unwrap();
+            if name.starts_with(&format!("{index:020}-")) && name.ends_with(suffix) {
+                return path;
+            }
+            paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
+        }
+    }
+}
+
+fn lsn(index: u64) -> RestoreTarget {
+    RestoreTarget::Index(Index(index))
+}
+
+#[test]
+fn any_damage_to_a_segment_is_detected() {
+    let mut fixture = Fixture::new();
+    fixture.insert(3);
+    assert_eq!((fixture.rows(lsn(4)), fixture.problems()), (Ok(3), vec![]));
+    let path = fixture.object(3, ".log.zst");
+    let intact = std::fs::read(&path).unwrap();
+    let mut flipped = intact.clone();
+    flipped[intact.len() - 6] ^= 1;
+    let other = std::fs::read(fixture.object(2, ".log.zst")).unwrap();
+    for content in [&flipped[..], &intact[..intact.len() - 1], &[], &other] {
+        std::fs::write(&path, content).unwrap();
+        let error = fixture.rows(lsn(4)).unwrap_err();
+        assert!(error.contains("is damaged") && error.contains("point is LSN 2 ("), "{error}");
+        assert_eq!(fixture.problems(), [error]);
+    }
+    assert_eq!(fixture.rows(lsn(2)), Ok(1));
+}
+
+#[test]
+fn watermark_extends_an_idle_backup_and_reveals_a_missing_last_segment() {
+    let mut fixture = Fixture::new();
+    fixture.insert(2);
+    let time = WallTime(wall_clock().0 + 1);
+    assert!(fixture.rows(RestoreTarget::Time(time)).unwrap_err().contains("ends before"));
+    let marks = vec![Watermark { log: LOG, index: Index(3), time }];
+    fixture.call(BackupOp::PutWatermarks(ClusterId(1), NodeId(1), marks));
+    assert_eq!(fixture.rows(RestoreTarget::Time(time)), Ok(2));
+    std::fs::remove_file(fixture.object(3, ".log.zst")).unwrap();
+    let error = fixture.rows(RestoreTarget::Time(time)).unwrap_err();
+    assert!(error.contains("LSN 3 is missing; the last restorable point is LSN 2"), "{error}");
+}
+
+#[test]
+fn damaged_snapshot_is_bypassed_and_pruning_keeps_later_points() {
+    let mut fixture = Fixture::new();
+    fixture.insert(2);
+    fixture.snapshot();
+    fixture.insert(1);
+    let path = fixture.object(3, ".sqlite.zst");
+    let intact = std::fs::read(&path).unwrap();
+    assert!(zstd::decode_all(&intact[..]).unwrap().starts_with(b"SQLite format 3"));
+    std::fs::write(&path, &intact[..intact.len() - 1]).unwrap();
+    assert_eq!((fixture.rows(lsn(4)), fixture.problems().len()), (Ok(3), 1));
+
+    std::fs::write(&path, intact).unwrap();
+    fixture.call(BackupOp::Prune(timeline(1, 1), Index(3)));
+    assert_eq!((fixture.rows(lsn(4)), fixture.problems()), (Ok(3), vec![]));
+    assert!(fixture.rows(lsn(2)).unwrap_err().contains("first restorable point is LSN 3"));
+    let catalog = fixture.history().catalog;
+    assert_eq!((catalog.snapshots.len(), catalog.segments.len()), (1, 1));
+    assert_eq!(fixture.call(BackupOp::List(timeline(1, 1))), BackupOutput::Listed(catalog));
+}
+
+#[test]
+fn large_snapshot_is_transferred_in_parts() {
+    let mut fixture = Fixture::new();
+    (0..9).for_each(|_| fixture.write("INSERT INTO t (data) VALUES (randomblob(2000000))"));
+    fixture.snapshot();
+    fixture.call(BackupOp::Prune(timeline(1, 1), Index(10)));
+    assert_eq!(fixture.rows(lsn(10)), Ok(9));
+}
+
+#[test]
+fn timeline_is_selected_only_if_it_is_unambiguous() {
+    let history = |cluster, log, times: [u64; 2]| {
+        let snapshot = |time| SnapshotName { at: Position::default(), time: WallTime(time) };
+        let catalog = Catalog { snapshots: times.map(snapshot).into(), ..Catalog::default() };
+        History { timeline: timeline(cluster, log), catalog, watermarks: Vec::new() }
+    };
+    // A recreated database, a cluster that replaces the first, and one that runs beside that.
+    let all = [(1, 1, [10, 20]), (1, 2, [19, 30]), (2, 1, [40, 60]), (3, 1, [50, 70])];
+    let all = all.map(|(cluster, log, times)| history(cluster, log, times));
+    let select = |time| select_history(&all, Some(WallTime(time)));
+    let expected = [None, Some(&all[0]), Some(&all[1]), Some(&all[2]), None, None];
+    assert_eq!([5, 15, 25, 45, 55, 65].map(select), expected);
+    assert_eq!(select_history(&all, None), None);
+}

@@ -1,0 +1,231 @@
+//! Executes a node's backup calls on threads of their own.
+
+use std::io::Write as _;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use object_store::{MultipartUpload, ObjectStoreExt as _};
+use quorate_core::Generation;
+use quorate_core::backup::{
+    BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Timeline,
+};
+use quorate_core::transfer::ChunkData;
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use super::store::compressor;
+use super::{BackupError, BackupStore, store_runtime, wall_clock};
+use crate::snapshot::{CopyFiles, EvictionPolicy, SnapshotSource};
+
+/// Bytes read from a copy at a time.
+const READ_BYTES: u32 = 1 << 20;
+/// The size of a snapshot's parts, unless it would need more than [`PARTS_MAX`].
+const PART_BYTES: usize = 8 << 20;
+/// S3 allows 10,000 parts. The rest is a margin for incompressible data.
+const PARTS_MAX: u64 = 9_000;
+/// How often a snapshot that waits for the store checks the copy's WAL and for a shutdown.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a shutdown waits for the last uploads.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between log lines about failures.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Added to call ids to get export ids that differ from those of transfers and manual backups.
+const EXPORT_ID_BASE: u64 = 1 << 62;
+
+/// Runs [`BackupCall`]s. The core limits how many are in flight.
+pub(crate) struct BackupWorker {
+    /// `None` only while dropping.
+    runtime: Option<Runtime>,
+    tasks: JoinSet<()>,
+    shared: Arc<Shared>,
+    results: UnboundedSender<BackupResult>,
+}
+
+struct Shared {
+    store: BackupStore,
+    files: CopyFiles,
+    stopping: AtomicBool,
+    last_logged: Mutex<Option<Instant>>,
+}
+
+impl BackupWorker {
+    pub(crate) fn start(
+        store: BackupStore,
+        files: CopyFiles,
+        results: UnboundedSender<BackupResult>,
+    ) -> std::io::Result<Self> {
+        store.create_directory();
+        let (stopping, last_logged) = (AtomicBool::new(false), Mutex::new(None));
+        let shared = Arc::new(Shared { store, files, stopping, last_logged });
+        Ok(Self { runtime: Some(store_runtime()?), tasks: JoinSet::new(), shared, results })
+    }
+
+    /// Starts a call. Its result arrives on the result channel.
+    pub(crate) fn call(&mut self, BackupCall { id, op }: BackupCall) {
+        while self.tasks.try_join_next().is_some() {}
+        let (shared, results) = (self.shared.clone(), self.results.clone());
+        let Some(runtime) = &self.runtime else { return };
+        // Runs as a task of its own, so that even a panic in a library produces a result.
+        let execution = runtime.spawn(shared.clone().execute(id, op));
+        let report = async move {
+            let outcome = match execution.await {
+                Ok(outcome) => outcome.map_err(|error| error.to_string()),
+                Err(error) => Err(error.to_string()),
+            };
+            let outcome = outcome.inspect_err(|error| shared.log_failure(error));
+            // The receiver is gone once the node has stopped.
+            let _ = results.send(BackupResult { id, outcome });
+        };
+        self.tasks.spawn_on(report, runtime.handle());
+    }
+
+    /// Cancels snapshots, and briefly waits for the other calls.
+    pub(crate) async fn shutdown(mut self) {
+        self.shared.stopping.store(true, Ordering::Relaxed);
+        let all = async { while self.tasks.join_next().await.is_some() {} };
+        if timeout(SHUTDOWN_TIMEOUT, all).await.is_err() {
+            warn!("backup uploads did not finish before shutdown; the next owner repeats them");
+        }
+    }
+}
+
+impl Drop for BackupWorker {
+    fn drop(&mut self) {
+        self.shared.stopping.store(true, Ordering::Relaxed);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Shared {
+    async fn execute(self: Arc<Self>, id: u64, op: BackupOp) -> Result<BackupOutput, BackupError> {
+        let store = &self.store;
+        store.check_directory().await?;
+        match op {
+            BackupOp::List(timeline) => {
+                return store.recent_catalog(&timeline).await.map(BackupOutput::Listed);
+            }
+            BackupOp::PutSnapshot(timeline, live) => {
+                let shared = self.clone();
+                let upload = move || shared.put_snapshot(id, &timeline, live);
+                let name = tokio::task::spawn_blocking(upload).await;
+                return name.map_err(std::io::Error::other)?.map(BackupOutput::Snapshot);
+            }
+            BackupOp::PutSegment(timeline, segment) => {
+                store.put_segment(&timeline, segment).await?
+            }
+            BackupOp::Prune(timeline, index) => store.prune(&timeline, index).await?,
+            BackupOp::PutWatermarks(cluster, node, marks) => {
+                store.put_watermarks(cluster, node, &marks).await?;
+            }
+        }
+        Ok(BackupOutput::Done)
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    fn log_failure(&self, error: &str) {
+        let mut last_logged = crate::lock(&self.last_logged);
+        if !self.is_stopping() && last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *last_logged = Some(Instant::now());
+            warn!(error, "continuous backup failed; retrying");
+        }
+    }
+
+    fn put_snapshot(
+        &self,
+        id: u64,
+        timeline: &Timeline,
+        live: Generation,
+    ) -> Result<SnapshotName, BackupError> {
+        let (export, keep) = (EXPORT_ID_BASE + id, EvictionPolicy::Keep);
+        let running = || !self.is_stopping();
+        let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;
+        let name = SnapshotName { at: source.position(), time: wall_clock() };
+        let path = self.store.snapshot_path(timeline, name);
+        let mut upload = SnapshotUpload { shared: self, source };
+        let mut multipart = None;
+        let result = upload.run(&path, &mut multipart);
+        if let (Err(_), Some(mut multipart)) = (&result, multipart) {
+            // Best effort. A lifecycle rule of the bucket has to remove what remains.
+            Handle::current().spawn(async move { multipart.abort().await });
+        }
+        result.inspect(|()| debug!(%path, "backup snapshot stored")).map(|()| name)
+    }
+}
+
+/// Compresses a pinned copy and uploads it, holding one part in memory.
+struct SnapshotUpload<'a> {
+    shared: &'a Shared,
+    source: SnapshotSource,
+}
+
+impl SnapshotUpload<'_> {
+    /// Stores the snapshot at `path`. Sets `multipart` if it needs more than one request.
+    fn run(
+        &mut self,
+        path: &object_store::path::Path,
+        multipart: &mut Option<Box<dyn MultipartUpload>>,
+    ) -> Result<(), BackupError> {
+        let (objects, bytes) = (self.shared.store.objects.clone(), self.source.bytes());
+        let part_bytes = usize::try_from(bytes / PARTS_MAX).unwrap_or(usize::MAX).max(PART_BYTES);
+        let mut encoder = compressor()?;
+        for offset in (0..bytes).step_by(READ_BYTES as usize) {
+            self.maintain()?;
+            let len = u32::try_from(bytes - offset).unwrap_or(u32::MAX).min(READ_BYTES);
+            let (_, ChunkData::Plain(chunk)) = self.source.read(offset, len, None, false)? else {
+                return Err(BackupError::Local("internal error: unexpected chunk encoding".into()));
+            };
+            encoder.write_all(&chunk)?;
+            if encoder.get_ref().len() > part_bytes {
+                // Some stores require that all parts but the last have the same size.
+                let rest = encoder.get_mut().split_off(part_bytes);
+                let part = std::mem::replace(encoder.get_mut(), rest);
+                let upload = match multipart {
+                    Some(upload) => upload,
+                    None => multipart.insert(self.wait(objects.put_multipart(path))?),
+                };
+                self.wait(upload.put_part(part.into()))?;
+            }
+        }
+        let rest = encoder.finish()?;
+        let Some(upload) = multipart else {
+            return self.wait(objects.put(path, rest.into())).map(drop);
+        };
+        for part in rest.chunks(part_bytes) {
+            self.wait(upload.put_part(part.to_vec().into()))?;
+        }
+        self.wait(upload.complete()).map(drop)
+    }
+
+    /// Waits for a request. A slow store must not let the pinned copy's WAL grow without bound.
+    fn wait<T>(
+        &mut self,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, BackupError> {
+        let mut request = pin!(request);
+        loop {
+            match Handle::current().block_on(timeout(POLL_INTERVAL, &mut request)) {
+                Ok(result) => return Ok(result?),
+                Err(_) => self.maintain()?,
+            }
+        }
+    }
+
+    fn maintain(&mut self) -> Result<(), BackupError> {
+        while !self.shared.is_stopping() {
+            if !self.source.limit_wal_growth()? {
+                return Ok(());
+            }
+        }
+        Err(BackupError::Local("the node is shutting down".to_owned()))
+    }
+}

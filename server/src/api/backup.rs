@@ -1,0 +1,81 @@
+//! The state of continuous backup in `/status`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::backup::BackupReport;
+use quorate_core::{Status, WallTime};
+use quorate_io::backup::format_time;
+use serde::{Deserialize, Serialize};
+
+/// An owner's report is taken as current for this long. After that, its age counts as lag.
+const REPORT_LIFETIME: Duration = Duration::from_secs(3);
+
+/// Continuous backup across the cluster, as reported by the owners of the shards.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct BackupView {
+    /// Whether the responding node was started with `--backup-to`.
+    pub(crate) enabled: bool,
+    /// Store operations of the responding node that have failed since it started.
+    pub(crate) errors: u64,
+    pub(crate) shards: Vec<ShardBackupView>,
+}
+
+/// The backup of one shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct ShardBackupView {
+    pub(crate) database: String,
+    pub(crate) shard: String,
+    /// The last log entry in the backup.
+    pub(crate) lsn: u64,
+    /// Every write acknowledged by this time is in the backup. `None` until that is first known.
+    pub(crate) current_until: Option<String>,
+    /// How far `current_until` is behind.
+    pub(crate) lag_ms: Option<u64>,
+    pub(crate) snapshot_age_ms: Option<u64>,
+    /// Why the backup is failing.
+    pub(crate) error: Option<String>,
+}
+
+impl BackupView {
+    /// `None` if no server backs up, as far as this node knows.
+    pub(crate) fn new(status: &Status, now: WallTime) -> Option<Self> {
+        let backup = &status.backup;
+        if !backup.enabled && backup.shards.is_empty() {
+            return None;
+        }
+        let reports: BTreeMap<_, _> =
+            backup.shards.iter().map(|(log, report)| (log, report)).collect();
+        let unreported = BackupReport::default();
+        let shards = status.configuration.iter().flat_map(|config| config.shards()).map(|shard| {
+            let report = reports.get(&shard.shard.log).copied().unwrap_or(&unreported);
+            let as_of = if now.since(report.time) < REPORT_LIFETIME { report.time } else { now };
+            let age_ms = |time| u64::try_from(as_of.since(time).as_millis()).unwrap_or(u64::MAX);
+            ShardBackupView {
+                database: shard.database_name.to_owned(),
+                shard: shard.name.to_owned(),
+                lsn: report.archived.0,
+                current_until: report.current_until.map(format_time),
+                lag_ms: report.current_until.map(age_ms),
+                snapshot_age_ms: report.snapshot.map(age_ms),
+                error: report.error.clone(),
+            }
+        });
+        Some(Self { enabled: backup.enabled, errors: backup.errors, shards: shards.collect() })
+    }
+
+    /// The largest lag of any shard that has a backup.
+    pub(crate) fn lag_ms(&self) -> Option<u64> {
+        self.shards.iter().filter_map(|shard| shard.lag_ms).max()
+    }
+
+    /// The shards whose backup reports an error.
+    pub(crate) fn failing(&self) -> impl Iterator<Item = &ShardBackupView> {
+        self.shards.iter().filter(|shard| shard.error.is_some())
+    }
+
+    /// The number of shards that are not known to have a backup.
+    pub(crate) fn pending(&self) -> usize {
+        self.shards.iter().filter(|shard| shard.current_until.is_none()).count()
+    }
+}

@@ -1,0 +1,169 @@
+//! `quorate backups`: lists and verifies continuous backups. Needs no running node.
+
+pub(crate) mod restore;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use quorate_core::backup::RestorableRange;
+use quorate_io::backup::{BackupError, BackupReader, History, format_time, timeline_id};
+use serde::Serialize;
+use tempfile::TempDir;
+
+use crate::cli::parse_database_name;
+use crate::exit::Failure;
+use crate::output::{print, print_json, table};
+
+/// Subcommands of `quorate backups`.
+#[derive(Subcommand, Debug)]
+pub(crate) enum Backups {
+    /// Show the ranges of time and LSNs that can be restored
+    #[command(after_help = "Example:\n  quorate backups list --from s3://bucket/prefix")]
+    List(Selection),
+    /// Download and replay everything, and report missing or corrupt objects
+    #[command(after_help = "\
+Example:
+  quorate backups verify demo --from /mnt/backups
+
+Needs space for one shard in TMPDIR or /var/tmp. Exits with 1 if it finds a problem.")]
+    Verify(Selection),
+}
+
+/// The backups that a command reads.
+#[derive(Args, Debug)]
+pub(crate) struct Selection {
+    /// DB or DB/SHARD [default: all]
+    database: Option<String>,
+    /// The location given to `quorate start --backup-to`
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// A timeline in the output of `list` and `verify`.
+#[derive(Debug, Serialize)]
+struct TimelineView {
+    database: String,
+    shard: String,
+    timeline: String,
+    snapshots: usize,
+    segments: usize,
+    newest_snapshot_lsn: Option<u64>,
+    ranges: Vec<RangeView>,
+    /// Set by `verify`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problems: Option<Vec<String>>,
+}
+
+/// Restorable points without a gap. All bounds are inclusive.
+#[derive(Debug, Serialize)]
+struct RangeView {
+    first_lsn: u64,
+    last_lsn: u64,
+    from: String,
+    until: String,
+}
+
+impl TimelineView {
+    fn new(history: &History) -> Self {
+        let view = |range: &RestorableRange| {
+            // A restore entry is the first point that the range does not cover.
+            let excluded = u64::from(range.ends_with_restore);
+            let mut until = history.end_time(range);
+            until.0 = until.0.saturating_sub(excluded);
+            RangeView {
+                first_lsn: range.start.at.index.0,
+                last_lsn: range.end.index.0 - excluded,
+                from: format_time(range.start.time),
+                until: format_time(until),
+            }
+        };
+        Self {
+            database: history.timeline.database.clone(),
+            shard: history.timeline.shard.clone(),
+            timeline: timeline_id(&history.timeline),
+            snapshots: history.catalog.snapshots.len(),
+            segments: history.catalog.segments.len(),
+            newest_snapshot_lsn: history.catalog.snapshots.last().map(|newest| newest.at.index.0),
+            ranges: history.catalog.ranges().iter().map(view).collect(),
+            problems: None,
+        }
+    }
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Location(_) => Self::Usage(format!("--from: {error}")),
+            _ => Self::refused(error),
+        }
+    }
+}
+
+pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
+    let (Backups::List(selection) | Backups::Verify(selection)) = args;
+    let (database, shard) =
+        selection.database.as_deref().map(parse_database_name).transpose()?.unzip();
+    let reader = BackupReader::open(&selection.from)?;
+    let mut timelines = reader.timelines(database)?;
+    timelines.retain(|timeline| shard.flatten().is_none_or(|shard| timeline.shard == shard));
+    let histories = reader.histories(timelines)?;
+    let mut views: Vec<TimelineView> = histories.iter().map(TimelineView::new).collect();
+    if matches!(args, Backups::List(_)) {
+        return if selection.json { print_json(&views) } else { print(&format_ranges(&views)) };
+    }
+    if histories.is_empty() {
+        return Err(Failure::Refused(format!("no matching backups in {}", selection.from)));
+    }
+    let dir = working_dir(None)?;
+    for (history, view) in histories.iter().zip(&mut views) {
+        let problems = reader.verify(history, dir.path())?;
+        if !selection.json {
+            let TimelineView { database, shard, timeline, snapshots, segments, .. } = view;
+            let verdict = if problems.is_empty() { "ok" } else { "FAILED" };
+            let details: String = problems.iter().flat_map(|text| ["  ", text, "\n"]).collect();
+            print(&format!(
+                "{database}/{shard} {timeline}: {verdict} ({snapshots} snapshots, {segments} \
+                 segments)\n{details}"
+            ))?;
+        }
+        view.problems = Some(problems);
+    }
+    if selection.json {
+        print_json(&views)?;
+    }
+    match views.iter().flat_map(|view| view.problems.iter().flatten()).count() {
+        0 => Ok(()),
+        count => Err(Failure::Refused(format!("verification failed; problems found: {count}"))),
+    }
+}
+
+fn format_ranges(views: &[TimelineView]) -> String {
+    if views.is_empty() {
+        return "no backups; enable them with `quorate start --backup-to URL`\n".to_owned();
+    }
+    let mut table = table(&["SHARD", "TIMELINE", "FROM", "UNTIL", "LSN"]);
+    for TimelineView { database, shard, timeline, ranges, .. } in views {
+        let name = format!("{database}/{shard}");
+        if ranges.is_empty() {
+            table.add_row([&name, timeline, "no snapshot", "-", "-"]);
+        }
+        for RangeView { first_lsn, last_lsn, from, until } in ranges {
+            table.add_row([&name, timeline, from, until, &format!("{first_lsn}-{last_lsn}")]);
+        }
+    }
+    format!("{table}\n")
+}
+
+/// Creates a private directory in `parent`, or else in `TMPDIR` or `/var/tmp`. `/tmp` is often held
+/// in memory.
+fn working_dir(parent: Option<PathBuf>) -> Result<TempDir, Failure> {
+    use std::os::unix::fs::PermissionsExt as _;
+    let parent = parent.or_else(|| std::env::var_os("TMPDIR").map(PathBuf::from));
+    let parent = parent.unwrap_or_else(|| PathBuf::from("/var/tmp"));
+    let private = std::fs::Permissions::from_mode(0o700);
+    let dir = tempfile::Builder::new().prefix(".quorate-").permissions(private).tempdir_in(&parent);
+    dir.map_err(|error| Failure::Refused(format!("cannot write to {}: {error}", parent.display())))
+}

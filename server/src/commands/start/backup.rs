@@ -1,0 +1,69 @@
+//! The flags for continuous backup.
+
+use std::time::Duration;
+
+use clap::Args;
+use quorate_core::backup::BackupSettings;
+use quorate_io::backup::BackupStore;
+
+use crate::exit::Failure;
+
+/// The longest time between segments. Reports and watermarks are sent at multiples of it.
+const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+const DURATION_MIN: Duration = Duration::from_millis(50);
+
+/// Flags for continuous backup.
+#[derive(Args, Debug)]
+pub(super) struct BackupArgs {
+    /// Back up all databases continuously to s3://BUCKET/PREFIX or to a directory that all nodes
+    /// share. Pass the same location to every node. S3 is configured by the AWS_* variables
+    // Parsed later, because clap's errors would repeat credentials in the value.
+    #[arg(long, env = "QUORATE_BACKUP_TO", value_name = "URL", hide_env_values = true)]
+    backup_to: Option<String>,
+    /// How often new writes are uploaded [default: 1s]
+    #[arg(long, env = "QUORATE_BACKUP_INTERVAL", value_name = "DURATION", value_parser = duration)]
+    backup_interval: Option<Duration>,
+    /// How often a full snapshot of each changed database is uploaded [default: 6h]
+    #[arg(long, env = "QUORATE_BACKUP_SNAPSHOT_INTERVAL", value_name = "DURATION",
+        value_parser = duration)]
+    backup_snapshot_interval: Option<Duration>,
+    /// How far back every point in time stays restorable [default: 7d]
+    #[arg(long, env = "QUORATE_BACKUP_RETENTION", value_name = "DURATION", value_parser = duration)]
+    backup_retention: Option<Duration>,
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    let duration = humantime::parse_duration(text).ok().filter(|value| *value >= DURATION_MIN);
+    duration.ok_or("expected a duration of at least 50ms, such as 500ms, 10s, 30m, 6h or 7d")
+}
+
+impl BackupArgs {
+    /// The settings and the store, if backup is enabled.
+    ///
+    /// # Errors
+    /// [`Failure::Usage`] if the flags are invalid.
+    pub(super) fn prepare(&self) -> Result<Option<(BackupSettings, BackupStore)>, Failure> {
+        let Some(location) = &self.backup_to else {
+            let tuning = self.backup_interval.or(self.backup_snapshot_interval);
+            return match tuning.or(self.backup_retention) {
+                Some(_) => Err(Failure::usage("the other --backup flags require --backup-to")),
+                None => Ok(None),
+            };
+        };
+        let defaults = BackupSettings::default();
+        let settings = BackupSettings {
+            interval: self.backup_interval.unwrap_or(defaults.interval),
+            snapshot_interval: self.backup_snapshot_interval.unwrap_or(defaults.snapshot_interval),
+            retention: self.backup_retention.unwrap_or(defaults.retention),
+            ..defaults
+        };
+        if settings.interval > INTERVAL_MAX {
+            return Err(Failure::usage("--backup-interval must be at most 1h"));
+        }
+        let store = BackupStore::open(location);
+        Ok(Some((
+            settings,
+            store.map_err(|error| Failure::Usage(format!("--backup-to: {error}")))?,
+        )))
+    }
+}
