@@ -46,3 +46,11 @@ if ! is_installed prometheus prometheus=2.34.0; then
         prometheus=2.34.0
     echo prometheus=2.34.0 >"$directory/prometheus/.installed"
 fi
+
+# An S3 server for the backup tests.
+if ! is_installed seaweedfs seaweedfs=4.18; then
+    rm -rf "$directory/seaweedfs"
+    micromamba create --quiet --yes --prefix "$directory/seaweedfs" --channel conda-forge \
+        seaweedfs=4.18
+    echo seaweedfs=4.18 >"$directory/seaweedfs/.installed"
+fi

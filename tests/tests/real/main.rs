@@ -14,6 +14,7 @@ mod commands;
 mod config_files;
 mod conflicts;
 mod console;
+mod continuous_backup;
 mod crashes;
 mod databases;
 mod db_config;
