@@ -1,5 +1,6 @@
 //! Benchmarks of real Quorate processes in private network namespaces.
 
+mod backup;
 mod clients;
 mod clusters;
 mod compare;
@@ -41,6 +42,8 @@ enum Command {
     Clients(clients::Options),
     /// Full sync, delta sync, reads and owner failover with a large database
     Copies(copies::Options),
+    /// Write throughput with and without continuous backup, and the backup's lag
+    Backup(backup::Options),
 }
 
 /// The write load of a measurement.
@@ -69,6 +72,7 @@ fn main() {
         Command::Compare(options) => compare::run(&options),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
+        Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
     }
 }
 

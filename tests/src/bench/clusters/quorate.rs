@@ -17,7 +17,12 @@ pub(crate) struct Quorate {
 
 impl Quorate {
     pub(crate) fn start(lab: &Lab) -> Self {
-        let cluster = Self { nodes: lab.cluster(3) };
+        Self::start_with(lab, lab.nodes(3))
+    }
+
+    pub(crate) fn start_with(lab: &Lab, mut nodes: Vec<Node>) -> Self {
+        lab.start(&mut nodes);
+        let cluster = Self { nodes };
         cluster.nodes[0].run_ok(&["db", "create", "bench"]);
         cluster.nodes[0].run_ok(&[
             "sql",
