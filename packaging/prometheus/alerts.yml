@@ -61,3 +61,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The TLS certificate of {{ $labels.instance }} expires within two weeks."
+      - alert: QuorateBackupFailing
+        expr: quorate_backup_failing_shards > 0 or quorate_backup_lag_seconds > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The continuous backup is failing or behind. Run `quorate status` on {{ $labels.instance }}."
+      - alert: QuorateBackupMissing
+        expr: quorate_backup_pending_shards > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} shards have no continuous backup, as seen by {{ $labels.instance }}."
