@@ -2,6 +2,7 @@
 
 use crate::engine::{Position, Rows, SqlError, Statement, Transaction, Value};
 use crate::snapshot_read::SnapshotKey;
+use crate::spool::comparable;
 use crate::time::Time;
 
 /// Approximate size limit of one transaction's recorded statements and results, in bytes.
@@ -50,7 +51,7 @@ pub(super) struct RecordedStep {
 impl RecordedStep {
     /// Whether running the step again gave the same result.
     pub(super) fn matches(&self, rows: &[Rows], error: Option<&SqlError>) -> bool {
-        self.rows == rows && self.error.as_ref() == error
+        comparable(&self.rows) == comparable(rows) && self.error.as_ref() == error
     }
 }
 
