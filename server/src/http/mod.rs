@@ -3,6 +3,7 @@
 //! | Path | Method | Role | Purpose |
 //! |---|---|---|---|
 //! | `/`, `/console/{file}` | GET | none | the files of the web console |
+//! | `/openapi.yaml` | GET | none | the description of these routes |
 //! | `/healthz` | GET | none | 200 while the node is running |
 //! | `/readyz` | GET | none | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
 //! | `/status` | GET | reader | [`StatusView`]; `?db=&latency=true&messages=true` |
@@ -235,6 +236,7 @@ fn router(app: App) -> Router {
     let open = Router::new()
         .route("/", get(routes::console::index))
         .route("/console/{file}", get(routes::console::file))
+        .route("/openapi.yaml", get(routes::openapi::serve))
         .route("/healthz", get(healthz))
         .route("/readyz", get(routes::readiness::serve))
         .layer(middleware::from_fn(with_timeout));

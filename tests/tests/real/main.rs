@@ -41,6 +41,7 @@ mod local_failover;
 mod membership_flags;
 mod merge;
 mod modules;
+mod openapi;
 mod packaging;
 mod partitioned_writes;
 mod partitions;

@@ -8,6 +8,7 @@ pub(crate) mod databases;
 pub(crate) mod events;
 pub(crate) mod import;
 pub(crate) mod metrics;
+pub(crate) mod openapi;
 pub(crate) mod overview;
 pub(crate) mod preview;
 pub(crate) mod readiness;

@@ -1,0 +1,670 @@
+openapi: 3.1.0
+info:
+  title: Quorate HTTP API
+  version: 0.1.0
+  license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
+  description: >-
+    Every node serves this API. `x-role` is the least role that an operation needs. Responses may gain
+    fields in later releases. The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
+    specification and are not described here.
+servers:
+  - url: http://127.0.0.1:2480
+security: [{ token: [] }, { password: [] }]
+
+paths:
+  /:
+    get:
+      summary: The web console
+      x-role: none
+      security: []
+      responses:
+        "200": { description: The page., content: { text/html: {} } }
+  /console/{file}:
+    get:
+      summary: A static file of the web console
+      x-role: none
+      security: []
+      parameters: [{ name: file, in: path, required: true, schema: { type: string }, example: style.css }]
+      responses:
+        "200": { description: The file., content: { "*/*": {} } }
+        default: { $ref: "#/components/responses/Error" }
+  /openapi.yaml:
+    get:
+      summary: This description
+      x-role: none
+      security: []
+      responses:
+        "200": { description: The description., content: { application/yaml: {} } }
+  /healthz:
+    get:
+      summary: Whether the node is running, with or without a quorum
+      x-role: none
+      security: []
+      responses:
+        "200": { description: The node is running., content: { application/json: { schema: { type: object } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /readyz:
+    get:
+      summary: Whether the node can serve requests
+      x-role: none
+      security: []
+      parameters:
+        - { name: mode, in: query, schema: { enum: [read, write], default: write }, example: read }
+        - { name: db, in: query, description: Consider only this database., schema: { type: string }, example: demo }
+      responses:
+        "200": { description: Ready., content: { application/json: { schema: { $ref: "#/components/schemas/Readiness" } } } }
+        "503": { description: Not ready., content: { application/json: { schema: { $ref: "#/components/schemas/Readiness" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /status:
+    get:
+      summary: The node's view of itself and the cluster
+      description: Each parameter makes the node ask all servers, for up to 2 s.
+      x-role: reader
+      parameters:
+        - { name: db, in: query, description: "Adds `shards` for this database, or for all if empty.", schema: { type: string }, example: demo }
+        - { name: latency, in: query, schema: { type: boolean }, example: true }
+        - { name: messages, in: query, schema: { type: boolean }, example: true }
+      responses:
+        "200": { description: The status., content: { application/json: { schema: { $ref: "#/components/schemas/Status" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /overview:
+    get:
+      summary: The status, problems, redundancy, lag and recent events
+      x-role: reader
+      responses:
+        "200": { description: The overview., content: { application/json: { schema: { $ref: "#/components/schemas/Overview" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /layout:
+    get:
+      summary: Servers, shards and owners, for clients
+      x-role: reader
+      responses:
+        "200": { description: The layout., content: { application/json: { schema: { $ref: "#/components/schemas/Layout" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /events:
+    get:
+      summary: The layout and each change of it
+      x-role: reader
+      responses:
+        "200": { description: "Server-sent `layout` events, whose data is as for `/layout`.", content: { text/event-stream: {} } }
+        default: { $ref: "#/components/responses/Error" }
+  /metrics:
+    get:
+      summary: Prometheus metrics
+      x-role: reader
+      responses:
+        "200": { description: The Prometheus text format., content: { text/plain: {} } }
+        default: { $ref: "#/components/responses/Error" }
+  /db:
+    get:
+      summary: List the databases
+      x-role: reader
+      responses:
+        "200":
+          description: The databases.
+          content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/Database" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}:
+    get:
+      summary: One database, with its configuration
+      x-role: reader
+      parameters: [$ref: "#/components/parameters/db"]
+      responses:
+        "200": { description: The database., content: { application/json: { schema: { $ref: "#/components/schemas/Database" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/copies:
+    get:
+      summary: The state of each copy
+      x-role: reader
+      parameters: [$ref: "#/components/parameters/db"]
+      responses:
+        "200":
+          description: The copies.
+          content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/Copy" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/query:
+    post:
+      summary: Run a read-only transaction
+      x-role: reader
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/SqlRequest" }
+            example: { sql: "SELECT ?, 1.5, NULL, x'00ff'", args: [text], consistency: linearizable }
+      responses:
+        "200": { $ref: "#/components/responses/Sql" }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/execute:
+    post:
+      summary: Run a transaction that may write
+      x-role: writer
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/SqlRequest" }
+            example:
+              statements:
+                - sql: CREATE TABLE IF NOT EXISTS people (name TEXT)
+                - { sql: "INSERT INTO people VALUES (:name)", args: { name: Ada } }
+              timeout_ms: 30000
+      responses:
+        "200": { $ref: "#/components/responses/Sql" }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/session:
+    post:
+      summary: Open a session for exactly-once writes
+      x-role: writer
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      responses:
+        "200":
+          description: The session, for `once` in `/execute`.
+          content: { application/json: { schema: { type: object, required: [session], properties: { session: { type: string } } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/verify:
+    post:
+      summary: Compare the content of all copies of a shard
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        content:
+          application/json:
+            schema: { type: object, additionalProperties: false, properties: { timeout_ms: { type: integer } } }
+            example: { timeout_ms: 30000 }
+      responses:
+        "200": { description: The comparison., content: { application/json: { schema: { $ref: "#/components/schemas/Comparison" } } } }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/sync:
+    post:
+      summary: Start bringing this node's copies up to date
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                shard: { type: string }
+                full: { type: boolean, description: Transfer a snapshot even if the log would be enough. }
+                force: { type: boolean, description: "With `full`: replace even a healthy copy." }
+            example: { full: false }
+      responses:
+        "200":
+          description: What was started for each shard.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [shard, how]
+                  properties:
+                    shard: { type: string }
+                    how: { enum: [up-to-date, delta, full, asked, nobody-else, offline, not-here] }
+                    from: { type: integer }
+                    to: { type: integer }
+                    replaces: { type: [integer, "null"] }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/backup:
+    get:
+      summary: Download this node's copy of a shard
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      responses:
+        "200":
+          description: A SQLite file.
+          headers:
+            x-quorate-lsn: { description: The last log entry in the file., schema: { type: integer } }
+            x-quorate-may-lack-writes: { description: The copy could not be confirmed to be current., schema: { type: boolean } }
+          content: { application/vnd.sqlite3: {} }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/restore:
+    post:
+      summary: Replace a shard's content with a SQLite file
+      x-role: admin
+      parameters:
+        - $ref: "#/components/parameters/db"
+        - $ref: "#/components/parameters/shard"
+        - { name: timeout_ms, in: query, description: Counted from the end of the upload., schema: { type: integer }, example: 60000 }
+      requestBody: { required: true, content: { application/vnd.sqlite3: {} } }
+      responses:
+        "200": { $ref: "#/components/responses/Restored" }
+        default: { $ref: "#/components/responses/Error" }
+  /db/{db}/import:
+    post:
+      summary: Create a database from a SQLite file
+      x-role: admin
+      parameters:
+        - { name: db, in: path, required: true, schema: { type: string }, example: imported }
+        - { name: config, in: query, description: The database configuration as JSON text., schema: { type: string } }
+      requestBody: { required: true, content: { application/vnd.sqlite3: {} } }
+      responses:
+        "200": { $ref: "#/components/responses/Restored" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/db/preview:
+    post:
+      summary: Describe what a change of a database would do
+      x-role: admin
+      requestBody: { $ref: "#/components/requestBodies/DatabaseChange" }
+      responses:
+        "200":
+          description: The plan, or why the change would be refused.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [outcome]
+                properties:
+                  outcome: { enum: [would-do, refused] }
+                  moves: { $ref: "#/components/schemas/PlannedChanges" }
+                  lost: { $ref: "#/components/schemas/Strings" }
+                  notes: { $ref: "#/components/schemas/Strings" }
+                  errors: { $ref: "#/components/schemas/Strings" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/db:
+    post:
+      summary: Create, change or drop a database
+      x-role: admin
+      requestBody: { $ref: "#/components/requestBodies/DatabaseChange" }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/server:
+    post:
+      summary: Change or remove a server
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [server, todo]
+              properties:
+                server: { type: string, description: Name or ID. }
+                todo: { enum: [remove, set-master, set-replica, set-static, set-dynamic] }
+            example: { server: n1, todo: set-static }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/merge:
+    post:
+      summary: Merge this cluster into another
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [into]
+              properties: { into: { type: string, description: The ID of the cluster that remains. } }
+            example: { into: 0123456789abcdef0123456789abcdef }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/archives:
+    get:
+      summary: The databases that merges have archived on this node
+      x-role: admin
+      responses:
+        "200":
+          description: The archives.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  properties:
+                    database: { type: string }
+                    file: { type: string }
+                    restore: { type: string, description: The command that restores it. }
+        default: { $ref: "#/components/responses/Error" }
+  /users:
+    get:
+      summary: List the users
+      x-role: admin
+      responses:
+        "200":
+          description: The users.
+          content: { application/json: { schema: { type: array, items: { $ref: "#/components/schemas/User" } } } }
+        default: { $ref: "#/components/responses/Error" }
+    post:
+      summary: Change a user, or create a token
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [todo, user]
+              properties:
+                todo: { enum: [add, drop, set-role, set-password, add-token, drop-token] }
+                user: { type: string }
+                role: { $ref: "#/components/schemas/Role" }
+                password: { type: string, description: "For `add` and `set-password`." }
+                name: { type: string, description: "The token's name, for `add-token` and `drop-token`." }
+                expires_seconds: { type: integer, description: For `add-token`. }
+            example: { todo: add-token, user: app, expires_seconds: 3600 }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/stop:
+    post:
+      summary: Stop the node gracefully
+      x-role: admin
+      responses:
+        "200":
+          description: The node has stopped.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [in_good_order, reason]
+                properties:
+                  in_good_order: { type: boolean, description: Whether the cluster recorded the departure. }
+                  reason: { type: string }
+        default: { $ref: "#/components/responses/Error" }
+
+components:
+  securitySchemes:
+    token: { type: http, scheme: bearer, description: "A user's token, or the node's admin token." }
+    password: { type: http, scheme: basic, description: Not accepted from web pages. }
+  parameters:
+    db: { name: db, in: path, required: true, schema: { type: string }, example: demo }
+    shard: { name: shard, in: query, schema: { type: string, default: main }, example: main }
+  requestBodies:
+    DatabaseChange:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [todo, name]
+            properties:
+              todo: { enum: [create, configure, set-owner, set-offline, drop] }
+              name: { type: string }
+              config: { type: string, description: "For `create` and `configure`: OrientDB's JSON format, as text." }
+              drop: { $ref: "#/components/schemas/Strings", description: "For `configure`: shards to drop with their data." }
+              shown: { $ref: "#/components/schemas/PlannedChanges", description: "For `configure`: refuse unless the preview is still accurate." }
+              shard: { type: string, description: For `set-owner` and `set-offline`. }
+              owner: { type: string, description: For `set-owner`; omit it for automatic ownership. }
+              server: { type: string, description: For `set-offline`. }
+              offline: { type: boolean, description: For `set-offline`. }
+          example: { todo: create, name: orders }
+  responses:
+    Error:
+      description: The request failed.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [error]
+            properties:
+              error: { type: string }
+              outcome: { enum: [nothing-done, done, unknown], description: Whether an SQL request was applied. }
+              kind: { type: string, description: See the error reference. }
+              statement: { type: integer, description: The index of the failed statement. }
+              code: { type: integer, description: "SQLite's extended result code, or 0." }
+    Change:
+      description: The outcome of a configuration change. Check `outcome`, because a refusal also has status 200.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [outcome]
+            properties:
+              outcome: { enum: [done, refused, no-quorum, outcome-unknown] }
+              version: { type: integer }
+              pending: { $ref: "#/components/schemas/Strings", description: Servers on which the result is not usable yet. }
+              error: { type: string }
+              token: { type: string, description: A new token. It cannot be retrieved again. }
+              name: { type: string, description: The new token's name. }
+    Restored:
+      description: The file is in effect.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [shard, lsn, bytes]
+            properties:
+              shard: { type: string }
+              lsn: { type: integer }
+              bytes: { type: integer }
+              recovered_from: { type: object, description: Set if the shard was stuck. }
+              pending: { $ref: "#/components/schemas/Strings" }
+    Sql:
+      description: The transaction succeeded. A large result is streamed, and is complete only if the JSON is.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [lsn, results]
+            properties:
+              lsn: { type: integer }
+              token: { type: string, description: A consistency token for later queries. }
+              results:
+                type: array
+                items:
+                  type: object
+                  required: [columns, rows, affected]
+                  properties:
+                    columns: { $ref: "#/components/schemas/Strings" }
+                    rows: { type: array, items: { type: array, items: { $ref: "#/components/schemas/Value" } } }
+                    affected: { type: integer }
+                    last_insert_rowid: { type: integer, format: int64 }
+  schemas:
+    Strings: { type: array, items: { type: string } }
+    OptionalString: { type: [string, "null"] }
+    Role: { enum: [reader, writer, admin] }
+    Value:
+      anyOf:
+        - type: ["null", number, string, boolean]
+        - { type: object, description: A BLOB., required: [base64], properties: { base64: { type: string } } }
+    Args:
+      anyOf:
+        - { type: array, items: { $ref: "#/components/schemas/Value" } }
+        - { type: object, additionalProperties: { $ref: "#/components/schemas/Value" } }
+    SqlRequest:
+      type: object
+      description: Either `sql` or `statements`.
+      additionalProperties: false
+      properties:
+        sql: { type: string }
+        args: { $ref: "#/components/schemas/Args" }
+        statements:
+          type: array
+          items:
+            type: object
+            additionalProperties: false
+            required: [sql]
+            properties: { sql: { type: string }, args: { $ref: "#/components/schemas/Args" } }
+        timeout_ms: { type: integer }
+        consistency: { enum: [local, linearizable], description: For `/query`. }
+        token: { type: string, description: "For `/query`: read at least the state of an earlier response." }
+        once:
+          type: object
+          description: "For `/execute`: apply the request at most once."
+          additionalProperties: false
+          required: [session, sequence]
+          properties:
+            session: { type: string }
+            sequence: { type: integer, minimum: 1 }
+            acknowledged: { type: integer, description: Responses up to this sequence number may be discarded. }
+    Readiness:
+      type: object
+      required: [ready]
+      properties: { ready: { type: boolean }, reason: { type: string } }
+    PlannedChanges:
+      type: object
+      properties:
+        settings: { $ref: "#/components/schemas/Strings" }
+        shards: { $ref: "#/components/schemas/Strings" }
+    Server:
+      type: object
+      required: [id, name, role, registration, status, address]
+      properties:
+        id: { type: string }
+        name: { type: string }
+        role: { enum: [master, replica] }
+        registration: { enum: [static, dynamic] }
+        status: { enum: [ONLINE, AWAY, UNREACHABLE] }
+        address: { type: string }
+        client: { $ref: "#/components/schemas/OptionalString" }
+        http: { $ref: "#/components/schemas/OptionalString" }
+        data_centers: { $ref: "#/components/schemas/Strings", description: In the layout only. }
+        voter: { type: boolean, description: This and the following are in the status only. }
+        coordinator: { type: boolean }
+        tie_breaker: { type: boolean }
+        answering: { type: boolean }
+        heard_ms: { type: [integer, "null"] }
+        older_release: { type: boolean }
+    Copy:
+      type: object
+      required: [database, shard, server, status, lsn, state]
+      properties:
+        database: { type: string }
+        shard: { type: string }
+        server: { type: string }
+        status: { type: string }
+        lsn: { type: integer }
+        state: { enum: [whole, opening, lacking, receiving] }
+        lacks: { type: string }
+        progress: { type: object, description: "Of a full sync: `donor`, and `done` and `total` in bytes." }
+        generation: { type: integer }
+        order: { description: The state of a requested full sync. }
+    Database:
+      type: object
+      required: [name, id, shards]
+      properties:
+        name: { type: string }
+        id: { type: string }
+        awaited_from: { type: string }
+        config: { type: object, description: OrientDB's JSON format. }
+        shards:
+          type: object
+          additionalProperties:
+            type: object
+            properties:
+              owner: { $ref: "#/components/schemas/OptionalString" }
+              static_owner: { type: string }
+              caretaker: { type: string }
+              copies: { type: object, additionalProperties: { type: string } }
+              awaited: { $ref: "#/components/schemas/Strings" }
+    Comparison:
+      type: object
+      required: [shard, equal, copies]
+      properties:
+        shard: { type: string }
+        equal: { type: boolean }
+        copies:
+          type: object
+          additionalProperties:
+            type: object
+            properties:
+              role: { type: string }
+              status: { type: string }
+              lsn: { type: [integer, "null"] }
+              hash: { $ref: "#/components/schemas/OptionalString" }
+              verdict: { type: string }
+    User:
+      type: object
+      required: [user, role, password, tokens]
+      properties:
+        user: { type: string }
+        role: { $ref: "#/components/schemas/Role" }
+        password: { type: boolean }
+        tokens:
+          type: array
+          items:
+            type: object
+            properties:
+              name: { type: string }
+              made: { type: integer, description: Unix seconds. }
+              expires: { type: integer, description: Unix seconds. }
+              expired: { type: boolean }
+    Layout:
+      type: object
+      required: [cluster, version, servers, databases, shards]
+      properties:
+        cluster: { type: string }
+        group: { type: string }
+        version: { type: integer }
+        coordinator: { $ref: "#/components/schemas/OptionalString" }
+        term: { type: integer }
+        servers: { type: array, items: { $ref: "#/components/schemas/Server" } }
+        databases: { $ref: "#/components/schemas/Strings" }
+        copies: { type: array, description: The incomplete copies., items: { $ref: "#/components/schemas/Copy" } }
+        shards:
+          type: array
+          items:
+            type: object
+            properties:
+              database: { type: string }
+              shard: { type: string }
+              owner: { $ref: "#/components/schemas/OptionalString" }
+              term: { type: integer }
+              copies: { type: array, items: { type: object, properties: { server: { type: string }, status: { type: string } } } }
+    Status:
+      type: object
+      description: Further fields hold diagnostics for `quorate status`.
+      required: [node, name, state, servers, databases, quorum]
+      additionalProperties: true
+      properties:
+        node: { type: string }
+        name: { type: string }
+        software: { type: string }
+        state: { enum: [discovering, founding, joining, returning, member, leaving, left] }
+        group: { type: string }
+        cluster: { $ref: "#/components/schemas/OptionalString" }
+        version: { type: integer }
+        coordinator: { $ref: "#/components/schemas/OptionalString" }
+        servers: { type: array, items: { $ref: "#/components/schemas/Server" } }
+        databases: { $ref: "#/components/schemas/Strings" }
+        quorum:
+          type: object
+          properties:
+            voters: { type: integer }
+            needed: { type: integer }
+            tie_breaker_counts: { type: boolean }
+            joint: { type: boolean }
+        no_quorum: { type: [object, "null"], description: "Set while the quorum is lost; `missing` names the voters." }
+        split_with: { $ref: "#/components/schemas/Strings" }
+        damaged: { type: boolean }
+        copies: { type: array, description: The incomplete copies., items: { $ref: "#/components/schemas/Copy" } }
+        warnings: { $ref: "#/components/schemas/Strings" }
+        backup: { type: [object, "null"], description: "The lag and errors of continuous backup, by shard." }
+        shards: { type: array, items: { type: object } }
+        latency: { type: array, items: { type: object } }
+        messages: { type: array, items: { type: object } }
+    Overview:
+      type: object
+      required: [user, role, status, problems, shards, timeline]
+      properties:
+        user: { type: string }
+        role: { enum: [reader, writer, admin, null] }
+        status: { $ref: "#/components/schemas/Status" }
+        problems: { $ref: "#/components/schemas/Strings" }
+        shards:
+          type: array
+          items:
+            type: object
+            properties:
+              database: { type: string }
+              shard: { type: string }
+              survives: { type: [integer, "null"], description: Further failures before writes stop; null if they have. }
+              bytes: { type: [integer, "null"], description: The size of this node's copy. }
+              lsn: { type: integer }
+              lag: { type: object, description: "Entries behind `lsn`, by server.", additionalProperties: { type: integer } }
+        timeline:
+          type: array
+          items: { type: object, properties: { unix_ms: { type: integer }, text: { type: string } } }
