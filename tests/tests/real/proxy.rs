@@ -232,8 +232,9 @@ fn run_driver_script(language: Language, name: &str, slash: &str) {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let (program, script) = script(language, name);
-    let proxies =
-        ["one", "two"].map(|name| Proxy::start(&lab, name, &["--to", &seed_url(&nodes, "")]));
+    let proxies = ["one", "two"].map(|name| {
+        Proxy::start(&lab, name, &["--to", &seed_url(&nodes, ""), "--max-request-size", "8"])
+    });
     let urls = proxies.each_ref().map(|proxy| format!("http://{}/db/demo{slash}", proxy.address));
     let args = [script.to_str().expect("a UTF-8 path"), &urls[0], &urls[1], &token];
     lab.run_program(1, &program, &args).assert(0, &["all done"]);
