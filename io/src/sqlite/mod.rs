@@ -32,15 +32,17 @@
 //! - `PRAGMA user_version` and `application_id` are replicated as SQL.
 //! - **`VACUUM`** keeps the content, rowids included. Each copy rebuilds its own file.
 //! - Pragmas that only tune SQLite are answered without being executed.
+//! - Pragmas such as `recursive_triggers`, and temporary objects, belong to one client and are
+//!   never replicated.
 //!
 //! `INSERT INTO b SELECT * FROM a` always runs row by row, so that each row is captured. If the
 //! tables have generated columns it must therefore list the other columns, like any other `INSERT`.
 //!
 //! Interactive transactions support nested savepoints.
 //!
-//! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM INTO`,
-//! `ATTACH` and `DETACH`; temporary tables; virtual tables of other modules; pragmas that
-//! change the results of statements; tables whose columns hide the rowid; and objects named
+//! These are rejected with a specific error: statements that begin or end a transaction;
+//! `VACUUM INTO`, `ATTACH` and `DETACH`; virtual tables of other modules; pragmas that
+//! change the file's format; tables whose columns hide the rowid; and objects named
 //! `_quorate…` or foreign keys that refer to them.
 //!
 //! # `DESCRIBE`

@@ -160,7 +160,9 @@ impl StreamExecutor<'_> {
             _ => self.backend.sql(request).await,
         };
         self.held.hold(self.backend, (&self.stream.database, None), &result);
-        if count > 0 {
+        // A commit has a result only if the transaction changed temporary objects.
+        let has_rows = matches!(&result, Ok(Reply::Done { rows, .. }) if !rows.is_empty());
+        if count > 0 || has_rows && matches!(kind, SqlKind::Finish(..)) {
             update_connection(&mut self.stream.connection, &mut result, count);
         }
         let at = match &result {

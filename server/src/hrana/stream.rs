@@ -344,8 +344,9 @@ impl<'r> StreamExecutor<'r> {
     async fn autocommit_write(&mut self, statement: Statement) -> Result<Rows, Error> {
         self.check_write_permission()?;
         self.check_not_rolled_back()?;
-        let before = ConnectionState { failed_with_changes: false, ..self.stream.connection };
-        self.stream.connection = before;
+        let before =
+            ConnectionState { failed_with_changes: false, ..self.stream.connection.clone() };
+        self.stream.connection = before.clone();
         let values = statement.args.iter().chain(statement.named.iter().map(|(_, value)| value));
         let bytes = statement.sql.len() + values.map(value_size).sum::<usize>();
         let retry = (bytes <= RETRY_BYTES_MAX).then(|| statement.clone());

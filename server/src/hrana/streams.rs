@@ -8,8 +8,8 @@
 //!
 //! Drivers keep a baton for the life of their connection, and resend it after a missed response or
 //! after its stream has expired. A baton therefore also summarizes its stream's state. Unless the
-//! stream had stored SQL, a replacement stream is created with the same read position and
-//! `foreign_keys` setting. If a transaction was open, statements on the replacement fail until the
+//! stream had stored SQL or temporary objects, a replacement is created with the same read position
+//! and pragma settings. If a transaction was open, statements on the replacement fail until the
 //! client ends it; rejecting the request instead would leave some drivers in the transaction
 //! forever. Replacement does not require an authentic baton, because it grants no more than a new
 //! stream does.
@@ -48,6 +48,9 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const PAYLOAD_BYTES: usize = 16 + 16 + 8 + 1 + (16 + 8 + 8 + 8) + COUNTER_BYTES;
 /// The size of the change counters in a baton. Batons of earlier releases lack them.
 const COUNTER_BYTES: usize = 3 * 8;
+/// Pragma settings follow the payload unless they are the defaults, so that earlier releases accept
+/// ordinary batons.
+const SETTINGS_BYTES: usize = 4;
 const BYTES: usize = PAYLOAD_BYTES + 32;
 
 /// All streams of a node or proxy.
@@ -82,7 +85,7 @@ pub(super) struct StreamLease<'s> {
 }
 
 /// The decoded contents of a baton.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 struct Baton {
     node: NodeId,
     stream: u128,
@@ -94,7 +97,7 @@ struct Baton {
 /// A summary of a stream's state when its baton was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum StreamSummary {
-    /// The stream had stored SQL and cannot be replaced.
+    /// The stream had stored SQL or temporary objects and cannot be replaced.
     StoredSql,
     /// State that can be restored in a replacement stream.
     Replaceable {
@@ -150,7 +153,7 @@ impl StreamRegistry {
             StreamSummary::Replaceable { seen, foreign_keys, in_transaction } => {
                 let mut stream = Stream::new(holder.clone(), database.to_owned());
                 (stream.seen, stream.foreign_keys) = (seen, foreign_keys);
-                stream.connection = connection;
+                stream.connection = connection.clone();
                 if in_transaction {
                     stream.transaction = TransactionState::Orphaned(rejection.error);
                 }
@@ -252,7 +255,9 @@ impl StreamRegistry {
         let bytes = bytes.and_then(|text| BASE64.decode(text).ok()).unwrap_or_default();
         let read = || {
             let (payload, hash) = bytes.split_last_chunk::<32>()?;
-            if payload.len() != PAYLOAD_BYTES && payload.len() != PAYLOAD_BYTES - COUNTER_BYTES {
+            let sizes =
+                [PAYLOAD_BYTES - COUNTER_BYTES, PAYLOAD_BYTES, PAYLOAD_BYTES + SETTINGS_BYTES];
+            if !sizes.contains(&payload.len()) {
                 return None;
             }
             // Compared in constant time.
@@ -264,7 +269,7 @@ impl StreamRegistry {
 }
 
 impl Baton {
-    fn encode(self) -> [u8; PAYLOAD_BYTES] {
+    fn encode(self) -> Vec<u8> {
         let (kind, seen) = match self.summary {
             StreamSummary::StoredSql => (0, None),
             StreamSummary::Replaceable { seen, foreign_keys, in_transaction } => {
@@ -289,9 +294,10 @@ impl Baton {
             &self.connection.changes.to_le_bytes(),
             &self.connection.total_changes.to_le_bytes(),
         ];
-        let mut payload = [0; PAYLOAD_BYTES];
-        let bytes = parts.into_iter().flatten();
-        payload.iter_mut().zip(bytes).for_each(|(slot, byte)| *slot = *byte);
+        let mut payload = parts.concat();
+        if self.connection.settings != 0 {
+            payload.extend(self.connection.settings.to_le_bytes());
+        }
         payload
     }
 
@@ -324,6 +330,7 @@ impl Baton {
             last_insert_rowid: counter(),
             changes: counter(),
             total_changes: counter(),
+            settings: next(&mut rest).map_or(0, u32::from_le_bytes),
             ..ConnectionState::default()
         };
         Some(Self { node, stream, sequence, summary, connection })
@@ -345,7 +352,7 @@ impl StreamLease<'_> {
     /// Stores the stream as idle and returns its next baton.
     pub(super) fn keep(mut self, node: NodeId) -> String {
         let stream = self.stream();
-        let summary = match stream.stores_sql() {
+        let summary = match stream.stores_sql() || !stream.connection.temp.is_empty() {
             true => StreamSummary::StoredSql,
             false => StreamSummary::Replaceable {
                 seen: stream.seen,
@@ -353,7 +360,7 @@ impl StreamLease<'_> {
                 in_transaction: !stream.is_autocommit(),
             },
         };
-        let connection = stream.connection;
+        let connection = stream.connection.clone();
         let baton = Baton { node, stream: self.id, sequence: self.sequence, summary, connection };
         if let Some(stream) = self.stream.take() {
             let (request_hash, sequence) = (self.request_hash, self.sequence);

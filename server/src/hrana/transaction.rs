@@ -124,7 +124,12 @@ impl StreamExecutor<'_> {
             return Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into()));
         };
         let kind = SqlKind::Step(open.id);
+        let count = statements.len();
         let error = match self.send_request(statements, kind).await {
+            // An earlier release ran the statement without the stream's settings.
+            Ok(Reply::Stepped { error: Some(error), .. }) if error.statement >= count => {
+                return Err(self.mark_lost(error.message));
+            }
             Ok(Reply::Stepped { error: Some(error), .. }) => return Err(Error::from_sql(&error)),
             Ok(Reply::Stepped { rows, .. }) => return Ok(first_result(rows)),
             Ok(_) => ShardError::OutcomeUnknown.into(),

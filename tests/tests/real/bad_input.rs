@@ -61,7 +61,7 @@ fn check_sql_errors(node: &Node) {
         ("", "no SQL statement"),
         ("SELECT 1; SELECT 2", "more than one statement"),
         ("BEGIN", "already form one transaction"),
-        ("PRAGMA recursive_triggers = ON", "recursive_triggers"),
+        ("PRAGMA max_page_count = 1", "max_page_count"),
         ("ATTACH '/tmp/x' AS x", "ATTACH"),
         ("DELETE FROM _quorate_meta", "is reserved for Quorate"),
     ];

@@ -22,6 +22,7 @@ mod defaults;
 mod delta_sync;
 mod departure;
 mod deployment;
+mod differential;
 mod discovery;
 mod disks;
 mod dumps;

@@ -469,3 +469,37 @@ fn row_normalization_is_not_counted_as_a_change() {
     sqlite.execute_batch("INSERT INTO j VALUES ('x'), ('x')").unwrap_err();
     stream.assert_state(&sqlite, "a failed normalization");
 }
+
+#[test]
+fn settings_and_temporary_tables_last_for_one_stream() {
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    for address in &addresses[2..] {
+        let sqlite = reset_tables(&cluster, address);
+        let (mut stream, mut other) = (cluster.stream(address), cluster.stream(address));
+        let script = "PRAGMA synchronous = NORMAL; PRAGMA busy_timeout = 3000;
+            PRAGMA cache_size = -8000; PRAGMA temp_store = MEMORY;
+            PRAGMA journal_size_limit = 50000000; INSERT INTO p VALUES (1), (2), (3), (4), (5);
+            BEGIN; CREATE TEMP TABLE odd AS SELECT id FROM p WHERE id % 2;
+            DELETE FROM p WHERE id IN odd; DROP TABLE odd; COMMIT;
+            CREATE TEMP TABLE kept AS SELECT * FROM p; INSERT INTO kept VALUES (6)";
+        stream.sequence(script).unwrap();
+        sqlite.execute_batch(script).unwrap();
+        let batch = ["BEGIN", "INSERT INTO kept VALUES (8)", "COMMIT", "ROLLBACK"];
+        stream.batch(&batch);
+        sqlite.execute_batch(batch[1]).unwrap();
+        other.assert_fails("SELECT * FROM kept", "no such table");
+        stream.compare(
+            &sqlite,
+            "BEGIN\nDELETE FROM kept\nROLLBACK\nBEGIN\nINSERT INTO kept VALUES (10)\nCOMMIT
+            SELECT * FROM kept\nDROP TABLE kept\nSELECT * FROM p\nPRAGMA query_only = ON",
+        );
+        other.run("DELETE FROM p").unwrap();
+        // The baton carries settings to another node. It cannot carry temporary tables.
+        stream.address.clone_from(&addresses[0]);
+        stream.assert_fails("DELETE FROM p", "SQLITE_READONLY");
+        other.run("CREATE TEMP TABLE p (id)").unwrap();
+        other.address.clone_from(&addresses[0]);
+        other.run("SELECT * FROM p").unwrap_err();
+    }
+}

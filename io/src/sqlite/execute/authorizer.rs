@@ -2,8 +2,8 @@
 //! ones.
 //!
 //! A statement may read or change only replicated content in the copy's file. Rejected with a
-//! specific message: transaction control, access to other files, changes to the file format,
-//! per-connection state, and Quorate's internal tables.
+//! specific message: transaction control, access to other files, changes to the file format, and
+//! Quorate's internal tables.
 
 use crate::lock;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,6 +13,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use super::extensions::vector_index_refusal;
 use super::pragmas::{self, PragmaReply};
+use super::settings::Setting;
 use super::visible_schema;
 
 /// The tables that ANALYZE fills.
@@ -61,6 +62,10 @@ pub(crate) struct StatementInfo {
     pub(crate) pragma: Option<(String, Option<String>)>,
     /// The reply to a pragma that is accepted without being executed.
     pub(crate) pragma_reply: Option<PragmaReply>,
+    /// The per-client setting that a pragma reads, or assigns the value to.
+    pub(crate) setting: Option<(Setting, Option<String>)>,
+    /// It creates a temporary object.
+    pub(crate) creates_temp: bool,
 }
 
 #[derive(Default)]
@@ -142,6 +147,12 @@ impl Authorizer {
             return Authorization::Ignore;
         }
         if let AuthAction::Pragma { pragma_name, pragma_value } = context.action
+            && let Some(setting) = Setting::named(&pragma_name.to_ascii_lowercase())
+        {
+            state.info.setting = Some((setting, pragma_value.map(str::to_owned)));
+            return pragma_value.map_or(Authorization::Allow, |_| Authorization::Ignore);
+        }
+        if let AuthAction::Pragma { pragma_name, pragma_value } = context.action
             && let Some(reply) = pragmas::reply(&pragma_name.to_ascii_lowercase(), pragma_value)
         {
             // Many pragmas take effect while they are compiled. `Ignore` compiles a no-op instead.
@@ -204,6 +215,7 @@ fn authorize(
     database: Option<&str>,
     info: &mut StatementInfo,
 ) -> Result<(), String> {
+    let in_temp = database.is_some_and(|name| name.eq_ignore_ascii_case("temp"));
     match action {
         AuthAction::Read { table_name, .. } if visible_schema::is_filtered_listing(table_name) => {}
         AuthAction::Read { table_name, .. } => {
@@ -221,17 +233,23 @@ fn authorize(
         AuthAction::Recursive => {}
         AuthAction::Function { function_name } => check_function(function_name)?,
         AuthAction::Insert { table_name } => {
+            info.creates_temp |= in_temp && is_schema_table(table_name);
             info.inserts |= !is_schema_table(table_name);
             record_row_change(table_name, info)?;
         }
         AuthAction::Update { table_name, .. } | AuthAction::Delete { table_name } => {
             record_row_change(table_name, info)?;
         }
+        AuthAction::Pragma { pragma_name: name, pragma_value: Some(_) }
+            if in_temp && !pragmas::is_read_only(&name.to_ascii_lowercase()) =>
+        {
+            return Err(format!("PRAGMA temp.{name} cannot be set: it would affect other clients"));
+        }
         AuthAction::Pragma { pragma_name: name, pragma_value } => {
             pragma(name, *pragma_value, info)?
         }
         AuthAction::Analyze { .. } => info.analyzes = true,
-        AuthAction::Reindex { .. } => info.reindexes = true,
+        AuthAction::Reindex { .. } => info.reindexes |= !in_temp,
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
             return Err(TRANSACTION_CONTROL.into());
         }
@@ -242,7 +260,7 @@ fn authorize(
         AuthAction::Detach { database_name: name } => {
             return Err(format!("DETACH of {name} is not supported: a copy is a single file"));
         }
-        _ => check_schema_change(action, database, info)?,
+        _ => check_schema_change(action, info)?,
     }
     Ok(())
 }
@@ -253,16 +271,9 @@ fn record_row_change(table: &str, info: &mut StatementInfo) -> Result<(), String
     reject_reserved(table)
 }
 
-fn check_schema_change(
-    action: &AuthAction<'_>,
-    database: Option<&str>,
-    info: &mut StatementInfo,
-) -> Result<(), String> {
+fn check_schema_change(action: &AuthAction<'_>, info: &mut StatementInfo) -> Result<(), String> {
     use AuthAction as A;
     info.changes_schema = true;
-    if database.is_some_and(|name| name.eq_ignore_ascii_case("temp")) {
-        return Err(TEMPORARY.into());
-    }
     match *action {
         // Only ANALYZE can create these, and it reports doing so even if there is nothing to
         // analyze.
@@ -272,11 +283,13 @@ fn check_schema_change(
             info.analyzes = true;
             Ok(())
         }
-        A::CreateTable { table_name } => {
+        A::CreateTable { table_name } | A::CreateTempTable { table_name } => {
             info.created.get_or_insert_with(|| table_name.to_owned());
             reject_reserved(table_name)
         }
-        A::DropTable { table_name } | A::DropVtable { table_name, .. } => {
+        A::DropTable { table_name }
+        | A::DropTempTable { table_name }
+        | A::DropVtable { table_name, .. } => {
             info.dropped.get_or_insert_with(|| table_name.to_owned());
             reject_reserved(table_name)
         }
@@ -291,19 +304,15 @@ fn check_schema_change(
         A::CreateIndex { index_name: name, table_name }
         | A::DropIndex { index_name: name, table_name }
         | A::CreateTrigger { trigger_name: name, table_name }
+        | A::CreateTempIndex { index_name: name, table_name }
+        | A::CreateTempTrigger { trigger_name: name, table_name }
         | A::DropTrigger { trigger_name: name, table_name } => {
             reject_reserved(name)?;
             reject_reserved(table_name)
         }
         A::CreateView { view_name } | A::DropView { view_name } => reject_reserved(view_name),
-        A::CreateTempIndex { .. }
-        | A::CreateTempTable { .. }
-        | A::CreateTempTrigger { .. }
-        | A::CreateTempView { .. }
-        | A::DropTempIndex { .. }
-        | A::DropTempTable { .. }
-        | A::DropTempTrigger { .. }
-        | A::DropTempView { .. } => Err(TEMPORARY.into()),
+        A::CreateTempView { view_name } => reject_reserved(view_name),
+        A::DropTempIndex { .. } | A::DropTempTrigger { .. } | A::DropTempView { .. } => Ok(()),
         A::Unknown { code, .. } => {
             Err(format!("unsupported statement: unknown SQLite authorizer action {code}"))
         }
@@ -326,9 +335,6 @@ pub(crate) fn check_module(table: &str, module: &str) -> Result<(), String> {
     ))
 }
 
-const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not supported because \
-    they exist on only one connection of one node; use an ordinary table, or WITH within a single \
-    statement";
 const TRANSACTION_CONTROL: &str = "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not allowed \
     here: the statements of one request already form one transaction. Savepoints can be used in an \
     interactive transaction: on a driver's connection, send BEGIN first";

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use quorate_core::engine::ConnectionState;
 use rusqlite::Connection;
 
+use super::settings::Settings;
 use crate::lock;
 use crate::sqlite::ffi::counters::{NativeCounters, replace, set_last_insert_rowid};
 
@@ -27,7 +28,7 @@ const SET_NATIVE_CHANGES: &str = "
 #[derive(Clone, Default)]
 pub(crate) struct Counters(Arc<Mutex<Shared>>);
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct Shared {
     /// The client's state before the running statement. If `None`, the functions fail.
     client: Option<ConnectionState>,
@@ -60,17 +61,26 @@ impl Counters {
 
     /// The client's state after its last statement.
     pub(crate) fn current(&self) -> ConnectionState {
-        self.shared().client.unwrap_or_default()
+        self.shared().client.clone().unwrap_or_default()
+    }
+
+    /// The client's pragma settings.
+    pub(crate) fn settings(&self) -> Settings {
+        Settings(self.shared().client.as_ref().map_or(0, |client| client.settings))
+    }
+
+    pub(crate) fn set_settings(&self, Settings(settings): Settings) {
+        self.load(Some(ConnectionState { settings, ..self.current() }));
     }
 
     /// Runs one client statement and counts its changes, even if it fails. `is_dml` is true for
     /// `INSERT`, `UPDATE` and `DELETE`, which reset `changes()` even when they match no row.
     pub(crate) fn track<T>(&self, conn: &Connection, is_dml: bool, run: impl FnOnce() -> T) -> T {
-        let Some(mut client) = self.shared().client else { return run() };
+        let Some(mut client) = self.shared().client.clone() else { return run() };
         set_last_insert_rowid(conn, client.last_insert_rowid);
         let native_total = conn.total_changes().cast_signed();
         let changes_aligned = conn.changes().cast_signed() == client.changes;
-        *self.shared() = Shared { client: Some(client), native_total, changes_aligned };
+        *self.shared() = Shared { client: Some(client.clone()), native_total, changes_aligned };
         let result = run();
         let added = conn.total_changes().cast_signed() - native_total;
         client.last_insert_rowid = conn.last_insert_rowid();
@@ -96,7 +106,7 @@ impl Counters {
     }
 
     fn during_statement(&self, native: NativeCounters) -> Option<ConnectionState> {
-        let Shared { client, native_total, changes_aligned } = *self.shared();
+        let Shared { client, native_total, changes_aligned } = self.shared().clone();
         client.map(|client| ConnectionState {
             last_insert_rowid: native.last_insert_rowid,
             changes: if changes_aligned { native.changes } else { client.changes },

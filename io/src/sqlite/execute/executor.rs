@@ -9,6 +9,7 @@ use rusqlite::config::DbConfig;
 use super::authorizer::Authorizer;
 use super::counters::Counters;
 use super::statement::StatementCache;
+use super::temp_schema::TempSchema;
 use super::watch::StatementWatch;
 use crate::lock;
 use crate::sqlite::errors::fault;
@@ -41,6 +42,9 @@ pub(crate) struct Executor {
     /// The memory limit from which the connection's length limits were last derived.
     pub(crate) memory_limit: u64,
     pub(crate) vacuum: VacuumState,
+    pub(crate) temp: TempSchema,
+    /// Whether a statement of the open batch ran with `ignore_check_constraints`.
+    pub(crate) ignored_checks: bool,
 }
 
 impl Executor {
@@ -72,6 +76,8 @@ impl Executor {
             to_merge: Vec::new(),
             memory_limit: 0,
             vacuum: VacuumState::default(),
+            temp: TempSchema::default(),
+            ignored_checks: false,
         };
         executor.set_foreign_keys(foreign_keys).map_err(fault)?;
         Ok(executor)

@@ -16,6 +16,7 @@ use quorate_core::engine::{
 use super::executor::Executor;
 use super::savepoints::{Savepoint, SavepointCommand};
 use super::statement::ResultBudget;
+use super::temp_schema::TempLifetime;
 use super::transaction::{BatchOutput, TransactionFlags};
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::has_deferred_violations;
@@ -85,8 +86,11 @@ impl Executor {
         txn.results = ResultBudget::new(&txn.limits, &statements.statements);
         txn.started = Instant::now();
         let (statements, state) = ConnectionState::split(&statements.statements);
-        if state.is_some() {
-            self.counters.load(state);
+        if let Some(state) = &state {
+            self.counters.load(Some(state.clone()));
+            if let Some(error) = self.adopt_temp_schema(txn, state)? {
+                return Ok(StepResult { error: Some(error), lost: true, ..result });
+            }
         }
         for (number, statement) in statements.iter().enumerate() {
             match self.run_in_savepoint(txn, statement)? {
@@ -110,6 +114,28 @@ impl Executor {
             }
         }
         Ok(result)
+    }
+
+    /// Restores the client's temporary objects at its first step. A failure ends the transaction.
+    fn adopt_temp_schema(
+        &mut self,
+        txn: &mut InteractiveState,
+        state: &ConnectionState,
+    ) -> Result<Option<SqlError>, Fault> {
+        if self.temp.in_use || matches!(self.temp.lifetime, TempLifetime::Connection(_)) {
+            return Ok(None);
+        }
+        self.watch.begin_at(txn.started, txn.limits.time_ms);
+        let lifetime = TempLifetime::Connection(state.temp.clone());
+        let opened = txn.memory.limited(|| self.open_temp_schema(lifetime));
+        self.statements.authorizer.set_enforcing(false);
+        self.set_capture_mode(CaptureMode::Off);
+        self.watch.end();
+        match opened {
+            Ok(()) => Ok(None),
+            Err(ExecError::Fault(fault)) => Err(fault),
+            Err(ExecError::Sql(error)) => self.rollback().map(|()| Some(error)),
+        }
     }
 
     fn run_in_savepoint(
@@ -256,7 +282,12 @@ impl Executor {
         match result {
             Ok(()) => {
                 let effects = self.take_effects()?;
-                Ok(BatchOutput { outcomes: vec![Ok(Vec::new())], effects })
+                let mut results = Vec::new();
+                if let Some(image) = self.temp.new_image.take() {
+                    self.counters.current().report_in_results(&mut results);
+                    ConnectionState::report_temp(&mut results, image);
+                }
+                Ok(BatchOutput { outcomes: vec![Ok(results)], effects })
             }
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {

@@ -2,11 +2,14 @@
 //!
 //! Clients share a copy's connections, whose settings replication and durability depend on. A
 //! pragma that only tunes performance, or that sets the value already in effect, gets SQLite's
-//! reply and changes nothing. A pragma that would change the results of statements is refused.
+//! reply and changes nothing. Pragmas that change how statements behave are [`Setting`]s, which are
+//! kept per client.
 //!
 //! All names are in lower case.
 
 use quorate_core::engine::{Column, Rows, Value};
+
+use super::settings::Setting;
 
 /// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
 #[rustfmt::skip]
@@ -19,14 +22,12 @@ const QUERY_PRAGMAS: [&str; 21] = [
 
 /// Pragmas that are read-only without an argument, but change a setting with one.
 #[rustfmt::skip]
-const SETTING_PRAGMAS: [&str; 34] = [
+const SETTING_PRAGMAS: [&str; 26] = [
     "analysis_limit", "application_id", "auto_vacuum", "automatic_index", "busy_timeout",
-    "cache_size", "cache_spill", "case_sensitive_like", "cell_size_check", "checkpoint_fullfsync",
-    "defer_foreign_keys", "encoding", "foreign_keys", "fullfsync", "ignore_check_constraints",
-    "journal_mode", "journal_size_limit", "legacy_alter_table", "locking_mode", "max_page_count",
-    "mmap_size", "page_size", "query_only", "read_uncommitted", "recursive_triggers",
-    "schema_version", "secure_delete", "soft_heap_limit", "synchronous", "temp_store", "threads",
-    "trusted_schema", "user_version", "wal_autocheckpoint",
+    "cache_size", "cache_spill", "cell_size_check", "checkpoint_fullfsync", "defer_foreign_keys",
+    "encoding", "foreign_keys", "fullfsync", "journal_mode", "journal_size_limit", "locking_mode",
+    "max_page_count", "mmap_size", "page_size", "schema_version", "soft_heap_limit", "synchronous",
+    "temp_store", "threads", "user_version", "wal_autocheckpoint",
 ];
 
 /// Settings that affect only speed, durability or file layout, and that return no row when set.
@@ -37,15 +38,7 @@ const SILENT_TUNING_PRAGMAS: [&str; 10] = [
 ];
 
 /// Flags that are always off for clients.
-#[rustfmt::skip]
-const DISABLED_FLAGS: [&str; 11] = [
-    "case_sensitive_like", "count_changes", "empty_result_callbacks", "full_column_names",
-    "ignore_check_constraints", "legacy_alter_table", "query_only", "read_uncommitted",
-    "recursive_triggers", "reverse_unordered_selects", "writable_schema",
-];
-
-/// Flags that are always on for clients.
-const ENABLED_FLAGS: [&str; 2] = ["short_column_names", "trusted_schema"];
+const DISABLED_FLAGS: [&str; 3] = ["count_changes", "empty_result_callbacks", "writable_schema"];
 
 /// SQLite's remaining pragmas, and those with which a client would expect to encrypt the file.
 #[rustfmt::skip]
@@ -69,6 +62,11 @@ enum ReplyValue {
 }
 
 impl PragmaReply {
+    /// A reply with one column.
+    pub(crate) fn integer(column: &str, value: i64) -> Self {
+        Self(vec![(column.to_owned(), ReplyValue::Integer(value))])
+    }
+
     pub(crate) fn to_rows(&self) -> Rows {
         let columns = self.0.iter().map(|(name, _)| Column { name: name.clone(), decltype: None });
         let values = self.0.iter().map(|(_, value)| match *value {
@@ -97,7 +95,6 @@ pub(crate) fn reply(name: &str, value: Option<&str>) -> Option<PragmaReply> {
 fn setting_reply(name: &str, value: &str) -> Option<PragmaReply> {
     use ReplyValue::{Integer, Text};
     let is = |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
-    let (on, off) = (is(&["1", "on", "yes", "true"]), is(&["0", "off", "no", "false"]));
     let number = value.trim().parse::<i64>().unwrap_or(0);
     let row = |column: &str, value| Some(PragmaReply(vec![(column.to_owned(), value)]));
     let no_row = |accepted: bool| accepted.then(PragmaReply::default);
@@ -111,19 +108,22 @@ fn setting_reply(name: &str, value: &str) -> Option<PragmaReply> {
         "threads" => row(name, Integer(number.clamp(0, THREADS_MAX))),
         // SQLite also reports the current mode when it cannot switch to the requested one.
         "journal_mode" => row(name, Text("wal")),
-        "locking_mode" if is(&["normal"]) => row(name, Text("normal")),
-        "secure_delete" if off => row(name, Integer(0)),
+        "locking_mode" => row(name, Text("normal")),
         "encoding" => no_row(is(&["utf-8", "utf8"])),
-        _ if DISABLED_FLAGS.contains(&name) => no_row(off),
-        _ if ENABLED_FLAGS.contains(&name) => no_row(on),
+        _ if DISABLED_FLAGS.contains(&name) => no_row(!parse_bool(value)),
         _ => no_row(SILENT_TUNING_PRAGMAS.contains(&name)),
     }
 }
 
 fn is_known(name: &str) -> bool {
-    let lists: [&[&str]; 5] =
-        [&QUERY_PRAGMAS, &SETTING_PRAGMAS, &DISABLED_FLAGS, &ENABLED_FLAGS, &REFUSED_PRAGMAS];
-    lists.iter().any(|list| list.contains(&name))
+    let lists: [&[&str]; 4] = [&QUERY_PRAGMAS, &SETTING_PRAGMAS, &DISABLED_FLAGS, &REFUSED_PRAGMAS];
+    lists.iter().any(|list| list.contains(&name)) || Setting::named(name).is_some()
+}
+
+/// Parses a boolean pragma argument.
+pub(crate) fn parse_bool(value: &str) -> bool {
+    ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
+        || value.parse::<i64>().is_ok_and(|number| number != 0)
 }
 
 /// Whether a pragma may be executed, because it only reads or because its effect is replicated.

@@ -14,12 +14,16 @@ use rusqlite::config::DbConfig;
 use super::authorizer::Authorizer;
 use super::counters::Counters;
 use super::describe::{strip_describe, writes};
+use super::settings::Settings;
 use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
+use super::temp_image;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
-use crate::sqlite::files::open::{self, BEGIN, ConnectionRole, Meta, ROLLBACK, read_meta, run};
+use crate::sqlite::files::open::{
+    self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
+};
 use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::vacuum::VacuumCommand;
 
@@ -50,6 +54,10 @@ pub struct SqliteReader {
     foreign_keys: Option<bool>,
     /// Whether the read transaction stays open between queries.
     holds_snapshot: bool,
+    /// The current client's pragma settings.
+    settings: Settings,
+    /// Whether the current client's temporary objects exist, inside a savepoint.
+    has_temp: bool,
     failed: bool,
 }
 
@@ -61,6 +69,8 @@ impl SqliteReader {
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let mut conn = open::connect(path, ConnectionRole::Reader)?;
         open::check_format(&conn)?;
+        // The file is open read-only. Clients see this pragma, and may need temporary tables.
+        conn.execute_batch("PRAGMA query_only = OFF").map_err(fault)?;
         let watch = StatementWatch::install(&mut conn)?;
         let authorizer = Authorizer::install(&mut conn).map_err(fault)?;
         let statements = StatementCache::new(authorizer, Arc::clone(&watch));
@@ -73,6 +83,8 @@ impl SqliteReader {
             memory_limit: 0,
             foreign_keys: None,
             holds_snapshot: false,
+            settings: Settings::default(),
+            has_temp: false,
             failed: false,
         })
     }
@@ -106,20 +118,71 @@ impl SqliteReader {
         let mut budget = ResultBudget::new(limits, &transaction.statements);
         let mut results = Vec::with_capacity(transaction.statements.len());
         let (statements, state) = ConnectionState::split(&transaction.statements);
-        self.counters.load(state);
+        self.settings = Settings(state.as_ref().map_or(0, |state| state.settings));
+        self.counters.load(state.clone());
+        match state.as_ref().map_or(Ok(()), |state| self.restore_temp(&state.temp)) {
+            Ok(()) => {}
+            Err(ExecError::Sql(error)) => return Ok(Err(error)),
+            Err(ExecError::Fault(fault)) => return Err(fault),
+        }
         for (index, statement) in statements.iter().enumerate() {
-            match self.run_statement(statement, limits, &mut budget) {
+            let settings = self.settings;
+            self.switch_settings(settings, Settings::apply)?;
+            let result = self.run_statement(statement, limits, &mut budget);
+            self.switch_settings(settings, Settings::reset)?;
+            match result {
                 Ok(rows) => results.push(rows),
                 Err(ExecError::Sql(error)) => {
-                    return Ok(Err(SqlError { statement: index, ..error }));
+                    let mut error = SqlError { statement: index, ..error };
+                    if let Some(state) = state.filter(|state| state.settings != settings.0) {
+                        ConnectionState { settings: settings.0, ..state }
+                            .report_in_error(&mut error);
+                    }
+                    return Ok(Err(error));
                 }
                 Err(ExecError::Fault(fault)) => return Err(fault),
             }
         }
         if let Some(state) = state {
-            state.report_in_results(&mut results);
+            ConnectionState { settings: self.settings.0, ..state }.report_in_results(&mut results);
         }
         Ok(Ok(results))
+    }
+
+    fn switch_settings(
+        &self,
+        settings: Settings,
+        switch: fn(Settings, &Connection) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        if settings.is_default() {
+            return Ok(());
+        }
+        self.statements.authorizer.set_enforcing(false);
+        let switched = self.watch.suspended(|| memory::unlimited(|| switch(settings, &self.conn)));
+        self.statements.authorizer.set_enforcing(true);
+        switched
+    }
+
+    fn restore_temp(&mut self, image: &[u8]) -> Result<(), ExecError> {
+        if image.is_empty() {
+            return Ok(());
+        }
+        self.statements.authorizer.set_enforcing(false);
+        self.watch.suspended(|| memory::unlimited(|| run(&self.conn, SAVEPOINT))).map_err(fault)?;
+        self.has_temp = true;
+        self.statements.clear(&self.conn);
+        temp_image::restore(&self.conn, &self.statements, image)
+    }
+
+    fn drop_temp(&mut self) -> rusqlite::Result<()> {
+        if std::mem::take(&mut self.has_temp) {
+            self.statements.clear(&self.conn);
+            if !self.conn.is_autocommit() {
+                run(&self.conn, ROLLBACK_TO)?;
+                run(&self.conn, RELEASE)?;
+            }
+        }
+        Ok(())
     }
 
     fn run_statement(
@@ -146,6 +209,9 @@ impl SqliteReader {
         bind(&mut prepared, statement, limits)?;
         if let Some(reply) = &info.pragma_reply {
             return Ok(reply.to_rows());
+        }
+        if let Some((setting, value)) = &info.setting {
+            return Ok(self.settings.run_pragma(*setting, value.as_deref()));
         }
         let rows = self
             .counters
@@ -183,6 +249,7 @@ impl SqliteReader {
             memory::limited(limits.memory_bytes, || self.run_transaction(transaction, limits));
         self.statements.authorizer.set_enforcing(false);
         self.watch.end();
+        self.drop_temp().map_err(fault)?;
         if self.holds_snapshot {
             // Hundreds of idle snapshots must not each keep a page cache.
             self.conn.release_memory().map_err(fault)?;

@@ -205,11 +205,12 @@ fn refine_info(
     if !begins("pragma") {
         info.pragma = None;
         info.pragma_reply = None;
+        info.setting = None;
     }
     // Connecting to a virtual table may compile inserts into its shadow tables.
     let inserts = begins("insert") || begins("replace") || begins("with");
     info.adds_rows = inserts && info.inserts_directly || info.created.is_some() && info.selects;
-    let is_pragma = info.pragma.is_some() || info.pragma_reply.is_some();
+    let is_pragma = info.pragma.is_some() || info.pragma_reply.is_some() || info.setting.is_some();
     if statement.is_explain() != 0 || (statement.readonly() && !is_pragma) {
         return Ok(StatementInfo::default());
     }

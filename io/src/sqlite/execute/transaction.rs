@@ -15,6 +15,7 @@ use super::conflict::kept_changes;
 use super::describe::strip_describe;
 use super::executor::Executor;
 use super::statement::{ResultBudget, bind, set_length_limit};
+use super::temp_schema::{TempLifetime, TempSchema};
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::files::open::{
@@ -52,7 +53,7 @@ enum TransactionEnd {
 
 impl TransactionEnd {
     /// Adds the client's connection state to the reply, if there is a reply.
-    fn report(&mut self, state: ConnectionState) {
+    fn report(&mut self, state: &ConnectionState) {
         match self {
             Self::Completed(outcome) => state.report(outcome),
             Self::BatchRolledBack(Some(error)) => state.report_in_error(error),
@@ -127,6 +128,9 @@ impl Executor {
         let effects = if is_empty { CapturedEffects::default() } else { self.capture().take() };
         if effects.is_empty() && !self.conn.is_autocommit() {
             self.rollback()?;
+            if self.temp.in_use {
+                self.reset_after_rollback(self.foreign_keys)?;
+            }
         }
         Ok(effects)
     }
@@ -147,7 +151,12 @@ impl Executor {
             let mut end = self.run_transaction(transaction, limits)?;
             if let (_, Some(_)) = ConnectionState::split(&transaction.statements) {
                 let failed_with_changes = self.failed_with_changes;
-                end.report(ConnectionState { failed_with_changes, ..self.counters.current() });
+                end.report(&ConnectionState { failed_with_changes, ..self.counters.current() });
+            }
+            if let (TransactionEnd::Completed(Ok(results)), Some(image)) =
+                (&mut end, self.temp.new_image.take())
+            {
+                ConnectionState::report_temp(results, image);
             }
             match end {
                 TransactionEnd::Completed(outcome) => outcomes.push(outcome),
@@ -166,6 +175,7 @@ impl Executor {
 
     pub(crate) fn begin(&mut self) -> Result<(), Fault> {
         self.run_internal(BEGIN_IMMEDIATE).map_err(fault)?;
+        (self.temp, self.ignored_checks) = (TempSchema::default(), false);
         if self.stale {
             self.refresh().map_err(fault)?;
         }
@@ -223,6 +233,9 @@ impl Executor {
         limits: &SqlLimits,
     ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
         let (statements, state) = ConnectionState::split(&transaction.statements);
+        // VACUUM does not involve temporary objects, and its entry must not be normalized.
+        let uses_state = |_: &&ConnectionState| self.vacuum.rebuilt.is_none();
+        let lifetime = TempLifetime::of(state.as_ref().filter(uses_state), statements.len());
         self.counters.load(Some(state.unwrap_or_default()));
         self.failed_with_changes = false;
         let mark = self.capture().begin_transaction();
@@ -237,6 +250,7 @@ impl Executor {
         let result = memory::limited(limits.memory_bytes, || {
             let merge_disabled = self.disable_auto_merge(merge_disabled)?;
             self.statements.authorizer.set_enforcing(true);
+            self.open_temp_schema(lifetime)?;
             let rows = self.run_statements(statements, limits)?;
             self.restore_auto_merge(&merge_disabled)?;
             Ok(rows)
@@ -333,8 +347,13 @@ impl Executor {
         budget: &mut ResultBudget,
         flags: &mut TransactionFlags,
     ) -> Result<Rows, ExecError> {
+        let mut dispatch = |executor: &mut Self| {
+            executor.with_settings(&statement.sql, |executor| {
+                executor.dispatch_statement(statement, limits, budget, flags)
+            })
+        };
         if !is_create_index(&statement.sql) {
-            let result = self.dispatch_statement(statement, limits, budget, flags);
+            let result = dispatch(self);
             return result.map_err(|error| self.abort_on_index_mismatch(error));
         }
         // SQLite treats an unknown double-quoted name as a string literal. If such a column were
@@ -342,7 +361,7 @@ impl Executor {
         // behaviour because many schemas rely on it.
         let dqs_option = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
         self.conn.set_db_config(dqs_option, false).map_err(fault)?;
-        let created = self.dispatch_statement(statement, limits, budget, flags);
+        let created = dispatch(self);
         self.conn.set_db_config(dqs_option, true).map_err(fault)?;
         created
     }
@@ -384,6 +403,12 @@ impl Executor {
         if let Some(reply) = &info.pragma_reply {
             return Ok(reply.to_rows());
         }
+        if let Some((setting, value)) = &info.setting {
+            let mut settings = self.counters.settings();
+            let rows = settings.run_pragma(*setting, value.as_deref());
+            self.counters.set_settings(settings);
+            return Ok(rows);
+        }
         flags.inserts |= info.inserts;
         flags.sequences |= info.writes_sequences;
         flags.writes |= info.writes;
@@ -407,7 +432,7 @@ impl Executor {
         drop(prepared);
         self.schema_changed |= created_table;
         if let Err(ExecError::Sql(error)) = &result
-            && self.capture().size() != captured
+            && (self.temp.in_use || self.capture().size() != captured)
         {
             self.statements.authorizer.set_enforcing(false);
             self.failed_with_changes = kept_changes(&self.conn, &statement.sql, error);
@@ -479,6 +504,7 @@ impl Executor {
         if flags.writes && self.has_virtual_tables {
             self.flush_virtual_tables()?;
         }
+        self.close_temp_schema()?;
         if self.sequences.has_table() && (flags.inserts || flags.sequences || flags.schema) {
             self.capture_sequences(flags)?;
         }

@@ -82,9 +82,11 @@ impl StatementWatch {
     /// Runs cleanup that must not be interrupted, even if the deadline has passed.
     pub(crate) fn suspended<T>(&self, cleanup: impl FnOnce() -> T) -> T {
         let deadline = self.deadline.load(Ordering::Relaxed);
+        let too_large = self.is_too_large();
         self.end();
         let result = cleanup();
         self.set_deadline(deadline);
+        self.too_large.store(too_large, Ordering::Relaxed);
         watchdog::wake();
         result
     }

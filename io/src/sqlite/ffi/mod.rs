@@ -7,6 +7,7 @@
 pub(super) mod counters;
 pub(super) mod file;
 pub(super) mod functions;
+pub(super) mod like;
 pub(super) mod memory;
 pub(super) mod preupdate;
 pub(super) mod query_table;

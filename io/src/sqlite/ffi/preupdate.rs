@@ -69,6 +69,8 @@ pub(crate) struct RowChange<'a> {
     db: *mut ffi::sqlite3,
     pub(crate) change: ChangeKind,
     pub(crate) table: &'a str,
+    /// Whether the table is a temporary one.
+    pub(crate) is_temp: bool,
     /// The rowid before the change. Undefined for inserts and WITHOUT ROWID tables.
     pub(crate) old_rowid: i64,
     /// The rowid after the change. Undefined for deletes and WITHOUT ROWID tables.
@@ -163,7 +165,7 @@ unsafe extern "C" fn preupdate_callback(
     observer: *mut c_void,
     db: *mut ffi::sqlite3,
     op: c_int,
-    _database: *const c_char,
+    database: *const c_char,
     table: *const c_char,
     old_rowid: ffi::sqlite3_int64,
     new_rowid: ffi::sqlite3_int64,
@@ -175,8 +177,10 @@ unsafe extern "C" fn preupdate_callback(
     };
     // SAFETY: SQLite passes a C string that is valid while the hook runs.
     let table = unsafe { CStr::from_ptr(table) }.to_str().unwrap_or_default();
+    // SAFETY: as for the table.
+    let is_temp = unsafe { CStr::from_ptr(database) } == c"temp";
     // SAFETY: this is the pointer given to `sqlite3_preupdate_hook`, valid until the hook is
     // removed. The observer changes no rows, so it is never re-entered.
     let observer = unsafe { &mut *observer.cast::<Observer>() };
-    observer(&RowChange { db, change, table, old_rowid, new_rowid, _valid: PhantomData });
+    observer(&RowChange { db, change, table, is_temp, old_rowid, new_rowid, _valid: PhantomData });
 }

@@ -226,6 +226,7 @@ impl Applier {
         &mut self,
         effects: &mut Spool,
         meta: Meta,
+        ignore_checks: bool,
     ) -> Result<ApplyStream, ExecError> {
         run(&self.conn, BEGIN_IMMEDIATE).map_err(fault)?;
         let mut stream = ApplyStream::new(meta);
@@ -233,7 +234,7 @@ impl Applier {
         // Generated values may differ from the ones that the executor checked.
         let violations =
             self.generated_key_violations(&meta).map_err(|error| exec_error(&error))?;
-        self.ignore_checks(false)?;
+        self.ignore_checks(ignore_checks)?;
         let result = self.stage_blocks(effects, &mut stream);
         self.ignore_checks(true)?;
         result?;
@@ -305,7 +306,10 @@ impl Applier {
             run(&self.conn, ROLLBACK).map_err(fault)?;
         }
         self.forget_schema();
-        self.conn.execute_batch(RELOAD).map_err(fault)
+        // A script that failed may have left these on.
+        let reset =
+            format!("{RELOAD}; PRAGMA legacy_alter_table = OFF; PRAGMA secure_delete = OFF");
+        self.conn.execute_batch(&reset).map_err(fault)
     }
 
     fn apply_entry(

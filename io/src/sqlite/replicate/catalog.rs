@@ -25,7 +25,7 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     pub(crate) fn read(conn: &Connection, table: &str) -> rusqlite::Result<Self> {
-        let count = "SELECT count(*) FROM pragma_table_xinfo(?1)";
+        let count = "SELECT count(*) FROM pragma_table_xinfo(?1, 'main')";
         let columns = conn.query_row(count, [table], |row| row.get(0))?;
         let objects = conn
             .prepare(
@@ -42,11 +42,13 @@ impl Catalog {
     /// Returns `None` for `DROP COLUMN` and `RENAME TO`, which change more than schema text.
     /// Neither validates rows, so followers run the original statement.
     pub(crate) fn script_to(&self, after: &Self) -> Option<String> {
-        if after.columns < self.columns {
-            return None;
-        }
+        (after.columns >= self.columns).then(|| self.text_changes(after))
+    }
+
+    /// The script that stores the text of each object that differs in `after`.
+    pub(crate) fn text_changes(&self, after: &Self) -> String {
         let changed = self.objects.iter().zip(&after.objects).filter(|(old, new)| old != new);
-        Some(edit_script(changed.map(|(_, object)| object.each_ref().map(Vec::as_slice))))
+        edit_script(changed.map(|(_, object)| object.each_ref().map(Vec::as_slice)))
     }
 }
 

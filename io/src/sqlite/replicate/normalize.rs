@@ -6,6 +6,8 @@
 //! possible, the owner rolls the transaction back and applies its effects as a follower would,
 //! before proposing them. If that fails, the client gets the error and nothing reaches the log.
 //!
+//! Transactions that use temporary objects are normalized too, which discards those objects.
+//!
 //! Such a transaction is the only one in its batch that writes, and the last one in it.
 
 use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Transaction};
@@ -30,15 +32,15 @@ impl SqliteEngine {
         self.executor.rollback()?;
         self.executor.reset_after_rollback(self.meta.foreign_keys)?;
         self.refresh_applier()?;
-        let staged =
-            self.applier.stage(&mut batch.effects.spool, self.meta).map_err(
-                |failure| match failure {
-                    ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
-                        index_mismatch()
-                    }
-                    other => other,
-                },
-            );
+        let staged = self
+            .applier
+            .stage(&mut batch.effects.spool, self.meta, self.executor.ignored_checks)
+            .map_err(|failure| match failure {
+                ExecError::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
+                    index_mismatch()
+                }
+                other => other,
+            });
         match staged {
             Ok(stream) => self.staged = Some(stream),
             Err(ExecError::Fault(fault)) => return Err(fault),

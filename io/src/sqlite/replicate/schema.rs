@@ -15,6 +15,8 @@ use crate::sqlite::errors::{ExecError, refusal};
 use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
 use crate::sqlite::execute::compatibility;
 use crate::sqlite::execute::executor::Executor;
+use crate::sqlite::execute::pragmas::parse_bool;
+use crate::sqlite::execute::settings::Setting;
 use crate::sqlite::execute::statement::{ResultBudget, bind};
 use crate::sqlite::execute::transaction::TransactionFlags;
 use crate::sqlite::files::open::{COLUMNS_MAX, META, RECORDS};
@@ -54,6 +56,9 @@ impl Executor {
             Ok((executor.schema_version()?, mode))
         })?;
         let catalog = self.as_internal(|executor| executor.catalog(info))?;
+        if info.creates_temp {
+            self.use_temp_schema();
+        }
         self.set_capture_mode(mode);
         let rows = {
             let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
@@ -69,6 +74,7 @@ impl Executor {
         };
         self.set_capture_mode(CaptureMode::Off);
         self.check_capture()?;
+        self.check_temp_schema()?;
         let changed = self.as_internal(Self::schema_version)? != before;
         if changed {
             self.schema_changed = true;
@@ -105,12 +111,10 @@ impl Executor {
         } else if changed {
             match &info.created {
                 Some(table) => self.capture_created_table(table)?,
-                None => {
-                    let catalogs = before.zip(self.catalog(info)?);
-                    let edit = catalogs.and_then(|(before, after)| before.script_to(&after));
-                    let script = edit.unwrap_or_else(|| self.reconnecting_script(sql));
-                    self.capture().script(&script);
-                }
+                None => match before.zip(self.catalog(info)?) {
+                    Some((before, after)) => self.capture_alter_table(sql, &before, &after),
+                    None => self.capture().script(&self.reconnecting_script(sql)),
+                },
             }
             self.check_names()?;
             self.try_sql(Self::detect_virtual_tables)?;
@@ -121,6 +125,21 @@ impl Executor {
             }
         }
         Ok(())
+    }
+
+    fn capture_alter_table(&self, sql: &str, before: &Catalog, after: &Catalog) {
+        let (mut capture, sql) = (self.capture(), &self.reconnecting_script(sql));
+        if let Some(edit) = before.script_to(after) {
+            capture.script(&edit);
+        } else if self.counters.settings().is_on(Setting::LegacyAlterTable) {
+            capture.script("PRAGMA legacy_alter_table = ON");
+            capture.script(sql);
+            capture.script("PRAGMA legacy_alter_table = OFF");
+            // A legacy rename updates references only if foreign keys are on, unlike on followers.
+            capture.script(&before.text_changes(after));
+        } else {
+            capture.script(sql);
+        }
     }
 
     /// Captures a new table as its stored definition, plus any rows from `AS SELECT`.
@@ -161,7 +180,7 @@ impl Executor {
     /// `NUM` but fills it with a different affinity, so the owner would store 5.0 where followers
     /// store 5.
     fn apply_numeric_affinity(&mut self, name: &str) -> Result<(), ExecError> {
-        let query = "SELECT name FROM pragma_table_info(?1) WHERE type = 'NUM'";
+        let query = "SELECT name FROM pragma_table_info(?1, 'main') WHERE type = 'NUM'";
         let columns: Vec<String> = self.try_sql(|executor| {
             executor.conn.prepare_cached(query)?.query_map([name], |row| row.get(0))?.collect()
         })?;
@@ -322,8 +341,8 @@ fn find_reserved_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
 /// see such references, and SQLite would check them on every commit.
 fn find_internal_foreign_key(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
-        "SELECT s.name, f.\"table\" FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f
-         WHERE s.type = 'table' AND s.name NOT IN (?2, ?3) AND s.sql LIKE '%' || ?1 || '%'
+        "SELECT s.name, f.\"table\" FROM sqlite_schema AS s, pragma_foreign_key_list(s.name, 'main') AS f
+         WHERE s.type = 'table' AND s.name NOT IN (?2, ?3) AND instr(lower(s.sql), ?1)
            AND substr(f.\"table\", 1, length(?1)) = ?1 COLLATE NOCASE LIMIT 1",
     )?
     .query_row((RESERVED_PREFIX, META, RECORDS), |row| {
@@ -339,7 +358,7 @@ fn find_internal_foreign_key(conn: &Connection) -> rusqlite::Result<Option<Strin
 /// index, which would make it read-only. A real content table has different columns.
 fn find_shadow_table_clash(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
-        "SELECT t.name FROM pragma_table_list AS t, pragma_table_info(t.name) AS c
+        "SELECT t.name FROM pragma_table_list AS t, pragma_table_info(t.name, 'main') AS c
          WHERE t.schema = 'main' AND t.type = 'shadow' AND t.name GLOB '*_content'
            AND c.name NOT IN ('id', 'docid', 'langid') AND c.name NOT GLOB '[cl][0-9]*' LIMIT 1",
     )?
@@ -389,10 +408,4 @@ fn encode_statistics(
         count += 1;
     }
     Ok((count, columns, bytes))
-}
-
-/// Parses a boolean pragma argument.
-fn parse_bool(value: &str) -> bool {
-    ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
-        || value.parse::<i64>().is_ok_and(|number| number != 0)
 }

@@ -45,8 +45,8 @@ impl Sequences {
     /// Reads the table, which must exist.
     pub(crate) fn read_existing(conn: &Connection) -> rusqlite::Result<Self> {
         let mut names = BTreeMap::new();
-        let mut statement =
-            conn.prepare_cached("SELECT rowid, name, seq FROM sqlite_sequence ORDER BY rowid")?;
+        let mut statement = conn
+            .prepare_cached("SELECT rowid, name, seq FROM main.sqlite_sequence ORDER BY rowid")?;
         let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
             let name: Value = row.get(1)?;

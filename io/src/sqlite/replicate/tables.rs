@@ -167,19 +167,21 @@ fn is_real(decltype: &str) -> bool {
 }
 
 fn raw_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<RawColumn>> {
-    conn.prepare_cached("SELECT name, type, pk, hidden FROM pragma_table_xinfo(?1) ORDER BY cid")?
-        .query_map([table], |row| {
-            Ok(RawColumn {
-                name: row.get(0)?,
-                decltype: match row.get_ref(1)?.data_type() {
-                    Type::Text => row.get(1)?,
-                    _ => String::new(),
-                },
-                key: row.get(2)?,
-                hidden: row.get(3)?,
-            })
-        })?
-        .collect()
+    conn.prepare_cached(
+        "SELECT name, type, pk, hidden FROM pragma_table_xinfo(?1, 'main') ORDER BY cid",
+    )?
+    .query_map([table], |row| {
+        Ok(RawColumn {
+            name: row.get(0)?,
+            decltype: match row.get_ref(1)?.data_type() {
+                Type::Text => row.get(1)?,
+                _ => String::new(),
+            },
+            key: row.get(2)?,
+            hidden: row.get(3)?,
+        })
+    })?
+    .collect()
 }
 
 /// The primary key of a WITHOUT ROWID table, as defined by its clustered index.
@@ -189,7 +191,7 @@ fn primary_key(
     columns: &[Column],
 ) -> rusqlite::Result<Vec<KeyColumn>> {
     let mut statement = conn.prepare_cached(
-        "SELECT x.cid, x.coll FROM pragma_index_list(?1) AS i, pragma_index_xinfo(i.name) AS x
+        "SELECT x.cid, x.coll FROM pragma_index_list(?1, 'main') AS i, pragma_index_xinfo(i.name, 'main') AS x
          WHERE i.origin = 'pk' AND x.key ORDER BY x.seqno",
     )?;
     let mut rows = statement.query([table])?;
@@ -208,7 +210,7 @@ fn primary_key(
 /// The number of columns stored per row of a WITHOUT ROWID table.
 fn stored_columns(conn: &Connection, table: &str) -> rusqlite::Result<usize> {
     conn.prepare_cached(
-        "SELECT count(*) FROM pragma_index_list(?1) AS i, pragma_index_xinfo(i.name) AS x
+        "SELECT count(*) FROM pragma_index_list(?1, 'main') AS i, pragma_index_xinfo(i.name, 'main') AS x
          WHERE i.origin = 'pk'",
     )?
     .query_row([table], |row| Ok(usize::from(row.get::<_, u16>(0)?)))
@@ -226,7 +228,7 @@ fn rowid_alias(
     if !column.decltype.eq_ignore_ascii_case("INTEGER") {
         return Ok(None);
     }
-    let query = "SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'";
+    let query = "SELECT 1 FROM pragma_index_list(?1, 'main') WHERE origin = 'pk'";
     let indexed = conn.prepare_cached(query)?.exists([table])?;
     Ok((!indexed).then_some(number))
 }

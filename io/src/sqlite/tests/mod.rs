@@ -4,6 +4,7 @@ mod alter_column;
 mod apply;
 mod caretaker;
 mod conformance;
+mod connection;
 mod describing;
 mod effects;
 mod extensions;

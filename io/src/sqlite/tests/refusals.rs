@@ -46,8 +46,6 @@ fn connection_setting_pragmas_can_be_read() {
         assert_eq!(outcome.unwrap()[0].rows.len(), 1, "{pragma}");
         assert!(copies.batch(&[request])[0].is_ok(), "{pragma}");
     }
-    copies.run(&["PRAGMA read_uncommitted = 0"]);
-    assert_unsupported(&mut copies, "PRAGMA read_uncommitted = 1", "read_uncommitted");
     copies.finish();
 }
 
@@ -97,18 +95,10 @@ fn unreplicable_pragmas_are_refused_and_others_work() {
     for pragma in [
         "encoding = 'UTF-16'",
         "writable_schema = ON",
-        "ignore_check_constraints = 1",
-        "recursive_triggers = 1",
-        "locking_mode = EXCLUSIVE",
-        "query_only = 1",
         "schema_version = 7",
-        "legacy_alter_table = ON",
         "max_page_count = 3",
-        "trusted_schema = 0",
-        "secure_delete = ON",
         "key = 'secret'",
         "hard_heap_limit = 1",
-        "case_sensitive_like = 1",
     ] {
         assert_unsupported(&mut copies, &format!("PRAGMA {pragma}"), "PRAGMA");
     }
@@ -117,22 +107,6 @@ fn unreplicable_pragmas_are_refused_and_others_work() {
     assert_eq!(copies.run(&["SELECT name FROM pragma_table_info('t')"])[0].rows, [[text("a")]]);
     copies.run(&["PRAGMA user_version = 5", "PRAGMA application_id = 77"]);
     assert_eq!(query(&copies.follower, "PRAGMA user_version"), [[int(5)]]);
-    copies.finish();
-}
-
-#[test]
-fn temporary_objects_are_refused() {
-    let mut copies = table();
-    for sql in [
-        "CREATE TEMP TABLE x(a)",
-        "CREATE TABLE temp.x(a)",
-        "CREATE TEMPORARY VIEW x AS SELECT 1",
-        "CREATE TEMP TRIGGER x AFTER INSERT ON t BEGIN SELECT 1; END",
-        "CREATE TEMP TABLE x AS SELECT * FROM t",
-        "CREATE VIRTUAL TABLE temp.x USING fts5(a)",
-    ] {
-        assert_unsupported(&mut copies, sql, "temporary");
-    }
     copies.finish();
 }
 

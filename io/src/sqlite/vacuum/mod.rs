@@ -40,7 +40,7 @@ pub(crate) struct VacuumState {
     /// The mode that `PRAGMA auto_vacuum` has chosen for the next `VACUUM`.
     next_mode: Option<AutoVacuum>,
     /// The result of the rebuild that preceded the current batch.
-    rebuilt: Option<Result<AutoVacuum, SqlError>>,
+    pub(crate) rebuilt: Option<Result<AutoVacuum, SqlError>>,
 }
 
 /// A rebuild that a committed entry has requested.

@@ -110,6 +110,14 @@ struct Plan {
 impl Plan {
     fn new(conn: &Connection, alter: &AlterColumn<'_>) -> rusqlite::Result<Self> {
         let (table, old_sql) = find_table(conn, alter)?;
+        // Temporary triggers cannot be turned off, and would fire when the rows are rewritten.
+        let query = "SELECT 1 FROM sqlite_temp_schema WHERE tbl_name = ?1 COLLATE NOCASE
+                     AND type = 'trigger'";
+        if conn.prepare(query)?.exists([&table])? {
+            return Err(invalid(format!(
+                "drop the temporary triggers on {table} to alter a column"
+            )));
+        }
         let AlterColumn { column, new_name, definition, .. } = alter;
         let query = "SELECT cid FROM pragma_table_xinfo(?1, 'main') WHERE name = ?2 COLLATE NOCASE";
         let number: Option<u16> =
@@ -207,6 +215,8 @@ impl Executor {
             executor.statements.clear(&executor.conn);
             executor.run_as_follower(&plan)?;
             executor.capture().script(&plan.script);
+            // Normalization must not validate the existing rows either.
+            executor.ignored_checks = true;
             executor.check_names()?;
             executor.check_capture()?;
             Ok(Rows::default())

@@ -158,6 +158,11 @@ impl Capture {
         self.needs_normalizing
     }
 
+    /// Ensures that the current transaction is rolled back and applied from its effects.
+    pub(crate) fn require_normalizing(&mut self) {
+        self.needs_normalizing = true;
+    }
+
     /// Starts a transaction and returns the savepoint that precedes it.
     pub(crate) fn begin_transaction(&mut self) -> CaptureMark {
         self.transaction_start = self.size();
@@ -301,6 +306,7 @@ impl Capture {
             self.inserted = true;
         }
         match &self.mode {
+            _ if row.is_temp => return,
             CaptureMode::Ignore => return,
             CaptureMode::Dropping(tables)
                 if tables.iter().any(|t| t.eq_ignore_ascii_case(row.table)) =>
