@@ -22,7 +22,10 @@ fn invalid_input_is_rejected_with_a_specific_error_and_no_data_loss() {
     let lab = Lab::loopback();
     let mut nodes = with_database_on(
         &lab,
-        lab.nodes_with(3, ["--max-request-size", "4", "--max-transaction-size", "3"]),
+        lab.nodes_with(
+            3,
+            ["--max-request-size", "4", "--max-result-size", "5", "--max-transaction-size", "3"],
+        ),
     );
     for statement in [
         "CREATE TABLE strict (id INTEGER PRIMARY KEY, n INTEGER NOT NULL CHECK (n > 0)) STRICT",
@@ -138,7 +141,7 @@ fn check_size_limits(node: &Node) {
     assert_rejected(node, path, &several, 413, "raise --max-transaction-size");
     node.run(&["sql", "demo", "INSERT INTO t (number) VALUES (zeroblob(4000000))"])
         .assert(1, &["exceed the limit of 3000000 bytes"]);
-    let body = json!({ "sql": "SELECT zeroblob(5000000)" });
+    let body = json!({ "sql": "SELECT zeroblob(6000000)" });
     assert_rejected(node, "/db/demo/query", &body, 413, "results");
     let many: Vec<Value> = (0..131_073).map(|_| json!({ "sql": "SELECT 1" })).collect();
     assert_rejected(node, path, &json!({ "statements": many }), 400, "at most 131072 statements");

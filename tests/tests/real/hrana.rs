@@ -323,7 +323,7 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
         { "stmt": { "sql": "DELETE FROM t" } },
         { "stmt": { "sql": "SELECT 1" }, "condition": { "type": "ok", "step": 1 } },
     ]);
-    let large = format!("SELECT 1 -- {}", "x".repeat(5_000_000));
+    let large = format!("SELECT length('{}') AS n", "x".repeat(5_000_000));
     let requests = json!([
         execute("INSERT INTO t VALUES (1)"),
         { "type": "batch", "batch": { "steps": forward_reference } },
