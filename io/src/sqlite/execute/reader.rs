@@ -24,7 +24,9 @@ use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
 };
+use crate::sqlite::lexer::Tokens;
 use crate::sqlite::replicate::alter_column::AlterColumn;
+use crate::sqlite::replicate::catalog::RELOAD;
 use crate::sqlite::vacuum::VacuumCommand;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
@@ -41,6 +43,12 @@ pub(crate) fn check_copy_integrity(
     reader.watch.begin(time_ms);
     open::check_integrity(&reader.conn)?;
     read_meta(&reader.conn).map(|meta| meta.at).map_err(fault)
+}
+
+/// Whether `sql` names an integrity check, as a pragma or as a table-valued function.
+fn checks_integrity(sql: &str) -> bool {
+    let names = ["integrity_check", "quick_check", "pragma_integrity_check", "pragma_quick_check"];
+    sql.contains('_') && Tokens(sql).any(|token| names.iter().any(|name| token.is(name)))
 }
 
 /// A read-only connection. Any number can run concurrently, each on its own thread.
@@ -163,6 +171,17 @@ impl SqliteReader {
         switched
     }
 
+    /// Discards the index structure that FTS5 caches per connection. An integrity check does not
+    /// refresh it, and reports corruption if the table has changed since (SQLite 3.55.0).
+    fn reconnect_virtual_tables(&mut self) -> Result<(), Fault> {
+        self.statements.clear(&self.conn);
+        self.statements.authorizer.set_enforcing(false);
+        let reloaded =
+            self.watch.suspended(|| memory::unlimited(|| self.conn.execute_batch(RELOAD)));
+        self.statements.authorizer.set_enforcing(true);
+        reloaded.map_err(fault)
+    }
+
     fn restore_temp(&mut self, image: &[u8]) -> Result<(), ExecError> {
         if image.is_empty() {
             return Ok(());
@@ -193,6 +212,10 @@ impl SqliteReader {
     ) -> Result<Rows, ExecError> {
         if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
+        }
+        // A reload would keep a rollback from removing the temporary objects.
+        if checks_integrity(&statement.sql) && !self.has_temp {
+            self.reconnect_virtual_tables()?;
         }
         let read_only = || {
             refusal(SqlErrorKind::ReadOnly, "the statement writes, but this request is read-only")

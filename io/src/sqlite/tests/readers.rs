@@ -19,6 +19,19 @@ fn reader_never_sees_an_open_batch() {
 }
 
 #[test]
+fn integrity_check_sees_the_current_full_text_index() {
+    let mut copies = Copies::with(&["CREATE VIRTUAL TABLE f USING fts5(b)"]);
+    let mut reader = copies.owner.reader().unwrap();
+    let mut read = |sql| reader.query(&transaction(&[sql]), &SqlLimits::default()).unwrap().1;
+    for check in ["PRAGMA integrity_check", "SELECT * FROM pragma_quick_check"] {
+        copies.batch(&[transaction(&["INSERT INTO f VALUES ('one')"])]);
+        read("SELECT * FROM f WHERE f MATCH 'one'").unwrap();
+        copies.batch(&[transaction(&["INSERT INTO f VALUES ('two')"])]);
+        assert_eq!(read(check).unwrap()[0].rows, [[Value::Text("ok".to_owned())]], "{check}");
+    }
+}
+
+#[test]
 fn reader_sees_a_consistent_state_during_writes() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(0), (0)"]);
     let mut reader = copies.owner.reader().unwrap();
