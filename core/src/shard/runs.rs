@@ -33,6 +33,9 @@ const FOLLOWER_DISK_FACTOR: u64 = 3;
 /// The same for the owner, which has already written its WAL.
 const OWNER_DISK_FACTOR: u64 = 2;
 
+/// SQLite's result code for a full disk.
+const SQLITE_FULL: i32 = 13;
+
 /// The disk space of a reachable server that holds a copy of the shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
@@ -129,7 +132,7 @@ impl Runs {
                     needed.div_ceil(1_000_000),
                     spare_bytes / 1_000_000
                 );
-                SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 }
+                SqlError { kind: SqlErrorKind::Engine, code: SQLITE_FULL, message, statement: 0 }
             })
         })
     }
