@@ -41,7 +41,7 @@ paths:
       x-role: none
       security: []
       responses:
-        "200": { description: The node is running., content: { application/json: { schema: { type: object } } } }
+        "200": { description: The node is running., content: { text/plain: {} } }
         default: { $ref: "#/components/responses/Error" }
   /readyz:
     get:
