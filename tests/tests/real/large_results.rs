@@ -25,7 +25,8 @@ fn generate(count: usize, bytes: usize) -> String {
 
 /// The number of unnamed files that the node has open in its data directory.
 fn spool_count(node: &Node) -> usize {
-    let files = fs::read_dir(format!("/proc/{}/fd", node.id())).unwrap().flatten();
+    let files =
+        fs::read_dir(format!("/proc/{}/fd", node.id())).expect("the node is running").flatten();
     let paths = files.filter_map(|file| fs::read_link(file.path()).ok());
     let is_deleted = |path: &std::path::Path| path.to_string_lossy().ends_with(" (deleted)");
     paths.filter(|path| is_deleted(path) && path.parent() == Some(node.data_dir().as_ref())).count()
@@ -47,11 +48,11 @@ fn start_response(node: &Node, path: &str, body: &Value) -> TcpStream {
          connection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let mut stream = node.connections(1, b"").unwrap().remove(0);
-    stream.set_read_timeout(Some(2 * SETTLE_TIMEOUT)).unwrap();
-    stream.write_all(request.as_bytes()).unwrap();
+    let mut stream = node.connections(1, b"").expect("a connection").remove(0);
+    stream.set_read_timeout(Some(2 * SETTLE_TIMEOUT)).expect("a timeout");
+    stream.write_all(request.as_bytes()).expect("the request is sent");
     let mut status = [0; 12];
-    stream.read_exact(&mut status).unwrap();
+    stream.read_exact(&mut status).expect("a status line");
     assert_eq!(&status, b"HTTP/1.1 200");
     stream
 }

@@ -61,9 +61,9 @@ fn run_transactions_during(rows: &str, disrupt: impl Fn(&mut [Node], usize)) {
     lab.run_async(1, async || {
         let client = connect(&url).await.read_consistency(ReadConsistency::Linearizable);
         let stored = client.fetch::<(i64, i64, i64)>("SELECT * FROM t ORDER BY id", ()).await;
-        assert_eq!(stored.unwrap(), committed);
+        assert_eq!(stored.expect("the rows are read"), committed);
         let stored = client.fetch::<(i64, i64)>("SELECT * FROM counters WHERE value > 0", ()).await;
-        assert_eq!(BTreeMap::from_iter(stored.unwrap()), counts);
+        assert_eq!(BTreeMap::from_iter(stored.expect("the rows are read")), counts);
     });
 }
 

@@ -662,7 +662,7 @@ impl SqlRouter {
 
     /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
     /// be paused and never reply.
-    pub(crate) fn on_owner_changed(&mut self, cx: &Context, log: LogId, owner: NodeId) {
+    pub(crate) fn on_owner_changed(&mut self, cx: &mut Context, log: LogId, owner: NodeId) {
         let elsewhere = |p: &PendingSql| match p.location {
             Some(SqlLocation::Remote(link)) if p.log == log && !p.kind.can_use_any_copy() => {
                 cx.links.all.get(&link).is_some_and(|link_state| link_state.peer != owner)

@@ -96,7 +96,7 @@ impl LiteralInsert {
             });
             Some("?".to_owned())
         });
-        Statement::with(&format!("{head}{rows}"), args)
+        Statement::with(format!("{head}{rows}"), args)
     }
 }
 
