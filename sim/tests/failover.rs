@@ -1,5 +1,7 @@
 //! End-to-end simulations of failover clients, with only scripted faults.
 
+use std::time::Duration;
+
 use quorate_sim::outcome::Report;
 use quorate_sim::plan::{Action, AppWorkload, Plan, ScheduledAction};
 use quorate_sim::{Options, run_plan};
@@ -9,7 +11,11 @@ fn at(ms: u64, action: Action) -> ScheduledAction {
 }
 
 fn simulate(seed: u64, script: Vec<ScheduledAction>) -> Report {
-    let plan = Plan::fault_free(seed, 3, 30_000).with_database().with_failover();
+    let mut plan = Plan::fault_free(seed, 3, 30_000).with_database().with_failover();
+    // When the workload ends, a client may stop inside a transaction. Its lock must be released
+    // before the final writes time out, after 4 s.
+    let limits = &mut plan.databases.as_mut().expect("the plan has a database").limits;
+    limits.interactive_idle_timeout = Duration::from_secs(2);
     let (report, _) = run_plan(Plan { script, ..plan }, Options::default());
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
     assert!(report.counts["client-done"] > 1_000, "seed {seed}: {:?}", report.counts);
