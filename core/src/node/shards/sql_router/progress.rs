@@ -23,7 +23,9 @@ impl SqlRouter {
 
     /// Handles progress of a request that was forwarded on `link`.
     pub(crate) fn on_peer_progress(&mut self, cx: &mut Context, link: LinkId, id: u64) {
-        if !self.relay_progress(cx, RequestId(id), SqlLocation::Remote(link)) {
+        if !self.relay_progress(cx, RequestId(id), SqlLocation::Remote(link))
+            && cx.links.supports(link, Protocol::SQL_PROGRESS)
+        {
             cx.send_packet(link, &Packet::SqlCancel { id });
         }
     }
