@@ -818,15 +818,15 @@ fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
 }
 
 #[test]
-fn oversized_request_is_redirected_and_keeps_the_link_open() {
+fn request_larger_than_a_packet_is_forwarded_and_keeps_the_link_open() {
     let (mut world, _, owner, other) = owner_and_follower();
     let link = world.link_between(other, owner);
     // As JSON this is only 4 MB: "0.5,0.5,…".
     let many = vec![Value::Real(0.5); 1_000_000];
     let long = Transaction { statements: vec![Statement::with("INSERT", many)] };
     let reply = write(&mut world, other, long);
-    let node = world.node(owner).id();
-    assert_eq!(reply, Reply::Failed(ShardError::NotOwner { owner: Some(node) }));
+    // Only the owner's engine parses the statement.
+    assert_matches!(reply, Reply::Failed(ShardError::Sql(error)) if error.message.contains("syntax"));
     assert_eq!(world.link_between(other, owner), link);
     assert_done(&write(&mut world, other, insert(1)));
 }

@@ -52,7 +52,7 @@ fn commit(world: &mut World, at: usize, txn: TransactionId) -> Reply {
 
 #[test]
 fn demoted_transaction_reads_its_snapshot_and_commits_without_the_lock() {
-    reaches!(DemotedTransactionRead);
+    reaches!(TransactionDemoted, DemotedTransactionRead);
     let (mut world, log, owner, at) = cluster();
     let reader = begin(&mut world, at, true);
     assert_reads(&mut world, at, reader, (1, 1));
