@@ -36,7 +36,7 @@ enum Chain {
     NeedsSnapshot(Index),
 }
 
-/// What an archiver does with a free upload slot.
+/// The archiver's next action for a free upload slot.
 #[derive(Debug)]
 pub(crate) enum UploadStep {
     /// Nothing is due.

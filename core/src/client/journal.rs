@@ -30,7 +30,7 @@ pub(super) enum Handle {
     Snapshot(SnapshotId),
 }
 
-/// What a request does in an open transaction.
+/// The role of a request in an open transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Action {
     Step,

@@ -84,7 +84,7 @@ pub(super) struct Replays {
     calls: BTreeMap<TicketId, Call>,
 }
 
-/// What follows when a pending request has its result.
+/// The next step after a pending request completes.
 #[derive(Debug)]
 pub(super) enum Continuation {
     /// The application gets this result.

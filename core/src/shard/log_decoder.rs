@@ -33,11 +33,11 @@ pub struct LogDecoder {
 pub struct DecodedEntry {
     /// The entry abandons a run. Roll back its chunks before carrying out `action`.
     pub abandons_run: bool,
-    /// What the entry does to a copy.
+    /// The entry's effect on a copy.
     pub action: LogAction,
 }
 
-/// What an entry does to a copy.
+/// The effect of a log entry on a copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogAction {
     /// Nothing.

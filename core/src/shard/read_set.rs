@@ -16,7 +16,7 @@ const WRITES: [&str; 10] = [
 /// First keywords of the statements that may change the transaction's state without writing.
 const STATEFUL: [&str; 4] = ["pragma", "release", "rollback", "savepoint"];
 
-/// What a step does, judged by its first keywords. The engine has the last word on writes.
+/// The kind of a step, by its first keywords. The engine decides whether it writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum StepKind {
     Query,

@@ -1,4 +1,4 @@
-//! What a backup holds about one timeline, and the choice among several timelines of a shard.
+//! The backup history of one timeline, and the selection among a shard's timelines.
 
 use quorate_core::backup::{Catalog, RestorableRange, Timeline, Watermark};
 use quorate_core::{Index, WallTime};

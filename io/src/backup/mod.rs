@@ -46,7 +46,7 @@ pub enum BackupError {
     Damaged {
         /// The object's path in the store.
         object: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// The backup has no snapshot from which the target could be reached.

@@ -26,7 +26,7 @@ pub(crate) struct TimelineEvent {
     text: String,
 }
 
-/// What happened, and to which server, database or shard.
+/// An event description, and the server, database or shard that it concerns.
 type Change = (String, String);
 
 #[derive(Debug)]

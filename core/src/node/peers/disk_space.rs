@@ -9,7 +9,7 @@ use crate::raft::{Body, Message, Payload};
 use crate::shard::{DiskSpace, is_chunk};
 use crate::wire::Packet;
 
-/// Peers are told of a change of more than this fraction (1/n) of the last reported value.
+/// A change is reported to peers if it exceeds this fraction (1/n) of the last reported value.
 const REPORT_DIVISOR: u64 = 32;
 
 /// This node's free bytes beyond the reserve for its logs. `None` until the driver measures them.

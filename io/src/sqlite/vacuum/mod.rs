@@ -225,7 +225,7 @@ fn release_pages(conn: &Connection, pages: u32) -> rusqlite::Result<bool> {
     Ok(true)
 }
 
-/// What followers are asked to do. It is encoded as a script that holds only a comment, so releases
+/// The request to followers. It is encoded as a script that holds only a comment, so releases
 /// that predate it ignore it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum VacuumEffect {

@@ -14,7 +14,7 @@ pub(crate) const CREATE_SEQUENCES: [&str; 2] = [
     "DROP TABLE \"create sqlite_sequence\"",
 ];
 
-/// What a statement of a script does.
+/// The kind of a statement in a script.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum DumpStatement {
     /// Inserts constant rows.

@@ -239,7 +239,7 @@ impl Capture {
         }
     }
 
-    /// Interrupts a statement that goes on writing after an overflow.
+    /// Interrupts a statement that continues to write after an overflow.
     fn abort_if_overflowed(&self) {
         if let (Some(CaptureError::Overflow(error)), Some(watch)) =
             (&self.capture_error, &self.watch)

@@ -19,7 +19,7 @@ struct TableShape {
     key_columns: usize,
 }
 
-/// What a [`Decoder`] has learned from earlier segments.
+/// The state that a [`Decoder`] carries over from earlier segments.
 #[derive(Default)]
 pub(crate) struct DecoderState(Vec<TableShape>);
 
