@@ -45,6 +45,12 @@ impl Proxy {
         Self { process, _stdout: stdout, address, log }
     }
 
+    /// The process id.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.process.child.id()
+    }
+
     /// The proxy's log output.
     #[must_use]
     pub fn log(&self) -> String {

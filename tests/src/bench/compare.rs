@@ -82,7 +82,7 @@ pub(crate) fn run(Options { load, rounds }: &Options) {
 }
 
 /// Times durable appends on `threads` threads, each with its own file.
-fn fdatasync_us(threads: usize) -> Samples {
+pub(crate) fn fdatasync_us(threads: usize) -> Samples {
     let append = || {
         let mut file = tempfile::tempfile().expect("create a file");
         Vec::from_iter((0..500).map(|_| {

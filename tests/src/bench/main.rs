@@ -7,6 +7,7 @@ mod compare;
 mod copies;
 mod large;
 mod lifecycle;
+mod postgres;
 mod report;
 mod writers;
 mod writes;
@@ -38,6 +39,10 @@ enum Command {
     /// durability. Systems that are not installed are skipped; the Debian packages are
     /// etcd-server, mariadb-server, galera-4 and rsync.
     Compare(compare::Options),
+    /// Reads, inserts and TPC-B compared with replicated PostgreSQL and plain SQLite
+    ///
+    /// Needs the Debian package postgresql. See docs/performance.md for the method.
+    Postgres(postgres::Options),
     /// Layout propagation to many clients, and write stalls during client failover
     Clients(clients::Options),
     /// Full sync, delta sync, reads and owner failover with a large database
@@ -70,6 +75,7 @@ fn main() {
         Command::Writes(load) => in_lab(|lab| writes::run(lab, &load)),
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Compare(options) => compare::run(&options),
+        Command::Postgres(options) => postgres::run(&options),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),

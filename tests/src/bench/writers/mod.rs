@@ -146,7 +146,7 @@ pub(crate) fn run(writers: Vec<Writer>, done: impl Fn() -> bool, pids: &[u32]) -
 }
 
 /// Opens a TCP connection with Nagle's algorithm disabled.
-async fn connect(address: &str) -> std::io::Result<tokio::net::TcpStream> {
+pub(crate) async fn connect(address: &str) -> std::io::Result<tokio::net::TcpStream> {
     let stream = tokio::net::TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)

@@ -1,0 +1,75 @@
+//! Three Quorate nodes with default settings.
+
+use std::net::SocketAddr;
+
+use quorate_tests::{Lab, Node, Proxy};
+
+use super::measurement::Measurement;
+use super::relay::Relay;
+use super::workload::{self, Workload};
+use super::{Deployment, Load, Variant, hrana};
+use crate::clusters::{Cluster as _, Quorate};
+
+pub(super) struct Cluster<'a> {
+    lab: &'a Lab,
+    quorate: Quorate,
+    _relays: Vec<Relay>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Starts and loads the cluster. If `delayed`, the nodes reach each other through relays.
+    pub(super) fn start(lab: &'a Lab, delayed: bool) -> Self {
+        let mut nodes = lab.nodes(3);
+        let mut relays = Vec::new();
+        if delayed {
+            for (node, port) in nodes.iter_mut().zip(2434..) {
+                let relay = Relay::start(SocketAddr::from(([127, 0, 0, 1], port)));
+                node.flags.push(format!("--port={port}"));
+                node.flags.push(format!("--advertise={}", relay.address));
+                relays.push(relay);
+            }
+            // Multicast discovery would reveal the direct addresses.
+            let seeds = Vec::from_iter(relays.iter().map(|relay| relay.address.to_string()));
+            for node in &mut nodes {
+                node.flags.push(format!("--join={}", seeds.join(",")));
+            }
+        }
+        let quorate = Quorate::start_with(lab, nodes);
+        let owner = &quorate.nodes[quorate.leader()];
+        for sql in workload::sqlite_setup() {
+            owner.execute("bench", &sql).expect("load the tables");
+        }
+        let cluster = Self { lab, quorate, _relays: relays };
+        cluster.await_row(workload::CHECK_BALANCES, &workload::BALANCED);
+        cluster
+    }
+}
+
+impl Deployment for Cluster<'_> {
+    fn measure(&self, variant: Variant, workload: Workload, load: Load) -> Measurement {
+        let (nodes, owner) = (&self.quorate.nodes, self.quorate.leader());
+        let node = &nodes[(owner + usize::from(variant == Variant::NonOwner)) % nodes.len()];
+        let proxy = (variant == Variant::Proxy).then(|| {
+            let url = format!("quorate://{}", node.client().expect("the client address"));
+            Proxy::start(self.lab, "proxy", &["--to", &url])
+        });
+        let address = match &proxy {
+            Some(proxy) => proxy.address.clone(),
+            None => node.http().expect("the HTTP address"),
+        };
+        let servers = Vec::from_iter(nodes.iter().map(Node::id).chain(proxy.iter().map(Proxy::id)));
+        let measurement = hrana::run(&address, &node.admin_token(), workload, load, &servers);
+        assert_eq!(self.quorate.leader(), owner, "the owner changed during the measurement");
+        measurement
+    }
+
+    fn query_copies(&self, sql: &str) -> Result<Vec<Vec<i64>>, String> {
+        let request = serde_json::json!({ "sql": sql, "consistency": "local" });
+        let query = |node: &Node| {
+            let mut response = node.post_ok("/db/bench/query", &request)?;
+            serde_json::from_value(response["results"][0]["rows"][0].take())
+                .map_err(|error| error.to_string())
+        };
+        self.quorate.nodes.iter().map(query).collect()
+    }
+}
