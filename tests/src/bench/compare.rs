@@ -20,7 +20,7 @@ const WARM_UP: Duration = Duration::from_millis(500);
 const ATTEMPTS_MAX: usize = 2;
 /// The background load, in cores, above which the machine counts as busy. Kernel threads use up to
 /// 0.15 cores on behalf of the measured system.
-const BACKGROUND_MAX: f64 = 0.3;
+pub(crate) const BACKGROUND_MAX: f64 = 0.3;
 /// How long a write may take during failover before the client tries another server.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,8 +14,8 @@ const QUORATE_COLOR: &str = "#d9772b";
 /// Groups are laid out in a grid with this many columns. All other sizes are in pixels.
 const GRID_COLUMNS: usize = 2;
 const GROUP_WIDTH: usize = 450;
-const LABEL_WIDTH: usize = 145;
-const BAR_WIDTH_MAX: f64 = 180.0;
+const LABEL_WIDTH: usize = 152;
+const BAR_WIDTH_MAX: f64 = 174.0;
 const BAR_HEIGHT: usize = 16;
 const ROW_HEIGHT: usize = 22;
 
@@ -32,7 +32,8 @@ pub(super) fn render(results: &Results) -> String {
     let width = GRID_COLUMNS * GROUP_WIDTH;
     let height = groups.len().div_ceil(GRID_COLUMNS) * group_height + ROW_HEIGHT;
     let mut svg = format!(
-        r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img" font-family="Helvetica, Arial, sans-serif" font-size="13" fill="{TEXT_COLOR}">
+        r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img"
+  font-family="Helvetica, Arial, sans-serif" font-size="13" fill="{TEXT_COLOR}">
 <title>Throughput of Quorate and PostgreSQL</title>
 "#
     );

@@ -93,7 +93,7 @@ fn templates(workload: Workload) -> Vec<Template> {
 }
 
 fn statement_json(statement: &Statement, key: &str, text: Value) -> Value {
-    let argument = |parameter: &Parameter| json!({ "type": "integer", "value": placeholder(parameter.name()) });
+    let argument = |p: &Parameter| json!({ "type": "integer", "value": placeholder(p.name()) });
     let args = Vec::from_iter(statement.parameters.iter().map(argument));
     json!({ key: text, "args": args, "named_args": [], "want_rows": true })
 }
@@ -123,7 +123,7 @@ impl Template {
             body[BATON] = placeholder(BATON).into();
         }
         let part = |(index, text): (usize, &str)| {
-            if index % 2 == 0 {
+            if index.is_multiple_of(2) {
                 return Part::Text(text.to_owned());
             }
             let parameter = Parameter::ALL.into_iter().find(|parameter| parameter.name() == text);

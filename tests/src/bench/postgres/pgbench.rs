@@ -30,10 +30,12 @@ pub(super) fn run(
 ) -> Measurement {
     let (script_path, log_prefix) = (dir.join("script.sql"), dir.join("latency"));
     fs::write(&script_path, script(workload)).expect("write the script");
-    let sampling_rate = if workload == Workload::Read { 0.1 } else { 0.5 };
-    pgbench.args(["--no-vacuum", "--protocol=prepared", "--jobs=1", "--log"]);
+    // On two cores, a second thread makes reads about 10% faster and writes about 10% slower.
+    let (threads, sampling_rate) = if workload == Workload::Read { (2, 0.1) } else { (1, 0.5) };
+    pgbench.args(["--no-vacuum", "--protocol=prepared", "--log"]);
     pgbench.args([
         format!("--client={}", load.clients),
+        format!("--jobs={threads}"),
         format!("--time={}", WARM_UP.as_secs() + load.seconds),
         format!("--progress={}", WARM_UP.as_secs()),
         format!("--sampling-rate={sampling_rate}"),
@@ -60,7 +62,12 @@ pub(super) fn run(
     );
 
     let acknowledged = word_after(&summary, "actually processed: ").parse().expect("a count");
-    let log = fs::read_to_string(log_prefix.with_extension(&pid)).expect("read the latency log");
+    // Each thread writes its own log. There are fewer threads if there are fewer clients.
+    let read_log = |thread: u32| {
+        let suffix = if thread == 0 { pid.clone() } else { format!("{pid}.{thread}") };
+        fs::read_to_string(log_prefix.with_extension(suffix)).expect("read the latency log")
+    };
+    let log = String::from_iter((0..load.clients.min(threads)).map(read_log));
     let operations = acknowledged as f64 - warm_up_operations;
     Measurement::new(acknowledged, operations, &latencies_ms(&log, warm_at), [start, end])
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use super::Variant;
 use super::measurement::Measurement;
 use super::workload::Workload;
+use crate::compare::BACKGROUND_MAX;
 use crate::report::Samples;
 
 /// The lines that enclose the generated section of a document.
@@ -116,10 +117,16 @@ impl Results {
         let runs = self.rounds.values().flatten();
         let cores = Samples::from_iter(runs.map(|run| run.background_cores));
         let (median, max) = (cores.median(), cores.max());
-        text + &format!(
+        let _ = writeln!(
+            text,
             "- Other load, including kernel threads and the relay: median {median:.2} cores, \
-             maximum {max:.2}.\n"
-        )
+             maximum {max:.2}."
+        );
+        if median > BACKGROUND_MAX {
+            text +=
+                "- **The machine was busy with other work, so these results are unreliable.**\n";
+        }
+        text
     }
 
     /// Replaces the generated section of the document at `path`, or appends one.

@@ -140,7 +140,8 @@ pub(super) fn sqlite_setup() -> Vec<String> {
     ];
     let fill = |table: &str, first: i64, last: i64, columns: &str| {
         format!(
-            "WITH RECURSIVE s(n) AS (SELECT {first} UNION ALL SELECT n + 1 FROM s WHERE n < {last}) \
+            "WITH RECURSIVE s(n) AS \
+             (SELECT {first} UNION ALL SELECT n + 1 FROM s WHERE n < {last}) \
              INSERT INTO {table} SELECT n, {columns} FROM s"
         )
     };
