@@ -120,6 +120,22 @@ impl ApplyState {
         submitted.unwrap_or(self.position.index)
     }
 
+    /// The highest index that a sync has made durable or may already have. A sync in flight counts,
+    /// because it takes effect before its response arrives.
+    pub(super) fn possibly_synced_index(&self) -> Index {
+        let (mut reached, mut synced) = (self.position.index, self.synced.index);
+        for call in &self.pending_calls {
+            match call {
+                PendingEngineCall::Commit { at } | PendingEngineCall::Apply { at, .. } => {
+                    reached = at.index;
+                }
+                PendingEngineCall::Sync => synced = reached,
+                _ => {}
+            }
+        }
+        synced
+    }
+
     pub(super) fn is_executing(&self) -> bool {
         self.pending_calls.iter().any(|call| matches!(call, PendingEngineCall::Execute { .. }))
     }

@@ -1,7 +1,6 @@
 //! The shard's side of a full sync: serving its copy to peers, and replacing it with a received
 //! one.
 
-use super::apply::ApplyState;
 use super::{CopyState, Shard};
 use crate::engine::{Fault, Position};
 use crate::faults;
@@ -84,11 +83,11 @@ impl Shard {
     }
 
     /// The minimum index of a replacement for this copy while it is healthy: everything its file is
-    /// known to contain, as of opening or the last sync.
+    /// known to contain, as of opening or the last sync, including a sync in flight.
     #[must_use]
     pub fn min_replacement_index(&self) -> Index {
-        let ApplyState { synced, opened, .. } = &self.apply_state;
-        synced.index.max(opened.index).max(self.earliest_replay_index())
+        let state = &self.apply_state;
+        state.possibly_synced_index().max(state.opened.index).max(self.earliest_replay_index())
     }
 
     /// The earliest index from which this node can bring a copy up to date by replay: the log's

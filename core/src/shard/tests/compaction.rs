@@ -386,6 +386,19 @@ fn replacement_of_a_healthy_copy_must_reach_its_sync_point() {
     assert!(world.shard(owner).min_replacement_index() >= applied);
 }
 
+/// Simulator seed 20008050.
+#[test]
+fn replacement_must_reach_a_sync_whose_response_is_pending() {
+    let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 1);
+    let other = world.other_than(owner);
+    world.run(100);
+    let id = world.write(owner, insert(1));
+    world.run_but(100, &[other]);
+    let written = world.done_at(id).index;
+    assert!(world.shard(other).synced().index < written);
+    assert_eq!(world.shard(other).min_replacement_index(), written);
+}
+
 #[test]
 fn copy_that_lost_its_log_is_not_replaced_by_an_older_one() {
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 10);
