@@ -18,6 +18,9 @@
 //! * An interactive transaction is not replayed across a restore or a drop. Both discard all
 //!   sessions, so the client verifies, while the new transaction holds the write lock, that a
 //!   session from before the original one still exists.
+//! * An interactive transaction is replayed only in the shard and cluster in which it began. The
+//!   session does not prove that: a client that reaches both sides of a split may have opened it in
+//!   the other cluster.
 //! * A read-only transaction moves only forwards in the log of the same database.
 
 use std::collections::BTreeMap;
@@ -303,7 +306,8 @@ impl Client {
                 replay.stage = Stage::Begin;
                 replay.pending(RequestKind::Begin, done)
             }
-            (Stage::Begin, Ok(_), Some(Handle::Transaction(id)), Origin::Session(session)) => {
+            (Stage::Begin, Ok(_), Some(Handle::Transaction(id)), Origin::Session(session)) if matches!(call.handle, Handle::Transaction(first) if first.shard == id.shard) =>
+            {
                 // A commit that can never run: no transaction has the number 0, and the sequence
                 // number 0 is superseded in every session that exists.
                 replay.stage = Stage::VerifySession;

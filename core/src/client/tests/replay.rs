@@ -6,7 +6,7 @@ use super::super::*;
 use super::transactions::begin;
 use super::world::*;
 use crate::engine::{Statement, Transaction};
-use crate::ids::LogId;
+use crate::ids::{ClusterId, LogId};
 use crate::marks::reaches;
 use crate::shard::{ShardError, TransactionId};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
@@ -98,6 +98,20 @@ fn transaction_is_not_replayed_across_a_restore_or_drop() {
         let step = world.request(RequestKind::Step(txn), 2, 1000);
         assert_lost(&mut world, step, "restored or dropped");
     }
+}
+
+/// Simulator seed 30053114.
+#[test]
+fn transaction_is_not_replayed_in_another_cluster_that_has_its_session() {
+    let mut world = World::of(3);
+    let earlier = begin(&mut world);
+    world.request_ok(RequestKind::Abandon(earlier), 0);
+    let with_session = std::mem::replace(&mut world.cluster, ClusterId(2));
+    let txn = begin(&mut world);
+    world.cluster = with_session;
+    world.change_owner();
+    let step = world.request(RequestKind::Step(txn), 1, 1000);
+    assert_lost(&mut world, step, "restored or dropped");
 }
 
 #[test]

@@ -75,6 +75,8 @@ pub(super) struct World {
     pub layout: Layout,
     /// The current log of the database, which changes if it is recreated.
     pub log: LogId,
+    /// The cluster that responds to requests.
+    pub cluster: ClusterId,
     /// Whether the client's user lacks write permission.
     pub read_only: bool,
     /// Welcome delays by server. `welcomes` holds the scheduled ones.
@@ -134,6 +136,7 @@ impl World {
             dialed: Vec::new(),
             layout,
             log: LOG,
+            cluster: ClusterId(1),
             read_only: false,
             slow: BTreeMap::new(),
             welcomes: Vec::new(),
@@ -376,7 +379,7 @@ impl World {
                 None => self.run(to, kind, key),
             },
         };
-        let shard_id = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
+        let shard_id = ShardId { cluster: self.cluster, database: DATABASE, log: self.log };
         let no_shard = matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
         let shard = (!no_shard).then_some(shard_id);
         self.to_client.push_back((id, ToClient::Reply { id: wire_id, reply, shard }));
@@ -396,7 +399,7 @@ impl World {
             SqlKind::Begin if self.open.is_some() => Reply::Failed(ShardError::TimedOut),
             SqlKind::Begin => {
                 self.begun += 1;
-                let shard = ShardId { cluster: ClusterId(1), database: DATABASE, log: self.log };
+                let shard = ShardId { cluster: self.cluster, database: DATABASE, log: self.log };
                 let transaction = TransactionId { shard, term: self.term, number: self.begun };
                 self.open = Some((transaction, Vec::new()));
                 Reply::Began { transaction }
