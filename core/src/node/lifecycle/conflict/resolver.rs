@@ -66,6 +66,8 @@ struct Remote {
     summary: Option<(u64, ClusterSummary)>,
     /// The server to ask instead of the coordinator, which may hold no copy.
     source: Option<(NodeId, SocketAddr)>,
+    /// The sender of `summary`, if it did not know the content of every database.
+    incomplete_from: Option<NodeId>,
     undecided: bool,
 }
 
@@ -226,9 +228,7 @@ impl Resolver {
         }
         let incomplete = summary.databases.iter().any(|db| db.content == Content::Unknown);
         remote.summary = Some((id, summary));
-        if incomplete && self.active.is_none() {
-            remote.source = remote.server_after(from);
-        }
+        remote.incomplete_from = incomplete.then_some(from);
     }
 
     pub(super) fn summary(&self, cluster: ClusterId) -> Option<&ClusterSummary> {
@@ -257,6 +257,14 @@ impl Resolver {
             None => (0, Decision::Undecided),
         };
         remote.undecided = decision == Decision::Undecided;
+        // Ask another server only if this summary does not suffice. A plan must be confirmed in
+        // time, and the next server may be down.
+        if let Some(from) = remote.incomplete_from.take()
+            && remote.undecided
+            && self.active.is_none()
+        {
+            remote.source = remote.server_after(from);
+        }
         match decision {
             Decision::Undecided => {
                 let silent = now.since(remote.first_seen) > SUMMARY_TIMEOUT * 3;
@@ -297,5 +305,54 @@ impl Remote {
         let servers = &self.summary.as_ref()?.1.servers;
         let next = servers.iter().find(|(id, ..)| *id > node).or(servers.first());
         next.map(|(id, _, address)| (*id, *address))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::DatabaseSummary;
+
+    const REMOTE: ClusterId = ClusterId(2);
+
+    fn server(id: u16) -> (NodeId, SocketAddr) {
+        (NodeId(id.into()), ([127, 0, 0, 1], id).into())
+    }
+
+    fn summary(cluster: ClusterId, servers: &[u16], contents: [Content; 2]) -> ClusterSummary {
+        let servers = servers.iter().map(|id| (server(*id).0, id.to_string(), server(*id).1));
+        let databases = (0..).zip(contents).map(|(id, content)| DatabaseSummary {
+            name: format!("db{id}"),
+            id: DatabaseId(id),
+            content,
+            predates_start: false,
+        });
+        ClusterSummary {
+            cluster,
+            version: ConfigVersion(1),
+            servers: servers.collect(),
+            upgraded: true,
+            mode: MergeMode::Established,
+            databases: databases.collect(),
+        }
+    }
+
+    /// Simulator seed 30033860.
+    #[test]
+    fn incomplete_summary_changes_the_source_only_if_it_decides_nothing() {
+        use Content::{NeverWritten, Unknown, Written};
+        for (local, has_plan, source) in
+            [([NeverWritten, NeverWritten], true, 2), ([Written, NeverWritten], false, 3)]
+        {
+            let (mut resolver, now) = (Resolver::default(), Time::ZERO);
+            let local = summary(ClusterId(1), &[1], local);
+            resolver.compare(now, REMOTE, local.clone());
+            resolver.on_sent(now, REMOTE, 1, ConfigVersion(1));
+            resolver.on_summary(now, server(2).0, 1, summary(REMOTE, &[2, 3], [Unknown, Written]));
+            resolver.compare(now, REMOTE, local);
+            assert_eq!(resolver.plan().is_some(), has_plan);
+            let next = resolver.poll_source(now + SUMMARY_INTERVAL, REMOTE, server(2));
+            assert_eq!(next, Some(server(source)));
+        }
     }
 }
