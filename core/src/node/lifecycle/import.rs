@@ -20,7 +20,7 @@ use crate::configuration::{
 use crate::engine::Position;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, DatabaseId, Generation, Index, LinkId, LogId, NodeId, Term};
-use crate::node::context::view;
+use crate::node::context::{context, view};
 use crate::node::control::barrier::membership_is_committed;
 use crate::node::persist::AfterPersist;
 use crate::node::{Event, Node, Output, State};
@@ -36,6 +36,8 @@ use crate::{configuration, engine, faults};
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before requesting a reservation again after a rejection.
 const RESERVATION_BACKOFF: Duration = Duration::from_secs(3);
+/// A target that is busy with other merges for this long counts as having rejected the import.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
 const IMPORT_BACKOFF: Duration = Duration::from_secs(3);
 
 /// How long a disk space check is awaited, and how long its result stays valid.
@@ -67,6 +69,8 @@ pub(crate) struct ImportSource {
     next_attempt: Time,
     /// The last rejection by each cluster, and its time.
     rejections: BTreeMap<ClusterId, (Rejection, Time)>,
+    /// Since when all reservation requests have met transient rejections, whatever their target.
+    busy_since: Option<Time>,
     /// When each cluster was last asked to release its reservation.
     last_release: BTreeMap<ClusterId, Time>,
     disk_space: DiskSpaceCheck,
@@ -166,7 +170,10 @@ impl Node {
                 self.seal_and_dissolve(other, &config)
             }
             Some(other) => self.request_reservation(other, &config),
-            None => self.unseal(),
+            None => {
+                self.import.busy_since = None;
+                self.unseal();
+            }
         }
     }
 
@@ -348,16 +355,16 @@ impl Node {
         match response {
             Response::Done { cluster, .. } if *cluster == to => {
                 self.import.rejections.remove(&to);
+                self.import.busy_since = None;
                 self.import.reserved_at = Some(now);
                 self.coordinator.schedule_now();
             }
             Response::Done { .. } => {}
-            // Transient: the target is busy with another merge, or its view of this cluster is
-            // outdated.
-            Response::Refused(Rejection::MergeInProgress | Rejection::StaleAttempt) => {
-                self.import.next_attempt = now + retry;
-            }
+            Response::Refused(
+                rejection @ (Rejection::MergeInProgress | Rejection::StaleAttempt),
+            ) => self.on_transient_rejection(to, rejection),
             Response::Refused(rejection) => {
+                self.import.busy_since = None;
                 self.note_obstacle(to, rejection.clone());
                 self.import.next_attempt = now + RESERVATION_BACKOFF;
             }
@@ -366,6 +373,22 @@ impl Node {
             }
         }
         true
+    }
+
+    /// Retries because the target is busy with another merge or has an outdated view of this cluster.
+    ///
+    /// A cluster that is joining another rejects all reservations, so three or more can wait for
+    /// each other in a cycle. A lasting rejection therefore becomes an obstacle: this cluster reports
+    /// the split, and grants reservations and admits servers again.
+    fn on_transient_rejection(&mut self, target: ClusterId, rejection: &Rejection) {
+        let (now, retry) = (self.now, self.config.timings.retry);
+        self.import.next_attempt = now + retry;
+        if now.since(*self.import.busy_since.get_or_insert(now)) >= BUSY_TIMEOUT {
+            self.note_obstacle(target, rejection.clone());
+            // Without jitter, all clusters in a cycle could grant each other reservations at once.
+            let jitter = context!(self).random_duration(RESERVATION_BACKOFF);
+            self.import.next_attempt = now + retry + jitter;
+        }
     }
 
     /// With the reservation granted, seals all shards and proposes the dissolution once they are
@@ -395,7 +418,10 @@ impl Node {
         if self.import.plan.is_some() {
             let next = self.next_request_id();
             let seal_id = *self.import.seal_request_id.get_or_insert(next);
-            if !self.merge.resolver.is_confirmed(now, seal_id) {
+            // `DissolveArchiving` names databases, not shards. It would also archive a shard that an
+            // earlier, unapplied command adds, although that shard is not sealed and has no file.
+            let may_change = self.unapplied_commands().next().is_some();
+            if may_change || !self.merge.resolver.is_confirmed(now, seal_id) {
                 return;
             }
         }

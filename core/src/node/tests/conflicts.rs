@@ -220,6 +220,49 @@ fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
     assert_stays_split(&mut world, JOINER);
 }
 
+/// Simulator seed 30001159.
+#[test]
+fn a_shard_added_just_before_the_dissolution_is_archived() {
+    let mut world = conflicting_clusters(2, 1);
+    assert_stays_split(&mut world, JOINER);
+    request_merge(&mut world, JOINER, 0);
+    await_reservation(&mut world);
+    // The slow disk keeps `AddShard` uncommitted until the existing shard is sealed.
+    let latency = std::mem::replace(&mut world[JOINER].sync_latency, SECOND * 2);
+    let (name, id) = ("demo".to_owned(), world.config(JOINER).databases["demo"].id);
+    let add = ConfigCommand::AddShard { name, id, shard: "late".to_owned(), rules: Box::default() };
+    world.command(JOINER, Command::Change(add));
+    world.run(SECOND * 3);
+    world[JOINER].sync_latency = latency;
+    world.await_stop(SECOND * 14, JOINER);
+    let Some(StopReason::Dissolved { archived, .. }) = &world[JOINER].stopped else {
+        panic!("{world:?}")
+    };
+    let shards: BTreeSet<_> = archived.iter().map(|copy| copy.shard.as_str()).collect();
+    assert_eq!(shards, BTreeSet::from(["late", "main"]));
+}
+
+/// Simulator seeds 30008263 and 30045623.
+#[test]
+fn three_clusters_that_give_way_in_a_cycle_do_not_wait_forever() {
+    let (mut world, _) = partitioned_clusters(&[1, 1, 1]);
+    for at in 0..3 {
+        fill(&mut world, at, &format!("db{at}"), 0..3);
+        let unwritten = format!("db{}", (at + 1) % 3);
+        create_database(&mut world, at, &unwritten, 7, DatabaseRules::default());
+    }
+    // Starting together aligns the timers, so that all plans are made before any request arrives.
+    (0..3).for_each(|at| world.restart(at));
+    world.run(SECOND * 11);
+    world.heal();
+    let has_dissolved = |w: &World| w.machines.iter().any(|machine| machine.stopped.is_some());
+    assert!(!world.until(SECOND * 10, has_dissolved), "the plans must form a cycle");
+    world.wait(SECOND * 20, has_dissolved);
+    restart_dissolved(&mut world);
+    world.run(SECOND * 10);
+    assert!((0..3).any(|at| world.config(at).servers.len() > 1), "{world:?}");
+}
+
 #[test]
 fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive() {
     for operations in 0..8 {
