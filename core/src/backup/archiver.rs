@@ -58,6 +58,8 @@ pub(crate) struct Archiver {
     chain_after_upload: Chain,
     /// The snapshots in the store. Retention bounds their number.
     snapshots: BTreeSet<SnapshotName>,
+    /// The last restore entry that the local copy has applied.
+    restored: Index,
     /// The index before which objects are being deleted.
     pruning: Index,
     upload: Attempts,
@@ -77,6 +79,7 @@ impl Archiver {
             chain: Chain::Unknown,
             chain_after_upload: Chain::Unknown,
             snapshots: BTreeSet::new(),
+            restored: Index::ZERO,
             pruning: Index::ZERO,
             upload: Attempts::default(),
             maintenance: Attempts::default(),
@@ -260,6 +263,12 @@ impl Archiver {
         }
     }
 
+    /// Records that the local copy has applied the restore entry at `index`. Returns whether that is
+    /// new, in which case a snapshot is due: no later point can be restored without one.
+    pub(crate) fn note_restore(&mut self, index: Index) -> bool {
+        std::mem::replace(&mut self.restored, index) < index
+    }
+
     /// Starts a snapshot or pruning, if either is due.
     pub(crate) fn next_maintenance(
         &mut self,
@@ -281,9 +290,9 @@ impl Archiver {
             // Wait until the segments have reached the newest snapshot; `Catalog::resume_point`
             // looks no further back.
             Chain::Open(end) => newest.is_some_and(|newest| {
-                newest.at.index <= end.index
-                    && newest.at.index < position
-                    && wall.since(newest.time) >= self.settings.snapshot_interval
+                let is_outdated = newest.at.index < self.restored
+                    || wall.since(newest.time) >= self.settings.snapshot_interval;
+                newest.at.index <= end.index && newest.at.index < position && is_outdated
             }),
         };
         let live = shard.generation().filter(|_| snapshot_due && shard.is_open());

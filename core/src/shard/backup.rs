@@ -36,6 +36,11 @@ impl Shard {
         self.backup.archived = archived;
     }
 
+    /// The last restore entry that this process has applied, while the copy is open.
+    pub(crate) fn last_restored(&self) -> Option<Index> {
+        Some(self.restore.last_restored).filter(|index| *index > Index::ZERO && self.is_open())
+    }
+
     /// See [`crate::raft::Raft::fetch_for_backup`].
     pub(crate) fn fetch_for_backup(&mut self, from: Index, bytes_max: usize) {
         self.raft.fetch_for_backup(from, bytes_max);

@@ -7,7 +7,7 @@ use crate::backup::{
     Archiver, Attempts, BackupCall, BackupOp, BackupReport, BackupResult, BackupSettings,
     BackupStatus, Timeline, UploadStep,
 };
-use crate::ids::{LogId, NodeId, Term};
+use crate::ids::{Index, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{Context, View};
 use crate::protocol::Protocol;
@@ -245,6 +245,14 @@ impl Backups {
         self.last_call += 1;
         self.calls.insert(self.last_call, caller);
         cx.out.push_back(Output::Backup(BackupCall { id: self.last_call, op }));
+    }
+
+    /// Advances the next tick to `now` if the open copy of `log` has just applied the restore entry
+    /// at `index`, so that its snapshot starts with the next input.
+    pub(crate) fn on_restored(&mut self, now: Time, log: LogId, index: Index) {
+        if self.archivers.get_mut(&log).is_some_and(|archiver| archiver.note_restore(index)) {
+            self.next_tick = Some(now);
+        }
     }
 
     /// Resumes the shard's archiver if it waits for a disk read. It goes first, because it already

@@ -495,12 +495,16 @@ impl Node {
             }
             let install = shard.next_restore_install();
             let used_stage = shard.take_used_stage();
+            let restored = shard.last_restored();
             // Collect all replies first, because handling one may make the shard produce more.
             let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
             let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
             let hashes: Vec<_> = iter::from_fn(|| shard.next_hash()).collect();
             let deadline = shard.next_timeout();
             self.shards.set_due(log, deadline);
+            if let Some(index) = restored {
+                self.backups.on_restored(self.now, log, index);
+            }
             for id in progress {
                 self.sql.on_shard_progress(context!(self), log, id);
             }

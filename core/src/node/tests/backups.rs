@@ -158,6 +158,22 @@ fn both_sides_of_a_restore_entry_are_restorable() {
 }
 
 #[test]
+fn points_directly_after_a_restore_are_restorable() {
+    let (mut world, _) = backed_up(3, |_| {});
+    // The segment with this write delays the next one by a whole interval.
+    let before = insert_until(&mut world, 0, 0..1);
+    world.run(SECOND / 4);
+    assert_done(&restore::restore(&mut world, 0, restore::file(50..55)));
+    let times = [55, 56, 57].map(|key| (key, insert_until(&mut world, 0, key..key + 1)));
+    world.run(SECOND * 3);
+    assert_eq!(world.store.keys_at(before).0, rows(0..1));
+    for (key, time) in times {
+        assert_eq!(world.store.keys_at(time).0, rows(50..key + 1));
+    }
+    assert_eq!(world.store.snapshots.len(), 2);
+}
+
+#[test]
 fn pruning_keeps_the_whole_retention_period() {
     reaches!(BackupPruned);
     let (mut world, _) = backed_up(1, |machine| {
