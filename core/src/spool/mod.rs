@@ -49,8 +49,9 @@ pub fn allow_spooling(statements: &mut [Statement], inline_bytes: usize) {
 #[must_use]
 pub fn split_hint(sql: &str) -> (Option<usize>, &str) {
     let split = || {
-        let (bytes, rest) = sql.strip_prefix(HINT_START)?.split_once(HINT_END)?;
-        Some((Some(bytes.parse().ok()?), rest))
+        let hint = sql.strip_prefix(HINT_START)?;
+        let (bytes, rest) = hint.split_at(hint.bytes().take_while(u8::is_ascii_digit).count());
+        Some((Some(bytes.parse().ok()?), rest.strip_prefix(HINT_END)?))
     };
     split().unwrap_or((None, sql))
 }
@@ -58,8 +59,10 @@ pub fn split_hint(sql: &str) -> (Option<usize>, &str) {
 fn may_return_many_rows(sql: &str) -> bool {
     let first = Statement::first_word(sql);
     let starts_with = |words: &[&str]| words.iter().any(|word| first.eq_ignore_ascii_case(word));
-    let contains =
-        |word: &[u8]| sql.as_bytes().windows(word.len()).any(|at| at.eq_ignore_ascii_case(word));
+    let contains = |word: &[u8]| {
+        let mut windows = sql.as_bytes().windows(word.len());
+        windows.any(|at| at[0].eq_ignore_ascii_case(&word[0]) && at.eq_ignore_ascii_case(word))
+    };
     starts_with(&["select", "with", "values"])
         || starts_with(&["insert", "replace", "update", "delete"]) && contains(b"returning")
         || starts_with(&["pragma"]) && contains(b"_check")

@@ -90,6 +90,13 @@ impl State {
 /// and comments are dropped. Runs in linear time.
 #[must_use]
 pub fn statements(script: &str) -> Vec<&str> {
+    if !script.contains(';') {
+        return Tokens(script)
+            .find(|token| *token != Token::Space)
+            .map(|_| script)
+            .into_iter()
+            .collect();
+    }
     let mut parts = Vec::new();
     let (mut state, mut begin, mut rest, mut empty) = (State::Start, script, script, true);
     while let Some((token, tail)) = token(rest) {

@@ -46,6 +46,11 @@ pub(super) enum BeginMode {
 /// Classifies a statement.
 pub(super) fn kind(statement: &str) -> StatementKind {
     let mut tokens = Tokens(statement).filter(|token| *token != Token::Space);
+    match Tokens(statement).find(|token| *token != Token::Space) {
+        Some(word) if word.is("select") => return StatementKind::Read { may_write: false },
+        Some(word) if word.is("insert") || word.is("update") => return StatementKind::Write,
+        _ => {}
+    }
     let mut words: Vec<String> = Vec::new();
     let mut words_only = true;
     for token in tokens.by_ref().take(4) {

@@ -3,13 +3,16 @@
 //! The `libsql-hrana` crate is not used because it rejects escaped strings where it expects
 //! integers or base64, does not report which kind of value was invalid, and depends on protocol
 //! buffers. Unknown fields are ignored, and `null` is equivalent to an absent field.
+//!
+//! Tagged objects are parsed through flat structs. Serde's `tag` and `flatten` attributes would
+//! first copy each object into a tree of values, once per level of nesting.
 
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD_NO_PAD};
 use base64::{Engine as _, alphabet};
 use quorate_core::engine::{Column, Rows, Value};
 use quorate_core::spool::SpooledRows;
-use serde::de::{Error as _, Unexpected, Visitor};
+use serde::de::Visitor;
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -51,7 +54,7 @@ pub(super) struct BatchRequest {
 
 /// One request of a pipeline.
 #[derive(Debug, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
+#[serde(try_from = "RequestFields")]
 pub(super) enum StreamRequest {
     Close,
     Execute { stmt: Stmt },
@@ -63,6 +66,53 @@ pub(super) enum StreamRequest {
     GetAutocommit,
 }
 
+#[derive(Deserialize)]
+#[serde(expecting = "a request object")]
+struct RequestFields {
+    r#type: RequestType,
+    stmt: Option<Stmt>,
+    batch: Option<Batch>,
+    sql: Option<String>,
+    sql_id: Option<i32>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum RequestType {
+    Close,
+    Execute,
+    Batch,
+    Sequence,
+    Describe,
+    StoreSql,
+    CloseSql,
+    GetAutocommit,
+}
+
+impl TryFrom<RequestFields> for StreamRequest {
+    type Error = String;
+
+    fn try_from(fields: RequestFields) -> Result<Self, String> {
+        let RequestFields { r#type, stmt, batch, sql, sql_id } = fields;
+        Ok(match r#type {
+            RequestType::Close => Self::Close,
+            RequestType::Execute => Self::Execute { stmt: required(stmt, "stmt")? },
+            RequestType::Batch => Self::Batch { batch: required(batch, "batch")? },
+            RequestType::Sequence => Self::Sequence(SqlText { sql, sql_id }),
+            RequestType::Describe => Self::Describe(SqlText { sql, sql_id }),
+            RequestType::StoreSql => {
+                Self::StoreSql { sql_id: required(sql_id, "sql_id")?, sql: required(sql, "sql")? }
+            }
+            RequestType::CloseSql => Self::CloseSql { sql_id: required(sql_id, "sql_id")? },
+            RequestType::GetAutocommit => Self::GetAutocommit,
+        })
+    }
+}
+
+fn required<T>(field: Option<T>, name: &str) -> Result<T, String> {
+    field.ok_or_else(|| format!("missing field `{name}`"))
+}
+
 /// SQL text, or the ID under which it was stored.
 #[derive(Debug, Deserialize)]
 pub(super) struct SqlText {
@@ -72,12 +122,28 @@ pub(super) struct SqlText {
 
 /// A statement.
 #[derive(Debug, Deserialize)]
+#[serde(from = "StmtFields")]
 pub(super) struct Stmt {
-    #[serde(flatten)]
     pub(super) text: SqlText,
     pub(super) args: Option<Vec<RequestValue>>,
     pub(super) named_args: Option<Vec<NamedArg>>,
     pub(super) want_rows: Option<bool>,
+}
+
+#[derive(Deserialize)]
+#[serde(expecting = "a statement object")]
+struct StmtFields {
+    sql: Option<String>,
+    sql_id: Option<i32>,
+    args: Option<Vec<RequestValue>>,
+    named_args: Option<Vec<NamedArg>>,
+    want_rows: Option<bool>,
+}
+
+impl From<StmtFields> for Stmt {
+    fn from(StmtFields { sql, sql_id, args, named_args, want_rows }: StmtFields) -> Self {
+        Self { text: SqlText { sql, sql_id }, args, named_args, want_rows }
+    }
 }
 
 /// A value for a named parameter.
@@ -102,7 +168,7 @@ pub(super) struct BatchStep {
 
 /// The condition under which a batch step runs.
 #[derive(Debug, PartialEq, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
+#[serde(try_from = "ConditionFields")]
 pub(super) enum Condition {
     Ok { step: usize },
     Error { step: usize },
@@ -112,74 +178,134 @@ pub(super) enum Condition {
     IsAutocommit,
 }
 
+#[derive(Deserialize)]
+#[serde(expecting = "a condition object")]
+struct ConditionFields {
+    r#type: ConditionType,
+    step: Option<usize>,
+    cond: Option<Box<Condition>>,
+    conds: Option<Vec<Condition>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum ConditionType {
+    Ok,
+    Error,
+    Not,
+    And,
+    Or,
+    IsAutocommit,
+}
+
+impl TryFrom<ConditionFields> for Condition {
+    type Error = String;
+
+    fn try_from(fields: ConditionFields) -> Result<Self, String> {
+        let ConditionFields { r#type, step, cond, conds } = fields;
+        Ok(match r#type {
+            ConditionType::Ok => Self::Ok { step: required(step, "step")? },
+            ConditionType::Error => Self::Error { step: required(step, "step")? },
+            ConditionType::Not => Self::Not { cond: required(cond, "cond")? },
+            ConditionType::And => Self::And { conds: required(conds, "conds")? },
+            ConditionType::Or => Self::Or { conds: required(conds, "conds")? },
+            ConditionType::IsAutocommit => Self::IsAutocommit,
+        })
+    }
+}
+
 /// An SQL value in a request.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, Deserialize)]
+#[serde(try_from = "ValueFields")]
 pub(super) struct RequestValue(pub(super) Value);
 
 #[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
-enum TaggedValue {
-    Null,
-    Integer {
-        #[serde(deserialize_with = "integer")]
-        value: i64,
-    },
-    Float {
-        value: f64,
-    },
-    Text {
-        value: String,
-    },
-    Blob {
-        #[serde(deserialize_with = "blob")]
-        base64: Vec<u8>,
-    },
+#[serde(expecting = "a value object")]
+struct ValueFields {
+    r#type: ValueType,
+    value: Option<Scalar>,
+    base64: Option<String>,
 }
 
-impl<'de> Deserialize<'de> for RequestValue {
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum ValueType {
+    Null,
+    Integer,
+    Float,
+    Text,
+    Blob,
+}
+
+/// A JSON string or number.
+enum Scalar {
+    Text(String),
+    Integer(i64),
+    Float(f64),
+}
+
+impl<'de> Deserialize<'de> for Scalar {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self(match TaggedValue::deserialize(deserializer)? {
-            TaggedValue::Null => Value::Null,
-            TaggedValue::Integer { value } => Value::Integer(value),
-            TaggedValue::Float { value } => Value::Real(value),
-            TaggedValue::Text { value } => Value::Text(value),
-            TaggedValue::Blob { base64 } => Value::Blob(base64),
+        struct ScalarVisitor;
+
+        impl Visitor<'_> for ScalarVisitor {
+            type Value = Scalar;
+
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("a string or a number")
+            }
+
+            fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
+                Ok(Scalar::Text(text.to_owned()))
+            }
+
+            fn visit_string<E>(self, text: String) -> Result<Scalar, E> {
+                Ok(Scalar::Text(text))
+            }
+
+            fn visit_i64<E>(self, number: i64) -> Result<Scalar, E> {
+                Ok(Scalar::Integer(number))
+            }
+
+            fn visit_u64<E>(self, number: u64) -> Result<Scalar, E> {
+                Ok(number.try_into().map_or(Scalar::Float(number as f64), Scalar::Integer))
+            }
+
+            fn visit_f64<E>(self, number: f64) -> Result<Scalar, E> {
+                Ok(Scalar::Float(number))
+            }
+        }
+
+        deserializer.deserialize_any(ScalarVisitor)
+    }
+}
+
+impl TryFrom<ValueFields> for RequestValue {
+    type Error = String;
+
+    fn try_from(ValueFields { r#type, value, base64 }: ValueFields) -> Result<Self, String> {
+        const INTEGER: &str = "invalid integer: expected a decimal string of at most 64 bits";
+        Ok(Self(match (r#type, value) {
+            (ValueType::Null, _) => Value::Null,
+            (ValueType::Blob, _) => Value::Blob(
+                BASE64
+                    .decode(required(base64, "base64")?)
+                    .map_err(|error| format!("blob value is not valid base64: {error}"))?,
+            ),
+            (_, None) => required(None, "value")?,
+            (ValueType::Integer, Some(Scalar::Text(text))) => {
+                Value::Integer(text.parse().map_err(|_| INTEGER)?)
+            }
+            // Some drivers send integers as JSON numbers.
+            (ValueType::Integer, Some(Scalar::Integer(number))) => Value::Integer(number),
+            (ValueType::Integer, _) => return Err(INTEGER.to_owned()),
+            (ValueType::Float, Some(Scalar::Float(number))) => Value::Real(number),
+            (ValueType::Float, Some(Scalar::Integer(number))) => Value::Real(number as f64),
+            (ValueType::Float, _) => return Err("invalid float: expected an f64 number".to_owned()),
+            (ValueType::Text, Some(Scalar::Text(text))) => Value::Text(text),
+            (ValueType::Text, _) => return Err("invalid text: expected a string".to_owned()),
         }))
     }
-}
-
-/// Parses a 64-bit integer from a decimal string or, as some drivers send it, a JSON number.
-fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
-    struct Integer;
-
-    impl Visitor<'_> for Integer {
-        type Value = i64;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("a decimal string holding an integer of at most 64 bits")
-        }
-
-        fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<i64, E> {
-            text.parse().map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
-        }
-
-        fn visit_i64<E>(self, number: i64) -> Result<i64, E> {
-            Ok(number)
-        }
-
-        fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<i64, E> {
-            number.try_into().map_err(|_| E::invalid_value(Unexpected::Unsigned(number), &self))
-        }
-    }
-
-    deserializer.deserialize_any(Integer)
-}
-
-fn blob<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    BASE64
-        .decode(text)
-        .map_err(|error| D::Error::custom(format!("blob value is not valid base64: {error}")))
 }
 
 /// An SQL value in a response.

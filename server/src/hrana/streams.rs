@@ -16,6 +16,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -58,6 +59,7 @@ pub(crate) struct StreamRegistry {
     key: [u8; 32],
     /// Idle timeout of a stream in a transaction.
     transaction_idle_timeout: Duration,
+    next_id: AtomicU64,
     slots: Mutex<BTreeMap<u128, Slot>>,
 }
 
@@ -111,7 +113,12 @@ enum StreamSummary {
 impl StreamRegistry {
     /// Creates an empty registry with a random key.
     pub(crate) fn new(transaction_idle_timeout: Duration) -> io::Result<Self> {
-        Ok(Self { key: random_bytes()?, transaction_idle_timeout, slots: Mutex::default() })
+        Ok(Self {
+            key: random_bytes()?,
+            transaction_idle_timeout,
+            next_id: AtomicU64::default(),
+            slots: Mutex::default(),
+        })
     }
 
     fn is_expired(&self, stream: &Stream, since: Instant, now: Instant) -> bool {
@@ -126,8 +133,8 @@ impl StreamRegistry {
 
     /// Registers and leases a new stream.
     pub(super) fn open(&self, stream: Stream) -> Result<StreamLease<'_>, HranaRejection> {
-        let random = random_bytes().map_err(|error| HranaRejection::unavailable(error.to_string()));
-        let id = u128::from_le_bytes(random?);
+        // Ids need not be secret, because batons are authenticated.
+        let id = u128::from(self.next_id.fetch_add(1, Ordering::Relaxed));
         let mut slots = self.slots();
         let removed = if slots.len() < STREAMS_MAX { None } else { evict_if_full(&mut slots)? };
         slots.insert(id, Slot::Leased { request_hash: None, sequence: 0 });

@@ -48,7 +48,10 @@ pub(crate) fn check_copy_integrity(
 /// Whether `sql` names an integrity check, as a pragma or as a table-valued function.
 fn checks_integrity(sql: &str) -> bool {
     let names = ["integrity_check", "quick_check", "pragma_integrity_check", "pragma_quick_check"];
-    sql.contains('_') && Tokens(sql).any(|token| names.iter().any(|name| token.is(name)))
+    let is_check =
+        |at: usize| sql.get(at..at + 6).is_some_and(|it| it.eq_ignore_ascii_case("_check"));
+    memchr::memchr_iter(b'_', sql.as_bytes()).any(is_check)
+        && Tokens(sql).any(|token| names.iter().any(|name| token.is(name)))
 }
 
 /// A read-only connection. Any number can run concurrently, each on its own thread.

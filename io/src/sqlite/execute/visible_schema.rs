@@ -51,7 +51,7 @@ pub(crate) fn is_filtered_listing(table: &str) -> bool {
 
 /// The name that a result column has in the statement as the client wrote it.
 pub(crate) fn original_name(column: &str) -> String {
-    column.replace(PREFIX, "")
+    if column.len() < PREFIX.len() { column.to_owned() } else { column.replace(PREFIX, "") }
 }
 
 /// Returns `sql` with its listings replaced by filtered ones, or `None` if it reads none.
