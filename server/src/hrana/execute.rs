@@ -155,7 +155,7 @@ impl StreamExecutor<'_> {
         };
         let BackendResponse { mut result, shard } = match (&mut self.stream.transaction, kind) {
             (TransactionState::ReadOnly(snapshot), SqlKind::Read(_)) => {
-                snapshot::read(self.backend, snapshot, request).await
+                Box::pin(snapshot::read(self.backend, snapshot, request)).await
             }
             _ => self.backend.sql(request).await,
         };

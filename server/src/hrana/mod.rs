@@ -43,6 +43,7 @@ mod transaction;
 mod websocket;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -50,6 +51,7 @@ use std::time::{Duration, Instant};
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt as _;
 use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
@@ -104,14 +106,14 @@ impl HranaState {
 }
 
 /// Handles a Hrana request on a node.
-pub(crate) async fn serve(
+pub(crate) fn serve(
     app: App,
     peer: Peer,
     route: HranaRoute,
     request: Request<BodyReadTimeout>,
-) -> Response {
-    let response = respond(Gateway::Node(app, peer), route, request).await;
-    response.unwrap_or_else(HranaRejection::into_response)
+) -> impl Future<Output = Result<Response, Infallible>> {
+    respond(Gateway::Node(app, peer), route, request)
+        .map(|response| Ok(response.unwrap_or_else(HranaRejection::into_response)))
 }
 
 /// Handles a Hrana request on a proxy.
@@ -139,7 +141,9 @@ impl Gateway {
     ) -> Result<RequestContext<'_>, HranaRejection> {
         match self {
             Self::Node(app, peer) => RequestContext::for_node(app, *peer, headers, selector).await,
-            Self::Proxy(proxy) => RequestContext::for_proxy(proxy, headers, selector).await,
+            Self::Proxy(proxy) => {
+                Box::pin(RequestContext::for_proxy(proxy, headers, selector)).await
+            }
         }
     }
 }
@@ -151,7 +155,7 @@ async fn respond(
 ) -> Result<Response, HranaRejection> {
     let (parts, body) = request.into_parts();
     if endpoint == Endpoint::WebSocket {
-        return websocket::accept(gateway, selector, parts).await;
+        return Box::pin(websocket::accept(gateway, selector, parts)).await;
     }
     if endpoint == Endpoint::Replica {
         return Ok(replica::refuse(&parts.headers));
@@ -176,9 +180,9 @@ async fn respond(
     let (body, _memory) = request_body::read(body).await?;
     context.reauthorize()?;
     match endpoint {
-        Endpoint::Execute => context.execute(body).await,
-        Endpoint::Batch => context.batch(body).await,
-        Endpoint::Cursor => context.cursor(body).await,
+        Endpoint::Execute => Box::pin(context.execute(body)).await,
+        Endpoint::Batch => Box::pin(context.batch(body)).await,
+        Endpoint::Cursor => Box::pin(context.cursor(body)).await,
         Endpoint::Pipeline | Endpoint::Probe | Endpoint::WebSocket | Endpoint::Replica => {
             context.pipeline(body, route::is_version_3(parts.uri.path())).await
         }
@@ -205,8 +209,13 @@ impl<'a> RequestContext<'a> {
             let message = "this node has not joined a cluster yet; retry later or use another node";
             return Err(HranaRejection::unavailable(message));
         };
-        let known = config.databases.keys().map(String::as_str).collect();
-        let database = database(selector, app.hrana.default_db.as_deref(), &known)?;
+        let database = match selector {
+            DatabaseSelector::Named(name) if config.databases.contains_key(&name) => name,
+            selector => {
+                let known = config.databases.keys().map(String::as_str).collect();
+                database(selector, app.hrana.default_db.as_deref(), &known)?
+            }
+        };
         let (backend, holder) = (Backend::Node(app.clone()), principal.into());
         Ok(Self { hrana: &app.hrana, backend, holder, database })
     }

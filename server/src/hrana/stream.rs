@@ -106,7 +106,10 @@ impl Stream {
 
     /// Builds a statement with its arguments, checking that it is a single statement.
     fn statement(&self, stmt: Stmt) -> Result<Statement, Error> {
-        let sql = self.sql(&stmt.text)?.to_owned();
+        let sql = match stmt.text {
+            SqlText { sql: Some(sql), sql_id: None } => sql,
+            text => self.sql(&text)?.to_owned(),
+        };
         let args: Vec<Value> = stmt.args.unwrap_or_default().into_iter().map(|v| v.0).collect();
         let named = stmt.named_args.unwrap_or_default();
         let named = named.into_iter().map(|arg| (arg.name, arg.value.0)).collect();
@@ -218,14 +221,14 @@ impl<'r> StreamExecutor<'r> {
             StreamRequest::Execute { stmt } => {
                 StreamResponse::Execute { result: self.execute(stmt).await? }
             }
-            StreamRequest::Batch { batch } => {
-                StreamResponse::Batch { result: batch::result(batch::run(self, batch).await?) }
-            }
+            StreamRequest::Batch { batch } => StreamResponse::Batch {
+                result: batch::result(Box::pin(batch::run(self, batch)).await?),
+            },
             StreamRequest::Sequence(source) => {
-                self.sequence(&source).await.map(|()| StreamResponse::Sequence)?
+                Box::pin(self.sequence(&source)).await.map(|()| StreamResponse::Sequence)?
             }
             StreamRequest::Describe(source) => {
-                StreamResponse::Describe { result: self.describe(&source).await? }
+                StreamResponse::Describe { result: Box::pin(self.describe(&source)).await? }
             }
             StreamRequest::StoreSql { sql_id, sql } => {
                 self.stream.store(sql_id, sql).map(|()| StreamResponse::StoreSql)?
@@ -283,11 +286,13 @@ impl<'r> StreamExecutor<'r> {
             }
         }
         if let Some(command) = savepoint {
-            return self.savepoint(command, statement).await.map(|()| Rows::default());
+            return Box::pin(self.savepoint(command, statement)).await.map(|()| Rows::default());
         }
         match kind {
-            StatementKind::Begin(mode) => self.begin(mode).await.map(|()| Rows::default()),
-            StatementKind::Commit => self.commit().await.map(|()| Rows::default()),
+            StatementKind::Begin(mode) => {
+                Box::pin(self.begin(mode)).await.map(|()| Rows::default())
+            }
+            StatementKind::Commit => Box::pin(self.commit()).await.map(|()| Rows::default()),
             StatementKind::Rollback => self.rollback().await.map(|()| Rows::default()),
             StatementKind::ForeignKeys(Some(on)) => {
                 // As in SQLite, the pragma has no effect inside a transaction.
@@ -296,7 +301,7 @@ impl<'r> StreamExecutor<'r> {
                 }
                 Ok(Rows::default())
             }
-            StatementKind::ForeignKeys(None) => self.query_foreign_keys().await,
+            StatementKind::ForeignKeys(None) => Box::pin(self.query_foreign_keys()).await,
             StatementKind::Read { .. } | StatementKind::Write => {
                 let rows = match self.stream.transaction {
                     TransactionState::Open(_) => self.run_in_transaction(statement).await?,
@@ -356,7 +361,7 @@ impl<'r> StreamExecutor<'r> {
             && let Some(statement) = retry
         {
             self.stream.connection = before;
-            return self.run_and_commit(statement).await;
+            return Box::pin(self.run_and_commit(statement)).await;
         }
         if let Err(BackendError::Shard(ShardError::Sql(error))) = &result {
             self.stream.connection.autocommit_failed(error);

@@ -60,7 +60,8 @@ impl Backend {
     pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
         let is_read = matches!(request.kind, SqlKind::Read(_));
         match self {
-            Self::Cluster(caller) => caller.sql(request).await,
+            // Boxed, like other large futures on this path, because each request copies its future.
+            Self::Cluster(caller) => Box::pin(caller.sql(request)).await,
             Self::Node(app) => {
                 let (result, shard) = match app.sql(request).await {
                     Ok(SqlResponse { reply: Reply::Failed(error), shard }) => (Err(error), shard),

@@ -97,8 +97,7 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
         if let Some(route) = hrana::match_route(&request)
             && !route.shadowed_by().is_some_and(exists)
         {
-            let serve = hrana::serve(self.app.clone(), self.peer, route, request);
-            return Box::pin(async { Ok(serve.await) });
+            return Box::pin(hrana::serve(self.app.clone(), self.peer, route, request));
         }
         request.extensions_mut().insert(self.peer);
         Box::pin(self.router.call(request))
