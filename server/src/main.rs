@@ -26,6 +26,9 @@ use clap::Parser;
 
 use crate::cli::Command;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let result = match cli::Cli::parse().command {
         Command::Start(args) => commands::start::run(&args),
