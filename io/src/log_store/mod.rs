@@ -161,6 +161,7 @@ pub(crate) use directory::{LOG, TEMP, utc_timestamp};
 pub use error::StoreError;
 pub use scan::CorruptionFinding;
 pub use writer::Completion;
+pub(crate) use writer::StoreWaker;
 
 use log::SegmentedLog;
 use segment::Segment;
@@ -282,6 +283,15 @@ impl Store {
     /// invalid batch, are reported in the completion.
     pub fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
         self.writer.submit(id, ops)
+    }
+
+    /// Like [`Store::submit`], but the batch may wait until [`Store::waker`] is used.
+    pub(crate) fn enqueue(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
+        self.writer.enqueue(id, ops)
+    }
+
+    pub(crate) fn waker(&self) -> StoreWaker {
+        self.writer.waker()
     }
 
     /// Returns a reader that can be used from any thread.

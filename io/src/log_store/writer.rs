@@ -50,6 +50,15 @@ pub(super) struct Writer {
     thread: Option<JoinHandle<()>>,
 }
 
+/// Wakes the writer thread after batches have been queued.
+pub(crate) struct StoreWaker(Arc<WriterQueue>);
+
+impl StoreWaker {
+    pub(crate) fn wake(&self) {
+        self.0.work_available.notify_one();
+    }
+}
+
 struct WriterQueue {
     queue: Mutex<Queue>,
     work_available: Condvar,
@@ -57,8 +66,8 @@ struct WriterQueue {
 }
 
 impl Writer {
-    /// Starts the thread. It calls `complete` for every batch, in order, so `complete` must not
-    /// block.
+    /// Starts the thread. It calls `complete` for every batch, in order, so `complete` must
+    /// return promptly.
     pub(super) fn start(
         log: SegmentedLog,
         options: Options,
@@ -73,8 +82,13 @@ impl Writer {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Encodes and queues a batch.
+    /// Encodes and queues a batch, and wakes the thread.
     pub(super) fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
+        self.enqueue(id, ops).inspect(|()| self.shared.work_available.notify_one())
+    }
+
+    /// Encodes and queues a batch, without waking the thread.
+    pub(super) fn enqueue(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
         let batch = Batch::encode(ops).map_err(|reason| StoreError::BadBatch { id, reason });
         let queued = QueuedBatch { id, batch };
         let mut queue = self.shared.lock();
@@ -82,9 +96,11 @@ impl Writer {
             return Err(StoreError::Closed);
         }
         queue.batches.push_back(queued);
-        drop(queue);
-        self.shared.work_available.notify_one();
         Ok(())
+    }
+
+    pub(super) fn waker(&self) -> StoreWaker {
+        StoreWaker(Arc::clone(&self.shared))
     }
 
     /// Returns the number of batches that the thread has not taken yet.

@@ -5,33 +5,26 @@ use std::sync::Arc;
 
 use quorate_core::LinkId;
 use thiserror::Error;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::events::{NetEvent, NetNotice};
 use super::frame::{FrameError, FrameReader, FrameWriter};
 use super::handshake::session::Session;
-use super::links::{AbortReason, LinkParts, WriteQueue};
+use super::links::{AbortReason, LinkParts};
 use super::shared::TransportState;
-use super::traffic::{BatchTally, PeerTraffic};
+use super::traffic::PeerTraffic;
 
-/// Queued packets are coalesced into one write until it reaches this size.
-const BATCH_BYTES: usize = 256 * 1024;
-/// Write buffer capacity retained while more packets are queued: enough for a batch followed by a
-/// large packet.
-const WRITE_BUSY_BYTES: usize = 4 * BATCH_BYTES;
-/// Write buffer capacity retained while the link is idle.
-const WRITE_IDLE_BYTES: usize = 16 * 1024;
 /// Bounds of the read size, which adapts to the link's traffic.
 const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
 
 /// The reason that a link ended.
 #[derive(Debug, Error)]
-enum CloseReason {
+pub(super) enum CloseReason {
     #[error("closed locally")]
     ClosedLocally,
     #[error("closed by the peer")]
@@ -53,10 +46,10 @@ pub(crate) async fn run(
     session: Session,
     parts: LinkParts,
 ) {
-    let LinkParts { link, peer, queue, traffic, mut abort } = parts;
+    let LinkParts { link, peer, queue, outbox, traffic, mut abort } = parts;
     let (mut read_half, write_half) = stream.into_split();
     let mut writing =
-        tokio::spawn(write(write_half, FrameWriter::new(session.sealer), queue, traffic.clone()));
+        tokio::spawn(outbox.write(write_half, FrameWriter::new(session.sealer), queue));
     let reader = FrameReader::new(session.opener);
     let end = tokio::select! {
         biased;
@@ -133,47 +126,4 @@ async fn read(
             Err(error) => return CloseReason::Io(error),
         }
     }
-}
-
-/// Writes packets until the queue is closed and empty.
-async fn write(
-    mut write_half: OwnedWriteHalf,
-    mut frames: FrameWriter,
-    mut queue: WriteQueue,
-    traffic: Arc<PeerTraffic>,
-) -> Result<(), CloseReason> {
-    let mut next = queue.next().await;
-    while let Some(first) = next {
-        let (mut packets, mut bytes) = (1, first.len());
-        let mut batch = BatchTally::default();
-        batch.add(&first);
-        frames.reserve(first.len());
-        frames.push(&first)?;
-        while frames.sealed().len() < BATCH_BYTES {
-            let Some(packet) = queue.try_next() else { break };
-            packets += 1;
-            bytes += packet.len();
-            batch.add(&packet);
-            frames.push(&packet)?;
-        }
-        frames.flush()?;
-        let mut rest = frames.sealed();
-        while !rest.is_empty() {
-            let written = write_half.write(rest).await?;
-            if written == 0 {
-                return Err(io::Error::from(io::ErrorKind::WriteZero).into());
-            }
-            rest = &rest[written..];
-            queue.record_progress();
-        }
-        queue.record_written(packets, bytes);
-        traffic.sent(&batch);
-        next = queue.try_next();
-        frames.clear_output(if next.is_some() { WRITE_BUSY_BYTES } else { WRITE_IDLE_BYTES });
-        if next.is_none() {
-            next = queue.next().await;
-        }
-    }
-    write_half.shutdown().await?;
-    Ok(())
 }

@@ -18,7 +18,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::config::NetLimits;
 use super::events::NetEvent;
-use super::traffic::{PeerTraffic, TrafficTable, single_packet};
+use super::outbox::Outbox;
+use super::traffic::{BatchTally, PeerTraffic, TrafficTable, single_packet};
 use crate::lock;
 
 /// Overhead charged per queued packet, so that empty packets also count against the limit.
@@ -64,6 +65,16 @@ struct LinkHandle {
     bulk: mpsc::UnboundedSender<Bytes>,
     stats: Arc<QueueStats>,
     abort: oneshot::Sender<AbortReason>,
+    /// Declared after the senders, so that the woken task finds them closed.
+    outbox: WakeOnDrop,
+}
+
+struct WakeOnDrop(Outbox);
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.wake_task();
+    }
 }
 
 /// The size and progress of a link's write queue.
@@ -115,6 +126,7 @@ pub(crate) struct LinkParts {
     pub(crate) link: LinkId,
     pub(crate) peer: NodeId,
     pub(crate) queue: WriteQueue,
+    pub(crate) outbox: Outbox,
     pub(crate) traffic: Arc<PeerTraffic>,
     /// Yields an [`AbortReason`], or an error if the link was closed normally.
     pub(crate) abort: oneshot::Receiver<AbortReason>,
@@ -134,18 +146,18 @@ pub(crate) struct WriteQueue {
 }
 
 impl WriteQueue {
-    /// Waits for the next packet. Returns `None` once the link is closed and the queue is empty.
-    pub(crate) async fn next(&mut self) -> Option<Bytes> {
-        if let Some(packet) = self.try_next() {
-            return Some(packet);
-        }
-        let packet = tokio::select! {
-            biased;
-            Some(packet) = self.priority.recv() => Some(packet),
-            Some(packet) = self.bulk.recv() => Some(packet),
-            else => None,
-        };
-        self.track_dequeued(packet)
+    /// The size of the packets that are queued or not completely written.
+    pub(crate) fn bytes(&self) -> usize {
+        self.stats.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.priority.is_empty() && self.bulk.is_empty()
+    }
+
+    /// Whether the link accepts no further packets.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.priority.is_closed() && self.bulk.is_closed()
     }
 
     /// Returns the next packet without waiting.
@@ -174,7 +186,8 @@ impl WriteQueue {
     }
 
     /// Records that all dequeued packets were written, and subtracts them from the queue size.
-    pub(crate) fn record_written(&mut self, packets: usize, bytes: usize) {
+    pub(crate) fn record_written(&mut self, packets: usize, bytes: usize, tally: &BatchTally) {
+        self.traffic.sent(tally);
         self.unconfirmed = PacketCount::default();
         self.stats.bytes.fetch_sub(bytes + packets * PACKET_COST_BYTES, Ordering::Relaxed);
     }
@@ -237,7 +250,9 @@ impl LinkTable {
         let (abort, aborted) = oneshot::channel();
         let stats = Arc::new(QueueStats::new());
         let traffic = self.traffic.link_opened(peer);
-        let handle = Some(LinkHandle { priority, bulk, stats: stats.clone(), abort });
+        let outbox = Outbox::default();
+        let wake = WakeOnDrop(outbox.clone());
+        let handle = Some(LinkHandle { priority, bulk, stats: stats.clone(), abort, outbox: wake });
         let before = state.open.insert(link, Entry { traffic: traffic.clone(), handle });
         assert!(before.is_none(), "link ids are never reused");
         permit.send(NetEvent::LinkUp { link, peer, dialed, same_host });
@@ -245,7 +260,7 @@ impl LinkTable {
         let (priority, bulk) = (priority_packets, bulk_packets);
         let queue =
             WriteQueue { priority, bulk, stats, priority_bytes: 0, traffic: counts, unconfirmed };
-        Some(LinkParts { link, peer, queue, traffic, abort: aborted })
+        Some(LinkParts { link, peer, queue, outbox, traffic, abort: aborted })
     }
 
     /// Removes a link and sends `LinkDown`, unless it was closed locally in the meantime.
@@ -266,14 +281,17 @@ impl LinkTable {
     }
 
     /// Queues a packet. Aborts the link instead if the packet is oversized, or if the queue is over
-    /// its limit and the peer has stalled, or if the queue is far over its limit.
-    pub(crate) fn send(&self, link: LinkId, bytes: Bytes) {
+    /// its limit and the peer has stalled, or if the queue is far over its limit. Returns the
+    /// outbox that the caller must flush.
+    pub(crate) fn enqueue(&self, link: LinkId, bytes: Bytes) -> Option<Outbox> {
         let mut state = self.state();
-        let Some(entry) = state.open.get_mut(&link) else { return };
-        let Entry { traffic, handle: slot } = entry;
+        let Entry { traffic, handle: slot } = state.open.get_mut(&link)?;
         let packet = single_packet(bytes.len());
         traffic.submitted(bytes.len());
-        let Some(handle) = slot else { return traffic.dropped(packet) };
+        let Some(handle) = slot else {
+            traffic.dropped(packet);
+            return None;
+        };
         let cost = bytes.len() + PACKET_COST_BYTES;
         let abort = if bytes.len() > PACKET_BYTES_MAX {
             Some(AbortReason::TooLong { bytes: bytes.len() })
@@ -292,12 +310,14 @@ impl LinkTable {
                 if queue.send(bytes).is_err() {
                     traffic.dropped(packet);
                 }
+                Some(handle.outbox.0.clone())
             }
             Some(reason) => {
                 traffic.dropped(packet);
                 if let Some(handle) = slot.take() {
                     let _ = handle.abort.send(reason);
                 }
+                None
             }
         }
     }

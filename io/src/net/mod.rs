@@ -19,6 +19,7 @@ mod limits;
 mod link;
 mod links;
 mod multicast;
+mod outbox;
 mod shared;
 mod traffic;
 mod transport;
@@ -34,4 +35,6 @@ pub use credentials::{Credentials, EncryptionSettings};
 pub use events::{NetCounters, NetEvent, NetNotice};
 pub use interfaces::loopback_only;
 pub use limits::{Source, evict};
+#[cfg(feature = "node")]
+pub(crate) use outbox::Outbox;
 pub use transport::Transport;

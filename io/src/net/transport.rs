@@ -23,6 +23,7 @@ use super::interfaces::Reachability;
 use super::limits::HandshakePermit;
 use super::links::DialStart;
 use super::multicast::Multicast;
+use super::outbox::Outbox;
 use super::shared::{TaskTracker, TransportState};
 use super::{bind, handshake, link};
 
@@ -115,7 +116,12 @@ impl Transport {
     /// Queues a packet. Packets of the same priority arrive in order unless the link goes down. A
     /// link whose write queue overflows is closed. Does nothing if the link is down or unknown.
     pub fn send(&self, link: LinkId, packet: Bytes) {
-        self.shared.links.send(link, packet);
+        self.enqueue(link, packet).iter().for_each(Outbox::flush);
+    }
+
+    /// Like [`Transport::send`], but the packet may wait until the returned outbox is flushed.
+    pub(crate) fn enqueue(&self, link: LinkId, packet: Bytes) -> Option<Outbox> {
+        self.shared.links.enqueue(link, packet)
     }
 
     /// Closes a link after its queued packets are written. No `LinkDown` follows.

@@ -18,14 +18,14 @@ thread_local! {
 /// A thread and the SQLite connection on which it runs statements.
 pub(super) struct Worker {
     stat_path: Option<Arc<Path>>,
-    watch: Arc<StatementWatch>,
+    watch: Option<Arc<StatementWatch>>,
     /// The CPU time at the last check, in clock ticks.
     ticks: u64,
 }
 
 impl Worker {
     /// Describes the calling thread.
-    pub(super) fn current(watch: Arc<StatementWatch>) -> Self {
+    pub(super) fn current(watch: Option<Arc<StatementWatch>>) -> Self {
         Self { stat_path: STAT_PATH.with(Clone::clone), watch, ticks: 0 }
     }
 
@@ -34,13 +34,13 @@ impl Worker {
     pub(super) fn is_active(&mut self) -> bool {
         match self.stat_path.as_deref().and_then(cpu_ticks) {
             Some(ticks) => std::mem::replace(&mut self.ticks, ticks) != ticks,
-            None => self.watch.is_running(),
+            None => self.watch.as_ref().is_some_and(|watch| watch.is_running()),
         }
     }
 
     /// Makes the running statement, if any, time out.
     pub(super) fn interrupt(&self) {
-        self.watch.expire();
+        self.watch.iter().for_each(|watch| watch.expire());
     }
 }
 

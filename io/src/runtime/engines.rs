@@ -1,91 +1,151 @@
-//! Runs the SQLite engines of a node's copies. Each copy has one writer thread and its own reader
-//! threads.
+//! Schedules the SQLite calls of a node's copies on a shared [`WorkerPool`].
+//!
+//! A copy's writer calls run one at a time and in order, and its queries run concurrently. A copy
+//! has no thread of its own, and an idle one has no open files.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::{Builder, JoinHandle};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use quorate_core::engine::{
-    ContentHash, Engine as _, ExecuteResult, Fault, HashScope, Outcome, Position, SqlError,
-    SqlErrorKind, SqlLimits, StepResult, Transaction,
-};
+use quorate_core::engine::SqlLimits;
 use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::{Generation, LogId};
-use tokio::sync::mpsc::UnboundedSender;
-use tracing::warn;
 
 use super::activity::Worker;
-use super::mailbox::{Receiver, Sender, mailbox};
-use super::readers::{IDLE_TIMEOUT, Query, ReaderPool, TaggedResponse};
+use super::pool::{Job, WorkerPool};
+use super::readers::{Query, QueueNeeds, Readers};
+use super::writer::Writer;
 use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
-use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
 
-/// When disk space for the logs runs low, the owner reports a write fault for this long so that
-/// another server can take over the shard. After that it rejects writes and keeps serving
-/// everything else.
-const HANDOVER_PERIOD: Duration = Duration::from_secs(3);
-/// Time limit of the background integrity check of a suspect copy: one day.
-const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 86_400_000;
-/// After this long without a write hitting low disk space, the next one starts a new handover
-/// period.
-const LOW_SPACE_RESET: Duration = Duration::from_secs(60);
+/// A copy that is idle for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Only this many of the most recently used copies get [`IDLE_TIMEOUT`]. Each has about a dozen open
+/// files.
+const RECENT_COPIES: usize = 24;
+/// The idle timeout of the other copies, and of those with a pending vacuum.
+const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-struct CopyEngine {
-    /// The most recently opened generation.
-    live: Generation,
-    writer: Sender<EngineCall>,
-    readers: ReaderPool,
-    closing: Arc<AtomicBool>,
-    thread: JoinHandle<()>,
-    /// The writer thread, once the copy has been opened.
-    worker: Arc<Mutex<Option<Worker>>>,
+/// An engine's response, tagged with its shard's log and the epoch of the call.
+pub(super) type TaggedResponse = (LogId, u64, EngineResponse);
+
+/// State shared by all copies.
+struct Shared {
+    pool: WorkerPool,
+    respond: Box<dyn Fn(TaggedResponse) + Send + Sync>,
 }
-
-impl CopyEngine {
-    /// Closes the mailboxes and returns the threads, which then exit.
-    fn into_threads(self) -> EngineThreads {
-        let mut threads = self.readers.into_threads();
-        threads.push(self.thread);
-        EngineThreads(threads)
-    }
-}
-
-/// The threads of one copy. They exit once their mailboxes are closed.
-pub(super) struct EngineThreads(Vec<JoinHandle<()>>);
 
 /// All engines of a node. The queues are unbounded, because the core limits the calls in flight per
 /// copy.
 pub(super) struct Engines {
+    shared: Arc<Shared>,
     files: CopyFiles,
     spooler: Spooler,
-    copies: BTreeMap<LogId, CopyEngine>,
-    responses: UnboundedSender<TaggedResponse>,
+    copies: BTreeMap<LogId, CopyEntry>,
+    /// The copies that may have open files.
+    open: BTreeSet<LogId>,
     /// The time limit of a query, in milliseconds.
     query_time_ms: u64,
 }
 
+struct CopyEntry {
+    engine: Arc<CopyEngine>,
+    /// The file of the most recently opened generation.
+    path: Arc<Path>,
+    last_used: Instant,
+    /// Whether a [`WriterJob::Suspend`] was queued after the last call.
+    suspend_requested: bool,
+    closed: EngineClosed,
+}
+
+/// The part of a copy that its jobs share.
+struct CopyEngine {
+    log: LogId,
+    shared: Arc<Shared>,
+    closing: Arc<AtomicBool>,
+    queue: Mutex<WriterQueue>,
+    writer: Mutex<Writer>,
+    /// The thread of the running writer call.
+    worker: Arc<Mutex<Option<Worker>>>,
+    readers: Readers,
+    has_pending_vacuum: AtomicBool,
+    /// Whether the last [`WriterJob::Suspend`] has closed all files.
+    is_suspended: AtomicBool,
+    /// Declared last, so that it is dropped after the connections.
+    _closed: mpsc::Sender<Infallible>,
+}
+
+#[derive(Default)]
+struct WriterQueue {
+    jobs: VecDeque<WriterJob>,
+    /// Whether a pool job is draining the queue, or is about to.
+    is_scheduled: bool,
+}
+
+enum WriterJob {
+    Call(EngineCall),
+    /// Closes the files of an idle copy.
+    Suspend,
+    /// Reopens a suspended copy after a query of this epoch failed, so that the core learns if the
+    /// file is gone.
+    CheckFiles(u64),
+}
+
+/// Waits for a closed copy to release its files.
+pub(super) struct EngineClosed(mpsc::Receiver<Infallible>);
+
+impl EngineClosed {
+    /// Blocks until the copy's jobs have finished and its connections are closed.
+    pub(super) fn wait(self) {
+        let Err(mpsc::RecvError) = self.0.recv();
+    }
+}
+
+/// The result of [`Engines::call`].
+pub(super) enum Dispatch {
+    /// The call was queued behind others, or has no response.
+    Queued,
+    /// The caller must submit this job to [`Engines::pool`].
+    Job(Job),
+    /// The call was answered immediately.
+    Response(TaggedResponse),
+}
+
+impl From<Option<Job>> for Dispatch {
+    fn from(job: Option<Job>) -> Self {
+        job.map_or(Self::Queued, Self::Job)
+    }
+}
+
 impl Engines {
-    /// Creates an empty set of engines for the data directory `dir`.
+    /// Creates an empty set of engines for the data directory `dir`. `respond` is called on the
+    /// thread that ran the call, and may make further calls.
+    ///
+    /// # Errors
+    /// A thread could not be spawned.
     pub(super) fn new(
         dir: &Path,
         spooler: Spooler,
-        responses: UnboundedSender<TaggedResponse>,
-    ) -> Self {
-        let query_time_ms = SqlLimits::default().time_ms;
-        Self {
+        respond: impl Fn(TaggedResponse) + Send + Sync + 'static,
+    ) -> std::io::Result<Self> {
+        let pool = WorkerPool::start()?;
+        Ok(Self {
+            shared: Arc::new(Shared { pool, respond: Box::new(respond) }),
             files: CopyFiles::new(dir),
             spooler,
             copies: BTreeMap::new(),
-            responses,
-            query_time_ms,
-        }
+            open: BTreeSet::new(),
+            query_time_ms: SqlLimits::default().time_ms,
+        })
+    }
+
+    pub(super) fn pool(&self) -> WorkerPool {
+        self.shared.pool.clone()
     }
 
     /// Sets the time limit of queries.
@@ -93,418 +153,228 @@ impl Engines {
         self.query_time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     }
 
-    /// Sends a call to a copy's engine, starting its threads if necessary. The result arrives on
-    /// the response channel.
-    pub(super) fn call(&mut self, log: LogId, call: EngineCall) {
-        let started = match self.copies.entry(log) {
-            Entry::Occupied(copy) => Ok(copy.into_mut()),
-            Entry::Vacant(slot) => start(&self.files, &self.spooler, log, &self.responses)
-                .map(|copy| slot.insert(copy)),
-        };
-        let copy = match started {
-            Ok(copy) => copy,
-            Err(error) => {
-                warn!(log = log.0, %error, "cannot spawn engine threads; shard is unavailable on this node");
-                // Report exhausted resources rather than an I/O fault, because a new copy would not
-                // help.
-                let limit = "raise the process limit (TasksMax, ulimit -u)";
-                let fault = Fault::Full(format!("cannot spawn engine threads: {error}; {limit}"));
-                let _ = self.responses.send((log, call.epoch, EngineResponse::Failed(fault)));
-                return;
-            }
-        };
+    /// Passes a call to a copy's engine. Never blocks.
+    pub(super) fn call(&mut self, log: LogId, call: EngineCall) -> Dispatch {
+        let (shared, files, spooler) = (&self.shared, &self.files, &self.spooler);
+        let copy =
+            self.copies.entry(log).or_insert_with(|| CopyEntry::new(log, shared, files, spooler));
+        (copy.last_used, copy.suspend_requested) = (Instant::now(), false);
+        self.open.insert(log);
+        let (engine, queued_at) = (&copy.engine, copy.last_used);
         let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
-        // Sending cannot fail: the threads run until these mailboxes are dropped.
-        match kind {
-            EngineCallKind::Query(id, transaction) => {
-                let path = self.files.copy(log, copy.live);
-                copy.readers.submit(Query {
-                    epoch,
-                    path,
-                    id,
-                    transaction,
-                    time_ms,
-                    snapshot: None,
-                });
+        let query = |id, transaction, snapshot| {
+            let path = Arc::clone(&copy.path);
+            let query = Query { epoch, path, id, transaction, time_ms, snapshot, queued_at };
+            engine.serve_queries(engine.readers.enqueue(query))
+        };
+        let job = match kind {
+            EngineCallKind::Query(id, transaction) => query(id, transaction, None),
+            EngineCallKind::QuerySnapshot(id, snapshot, transaction) => {
+                query(id, transaction, Some(engine.readers.snapshot(snapshot)))
             }
-            EngineCallKind::QuerySnapshot(id, key, transaction) => {
-                let path = self.files.copy(log, copy.live);
-                let snapshot = Some(copy.readers.snapshot(key));
-                copy.readers.submit(Query { epoch, path, id, transaction, time_ms, snapshot });
+            EngineCallKind::CloseSnapshot(snapshot) => {
+                // The engine is kept too, so that `EngineClosed` waits for this connection.
+                let held = (engine.readers.remove_snapshot(snapshot), Arc::clone(engine));
+                Some(Box::new(move || drop(held)) as Job)
             }
-            EngineCallKind::CloseSnapshot(key) => copy.readers.close_snapshot(key),
             EngineCallKind::Supervise(Supervision::Probe) => {
-                let writer = lock(&copy.worker).as_mut().is_some_and(Worker::is_active);
-                let queries = copy.readers.active_queries();
-                let _ =
-                    self.responses.send((log, epoch, EngineResponse::Active { writer, queries }));
+                let writer = lock(&engine.worker).as_mut().is_some_and(Worker::is_active);
+                let queries = engine.readers.active_queries();
+                return Dispatch::Response((
+                    log,
+                    epoch,
+                    EngineResponse::Active { writer, queries },
+                ));
             }
             EngineCallKind::Supervise(Supervision::InterruptWriter) => {
-                lock(&copy.worker).iter().for_each(Worker::interrupt);
+                lock(&engine.worker).iter().for_each(Worker::interrupt);
+                None
             }
             EngineCallKind::Supervise(Supervision::InterruptQuery(id)) => {
-                copy.readers.interrupt(id)
+                engine.readers.interrupt(id);
+                None
             }
             kind => {
                 if let EngineCallKind::Open { generation, .. } = kind {
-                    copy.live = generation;
-                    copy.readers.close();
+                    copy.path = files.copy(log, generation).into();
                 }
-                copy.writer.send(EngineCall { epoch, kind });
+                engine.submit_write(WriterJob::Call(EngineCall { epoch, kind }))
             }
-        }
+        };
+        job.into()
+    }
+
+    /// Returns the jobs that close the files of idle copies. Call about once a second.
+    pub(super) fn suspend_idle(&mut self, now: Instant) -> Vec<Job> {
+        let copies = &mut self.copies;
+        self.open.retain(|log| {
+            copies.get(log).is_some_and(|copy| {
+                !(copy.suspend_requested && copy.engine.is_suspended.load(Ordering::SeqCst))
+            })
+        });
+        let mut open: Vec<LogId> = self.open.iter().copied().collect();
+        open.sort_by_cached_key(|log| Reverse(copies.get(log).map(|copy| copy.last_used)));
+        let suspend = |(rank, log)| {
+            let copy = copies.get_mut(&log)?;
+            let can_wait =
+                rank < RECENT_COPIES && !copy.engine.has_pending_vacuum.load(Ordering::SeqCst);
+            let timeout = if can_wait { IDLE_TIMEOUT } else { SHORT_IDLE_TIMEOUT };
+            let is_due = now.duration_since(copy.last_used) >= timeout;
+            if !is_due || lock(&copy.engine.queue).is_scheduled {
+                return None;
+            }
+            copy.suspend_requested = true;
+            copy.engine.is_suspended.store(false, Ordering::SeqCst);
+            copy.engine.submit_write(WriterJob::Suspend)
+        };
+        open.into_iter().enumerate().filter_map(suspend).collect()
     }
 
     /// Closes the engine of a copy that this node no longer holds. Running statements are
-    /// interrupted, because their results are no longer needed. Other work may take longer, and the
-    /// copy's files stay in use until the returned threads have exited.
-    pub(super) fn close(&mut self, log: LogId) -> Option<EngineThreads> {
-        let copy = self.copies.remove(&log)?;
-        copy.closing.store(true, Ordering::Relaxed);
-        Some(copy.into_threads())
+    /// interrupted, because their results are no longer needed. Other work may take longer.
+    pub(super) fn close(&mut self, log: LogId) -> Option<EngineClosed> {
+        let CopyEntry { engine, closed, .. } = self.copies.remove(&log)?;
+        engine.closing.store(true, Ordering::Relaxed);
+        self.shared.pool.submit(Box::new(move || drop(engine)));
+        Some(closed)
     }
 
-    /// Closes all engines and waits for their threads. Running statements and log application are
+    /// Closes all engines and waits for them. Running statements and log application are
     /// interrupted, because building an index can take an hour. A commit in progress is completed.
     pub(super) fn shutdown(&mut self) {
-        let copies = std::mem::take(&mut self.copies);
-        copies.values().for_each(|copy| copy.closing.store(true, Ordering::Relaxed));
-        copies.into_values().for_each(|copy| copy.into_threads().join());
+        let logs: Vec<LogId> = self.copies.keys().copied().collect();
+        let closed: Vec<EngineClosed> =
+            logs.into_iter().filter_map(|log| self.close(log)).collect();
+        closed.into_iter().for_each(EngineClosed::wait);
     }
 }
 
 impl Drop for Engines {
     fn drop(&mut self) {
         self.shutdown();
+        self.shared.pool.stop();
     }
 }
 
-impl EngineThreads {
-    /// Waits for the threads to exit.
-    pub(super) fn join(self) {
-        for thread in self.0 {
-            if thread.join().is_err() {
-                warn!("engine thread panicked");
-            }
-        }
-    }
-}
-
-fn start(
-    files: &CopyFiles,
-    spooler: &Spooler,
-    log: LogId,
-    responses: &UnboundedSender<TaggedResponse>,
-) -> std::io::Result<CopyEngine> {
-    let (writer, calls) = mailbox();
-    let files = files.clone();
-    let closing = Arc::new(AtomicBool::new(false));
-    let readers = ReaderPool::start(log, spooler.clone(), Arc::clone(&closing), responses.clone())?;
-    let worker = Arc::default();
-    let state = WriterState {
-        worker: Arc::clone(&worker),
-        files,
-        spooler: spooler.for_writes(),
-        log,
-        generation: Generation::ZERO,
-        closing: Arc::clone(&closing),
-        wal_too_large: readers.wal_too_large(),
-        hashing: None,
-        engine: None,
-        failed_epoch: None,
-        had_disk_fault: false,
-        integrity_check: None,
-        low_space: None,
-    };
-    let tx = responses.clone();
-    let name = format!("shard-{}-write", log.0);
-    let thread = Builder::new().name(name).spawn(move || run_writer(state, calls, &tx))?;
-    Ok(CopyEngine { live: Generation::ZERO, writer, readers, closing, thread, worker })
-}
-
-/// The fault for a call that arrives while the copy is not open.
-const NOT_OPEN: Fault = Fault::Misuse { call: "on the writer", state: "the copy is not open" };
-
-struct WriterState {
-    worker: Arc<Mutex<Option<Worker>>>,
-    files: CopyFiles,
-    spooler: Spooler,
-    log: LogId,
-    /// The generation that is open.
-    generation: Generation,
-    closing: Arc<AtomicBool>,
-    /// Set to tell the readers that the WAL has grown too large.
-    wal_too_large: Arc<AtomicBool>,
-    /// The most recent content hash computation.
-    hashing: Option<HashTask>,
-    engine: Option<SqliteEngine>,
-    /// The epoch in which a call failed. Later calls of that epoch are dropped.
-    failed_epoch: Option<u64>,
-    /// Whether a disk error has occurred since the copy was last opened.
-    had_disk_fault: bool,
-    /// The background integrity check, started after SQLite reported corruption.
-    integrity_check: Option<JoinHandle<Result<Position, Fault>>>,
-    /// When a write first and most recently found too little disk space for the logs.
-    low_space: Option<(Instant, Instant)>,
-}
-
-fn run_writer(
-    mut state: WriterState,
-    mut calls: Receiver<EngineCall>,
-    responses: &UnboundedSender<TaggedResponse>,
-) {
-    let log = state.log;
-    while let Some(EngineCall { epoch, kind }) =
-        calls.recv_or_idle(state.idle_timeout(), || state.release_idle_resources())
-    {
-        if state.failed_epoch == Some(epoch) {
-            continue;
-        }
-        if let EngineCallKind::Hash(mark, scope) = kind {
-            let tx = responses.clone();
-            // The receiver is gone if the node has stopped.
-            state.hash(scope, move |hash| {
-                _ = tx.send((log, epoch, EngineResponse::Hashed(mark, hash)))
-            });
-            continue;
-        }
-        let response = panic_to_fault(|| state.handle_call(kind)).unwrap_or_else(|fault| {
-            if !state.closing.load(Ordering::Relaxed) {
-                warn!(log = log.0, %fault, "database engine failed");
-            }
-            state.failed_epoch = Some(epoch);
-            state.had_disk_fault |= matches!(fault, Fault::Io(_) | Fault::Full(_));
-            state.engine = None;
-            EngineResponse::Failed(fault)
-        });
-        if responses.send((log, epoch, response)).is_err() {
-            return;
+impl CopyEntry {
+    fn new(log: LogId, shared: &Arc<Shared>, files: &CopyFiles, spooler: &Spooler) -> Self {
+        let (closing, worker) = (Arc::<AtomicBool>::default(), Arc::<Mutex<_>>::default());
+        let writer =
+            Writer::new(log, files.clone(), spooler.for_writes(), closing.clone(), worker.clone());
+        let (_closed, closed) = mpsc::channel();
+        let engine = CopyEngine {
+            log,
+            shared: Arc::clone(shared),
+            queue: Mutex::default(),
+            writer: Mutex::new(writer),
+            worker,
+            readers: Readers::new(log, spooler.clone(), Arc::clone(&closing)),
+            closing,
+            has_pending_vacuum: AtomicBool::default(),
+            is_suspended: AtomicBool::default(),
+            _closed,
+        };
+        Self {
+            engine: Arc::new(engine),
+            path: files.copy(log, Generation::ZERO).into(),
+            last_used: Instant::now(),
+            suspend_requested: false,
+            closed: EngineClosed(closed),
         }
     }
 }
 
-impl WriterState {
-    /// The time without calls after which idle work starts. That work includes a pending vacuum.
-    fn idle_timeout(&self) -> Duration {
-        let vacuum = self.engine.as_ref().and_then(SqliteEngine::vacuum_delay);
-        vacuum.map_or(IDLE_TIMEOUT, |delay| delay.max(Duration::from_secs(1)))
-    }
-
-    fn release_idle_resources(&mut self) {
-        let Some(engine) = &mut self.engine else { return };
-        if let Err(fault) = engine.release_idle_resources() {
-            warn!(log = self.log.0, %fault, "cannot flush idle database; it will be reopened");
-            (self.engine, self.had_disk_fault) = (None, true);
-        }
-    }
-
-    fn handle_call(&mut self, kind: EngineCallKind) -> Result<EngineResponse, Fault> {
-        if let EngineCallKind::Open { generation, create } = kind {
-            self.integrity_check = None;
-            return self.open(generation, create);
-        }
-        if let Some(check) = self.integrity_check.take_if(|check| check.is_finished())
-            && let Ok(Err(damage @ Fault::Corrupt(_))) = check.join()
-        {
-            return Err(damage);
-        }
-        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
-        Ok(match kind {
-            EngineCallKind::Execute(batch, limits) => {
-                let executed = self.execute(&batch, &limits)?;
-                EngineResponse::Executed(self.check_disk_space(executed)?)
-            }
-            EngineCallKind::Begin(limits) => {
-                engine.begin(&limits).map(|()| EngineResponse::Begun)?
-            }
-            EngineCallKind::Step(statements) => {
-                let position_before = engine.position();
-                EngineResponse::Stepped(match engine.step(&statements) {
-                    Err(Fault::Corrupt(cause)) => {
-                        let error = self.handle_corruption(position_before, cause)?;
-                        StepResult {
-                            rows: Vec::new(),
-                            error: Some(error),
-                            lost: true,
-                            changed: false,
-                        }
-                    }
-                    stepped => stepped?,
-                })
-            }
-            EngineCallKind::Finish => {
-                let position_before = engine.position();
-                let executed = match engine.finish() {
-                    Err(Fault::Corrupt(cause)) => {
-                        rejected(self.handle_corruption(position_before, cause)?)
-                    }
-                    executed => executed?,
-                };
-                EngineResponse::Executed(self.check_disk_space(executed)?)
-            }
-            EngineCallKind::Commit(at, records) => {
-                engine.commit(at, &records).map(|()| EngineResponse::Committed)?
-            }
-            EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
-            EngineCallKind::Apply(entries, records) => {
-                engine.apply(&entries, &records).map(|()| EngineResponse::Applied)?
-            }
-            EngineCallKind::ReadSpool(bytes) => {
-                EngineResponse::SpoolRead(engine.read_spool(bytes)?)
-            }
-            EngineCallKind::ApplyChunk(chunk) => {
-                engine.apply_chunk(&chunk).map(|()| EngineResponse::Applied)?
-            }
-            EngineCallKind::Sync => {
-                let synced = engine.sync()?;
-                if engine.is_wal_oversized() {
-                    self.wal_too_large.store(true, Ordering::SeqCst);
+impl CopyEngine {
+    /// Schedules a check of the query queue, and returns a consumer for it, as far as needed.
+    fn serve_queries(self: &Arc<Self>, needs: QueueNeeds) -> Option<Job> {
+        if needs.check {
+            let engine = Arc::clone(self);
+            self.shared.pool.defer(Box::new(move || {
+                let job = engine.serve_queries(engine.readers.check_queue());
+                job.into_iter().for_each(|job| engine.shared.pool.submit(job));
+                // Closing the connections may block, so it must not happen on this thread.
+                if let Some(last) = Arc::into_inner(engine) {
+                    last.shared.pool.clone().submit(Box::new(move || drop(last)));
                 }
-                EngineResponse::Synced(synced)
+            }));
+        }
+        let engine = needs.consumer.then(|| Arc::clone(self))?;
+        Some(Box::new(move || engine.drain_queries()))
+    }
+
+    fn drain_queries(self: &Arc<Self>) {
+        while let Some(query) = self.readers.dequeue() {
+            let result = self.readers.run(&query);
+            if result.is_err()
+                && let Some(job) = self.submit_write(WriterJob::CheckFiles(query.epoch))
+            {
+                self.shared.pool.submit(job);
             }
-            EngineCallKind::Open { .. }
-            | EngineCallKind::Query(..)
-            | EngineCallKind::QuerySnapshot(..)
-            | EngineCallKind::CloseSnapshot(_)
-            | EngineCallKind::Supervise(_)
-            | EngineCallKind::Hash(..) => unreachable!("handled elsewhere"),
-        })
+            let response = EngineResponse::Queried(query.id, result);
+            (self.shared.respond)((self.log, query.epoch, response));
+        }
     }
 
-    /// Executes a batch. A transaction that makes the engine panic would otherwise be retried
-    /// forever, together with the rest of its batch. So after a panic the engine is reopened and
-    /// the first transaction is run alone, which always produces a result for it.
-    fn execute(
-        &mut self,
-        batch: &[Transaction],
-        limits: &SqlLimits,
-    ) -> Result<ExecuteResult, Fault> {
-        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
-        let position_before = engine.position();
-        let (cause, is_corrupt) = match catch_panic(|| engine.execute(batch, limits)) {
-            Ok(Err(Fault::Corrupt(cause))) => (cause, true),
-            Ok(result) => return result,
-            Err(cause) => (cause, false),
+    /// Queues work for the writer. Returns the job that drains the queue, unless one exists.
+    fn submit_write(self: &Arc<Self>, job: WriterJob) -> Option<Job> {
+        let mut queue = lock(&self.queue);
+        queue.jobs.push_back(job);
+        let was_scheduled = std::mem::replace(&mut queue.is_scheduled, true);
+        let engine = (!was_scheduled).then(|| Arc::clone(self))?;
+        Some(Box::new(move || engine.drain_writes()))
+    }
+
+    fn drain_writes(&self) {
+        let next = || {
+            let mut queue = lock(&self.queue);
+            let job = queue.jobs.pop_front();
+            queue.is_scheduled = job.is_some();
+            job
         };
-        let error = match batch {
-            [_] if is_corrupt => self.handle_corruption(position_before, cause)?,
-            _ => self.reopen_after_failure(position_before, cause)?,
-        };
-        match batch {
-            [first, _, ..] => self.execute(std::slice::from_ref(first), limits),
-            _ => Ok(rejected(error)),
-        }
-    }
-
-    /// Reopens the engine after a transaction crashed it. Returns the error for that transaction's
-    /// client.
-    fn reopen_after_failure(&mut self, before: Position, cause: String) -> Result<SqlError, Fault> {
-        warn!(log = self.log.0, cause, "transaction crashed the engine; reopening");
-        self.open(self.generation, false)?;
-        if self.engine.as_ref().is_none_or(|engine| engine.position() != before) {
-            // The fault makes the core reopen the copy and replay the missing entries from the log.
-            return Err(Fault::Io(format!(
-                "{cause}; the most recent commits are missing from the reopened file"
-            )));
-        }
-        Ok(SqlError { kind: SqlErrorKind::Engine, code: 0, message: cause, statement: 0 })
-    }
-
-    /// Like [`Self::reopen_after_failure`], for a transaction on which SQLite reported corruption.
-    ///
-    /// SQLite also reports corruption when a full-text index cannot prepare one of its internal
-    /// statements. Trusting that would make one server after another discard a healthy copy. So an
-    /// integrity check runs in the background, and the copy stays in use unless it finds
-    /// corruption.
-    fn handle_corruption(&mut self, before: Position, cause: String) -> Result<SqlError, Fault> {
-        let error = self.reopen_after_failure(before, cause)?;
-        if self.integrity_check.is_none() {
-            let (path, closing) =
-                (self.files.copy(self.log, self.generation), Arc::clone(&self.closing));
-            let check = move || check_copy_integrity(&path, &closing, INTEGRITY_CHECK_TIMEOUT_MS);
-            let thread = Builder::new().name(format!("shard-{}-check", self.log.0)).spawn(check);
-            self.integrity_check = Some(thread.map_err(|_| Fault::Corrupt(error.message.clone()))?);
-        }
-        let message =
-            format!("{}; an integrity check of the database has been started", error.message);
-        Ok(SqlError { message, ..error })
-    }
-
-    /// Returns `executed` if the logs have enough disk space, and otherwise rolls it back and fails
-    /// its transactions. A full disk would stop the node, and then not even a database could be
-    /// dropped to free space.
-    fn check_disk_space(&mut self, executed: ExecuteResult) -> Result<ExecuteResult, Fault> {
-        // The shard checks the space for spooled effects, without handing over.
-        let is_entry = !executed.effects.is_empty() && executed.spooled == 0;
-        if !is_entry || self.files.log_space_shortage().is_none() {
-            return Ok(executed);
-        }
-        self.files.reserve_log_space();
-        let Some(message) = self.files.log_space_shortage() else { return Ok(executed) };
-        let now = Instant::now();
-        let ongoing =
-            self.low_space.filter(|(_, last)| now.duration_since(*last) < LOW_SPACE_RESET);
-        let since = ongoing.map_or(now, |(since, _)| since);
-        self.low_space = Some((since, now));
-        if now.duration_since(since) < HANDOVER_PERIOD {
-            return Err(Fault::Full(message));
-        }
-        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
-        engine.rollback()?;
-        let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
-        let rejected = |outcome: Outcome| outcome.and(Err(error.clone()));
-        let mut outcomes: Vec<Outcome> = executed.outcomes.into_iter().map(rejected).collect();
-        if outcomes.is_empty() {
-            // The batch produced only preparatory work. Fail its first transaction, or it would be
-            // retried forever.
-            outcomes.push(Err(error));
-        }
-        Ok(ExecuteResult { outcomes, effects: Bytes::new(), spooled: 0 })
-    }
-
-    /// Hashes the current content on a separate thread. Only one hash runs at a time.
-    fn hash(
-        &mut self,
-        scope: HashScope,
-        respond: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
-    ) {
-        let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
-        let view = match &self.engine {
-            _ if busy => Err(Fault::Io("an earlier hash of this copy is still running".into())),
-            Some(engine) => engine.view(scope),
-            None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
-        };
-        let name = format!("shard-{}-hash", self.log.0);
-        let respond_on_error = respond.clone();
-        match view.and_then(|view| HashTask::start(view, name, respond)) {
-            Ok(hashing) => self.hashing = Some(hashing),
-            Err(fault) => respond_on_error(Err(fault)),
-        }
-    }
-
-    fn open(&mut self, generation: Generation, create: bool) -> Result<EngineResponse, Fault> {
-        self.engine = None;
-        let (files, log) = (&self.files, self.log);
-        let mut engine = match create {
-            true => files.create(log, generation)?,
-            false if self.had_disk_fault => {
-                SqliteEngine::open_after_fault(&files.existing_copy(log, generation)?)?
+        while let Some(job) = next() {
+            if let Some((epoch, response)) = self.run_write(job) {
+                (self.shared.respond)((self.log, epoch, response));
             }
-            false => files.open(log, generation)?,
-        };
-        self.had_disk_fault = false;
-        engine.spool_to(self.spooler.clone());
-        engine.interrupt_on(Arc::clone(&self.closing))?;
-        *lock(&self.worker) = Some(Worker::current(engine.watch()));
-        let (position, records) = (engine.position(), engine.metadata()?);
-        (self.engine, self.generation) = (Some(engine), generation);
-        Ok(EngineResponse::Opened(position, records))
+        }
     }
-}
 
-/// The result of a single transaction that failed and has no effects.
-fn rejected(error: SqlError) -> ExecuteResult {
-    ExecuteResult { outcomes: vec![Err(error)], effects: Bytes::new(), spooled: 0 }
+    fn run_write(&self, job: WriterJob) -> Option<(u64, EngineResponse)> {
+        let mut writer = lock(&self.writer);
+        let response = match job {
+            WriterJob::Suspend if writer.vacuum_delay().is_some_and(|left| !left.is_zero()) => None,
+            WriterJob::Suspend => {
+                let readers_closed = self.readers.close_idle();
+                self.is_suspended.store(writer.suspend() && readers_closed, Ordering::SeqCst);
+                None
+            }
+            WriterJob::CheckFiles(epoch) | WriterJob::Call(EngineCall { epoch, .. })
+                if writer.has_failed(epoch) =>
+            {
+                None
+            }
+            WriterJob::CheckFiles(epoch) if epoch != self.readers.epoch() => None,
+            WriterJob::CheckFiles(epoch) => writer.check_files(epoch).map(|failed| (epoch, failed)),
+            WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, scope) }) => {
+                let (log, shared) = (self.log, Arc::clone(&self.shared));
+                writer.hash(scope, move |hash| {
+                    (shared.respond)((log, epoch, EngineResponse::Hashed(mark, hash)));
+                });
+                None
+            }
+            WriterJob::Call(EngineCall { epoch, kind }) => {
+                if let EngineCallKind::Open { .. } = kind {
+                    self.readers.begin_epoch(epoch);
+                }
+                let response = writer.call(epoch, kind);
+                if matches!(response, EngineResponse::Synced(_)) && writer.is_wal_oversized() {
+                    self.readers.wal_too_large.store(true, Ordering::SeqCst);
+                }
+                Some((epoch, response))
+            }
+        };
+        self.has_pending_vacuum.store(writer.vacuum_delay().is_some(), Ordering::SeqCst);
+        response
+    }
 }
 
 #[cfg(test)]

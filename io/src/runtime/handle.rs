@@ -16,6 +16,7 @@ use thiserror::Error;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
+use super::driver::SharedDriver;
 use super::snapshot::Snapshot;
 use super::usage::{Usage, UsageProbe};
 use crate::snapshot::UploadFile;
@@ -67,7 +68,6 @@ pub(super) enum NodeRequest {
     Stats(oneshot::Sender<NodeStats>),
     Usage(oneshot::Sender<UsageProbe>),
     Command(Box<Command>, oneshot::Sender<Reply>),
-    Sql(Box<SqlRequest>, oneshot::Sender<SqlResponse>, Option<ProgressListener>),
     Snapshot { database: String, shard: String, reply_tx: oneshot::Sender<SnapshotResult> },
     Upload { database: String, shard: String, reply_tx: oneshot::Sender<UploadResult> },
 }
@@ -104,6 +104,7 @@ pub enum SnapshotError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     requests: mpsc::Sender<NodeRequest>,
+    driver: watch::Receiver<Option<Arc<SharedDriver>>>,
     layout: watch::Receiver<Layout>,
     changes: broadcast::Sender<Layout>,
     stopped: watch::Receiver<Option<StopReason>>,
@@ -114,9 +115,23 @@ pub struct Handle {
 #[derive(Debug)]
 pub struct Inbox {
     pub(super) requests: mpsc::Receiver<NodeRequest>,
+    driver: watch::Sender<Option<Arc<SharedDriver>>>,
+    layout: LayoutPublisher,
+    stopped: watch::Sender<Option<StopReason>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct LayoutPublisher {
     layout: watch::Sender<Layout>,
     changes: broadcast::Sender<Layout>,
-    stopped: watch::Sender<Option<StopReason>>,
+}
+
+impl LayoutPublisher {
+    pub(super) fn publish(&self, change: impl FnOnce(&mut Layout)) {
+        self.layout.send_modify(change);
+        // The send fails if there are no subscribers, which is fine.
+        let _ = self.changes.send(self.layout.borrow().clone());
+    }
 }
 
 /// Creates a connected handle and inbox.
@@ -126,9 +141,16 @@ pub fn channel() -> (Handle, Inbox) {
     let (layout, layout_in) = watch::channel(Layout::default());
     let (changes, _) = broadcast::channel(CHANGES_MAX);
     let (stopped, stopped_in) = watch::channel(None);
-    let handle =
-        Handle { requests, layout: layout_in, changes: changes.clone(), stopped: stopped_in };
-    (handle, Inbox { requests: requests_in, layout, changes, stopped })
+    let (driver, driver_in) = watch::channel(None);
+    let handle = Handle {
+        requests,
+        driver: driver_in,
+        layout: layout_in,
+        changes: changes.clone(),
+        stopped: stopped_in,
+    };
+    let layout = LayoutPublisher { layout, changes };
+    (handle, Inbox { requests: requests_in, driver, layout, stopped })
 }
 
 impl Handle {
@@ -196,7 +218,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
-        self.request(|reply_tx| NodeRequest::Sql(Box::new(request), reply_tx, None)).await
+        self.run_sql(request, None).await
     }
 
     /// Like [`Handle::sql`], and calls `on_progress` periodically while a slow request makes
@@ -209,8 +231,23 @@ impl Handle {
         request: SqlRequest,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<SqlResponse, Stopped> {
-        let listener: ProgressListener = Box::new(on_progress);
-        self.request(|reply_tx| NodeRequest::Sql(Box::new(request), reply_tx, Some(listener))).await
+        self.run_sql(request, Some(Box::new(on_progress))).await
+    }
+
+    async fn run_sql(
+        &self,
+        request: SqlRequest,
+        on_progress: Option<ProgressListener>,
+    ) -> Result<SqlResponse, Stopped> {
+        let mut driver = self.driver.borrow().clone();
+        if driver.is_none() {
+            // The node is starting, or is changing its identity.
+            let mut drivers = self.driver.clone();
+            driver = drivers.wait_for(Option::is_some).await.map_err(|_| Stopped)?.clone();
+        }
+        let (reply_tx, response) = oneshot::channel();
+        driver.ok_or(Stopped)?.sql(request, reply_tx, on_progress);
+        response.await.map_err(|_| Stopped)
     }
 
     /// Takes a snapshot of this node's copy of a shard, without blocking writes.
@@ -322,12 +359,15 @@ impl Inbox {
 
     /// Modifies the layout and notifies the subscribers.
     pub fn publish(&self, change: impl FnOnce(&mut Layout)) {
-        self.layout.send_modify(change);
-        // The send fails if there are no subscribers, which is fine.
-        let _ = self.changes.send(self.layout.borrow().clone());
+        self.layout.publish(change);
     }
 
-    pub(super) fn reset_layout(&self) {
-        self.layout.send_replace(Layout::default());
+    pub(super) fn reset_layout(&self) -> LayoutPublisher {
+        self.layout.layout.send_replace(Layout::default());
+        self.layout.clone()
+    }
+
+    pub(super) fn set_driver(&self, driver: Option<Arc<SharedDriver>>) {
+        self.driver.send_replace(driver);
     }
 }

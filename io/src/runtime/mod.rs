@@ -1,34 +1,39 @@
 //! Drives a [`quorate_core::Node`] with real sockets, disks and time.
 //!
-//! One task owns the node and follows the core's contract: deliver one input, execute all outputs,
-//! then deliver the next input. The runtime makes no cluster decisions itself. Events reach it
-//! through channels:
+//! The runtime follows the core's contract: deliver one input, execute all outputs, then deliver
+//! the next input. It makes no cluster decisions itself.
+//!
+//! The node is behind a lock. On the paths that SQL requests take, the thread that has an input
+//! delivers it, because waking another thread would cost more than the node's work. All other
+//! events reach the event loop through channels.
 //!
 //! ```text
-//! net::Transport ── events ───┐
-//! log store ─── completions ──┤                  ┌── Persist ──> log store
-//! discovery ──────── seeds ───┼─> Runtime::run ──┼── Packet, Dial, Close, Datagram ──> transport
-//! Handle (HTTP, signals) ─────┤   owns the Node  ├── Reply ──> Handle
-//! timer ──────────────────────┘                  └── Event ──> Handle's subscribers, and the log
+//! Handle::sql (client threads) ───────┐            ┌── Engine ──> worker pool
+//! engine responses (worker pool) ─────┤            ├── Persist ──> log store
+//! completions (log store thread) ─────┼─> Driver ──┼── Packet, Dial, Close ──> transport
+//! Runtime::run: packets, timers, ─────┘  (locked)  ├── Reply ──> Handle
+//!   commands, transfers, discovery                 └── Event ──> subscribers and the log
 //! ```
 
 mod activity;
 mod driver;
 mod engines;
 mod event_logger;
+mod event_loop;
 mod handle;
 mod log_reader;
 mod log_throttle;
-mod mailbox;
+mod pool;
 mod readers;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod transfers;
 mod usage;
+mod writer;
 
 pub use crate::spool::RESULT_BYTES_DEFAULT;
-pub use driver::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
+pub use event_loop::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
 pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
 pub use snapshot::Snapshot;
 pub use usage::{CopyUsage, Usage};

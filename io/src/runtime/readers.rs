@@ -1,233 +1,195 @@
-//! The threads that run read-only queries on a copy.
+//! The read-only connections of a copy, and the queries that run on them.
 //!
-//! One thread runs the queries in sequence, which is fastest for short ones. So that a slow query
-//! does not block the others, helper threads are spawned when queries queue up. A helper takes only
-//! queries that have waited for a few milliseconds, and exits when it has been idle for a while.
+//! A *consumer* is a pool job that runs queued queries in sequence, which is fastest for short ones.
+//! More consumers start when the queue grows long, or when a slow query makes the others wait.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use quorate_core::LogId;
 use quorate_core::engine::{
     Fault, Outcome, Position, Reader as _, SqlError, SqlErrorKind, SqlLimits, Transaction,
 };
-use quorate_core::shard::{EngineResponse, RequestId};
+use quorate_core::shard::RequestId;
 use quorate_core::snapshot_read::SnapshotKey;
-use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
 use super::activity::Worker;
-use super::mailbox::{Helper, Receiver, Sender, mailbox};
+use super::pool::MONITOR_INTERVAL;
 use crate::lock;
 use crate::spool::Spooler;
 use crate::sqlite::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
 
-/// An engine's response, tagged with its shard's log and the epoch of the call.
-pub(super) type TaggedResponse = (LogId, u64, EngineResponse);
-
-/// A copy that is idle for this long releases its caches.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of concurrent queries on one copy.
-const CONCURRENT_QUERIES_MAX: usize = 4;
-/// A helper takes a query that has waited this long. This is also its polling interval.
-const HELPER_DELAY: Duration = Duration::from_millis(5);
-/// A helper exits after this many consecutive polls without work.
-const HELPER_IDLE_POLLS: u32 = 60;
+/// The pool runs this many queries on one copy concurrently, or one per core if that is more.
+const CONCURRENT_QUERIES: usize = 4;
+/// Another consumer starts when this many queries per consumer are waiting and a core may be free.
+const BACKLOG_PER_CONSUMER: usize = 4;
 /// Backoff after a failed attempt to truncate the WAL.
 const TRUNCATE_BACKOFF: Duration = Duration::from_secs(60);
 /// Time limit of the integrity check that runs when a query reports corruption.
 const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 60_000;
 /// How long WAL truncation waits for running queries.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(11);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A queued query.
+/// A query to run.
 pub(super) struct Query {
     /// The copy's epoch at the time of the request.
     pub(super) epoch: u64,
     /// The path of the live copy.
-    pub(super) path: PathBuf,
+    pub(super) path: Arc<Path>,
     pub(super) id: RequestId,
     pub(super) transaction: Transaction,
     /// How long it may run, in milliseconds.
     pub(super) time_ms: u64,
     /// The snapshot to read from; `None` for the current state.
     pub(super) snapshot: Option<SnapshotSlot>,
+    pub(super) queued_at: Instant,
 }
 
 /// The connection that holds a snapshot's read transaction. Its first query opens it.
 #[derive(Clone, Default)]
 pub(super) struct SnapshotSlot(Arc<Mutex<Option<OpenReader>>>);
 
-enum ReaderJob {
-    /// Closes a snapshot's connection, so that the node's thread does not have to.
-    Release(SnapshotSlot),
-    Query(Query, Instant),
-    /// Closes the connection because the copy is being reopened. The file may have been replaced,
-    /// or may need recovery, which SQLite performs only when no other connection is open.
-    Close,
-}
-
 /// An open read-only connection.
 struct OpenReader {
     /// The epoch in which it was opened. A later epoch may use a different file.
     epoch: u64,
-    reader: SqliteReader,
+    reader: Box<SqliteReader>,
 }
 
-/// The reader threads of one copy.
-pub(super) struct ReaderPool {
-    state: ReaderPoolState,
-    queue: Sender<ReaderJob>,
-    /// The threads that may still be running.
-    threads: Vec<JoinHandle<()>>,
+#[derive(Default)]
+struct QueryQueue {
+    queries: VecDeque<Query>,
+    /// The number of jobs that take queries from this queue.
+    consumers: usize,
+    /// Whether a call of [`Readers::check_queue`] is scheduled.
+    is_watched: bool,
 }
 
-/// State shared by the reader threads of one copy.
-#[derive(Clone)]
-struct ReaderPoolState {
+/// What the caller must do for the queued queries.
+#[derive(Default)]
+pub(super) struct QueueNeeds {
+    /// Start a consumer, which calls [`Readers::dequeue`] until that returns `None`.
+    pub(super) consumer: bool,
+    /// Call [`Readers::check_queue`] after a few milliseconds.
+    pub(super) check: bool,
+}
+
+/// The readers of one copy.
+pub(super) struct Readers {
     log: LogId,
     spooler: Spooler,
-    responses: UnboundedSender<TaggedResponse>,
-    /// The number of queries that are queued or running.
-    pending: Arc<AtomicUsize>,
-    helpers: Arc<AtomicUsize>,
     /// Set when the copy is closing, which interrupts running queries.
     closing: Arc<AtomicBool>,
+    queue: Mutex<QueryQueue>,
+    /// Connections that are not in use. Only those of `epoch` are returned here.
+    idle: Mutex<Vec<OpenReader>>,
+    epoch: AtomicU64,
     /// Set when the WAL has grown too large. No query starts until truncation has been attempted.
-    wal_too_large: Arc<AtomicBool>,
+    pub(super) wal_too_large: AtomicBool,
     /// When truncation last failed. The lock also serializes truncation attempts.
-    last_failed_truncate: Arc<Mutex<Option<Instant>>>,
+    last_failed_truncate: Mutex<Option<Instant>>,
     /// The number of running queries.
-    running: Arc<AtomicUsize>,
+    running: AtomicUsize,
     /// The thread and connection of each query that SQLite is executing.
-    workers: Arc<Mutex<BTreeMap<RequestId, Worker>>>,
-    snapshots: Arc<Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>>,
+    workers: Mutex<Vec<(RequestId, Worker)>>,
+    snapshots: Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>,
 }
 
-impl ReaderPool {
-    /// Starts the first reader thread.
-    ///
-    /// # Errors
-    /// The thread could not be spawned.
-    pub(super) fn start(
-        log: LogId,
-        spooler: Spooler,
-        closing: Arc<AtomicBool>,
-        responses: UnboundedSender<TaggedResponse>,
-    ) -> std::io::Result<Self> {
-        let (queue, queries) = mailbox();
-        let state = ReaderPoolState {
+impl Readers {
+    pub(super) fn new(log: LogId, spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
+        Self {
             log,
             spooler,
-            responses,
-            pending: Arc::default(),
-            helpers: Arc::default(),
             closing,
-            wal_too_large: Arc::default(),
-            last_failed_truncate: Arc::default(),
-            running: Arc::default(),
-            workers: Arc::default(),
-            snapshots: Arc::default(),
-        };
-        let (shared, name) = (state.clone(), format!("shard-{}-read", log.0));
-        let first = Builder::new().name(name).spawn(move || shared.run_main(queries))?;
-        Ok(Self { state, queue, threads: vec![first] })
-    }
-
-    /// Returns the flag that the writer sets when the WAL has grown too large.
-    pub(super) fn wal_too_large(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.state.wal_too_large)
-    }
-
-    pub(super) fn submit(&mut self, query: Query) {
-        let pending = self.state.pending.fetch_add(1, Ordering::Relaxed) + 1;
-        self.queue.send(ReaderJob::Query(query, Instant::now()));
-        let active_threads = 1 + self.state.helpers.load(Ordering::Relaxed);
-        if pending > active_threads && active_threads < CONCURRENT_QUERIES_MAX {
-            self.threads.retain(|thread| !thread.is_finished());
-            let (state, queue) = (self.state.clone(), self.queue.helper());
-            let name = format!("shard-{}-helper", state.log.0);
-            state.helpers.fetch_add(1, Ordering::Relaxed);
-            match Builder::new().name(name).spawn(move || state.run_helper(&queue)) {
-                Ok(thread) => self.threads.push(thread),
-                // Continue without this helper.
-                Err(_) => _ = self.state.helpers.fetch_sub(1, Ordering::Relaxed),
-            }
+            queue: Mutex::default(),
+            idle: Mutex::default(),
+            epoch: AtomicU64::default(),
+            wal_too_large: AtomicBool::default(),
+            last_failed_truncate: Mutex::default(),
+            running: AtomicUsize::default(),
+            workers: Mutex::default(),
+            snapshots: Mutex::default(),
         }
+    }
+
+    pub(super) fn enqueue(&self, query: Query) -> QueueNeeds {
+        let mut queue = lock(&self.queue);
+        queue.queries.push_back(query);
+        // Serving the clients takes at least as many cores as running their queries.
+        let has_backlog = queue.queries.len() > queue.consumers * BACKLOG_PER_CONSUMER
+            && queue.consumers < crate::cores() / 2;
+        let is_alone = queue.consumers == 0;
+        let consumer = is_alone || has_backlog;
+        queue.consumers += usize::from(consumer);
+        let check = !is_alone && !std::mem::replace(&mut queue.is_watched, true);
+        QueueNeeds { consumer, check }
+    }
+
+    /// Asks for another consumer if a query has waited too long.
+    pub(super) fn check_queue(&self) -> QueueNeeds {
+        let mut queue = lock(&self.queue);
+        let is_late = |query: &Query| query.queued_at.elapsed() >= MONITOR_INTERVAL;
+        let consumer = queue.queries.front().is_some_and(is_late)
+            && queue.consumers < crate::cores().max(CONCURRENT_QUERIES);
+        queue.consumers += usize::from(consumer);
+        queue.is_watched = !queue.queries.is_empty();
+        QueueNeeds { consumer, check: queue.is_watched }
+    }
+
+    pub(super) fn dequeue(&self) -> Option<Query> {
+        let mut queue = lock(&self.queue);
+        let query = queue.queries.pop_front();
+        queue.consumers -= usize::from(query.is_none());
+        query
     }
 
     /// The queries that have done work since the last call.
     pub(super) fn active_queries(&self) -> Vec<RequestId> {
-        let mut workers = lock(&self.state.workers);
+        let mut workers = lock(&self.workers);
         workers.iter_mut().filter_map(|(id, worker)| worker.is_active().then_some(*id)).collect()
     }
 
     /// Makes a query time out, if it is running.
     pub(super) fn interrupt(&self, id: RequestId) {
-        if let Some(worker) = lock(&self.state.workers).get(&id) {
+        if let Some((_, worker)) = lock(&self.workers).iter().find(|(running, _)| *running == id) {
             worker.interrupt();
         }
     }
 
     /// The slot of a snapshot, created on first use.
     pub(super) fn snapshot(&self, key: SnapshotKey) -> SnapshotSlot {
-        lock(&self.state.snapshots).entry(key).or_default().clone()
+        lock(&self.snapshots).entry(key).or_default().clone()
     }
 
-    /// Releases a snapshot once its pending queries have finished.
-    pub(super) fn close_snapshot(&self, key: SnapshotKey) {
-        if let Some(slot) = lock(&self.state.snapshots).remove(&key) {
-            self.queue.send(ReaderJob::Release(slot));
-        }
+    /// Forgets a snapshot. Its connection closes when the slot and its pending queries are dropped.
+    pub(super) fn remove_snapshot(&self, key: SnapshotKey) -> Option<SnapshotSlot> {
+        lock(&self.snapshots).remove(&key)
     }
 
-    /// Closes the connection before any later query runs.
-    pub(super) fn close(&self) {
-        self.queue.send(ReaderJob::Close);
+    /// Closes all connections once they are idle, because the copy is being reopened. The file may
+    /// have been replaced, or may need recovery, which SQLite performs only when no other
+    /// connection is open.
+    pub(super) fn begin_epoch(&self, epoch: u64) {
+        self.epoch.store(epoch, Ordering::SeqCst);
+        self.close_idle();
     }
 
-    /// Closes the mailbox and returns the threads, which then exit.
-    pub(super) fn into_threads(self) -> Vec<JoinHandle<()>> {
-        self.threads
-    }
-}
-
-impl ReaderPoolState {
-    fn run_main(&self, mut queries: Receiver<ReaderJob>) {
-        let mut conn: Option<OpenReader> = None;
-        while let Some(job) = queries.recv_or_idle(IDLE_TIMEOUT, || conn = None) {
-            match job {
-                ReaderJob::Close => conn = None,
-                ReaderJob::Release(slot) => drop(slot),
-                ReaderJob::Query(query, _) => conn = self.run_query(query, conn.take()),
-            }
-        }
+    /// The epoch in which the copy was last opened.
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::SeqCst)
     }
 
-    /// The body of a helper thread. It closes its connection between bursts, because reopening the
-    /// copy cannot wait for helpers.
-    fn run_helper(&self, queue: &Helper<ReaderJob>) {
-        let has_waited = |next: &ReaderJob| match next {
-            ReaderJob::Query(_, queued_at) => queued_at.elapsed() >= HELPER_DELAY,
-            ReaderJob::Release(_) => true,
-            ReaderJob::Close => false,
-        };
-        let mut idle_polls = 0;
-        while idle_polls < HELPER_IDLE_POLLS && !self.closing.load(Ordering::Relaxed) {
-            std::thread::sleep(HELPER_DELAY);
-            idle_polls += 1;
-            let mut conn = None;
-            while let Some(next) = queue.take_if(has_waited) {
-                let ReaderJob::Query(query, _) = next else { continue };
-                conn = self.run_query(query, conn.take());
-                idle_polls = 0;
-            }
-        }
-        self.helpers.fetch_sub(1, Ordering::Relaxed);
+    /// Closes the idle connections. Returns whether no query is running.
+    pub(super) fn close_idle(&self) -> bool {
+        let is_idle = self.running.load(Ordering::SeqCst) == 0;
+        let connections = std::mem::take(&mut *lock(&self.idle));
+        drop(connections);
+        is_idle
     }
 
     /// Waits for running queries to finish and truncates the WAL. New queries block in the
@@ -241,7 +203,7 @@ impl ReaderPoolState {
         // Back off after a failure, because a hash or a backup may hold a long read transaction.
         if last_failure.is_none_or(|last| start.duration_since(last) >= TRUNCATE_BACKOFF) {
             while self.running.load(Ordering::SeqCst) > 0 && start.elapsed() < DRAIN_TIMEOUT {
-                std::thread::sleep(HELPER_DELAY);
+                std::thread::sleep(DRAIN_POLL_INTERVAL);
             }
             // Overlapping snapshots would otherwise let the WAL grow without bound.
             let slots: Vec<SnapshotSlot> = lock(&self.snapshots).values().cloned().collect();
@@ -258,48 +220,58 @@ impl ReaderPoolState {
         self.wal_too_large.store(false, Ordering::SeqCst);
     }
 
-    /// Runs a query and sends its response. Reuses the connection `cached` if it is current, and
-    /// returns the connection for reuse unless it failed.
-    fn run_query(&self, query: Query, mut cached: Option<OpenReader>) -> Option<OpenReader> {
-        let Query { epoch, path, id, transaction, time_ms, snapshot } = query;
+    /// Runs a query on an idle connection, or on a new one.
+    pub(super) fn run(&self, query: &Query) -> Result<(Position, Outcome), Fault> {
         self.running.fetch_add(1, Ordering::SeqCst);
         while self.wal_too_large.load(Ordering::SeqCst) {
             self.running.fetch_sub(1, Ordering::SeqCst);
-            self.truncate_wal_when_idle(&path);
+            self.truncate_wal_when_idle(&query.path);
             self.running.fetch_add(1, Ordering::SeqCst);
         }
-        let mut pinned = snapshot.as_ref().map(|slot| lock(&slot.0));
-        let connection = pinned.as_deref_mut().unwrap_or(&mut cached);
-        let reader = match connection.take().filter(|cached| cached.epoch == epoch) {
-            Some(cached) => Ok(cached.reader),
-            None => SqliteReader::open(&path).map(|mut reader| {
+        let result = if let Some(slot) = &query.snapshot {
+            self.run_on(&mut lock(&slot.0), query)
+        } else {
+            let mut connection = lock(&self.idle).pop();
+            let result = self.run_on(&mut connection, query);
+            let mut idle = lock(&self.idle);
+            idle.extend(connection.take_if(|it| it.epoch == self.epoch()));
+            result
+        };
+        self.running.fetch_sub(1, Ordering::SeqCst);
+        result
+    }
+
+    /// Reuses `connection` if it is current, and leaves a connection there unless it failed.
+    fn run_on(
+        &self,
+        connection: &mut Option<OpenReader>,
+        query: &Query,
+    ) -> Result<(Position, Outcome), Fault> {
+        let &Query { epoch, id, time_ms, .. } = query;
+        let mut reader = match connection.take().filter(|cached| cached.epoch == epoch) {
+            Some(cached) => cached.reader,
+            None => {
+                let mut reader = Box::new(SqliteReader::open(&query.path)?);
                 reader.interrupt_on(Arc::clone(&self.closing));
                 reader.spool_to(self.spooler.clone());
                 reader
-            }),
+            }
         };
-        let result = reader.and_then(|mut reader| {
-            if snapshot.is_some() {
-                reader.hold_snapshot();
-            }
-            let limits = SqlLimits { time_ms, ..SqlLimits::default() };
-            lock(&self.workers).insert(id, Worker::current(reader.watch()));
-            let result = panic_to_fault(|| reader.query(&transaction, &limits));
-            lock(&self.workers).remove(&id);
-            if let Err(Fault::Corrupt(cause)) = &result {
-                // A full-text index also reports corruption when it cannot prepare an internal
-                // statement.
-                return verify_reported_corruption(&path, &self.closing, cause);
-            }
-            let result = result?;
-            *connection = Some(OpenReader { epoch, reader });
-            Ok(result)
-        });
-        self.running.fetch_sub(1, Ordering::SeqCst);
-        self.pending.fetch_sub(1, Ordering::Relaxed);
-        // The receiver is gone if the node has stopped.
-        let _ = self.responses.send((self.log, epoch, EngineResponse::Queried(id, result)));
-        cached
+        if query.snapshot.is_some() {
+            reader.hold_snapshot();
+        }
+        let limits = SqlLimits { time_ms, ..SqlLimits::default() };
+        lock(&self.workers).push((id, Worker::current(Some(reader.watch()))));
+        let result = panic_to_fault(|| reader.query(&query.transaction, &limits));
+        lock(&self.workers).retain(|(running, _)| *running != id);
+        if let Err(Fault::Corrupt(cause)) = &result {
+            // A full-text index also reports corruption when it cannot prepare an internal
+            // statement.
+            return verify_reported_corruption(&query.path, &self.closing, cause);
+        }
+        let result = result?;
+        *connection = Some(OpenReader { epoch, reader });
+        Ok(result)
     }
 }
 

@@ -20,7 +20,7 @@ use tracing::warn;
 
 pub(super) use self::receive_pool::CopyResponse;
 use self::receive_pool::ReceivePool;
-use super::engines::EngineThreads;
+use super::engines::EngineClosed;
 use super::handle::{SnapshotError, SnapshotResult, UploadResult};
 use super::snapshot::{Snapshot, stream_chunks};
 use crate::snapshot::{CopyFiles, EvictionPolicy, OutgoingFile, SnapshotSource, UploadFile};
@@ -167,8 +167,8 @@ impl Transfers {
 
     /// Delays later file operations on the shard, such as archiving or replacing its copy, until
     /// these engine threads have exited.
-    pub(super) fn wait_for_threads(&mut self, log: LogId, threads: EngineThreads) {
-        self.receivers.wait_for_threads(log, threads);
+    pub(super) fn wait_for_engine(&mut self, log: LogId, engine: EngineClosed) {
+        self.receivers.wait_for_engine(log, engine);
     }
 
     /// Stops all transfer threads and waits for them.

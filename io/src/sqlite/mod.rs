@@ -252,11 +252,12 @@ impl SqliteEngine {
         SqliteReader::open(&self.path)
     }
 
-    /// Releases the page caches (at most about 70 MB) and truncates the WAL. For idle copies.
+    /// Releases the page caches (at most about 70 MB), syncs the copy and truncates its WAL. For idle
+    /// copies. Returns whether the engine can now be dropped and reopened without losing anything.
     ///
     /// # Errors
     /// A [`Fault`], as for [`Engine::sync`].
-    pub fn release_idle_resources(&mut self) -> Result<(), Fault> {
+    pub fn release_idle_resources(&mut self) -> Result<bool, Fault> {
         let conns: [&Connection; 3] = [&self.executor.conn, &self.applier.conn, &self.viewer];
         for conn in conns {
             // This call cannot fail.
@@ -264,10 +265,19 @@ impl SqliteEngine {
         }
         execute::watchdog::request_memory_trim();
         if self.state != EngineState::Idle {
-            return Ok(());
+            return Ok(false);
         }
         let truncated = self.run_pending_vacuum().and_then(|()| self.syncer.truncate_idle_wal());
-        self.fail_on_fault(truncated)
+        self.fail_on_fault(truncated).map(|()| self.pending_vacuum.is_none())
+    }
+
+    /// Advances the background checkpoint of a busy copy. Call after each commit.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Engine::sync`].
+    pub fn checkpoint_in_background(&mut self) -> Result<(), Fault> {
+        let result = self.syncer.checkpoint_in_background();
+        self.fail_on_fault(result)
     }
 
     /// Whether the WAL is so large that new reads should wait until it is truncated.

@@ -1,7 +1,8 @@
 //! Tests of the engine threads: recovery from panics, concurrent reads and WAL truncation.
 
+use bytes::Bytes;
 use quorate_core::Index;
-use quorate_core::engine::Effect;
+use quorate_core::engine::{Effect, Fault, Outcome};
 use quorate_core::shard::RequestId;
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -25,8 +26,7 @@ impl Fixture {
     /// Creates and opens a copy.
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
-        let (tx, responses) = unbounded_channel();
-        let engines = Engines::new(dir.path(), spooler(&dir), tx);
+        let (engines, responses) = start(&dir);
         let mut fixture = Self { engines, responses, index: 0, _dir: dir };
         let opened = fixture.call(EngineCallKind::Open { generation: GENERATION, create: true });
         assert!(matches!(opened, EngineResponse::Opened(..)), "{opened:?}");
@@ -34,13 +34,27 @@ impl Fixture {
     }
 
     fn call(&mut self, kind: EngineCallKind) -> EngineResponse {
-        self.engines.call(LOG, EngineCall { epoch: 1, kind });
+        send(&mut self.engines, EngineCall { epoch: 1, kind });
         self.responses.blocking_recv().expect("the engine responds").2
+    }
+
+    fn path(&self) -> std::path::PathBuf {
+        self.engines.files.copy(LOG, GENERATION)
+    }
+
+    /// Lets the copy's idle timeout pass. Returns whether its files were closed.
+    fn suspend(&mut self) -> bool {
+        let engine = Arc::clone(&self.engines.copies[&LOG].engine);
+        while lock(&engine.queue).is_scheduled {
+            std::thread::yield_now();
+        }
+        self.engines.suspend_idle(Instant::now() + IDLE_TIMEOUT).into_iter().for_each(|job| job());
+        engine.is_suspended.load(Ordering::SeqCst)
     }
 
     /// Sends a query without waiting for its response.
     fn send_query(&mut self, id: u64, sql: &str) {
-        self.engines.call(LOG, EngineCall { epoch: 1, kind: query(id, sql) });
+        send(&mut self.engines, EngineCall { epoch: 1, kind: query(id, sql) });
     }
 
     /// Executes and commits the statements in batches, as a shard does, and returns the outcome of
@@ -63,8 +77,16 @@ impl Fixture {
     }
 }
 
-fn spooler(dir: &TempDir) -> Spooler {
-    Spooler::new(quorate_core::NodeId(1), dir.path(), u64::MAX)
+fn start(dir: &TempDir) -> (Engines, UnboundedReceiver<TaggedResponse>) {
+    let spooler = Spooler::new(quorate_core::NodeId(1), dir.path(), u64::MAX);
+    let (tx, responses) = unbounded_channel();
+    (Engines::new(dir.path(), spooler, move |response| _ = tx.send(response)).unwrap(), responses)
+}
+
+fn send(engines: &mut Engines, call: EngineCall) {
+    if let Dispatch::Job(job) = engines.call(LOG, call) {
+        engines.pool().submit(job);
+    }
 }
 
 fn query(id: u64, sql: &str) -> EngineCallKind {
@@ -113,23 +135,22 @@ fn slow_query_does_not_block_others() {
 #[test]
 fn queries_never_read_a_previous_generation() {
     let dir = TempDir::new().unwrap();
-    let (tx, mut responses) = unbounded_channel();
-    let mut engines = Engines::new(dir.path(), spooler(&dir), tx);
+    let (mut engines, mut responses) = start(&dir);
     let slow = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
                 SELECT count(*) FROM n";
     let queries = 24;
     for epoch in 1..=3 {
         let open = EngineCallKind::Open { generation: Generation(epoch), create: true };
-        engines.call(LOG, EngineCall { epoch, kind: open });
+        send(&mut engines, EngineCall { epoch, kind: open });
         // Each generation is at a different log index.
         let entry = Effect { at: at(epoch), effects: Bytes::new() };
         let kind = EngineCallKind::Apply(vec![entry], Vec::new());
-        engines.call(LOG, EngineCall { epoch, kind });
+        send(&mut engines, EngineCall { epoch, kind });
         while !matches!(responses.blocking_recv(), Some((_, from_epoch, EngineResponse::Applied)) if from_epoch == epoch)
         {
         }
         for id in 0..queries {
-            engines.call(LOG, EngineCall { epoch, kind: query(id, slow) });
+            send(&mut engines, EngineCall { epoch, kind: query(id, slow) });
         }
         // Half of the queries are still in flight when the next generation is opened.
         for _ in 0..queries / 2 {
@@ -157,7 +178,7 @@ fn oversized_wal_is_truncated_between_queries() {
     fixture.send_query(1, long);
     fixture.send_query(2, long);
     std::thread::sleep(Duration::from_millis(30));
-    fixture.engines.copies[&LOG].readers.wal_too_large().store(true, Ordering::Relaxed);
+    fixture.engines.copies[&LOG].engine.readers.wal_too_large.store(true, Ordering::Relaxed);
     for id in 3..6 {
         fixture.send_query(id, "SELECT count(*) FROM t");
     }
@@ -213,8 +234,98 @@ fn snapshots_are_released_when_the_wal_is_too_large() {
     assert_eq!(read_position(&mut fixture), Index(1));
     fixture.run(&["INSERT INTO t VALUES(1)"]);
     assert_eq!(read_position(&mut fixture), Index(1));
-    fixture.engines.copies[&LOG].readers.wal_too_large().store(true, Ordering::SeqCst);
+    fixture.engines.copies[&LOG].engine.readers.wal_too_large.store(true, Ordering::SeqCst);
     assert_eq!(read_position(&mut fixture), Index(2));
     let wal = fixture.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
     assert_eq!(wal.metadata().unwrap().len(), 0);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn idle_copy_closes_its_files_and_reopens_on_use() {
+    let mut fixture = Fixture::new();
+    let directory = fixture.path().parent().unwrap().canonicalize().unwrap();
+    let open_files = || {
+        let targets = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let targets = targets.filter_map(|entry| entry.path().read_link().ok());
+        targets.filter(|target| target.starts_with(&directory)).count()
+    };
+    fixture.run(&["CREATE TABLE t(a)"]);
+    for rows in 0..3 {
+        assert!(fixture.suspend());
+        assert_eq!(open_files(), 0);
+        let EngineResponse::Queried(_, Ok((_, Ok(results)))) =
+            fixture.call(query(1, "SELECT a FROM t"))
+        else {
+            panic!("the query failed");
+        };
+        assert_eq!(results[0].rows.len(), rows);
+        assert!(open_files() > 0);
+        assert!(fixture.run(&["INSERT INTO t VALUES(1)"])[0].is_ok());
+    }
+    assert!(fixture.engines.suspend_idle(Instant::now()).is_empty(), "the copy is in use");
+}
+
+#[test]
+fn copy_with_an_open_transaction_is_not_closed() {
+    let mut fixture = Fixture::new();
+    fixture.call(EngineCallKind::Begin(SqlLimits::default()));
+    fixture.call(EngineCallKind::Step(transaction(&["CREATE TABLE t(a)"])));
+    assert!(!fixture.suspend());
+    let response = fixture.call(EngineCallKind::Finish);
+    assert!(matches!(response, EngineResponse::Executed(done) if !done.effects.is_empty()));
+    assert!(!fixture.suspend());
+    assert_eq!(fixture.call(EngineCallKind::Commit(at(1), Vec::new())), EngineResponse::Committed);
+    assert!(fixture.suspend());
+}
+
+#[test]
+fn file_that_changed_while_closed_is_reported() {
+    let mut fixture = Fixture::new();
+    fixture.run(&["CREATE TABLE t(a)"]);
+    assert!(fixture.suspend());
+    let older = std::fs::read(fixture.path()).unwrap();
+    fixture.run(&["INSERT INTO t VALUES(1)"]);
+    assert!(fixture.suspend());
+    std::fs::write(fixture.path(), older).unwrap();
+    let response = fixture.call(EngineCallKind::Begin(SqlLimits::default()));
+    let is_change = |text: &str| text.contains("closed at entry 2");
+    assert!(
+        matches!(&response, EngineResponse::Failed(Fault::Io(text)) if is_change(text)),
+        "{response:?}"
+    );
+}
+
+#[test]
+fn file_that_was_removed_while_closed_is_reported_after_a_read() {
+    let mut fixture = Fixture::new();
+    assert!(fixture.suspend());
+    std::fs::remove_file(fixture.path()).unwrap();
+    let responses =
+        [fixture.call(query(1, "SELECT 1")), fixture.responses.blocking_recv().unwrap().2];
+    let is_missing = |it: &EngineResponse| matches!(it, EngineResponse::Failed(Fault::Missing(_)));
+    assert!(responses.iter().any(is_missing), "{responses:?}");
+    assert!(!fixture.path().exists(), "an empty copy must not be created");
+}
+
+#[test]
+fn wal_of_a_busy_copy_restarts_without_a_sync_call() {
+    let mut fixture = Fixture::new();
+    fixture.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(0)"]);
+    let wal = fixture.path().with_file_name("copy.sqlite-wal");
+    // The WAL header counts restarts at offset 12: https://www.sqlite.org/fileformat2.html#walformat
+    let restarts = || {
+        let mut header = [0; 16];
+        std::io::Read::read_exact(&mut std::fs::File::open(&wal).unwrap(), &mut header).unwrap();
+        header[15]
+    };
+    let (before, deadline) = (restarts(), Instant::now() + Duration::from_secs(120));
+    (0..10).for_each(|_| _ = fixture.run(&["INSERT INTO t VALUES(randomblob(900000))"]));
+    while restarts() == before {
+        assert!(Instant::now() < deadline, "the WAL did not restart");
+        std::thread::sleep(Duration::from_millis(20));
+        fixture.run(&["UPDATE t SET a = a + 1 WHERE rowid = 1"]);
+    }
+    let response = fixture.call(query(1, "PRAGMA integrity_check"));
+    assert!(format!("{response:?}").contains("Text(\"ok\")"), "{response:?}");
 }

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
 use crate::lock;
-use crate::runtime::engines::EngineThreads;
+use crate::runtime::engines::EngineClosed;
 use crate::snapshot::{CopyFiles, IncomingFile, PreviousNodeCache};
 use crate::sqlite::{panic_to_fault, user_content};
 
@@ -37,7 +37,7 @@ const THREADS: usize = 8;
 enum Job {
     Call(CopyCall),
     /// Waits for these threads to exit, because later jobs may touch files that they have open.
-    WaitForThreads(EngineThreads),
+    WaitForEngine(EngineClosed),
 }
 
 /// The incoming transfers of one shard, by transfer id.
@@ -119,8 +119,8 @@ impl ReceivePool {
     }
 
     /// Delays the shard's later jobs until these engine threads have exited.
-    pub(super) fn wait_for_threads(&self, log: LogId, threads: EngineThreads) {
-        self.shared.enqueue(log, Job::WaitForThreads(threads));
+    pub(super) fn wait_for_engine(&self, log: LogId, engine: EngineClosed) {
+        self.shared.enqueue(log, Job::WaitForEngine(engine));
     }
 
     /// Asks the threads to exit once all jobs are done, and returns their handles.
@@ -195,7 +195,7 @@ impl PoolState {
                         let _ = self.responses.send((log, response));
                     }
                 }
-                Job::WaitForThreads(threads) => threads.join(),
+                Job::WaitForEngine(engine) => engine.wait(),
             }
             self.finish_job(log, transfers);
         }

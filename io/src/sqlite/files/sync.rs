@@ -5,6 +5,10 @@
 //! has grown, it then runs a passive checkpoint, which waits for no other connection and syncs both
 //! files.
 //!
+//! A checkpoint of scattered pages can take hundreds of milliseconds. A busy copy therefore does
+//! most of it on another thread while writes continue ([`Syncer::checkpoint_in_background`]). Only
+//! the last few pages are checkpointed between two transactions, which lets the WAL restart.
+//!
 //! **After a power loss** the copy is at some commit no older than the last position that `sync`
 //! returned. SQLite recovers the WAL up to the last commit with an unbroken checksum chain. The
 //! database file receives only frames that are durable in the WAL, and is synced before the WAL
@@ -18,6 +22,7 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use quorate_core::engine::{Fault, Position};
@@ -30,6 +35,12 @@ use crate::sqlite::ffi::file;
 
 /// Checkpoint once this many WAL pages are pending. SQLite's default, 4 MiB.
 const CHECKPOINT_PAGES: i64 = 1_000;
+/// A background checkpoint starts once this many pages have been added to the WAL.
+const BACKGROUND_PAGES: u32 = 2_000;
+/// It makes this many passes at most, each over the pages that were added during the previous one.
+const BACKGROUND_PASSES: usize = 4;
+/// It ends early once fewer pages than this are pending.
+const REMAINDER_PAGES: i64 = 64;
 /// A larger WAL is truncated when no write transaction is open. The WAL grows under continuous
 /// reads, because it can restart only when no reader uses its frames.
 pub(crate) const WAL_BYTES_MAX: u64 = 64 << 20;
@@ -69,6 +80,16 @@ pub struct Syncer {
     directory_synced: bool,
     /// The size of the WAL when the current transaction began.
     wal_bytes_before: u64,
+    background: Option<JoinHandle<Result<(), Fault>>>,
+    /// The number of frames in the WAL when the last background checkpoint started.
+    background_frames: u32,
+}
+
+impl Drop for Syncer {
+    fn drop(&mut self) {
+        // An error leaves the pages in the WAL, and the next opening syncs them.
+        let _ = self.join_background();
+    }
 }
 
 impl Syncer {
@@ -89,6 +110,8 @@ impl Syncer {
             wal_file,
             directory_synced: false,
             wal_bytes_before: 0,
+            background: None,
+            background_frames: 0,
         })
     }
 
@@ -103,6 +126,10 @@ impl Syncer {
             sync_directory(&self.path)?;
             self.directory_synced = true;
         }
+        if self.background.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return Ok(at);
+        }
+        self.join_background()?;
         // The file size cannot tell what is pending, because a restarted WAL keeps its length.
         let (in_wal, checkpointed) = self.checkpoint("NOOP")?;
         if in_wal - checkpointed >= CHECKPOINT_PAGES {
@@ -111,6 +138,56 @@ impl Syncer {
             self.checkpoint("PASSIVE")?;
         }
         Ok(at)
+    }
+
+    /// Starts or completes a background checkpoint if one is due. Call between transactions.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Syncer::sync`].
+    pub(crate) fn checkpoint_in_background(&mut self) -> Result<(), Fault> {
+        if self.background.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return Ok(());
+        }
+        // This fails only while another connection holds a lock. The next commit tries again.
+        let Ok((frames, checkpointed)) = file::wal_frames(&self.conn) else { return Ok(()) };
+        if self.background.is_some() {
+            self.join_background()?;
+            if i64::from(frames.saturating_sub(checkpointed)) < CHECKPOINT_PAGES {
+                return self.checkpoint("PASSIVE").map(drop);
+            }
+        }
+        if frames < self.background_frames {
+            self.background_frames = 0;
+        }
+        // An oversized WAL is left to the next sync, which makes the writer wait.
+        if frames - self.background_frames >= BACKGROUND_PAGES && self.wal_bytes() <= WAL_BYTES_MAX
+        {
+            let path = self.path.clone();
+            let thread = Builder::new().name("sql-checkpoint".to_owned());
+            self.background = thread.spawn(move || Self::open(&path)?.catch_up()).ok();
+            self.background_frames = frames;
+        }
+        Ok(())
+    }
+
+    /// Checkpoints and syncs until few pages are pending, while the writer adds more.
+    fn catch_up(&mut self) -> Result<(), Fault> {
+        for _ in 0..BACKGROUND_PASSES {
+            let (in_wal, checkpointed) = self.checkpoint("PASSIVE")?;
+            // SQLite syncs the file only after a complete checkpoint.
+            file::sync(&self.conn).map_err(fault)?;
+            let is_blocked_by_readers = in_wal - checkpointed >= CHECKPOINT_PAGES;
+            if is_blocked_by_readers || self.checkpoint("NOOP")?.0 - checkpointed < REMAINDER_PAGES
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn join_background(&mut self) -> Result<(), Fault> {
+        let joined = self.background.take().map_or(Ok(Ok(())), JoinHandle::join);
+        joined.unwrap_or_else(|_| Err(Fault::Io("the background checkpoint panicked".to_owned())))
     }
 
     /// Truncates the WAL if it exceeds [`WAL_BYTES_MAX`] or the database has shrunk, waiting
@@ -189,6 +266,9 @@ impl Syncer {
 
     /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.
     fn checkpoint(&mut self, mode: &str) -> Result<(i64, i64), Fault> {
+        if mode != "NOOP" {
+            self.join_background()?;
+        }
         let mode = if mode == "NOOP" || self.has_space_to_checkpoint()? { mode } else { "NOOP" };
         let sql = format!("PRAGMA wal_checkpoint({mode})");
         self.conn.query_row(&sql, [], |row| Ok((row.get(1)?, row.get(2)?))).map_err(fault)

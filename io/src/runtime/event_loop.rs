@@ -1,0 +1,376 @@
+//! Starts and stops a node, and delivers its timers, packets and commands.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::backup::BackupResult;
+use quorate_core::configuration::Configuration;
+use quorate_core::{Input, Node, NodeConfig, NodeId, StopReason, Time};
+use thiserror::Error;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tracing::{debug, warn};
+
+use super::driver::{Clock, Driver, SharedDriver, SpoolReply, addresses};
+use super::engines::Engines;
+use super::event_logger::EventLogger;
+use super::handle::{Inbox, NodeRequest};
+use super::log_reader::{EntryReader, LogReadResponse};
+use super::transfers::{CopyResponse, Transfers};
+use super::usage::CommitTimer;
+use crate::backup::{BackupStore, BackupWorker};
+use crate::discovery::{self, SeedUpdate, Sources};
+use crate::log_store::{DataDir, Options, StoreError};
+use crate::net::{NetConfig, NetEvent, StartError, Transport};
+use crate::snapshot::CopyFiles;
+use crate::spool::Spooler;
+use crate::sqlite::{ensure_temp_dir, prepare_watchdog};
+
+/// Capacity of the network event channel. Each event can hold a packet of up to 8 MiB.
+const NETWORK_EVENTS_MAX: usize = 256;
+/// How long shutdown waits for file operations on the copies to finish.
+const FILE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum time between measurements of the free disk space.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum time between searches for idle copies.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The configuration that a [`Runtime`] starts with.
+#[derive(Debug)]
+pub struct RuntimeConfig {
+    /// The core's configuration. Its addresses are filled in once the port is bound.
+    pub node: NodeConfig,
+    /// The transport's configuration.
+    pub net: NetConfig,
+    /// The sources of other nodes' addresses, apart from multicast.
+    pub discovery: Sources,
+    /// The HTTP address to advertise, if any. An unspecified IP is replaced by the node's
+    /// advertised IP.
+    pub http: Option<SocketAddr>,
+    /// The native client address to advertise, with the same rules as `http`.
+    pub client: Option<SocketAddr>,
+    /// The limit on the spooled rows of one request, in bytes.
+    pub result_bytes_max: u64,
+    /// The store for continuous backup. Must be set if [`NodeConfig::backup`] is.
+    pub backup: Option<BackupStore>,
+}
+
+/// An error while starting a node.
+#[derive(Debug, Error)]
+pub enum RuntimeError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The sockets cannot be opened.
+    #[error(transparent)]
+    Network(#[from] StartError),
+    /// A thread could not be spawned.
+    #[error("cannot start a thread: {0}; check the process limit (ulimit -u, TasksMax)")]
+    Thread(std::io::Error),
+    /// The operating system's random number generator failed.
+    #[error("cannot read random bytes from the operating system: {0}")]
+    Random(getrandom::Error),
+}
+
+/// A node with its log store and sockets open, ready for [`Runtime::run`].
+pub struct Runtime {
+    driver: Driver,
+    event_loop: EventLoop,
+    resolver: JoinHandle<()>,
+    spool_sweeper: JoinHandle<()>,
+}
+
+/// The result of [`Runtime::run`].
+#[derive(Debug)]
+pub struct RunOutcome {
+    /// Why the node stopped.
+    pub reason: StopReason,
+    /// The node's name.
+    pub name: String,
+    /// The data directory, still locked.
+    pub dir: DataDir,
+}
+
+impl Runtime {
+    /// Opens the log store and the sockets and creates the node. Nothing is sent until
+    /// [`Runtime::run`] is called.
+    ///
+    /// # Errors
+    /// [`RuntimeError`]. The lock on the data directory is released.
+    ///
+    /// # Panics
+    /// If called outside a Tokio runtime.
+    pub fn open(setup: RuntimeConfig, dir: DataDir) -> Result<Self, RuntimeError> {
+        let RuntimeConfig {
+            node: mut config,
+            net,
+            discovery,
+            http,
+            client,
+            result_bytes_max,
+            backup,
+        } = setup;
+        let shared = Arc::<SharedDriver>::default();
+        let (for_store, for_engines) = (Arc::clone(&shared), Arc::clone(&shared));
+        let complete = move |completion| for_store.on_persisted(completion);
+        ensure_temp_dir(dir.path());
+        prepare_watchdog().map_err(RuntimeError::Thread)?;
+        let data = dir.path().to_owned();
+        let (copy_tx, copy_responses) = mpsc::unbounded_channel();
+        let transfers = Transfers::new(dir.path(), copy_tx).map_err(RuntimeError::Thread)?;
+        let (backup_tx, backup_results) = mpsc::unbounded_channel();
+        let start_backup =
+            |store| BackupWorker::start(store, CopyFiles::new(dir.path()), backup_tx);
+        let backup = backup.map(start_backup).transpose().map_err(RuntimeError::Thread)?;
+        // Free disk space first, so that a node that stopped on a full disk can restart unattended.
+        let files = CopyFiles::new(dir.path());
+        files.reserve_log_space();
+        let (store, recovered) = dir.open(Options::default(), complete)?;
+        let (entries_tx, entries) = mpsc::unbounded_channel();
+        let entry_reader =
+            EntryReader::start(store.reader(), entries_tx).map_err(RuntimeError::Thread)?;
+        let id = recovered.identity.node;
+        let spooler = Spooler::new(id, &data, result_bytes_max);
+        let (spool_reply_tx, spool_replies) = mpsc::unbounded_channel();
+        let respond = move |response| for_engines.on_engine_response(response);
+        let mut engines =
+            Engines::new(&data, spooler.clone(), respond).map_err(RuntimeError::Thread)?;
+        engines.limit_queries(config.shards.unwrap_or_default().statement_timeout);
+        let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
+        let transport = Transport::start(net, id, events)?;
+        config.addresses = addresses(transport.advertised_addr(), (http, client));
+        config.use_announce_source_ip = !transport.is_advertised_addr_configured();
+        config.seed_sources = discovery.pending();
+        let (seed_updates, seeds) = mpsc::channel(1);
+        let resolver = tokio::spawn(discovery::poll(discovery, config.seeds.clone(), seed_updates));
+        let clock = Clock(Instant::now());
+        let mut seed = [0; 32];
+        getrandom::fill(&mut seed).map_err(RuntimeError::Random)?;
+        let node = Node::new(config, recovered, seed, clock.now());
+        let spool_sweeper = tokio::spawn(spooler.clone().sweep_forever());
+        let driver = Driver {
+            node,
+            event_logger: EventLogger::new(id),
+            commit_timer: CommitTimer::default(),
+            data,
+            clock,
+            runtime: tokio::runtime::Handle::current(),
+            store,
+            transport,
+            listening: (http, client),
+            engines,
+            spooler,
+            spool_reply_tx,
+            entry_reader,
+            transfers,
+            backup,
+            layout: None,
+            inputs: VecDeque::new(),
+            replies: BTreeMap::new(),
+            sql_replies: BTreeMap::new(),
+            last_command_id: 0,
+            timer: Time::ZERO,
+            stop_reason: None,
+        };
+        let event_loop = EventLoop {
+            shared,
+            clock,
+            network,
+            seeds,
+            spool_replies,
+            entries,
+            copy_responses,
+            backup_results,
+            files,
+            next_disk_check: Time::ZERO,
+            next_idle_check: Time::ZERO,
+        };
+        Ok(Self { driver, event_loop, resolver, spool_sweeper })
+    }
+
+    /// Returns the node's id.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.driver.node.id()
+    }
+
+    /// Returns the node's name as known before it runs.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.driver.node.status(self.driver.clock.now()).name
+    }
+
+    /// The cluster configuration recovered from the data directory, if any.
+    #[must_use]
+    pub fn configuration(&self) -> Option<&Configuration> {
+        self.driver.node.configuration().map(AsRef::as_ref)
+    }
+
+    /// Returns the address advertised to peers.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.driver.transport.advertised_addr()
+    }
+
+    /// Returns the listening address. Its IP may be unspecified.
+    #[must_use]
+    pub fn local_address(&self) -> SocketAddr {
+        self.driver.transport.local_addr()
+    }
+
+    /// Runs the node until it stops. Queued packets and log writes are flushed before this returns.
+    ///
+    /// # Panics
+    /// If the node has panicked on any thread.
+    pub async fn run(self, inbox: &mut Inbox) -> RunOutcome {
+        let Self { mut driver, mut event_loop, resolver, spool_sweeper } = self;
+        driver.layout = Some(inbox.reset_layout());
+        event_loop.shared.install(driver);
+        inbox.set_driver(Some(Arc::clone(&event_loop.shared)));
+        event_loop.run(inbox).await;
+        inbox.set_driver(None);
+        assert!(!event_loop.shared.is_poisoned(), "the node has panicked");
+        let stopped = event_loop.shared.take().and_then(|it| Some((it.stop_reason.clone()?, it)));
+        let Some((reason, mut driver)) = stopped else {
+            unreachable!("the event loop runs until the node stops");
+        };
+        debug!(%reason, "node stopped");
+        // Fail the pending SQL requests now, so that their clients can fail over.
+        driver.sql_replies.clear();
+        resolver.abort();
+        spool_sweeper.abort();
+        let name = driver.node.status(driver.clock.now()).name;
+        driver.transport.shutdown().await;
+        if let Some(backup) = driver.backup {
+            backup.shutdown().await;
+        }
+        let (mut engines, mut transfers) = (driver.engines, driver.transfers);
+        // Join on a blocking thread, because this one still handles signals and HTTP.
+        let files = tokio::task::spawn_blocking(move || {
+            engines.shutdown();
+            transfers.shutdown();
+        });
+        if let StopReason::Dissolved { .. } = reason {
+            // The data directory is about to be archived, so wait until its files are closed.
+            let _ = files.await;
+        } else if tokio::time::timeout(FILE_SHUTDOWN_TIMEOUT, files).await.is_err() {
+            warn!(
+                "shutdown timed out waiting for file operations on copies; they restart at the \
+                 next start"
+            );
+        }
+        RunOutcome { reason, name, dir: driver.store.close() }
+    }
+}
+
+/// The event sources whose threads do not deliver inputs themselves.
+struct EventLoop {
+    shared: Arc<SharedDriver>,
+    clock: Clock,
+    network: mpsc::Receiver<NetEvent>,
+    seeds: mpsc::Receiver<SeedUpdate>,
+    spool_replies: mpsc::UnboundedReceiver<SpoolReply>,
+    entries: mpsc::UnboundedReceiver<LogReadResponse>,
+    copy_responses: mpsc::UnboundedReceiver<CopyResponse>,
+    backup_results: mpsc::UnboundedReceiver<BackupResult>,
+    files: CopyFiles,
+    next_disk_check: Time,
+    next_idle_check: Time,
+}
+
+/// An event from one of the loop's sources.
+enum RuntimeEvent {
+    /// The timer has fired or must be set again.
+    Timer,
+    Network(NetEvent),
+    Request(NodeRequest),
+    Input(Input),
+}
+
+impl EventLoop {
+    /// Runs until the node has stopped or panicked.
+    async fn run(&mut self, inbox: &mut Inbox) {
+        let mut timer = std::pin::pin!(tokio::time::sleep_until(self.clock.0));
+        let mut event = RuntimeEvent::Timer;
+        loop {
+            self.run_periodic_checks();
+            match event {
+                RuntimeEvent::Timer => {
+                    let Some(due) = self.fire_timer() else { return };
+                    timer.as_mut().reset(self.clock.instant(due));
+                }
+                RuntimeEvent::Network(event) => self.deliver(|driver| driver.network_input(event)),
+                RuntimeEvent::Request(request) => {
+                    self.deliver(|driver| driver.handle_request(request))
+                }
+                RuntimeEvent::Input(input) => self.deliver(|_| Some(input)),
+            }
+            event = tokio::select! {
+                () = &mut timer => RuntimeEvent::Timer,
+                () = self.shared.changed.notified() => RuntimeEvent::Timer,
+                Some(event) = self.network.recv() => RuntimeEvent::Network(event),
+                Some(request) = inbox.requests.recv() => RuntimeEvent::Request(request),
+                Some((log, id, result)) = self.entries.recv() => {
+                    RuntimeEvent::Input(Input::LogRead { log, id, result })
+                }
+                Some((log, answer)) = self.copy_responses.recv() => {
+                    RuntimeEvent::Input(Input::Copy { log, answer })
+                }
+                Some((id, reply)) = self.spool_replies.recv() => {
+                    RuntimeEvent::Input(Input::Spool { id, reply })
+                }
+                Some(result) = self.backup_results.recv() => {
+                    RuntimeEvent::Input(Input::Backup(result))
+                }
+                Some(SeedUpdate { addrs, sources, join_targets }) = self.seeds.recv() => {
+                    RuntimeEvent::Input(Input::Seeds { addrs, sources, join_targets })
+                }
+            };
+        }
+    }
+
+    fn deliver(&self, input: impl FnOnce(&mut Driver) -> Option<Input>) {
+        self.shared.with(|driver| input(driver).map(|input| driver.deliver(input)));
+    }
+
+    /// Delivers the node's timer if it is due. Returns when it is due next, or `None` if the node
+    /// has stopped.
+    fn fire_timer(&self) -> Option<Time> {
+        let now = self.clock.now();
+        self.shared.with(|driver| {
+            driver.timer = Time::ZERO;
+            if driver.node.next_timeout().is_some_and(|due| now >= due) {
+                driver.deliver(Input::Timer);
+            }
+        })?;
+        self.shared.with(|driver| {
+            driver.timer = driver.node.next_timeout().unwrap_or(now + IDLE_CHECK_INTERVAL);
+            driver.timer
+        })
+    }
+
+    /// These checks need no timer, because heartbeats keep the loop running.
+    fn run_periodic_checks(&mut self) {
+        let now = self.clock.now();
+        if now >= self.next_disk_check {
+            self.next_disk_check = now + DISK_CHECK_INTERVAL;
+            if let Some(spare_bytes) = self.files.spare_bytes() {
+                self.deliver(|_| Some(Input::DiskSpace { spare_bytes }));
+            }
+        }
+        if now >= self.next_idle_check {
+            self.next_idle_check = now + IDLE_CHECK_INTERVAL;
+            self.shared.suspend_idle_copies();
+        }
+    }
+}
+
+impl Drop for EventLoop {
+    /// The driver's threads refer to it, so it must be dropped explicitly if the loop is cancelled.
+    fn drop(&mut self) {
+        drop(self.shared.take());
+    }
+}

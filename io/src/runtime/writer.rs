@@ -1,0 +1,358 @@
+//! The writer of a copy: runs the core's calls on its engine, recovers from failures, and closes the
+//! files while the copy is idle.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_core::engine::{
+    ContentHash, Engine as _, ExecuteResult, Fault, HashScope, Outcome, Position, SqlError,
+    SqlErrorKind, SqlLimits, StepResult, Transaction,
+};
+use quorate_core::shard::{EngineCallKind, EngineResponse};
+use quorate_core::{Generation, LogId};
+use tracing::warn;
+
+use super::activity::Worker;
+use crate::lock;
+use crate::snapshot::CopyFiles;
+use crate::spool::Spooler;
+use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
+
+/// When disk space for the logs runs low, the owner reports a write fault for this long so that
+/// another server can take over the shard. After that it rejects writes and keeps serving
+/// everything else.
+const HANDOVER_PERIOD: Duration = Duration::from_secs(3);
+/// Time limit of the background integrity check of a suspect copy: one day.
+const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 86_400_000;
+/// After this long without a write hitting low disk space, the next one starts a new handover
+/// period.
+const LOW_SPACE_RESET: Duration = Duration::from_secs(60);
+
+/// The fault for a call that arrives while the copy is not open.
+const NOT_OPEN: Fault = Fault::Misuse { call: "on the writer", state: "the copy is not open" };
+
+pub(super) struct Writer {
+    /// The thread of the running call.
+    worker: Arc<Mutex<Option<Worker>>>,
+    files: CopyFiles,
+    spooler: Spooler,
+    log: LogId,
+    /// The generation that is open.
+    generation: Generation,
+    closing: Arc<AtomicBool>,
+    /// The most recent content hash computation.
+    hashing: Option<HashTask>,
+    engine: Option<Box<SqliteEngine>>,
+    /// The position at which the idle engine was closed. The core still considers it open.
+    suspended_at: Option<Position>,
+    /// The epoch in which a call failed. Later calls of that epoch are dropped.
+    failed_epoch: Option<u64>,
+    /// Whether a disk error has occurred since the copy was last opened.
+    had_disk_fault: bool,
+    /// The background integrity check, started after SQLite reported corruption.
+    integrity_check: Option<JoinHandle<Result<Position, Fault>>>,
+    /// When a write first and most recently found too little disk space for the logs.
+    low_space: Option<(Instant, Instant)>,
+}
+
+impl Writer {
+    pub(super) fn new(
+        log: LogId,
+        files: CopyFiles,
+        spooler: Spooler,
+        closing: Arc<AtomicBool>,
+        worker: Arc<Mutex<Option<Worker>>>,
+    ) -> Self {
+        Self {
+            worker,
+            files,
+            spooler,
+            log,
+            generation: Generation::ZERO,
+            closing,
+            hashing: None,
+            engine: None,
+            suspended_at: None,
+            failed_epoch: None,
+            had_disk_fault: false,
+            integrity_check: None,
+            low_space: None,
+        }
+    }
+
+    /// Whether calls of this epoch must be dropped.
+    pub(super) fn has_failed(&self, epoch: u64) -> bool {
+        self.failed_epoch == Some(epoch)
+    }
+
+    /// Runs a call other than a query, a hash or a supervision call.
+    pub(super) fn call(&mut self, epoch: u64, kind: EngineCallKind) -> EngineResponse {
+        let response = panic_to_fault(|| self.handle_call(kind));
+        *lock(&self.worker) = None;
+        response.unwrap_or_else(|fault| self.fail(epoch, fault))
+    }
+
+    /// Reopens a suspended engine. Returns a response only if that fails.
+    pub(super) fn check_files(&mut self, epoch: u64) -> Option<EngineResponse> {
+        panic_to_fault(|| self.resume()).err().map(|fault| self.fail(epoch, fault))
+    }
+
+    fn fail(&mut self, epoch: u64, fault: Fault) -> EngineResponse {
+        if !self.closing.load(Ordering::Relaxed) {
+            warn!(log = self.log.0, %fault, "database engine failed");
+        }
+        self.failed_epoch = Some(epoch);
+        self.had_disk_fault |= matches!(fault, Fault::Io(_) | Fault::Full(_));
+        (self.engine, self.suspended_at) = (None, None);
+        EngineResponse::Failed(fault)
+    }
+
+    pub(super) fn is_wal_oversized(&self) -> bool {
+        self.engine.as_ref().is_some_and(|engine| engine.is_wal_oversized())
+    }
+
+    /// The time until a pending vacuum is due, if there is one.
+    pub(super) fn vacuum_delay(&self) -> Option<Duration> {
+        self.engine.as_ref()?.vacuum_delay()
+    }
+
+    /// Makes an idle copy durable and closes its files. Returns false if they have to stay open.
+    pub(super) fn suspend(&mut self) -> bool {
+        let Some(engine) = &mut self.engine else { return true };
+        match panic_to_fault(|| engine.release_idle_resources()) {
+            Ok(true) => self.suspended_at = Some(engine.position()),
+            Ok(false) => return false,
+            Err(fault) => {
+                warn!(log = self.log.0, %fault, "cannot flush idle database; it will be reopened");
+                self.had_disk_fault = true;
+            }
+        }
+        self.engine = None;
+        true
+    }
+
+    /// Reopens a suspended engine. The file is never created, and must not have changed.
+    fn resume(&mut self) -> Result<(), Fault> {
+        let Some(expected) = self.suspended_at else { return Ok(()) };
+        match self.open(self.generation, false) {
+            Ok(EngineResponse::Opened(position, _)) if position == expected => Ok(()),
+            opened => {
+                // The fault makes the core reopen the copy and compare it with the log.
+                self.engine = None;
+                let index = expected.index;
+                let message = format!("the copy was closed at entry {index} and has changed since");
+                opened.and(Err(Fault::Io(message)))
+            }
+        }
+    }
+
+    fn handle_call(&mut self, kind: EngineCallKind) -> Result<EngineResponse, Fault> {
+        if let EngineCallKind::Open { generation, create } = kind {
+            self.integrity_check = None;
+            *lock(&self.worker) = Some(Worker::current(None));
+            return self.open(generation, create);
+        }
+        if let Some(check) = self.integrity_check.take_if(|check| check.is_finished())
+            && let Ok(Err(damage @ Fault::Corrupt(_))) = check.join()
+        {
+            return Err(damage);
+        }
+        self.resume()?;
+        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
+        *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
+        Ok(match kind {
+            EngineCallKind::Execute(batch, limits) => {
+                let executed = self.execute(&batch, &limits)?;
+                EngineResponse::Executed(self.check_disk_space(executed)?)
+            }
+            EngineCallKind::Begin(limits) => {
+                engine.begin(&limits).map(|()| EngineResponse::Begun)?
+            }
+            EngineCallKind::Step(statements) => {
+                let position_before = engine.position();
+                EngineResponse::Stepped(match engine.step(&statements) {
+                    Err(Fault::Corrupt(cause)) => {
+                        let error = self.handle_corruption(position_before, cause)?;
+                        StepResult {
+                            rows: Vec::new(),
+                            error: Some(error),
+                            lost: true,
+                            changed: false,
+                        }
+                    }
+                    stepped => stepped?,
+                })
+            }
+            EngineCallKind::Finish => {
+                let position_before = engine.position();
+                let executed = match engine.finish() {
+                    Err(Fault::Corrupt(cause)) => {
+                        rejected(self.handle_corruption(position_before, cause)?)
+                    }
+                    executed => executed?,
+                };
+                EngineResponse::Executed(self.check_disk_space(executed)?)
+            }
+            EngineCallKind::Commit(at, records) => {
+                engine.commit(at, &records)?;
+                engine.checkpoint_in_background().map(|()| EngineResponse::Committed)?
+            }
+            EngineCallKind::Rollback => engine.rollback().map(|()| EngineResponse::RolledBack)?,
+            EngineCallKind::Apply(entries, records) => {
+                engine.apply(&entries, &records)?;
+                engine.checkpoint_in_background().map(|()| EngineResponse::Applied)?
+            }
+            EngineCallKind::ReadSpool(bytes) => {
+                EngineResponse::SpoolRead(engine.read_spool(bytes)?)
+            }
+            EngineCallKind::ApplyChunk(chunk) => {
+                engine.apply_chunk(&chunk).map(|()| EngineResponse::Applied)?
+            }
+            EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
+            EngineCallKind::Open { .. }
+            | EngineCallKind::Query(..)
+            | EngineCallKind::QuerySnapshot(..)
+            | EngineCallKind::CloseSnapshot(_)
+            | EngineCallKind::Supervise(_)
+            | EngineCallKind::Hash(..) => unreachable!("handled elsewhere"),
+        })
+    }
+
+    /// Executes a batch. A transaction that makes the engine panic would otherwise be retried
+    /// forever, together with the rest of its batch. So after a panic the engine is reopened and
+    /// the first transaction is run alone, which always produces a result for it.
+    fn execute(
+        &mut self,
+        batch: &[Transaction],
+        limits: &SqlLimits,
+    ) -> Result<ExecuteResult, Fault> {
+        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
+        let position_before = engine.position();
+        let (cause, is_corrupt) = match catch_panic(|| engine.execute(batch, limits)) {
+            Ok(Err(Fault::Corrupt(cause))) => (cause, true),
+            Ok(result) => return result,
+            Err(cause) => (cause, false),
+        };
+        let error = match batch {
+            [_] if is_corrupt => self.handle_corruption(position_before, cause)?,
+            _ => self.reopen_after_failure(position_before, cause)?,
+        };
+        match batch {
+            [first, _, ..] => self.execute(std::slice::from_ref(first), limits),
+            _ => Ok(rejected(error)),
+        }
+    }
+
+    /// Reopens the engine after a transaction crashed it. Returns the error for that transaction's
+    /// client.
+    fn reopen_after_failure(&mut self, before: Position, cause: String) -> Result<SqlError, Fault> {
+        warn!(log = self.log.0, cause, "transaction crashed the engine; reopening");
+        self.open(self.generation, false)?;
+        if self.engine.as_ref().is_none_or(|engine| engine.position() != before) {
+            // The fault makes the core reopen the copy and replay the missing entries from the log.
+            return Err(Fault::Io(format!(
+                "{cause}; the most recent commits are missing from the reopened file"
+            )));
+        }
+        Ok(SqlError { kind: SqlErrorKind::Engine, code: 0, message: cause, statement: 0 })
+    }
+
+    /// Like [`Self::reopen_after_failure`], for a transaction on which SQLite reported corruption.
+    ///
+    /// SQLite also reports corruption when a full-text index cannot prepare one of its internal
+    /// statements. Trusting that would make one server after another discard a healthy copy. So an
+    /// integrity check runs in the background, and the copy stays in use unless it finds
+    /// corruption.
+    fn handle_corruption(&mut self, before: Position, cause: String) -> Result<SqlError, Fault> {
+        let error = self.reopen_after_failure(before, cause)?;
+        if self.integrity_check.is_none() {
+            let (path, closing) =
+                (self.files.copy(self.log, self.generation), Arc::clone(&self.closing));
+            let check = move || check_copy_integrity(&path, &closing, INTEGRITY_CHECK_TIMEOUT_MS);
+            let thread = Builder::new().name(format!("shard-{}-check", self.log.0)).spawn(check);
+            self.integrity_check = Some(thread.map_err(|_| Fault::Corrupt(error.message.clone()))?);
+        }
+        let message =
+            format!("{}; an integrity check of the database has been started", error.message);
+        Ok(SqlError { message, ..error })
+    }
+
+    /// Returns `executed` if the logs have enough disk space, and otherwise rolls it back and fails
+    /// its transactions. A full disk would stop the node, and then not even a database could be
+    /// dropped to free space.
+    fn check_disk_space(&mut self, executed: ExecuteResult) -> Result<ExecuteResult, Fault> {
+        // The shard checks the space for spooled effects, without handing over.
+        let is_entry = !executed.effects.is_empty() && executed.spooled == 0;
+        if !is_entry || self.files.log_space_shortage().is_none() {
+            return Ok(executed);
+        }
+        self.files.reserve_log_space();
+        let Some(message) = self.files.log_space_shortage() else { return Ok(executed) };
+        let now = Instant::now();
+        let ongoing =
+            self.low_space.filter(|(_, last)| now.duration_since(*last) < LOW_SPACE_RESET);
+        let since = ongoing.map_or(now, |(since, _)| since);
+        self.low_space = Some((since, now));
+        if now.duration_since(since) < HANDOVER_PERIOD {
+            return Err(Fault::Full(message));
+        }
+        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
+        engine.rollback()?;
+        let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
+        let rejected = |outcome: Outcome| outcome.and(Err(error.clone()));
+        let mut outcomes: Vec<Outcome> = executed.outcomes.into_iter().map(rejected).collect();
+        if outcomes.is_empty() {
+            // The batch produced only preparatory work. Fail its first transaction, or it would be
+            // retried forever.
+            outcomes.push(Err(error));
+        }
+        Ok(ExecuteResult { outcomes, effects: Bytes::new(), spooled: 0 })
+    }
+
+    /// Hashes the current content on a separate thread. Only one hash runs at a time.
+    pub(super) fn hash(
+        &mut self,
+        scope: HashScope,
+        respond: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
+    ) {
+        let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
+        let view = self.resume().and_then(|()| match &self.engine {
+            _ if busy => Err(Fault::Io("an earlier hash of this copy is still running".into())),
+            Some(engine) => engine.view(scope),
+            None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
+        });
+        let name = format!("shard-{}-hash", self.log.0);
+        let respond_on_error = respond.clone();
+        match view.and_then(|view| HashTask::start(view, name, respond)) {
+            Ok(hashing) => self.hashing = Some(hashing),
+            Err(fault) => respond_on_error(Err(fault)),
+        }
+    }
+
+    fn open(&mut self, generation: Generation, create: bool) -> Result<EngineResponse, Fault> {
+        (self.engine, self.suspended_at) = (None, None);
+        let (files, log) = (&self.files, self.log);
+        let mut engine = match create {
+            true => files.create(log, generation)?,
+            false if self.had_disk_fault => {
+                SqliteEngine::open_after_fault(&files.existing_copy(log, generation)?)?
+            }
+            false => files.open(log, generation)?,
+        };
+        self.had_disk_fault = false;
+        engine.spool_to(self.spooler.clone());
+        engine.interrupt_on(Arc::clone(&self.closing))?;
+        *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
+        let (position, records) = (engine.position(), engine.metadata()?);
+        (self.engine, self.generation) = (Some(Box::new(engine)), generation);
+        Ok(EngineResponse::Opened(position, records))
+    }
+}
+
+/// The result of a single transaction that failed and has no effects.
+fn rejected(error: SqlError) -> ExecuteResult {
+    ExecuteResult { outcomes: vec![Err(error)], effects: Bytes::new(), spooled: 0 }
+}
