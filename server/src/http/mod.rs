@@ -50,6 +50,7 @@ pub(crate) mod body_timeout;
 mod fast_path;
 mod header_timeout;
 mod layout_feed;
+mod repoll;
 pub(crate) mod request_body;
 pub(crate) mod results;
 pub(crate) mod routes;

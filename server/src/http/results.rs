@@ -190,7 +190,7 @@ impl JsonStream {
     async fn advance(&mut self) -> Result<Option<Bytes>, IncompleteResult> {
         loop {
             if let Some(rows) = &mut self.rows {
-                // The node shares this thread, and a fast client would never make this task wait.
+                // Other clients share this thread, and a fast client would never make this task wait.
                 tokio::task::yield_now().await;
                 let chunk = rows.next_chunk().await?;
                 if !chunk.is_empty() {

@@ -21,6 +21,7 @@ use tokio_rustls::server::TlsStream;
 use super::body_timeout::{BODY_READ_TIMEOUT, BodyReadTimeout};
 use super::fast_path::FastPath;
 use super::header_timeout::{HeaderReadTimeout, RequestInProgress};
+use super::repoll::repoll;
 use super::tls::accept;
 use super::upgrade::UpgradeTracker;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
@@ -222,7 +223,7 @@ async fn http(
         let _ = tokio::time::timeout(grace, connection).await;
         Ok(())
     };
-    let served = served.await;
+    let served = repoll(served).await;
     upgrades.finished().await;
     served
 }

@@ -21,6 +21,7 @@ use quorate_io::log_store::{DataDir, Predecessor};
 use quorate_io::runtime;
 use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
 use quorate_io::snapshot::{Archive, CopyFiles};
+use tokio::runtime::Builder;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -40,6 +41,9 @@ use crate::listener::{BoundListener, raise_open_files};
 use crate::output::terminal::shell_quote;
 use crate::request_stats::RequestStats;
 use crate::{http, listener, native};
+
+/// More threads would mostly wait for the lock of the node.
+const CLIENT_THREADS_MAX: usize = 16;
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
 fn shut_down_on_signals(handle: Handle, info_file: Arc<NodeInfoFile>) -> Result<(), Failure> {
@@ -63,27 +67,31 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     let _logging = logging::start(&args.log)?;
     raise_open_files();
     args.request_size.apply();
-    // The node, its links and HTTP share one thread, because handling a write costs less than
-    // waking another thread. Disk I/O and slow work (log store, SQLite, transfers) have their own
-    // threads.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        // `spawn_blocking` panics if the pool is empty and no thread can be created, so one
-        // blocking thread is started up front and kept alive.
-        .thread_keep_alive(Duration::from_secs(365 * 24 * 3600))
-        .build()
-        .map_err(|error| {
-            Failure::Storage(format!(
-                "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
-            ))
-        })?;
-    let result = runtime.block_on(async {
+    // Peer links and timers have this thread to themselves, so that no number of clients can delay
+    // a heartbeat. Half of the cores serve clients; the rest is left for SQLite and the log.
+    let peers = build_runtime(&mut Builder::new_current_thread())?;
+    let workers = (quorate_io::cores() / 2).clamp(1, CLIENT_THREADS_MAX);
+    let clients =
+        build_runtime(Builder::new_multi_thread().worker_threads(workers).thread_name("client"))?;
+    let result = peers.block_on(async {
         let _ = tokio::task::spawn_blocking(|| ()).await;
-        node(args).await
+        node(args, clients.handle()).await
     });
     // Do not wait for background file work, which can take hours and is redone at the next start.
-    runtime.shutdown_background();
+    clients.shutdown_background();
+    peers.shutdown_background();
     result
+}
+
+fn build_runtime(builder: &mut Builder) -> Result<tokio::runtime::Runtime, Failure> {
+    // `spawn_blocking` panics if the pool is empty and no thread can be created, so blocking
+    // threads are kept alive.
+    let builder = builder.enable_all().thread_keep_alive(Duration::from_secs(365 * 24 * 3600));
+    builder.build().map_err(|error| {
+        Failure::Storage(format!(
+            "cannot start the async I/O runtime: {error}; check the thread and open-file limits"
+        ))
+    })
 }
 
 /// Arranges for this process to exit when `parent` does, even if the parent is killed.
@@ -107,7 +115,7 @@ fn exit_with_parent(parent: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn node(args: &Start) -> Result<(), Failure> {
+async fn node(args: &Start, clients: &tokio::runtime::Handle) -> Result<(), Failure> {
     let mut config = setup::prepare(args)?;
     let tls = Tls::load(args.tls_cert.as_deref().zip(args.tls_key.as_deref()))?;
     config.advertise.resolve(config.loopback_default).await?;
@@ -128,7 +136,7 @@ async fn node(args: &Start) -> Result<(), Failure> {
     }
     let certificate = tls;
     let tls = certificate.as_ref().map(Tls::acceptor).transpose()?;
-    let listeners = Listeners { handle, http_listener, client_listener, tls, certificate };
+    let listeners = Listeners { handle, http_listener, client_listener, tls, certificate, clients };
     let result = run_identities(config, dir, (&data, &info_file), listeners, inbox).await;
     // After an error, the file may not have been removed yet.
     info_file.remove();
@@ -137,7 +145,9 @@ async fn node(args: &Start) -> Result<(), Failure> {
 
 /// The HTTP and client listeners. They start serving once the node's first identity is up, and stay
 /// open across identity changes.
-struct Listeners {
+struct Listeners<'a> {
+    /// The runtime that serves the connections.
+    clients: &'a tokio::runtime::Handle,
     handle: Handle,
     http_listener: Option<BoundListener>,
     client_listener: Option<BoundListener>,
@@ -151,10 +161,11 @@ async fn run_identities(
     mut config: StartupConfig,
     mut dir: DataDir,
     (data, file): (&Path, &NodeInfoFile),
-    listeners: Listeners,
+    listeners: Listeners<'_>,
     mut inbox: Inbox,
 ) -> Result<(), Failure> {
-    let Listeners { handle, mut http_listener, mut client_listener, tls, certificate } = listeners;
+    let Listeners { handle, mut http_listener, mut client_listener, tls, certificate, clients } =
+        listeners;
     let (stop_tx, stop_rx) = watch::channel(false);
     let http = http_listener.as_ref().map(|l| l.address);
     let client = client_listener.as_ref().map(|l| l.address);
@@ -202,10 +213,12 @@ async fn run_identities(
         let (id, name) = (runtime.id(), runtime.name());
         info!(name, %id, %address, listening = %local, http, client, data = %data.display(), "node started");
         if let Some(http_listener) = http_listener.take() {
-            servers.spawn(http::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone()));
+            let serve = http::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone());
+            servers.spawn_on(serve, clients);
         }
         if let Some(http_listener) = client_listener.take() {
-            servers.spawn(native::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone()));
+            let serve = native::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone());
+            servers.spawn_on(serve, clients);
         }
         let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
         dir = released;
