@@ -70,6 +70,8 @@ marks! {
     DuplicateInBatch = "duplicate-in-the-batch",
     /// A request arrives for an expired session.
     SessionExpired = "session-expired",
+    /// An owner evicts a session from a full table.
+    SessionEvicted = "session-evicted",
     /// A retry arrives after the client has acknowledged the result.
     Superseded = "request-superseded",
     /// An owner rolls back a batch that it has already executed and appended.

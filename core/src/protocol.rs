@@ -58,6 +58,8 @@ impl Protocol {
     /// Entries carry their commit time, and owners report on their backups:
     /// [`crate::wire::Packet::Backups`].
     pub const BACKUP: Self = Self(5);
+    /// An entry may evict sessions: [`crate::shard::SessionRecords::evicted`].
+    pub const SESSION_EVICTION: Self = Self(5);
     /// The version of this release.
     pub const NEWEST: Self = Self(5);
 }

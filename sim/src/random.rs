@@ -40,6 +40,8 @@ pub(crate) enum RngStream {
     Merges = 20,
     /// The plan for continuous backup, and the delays and failures of its store.
     Backup = 30,
+    /// The plan for small session tables and memory budgets.
+    Overload = 45,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

@@ -8,6 +8,7 @@ use super::api::{
     RequestKind, TicketId,
 };
 use super::in_flight::{InFlight, InFlightKind};
+use super::journal::Origin;
 use super::layout::Layout;
 use super::replay::Continuation;
 use super::session::{SeenPosition, Session, SessionKey};
@@ -355,16 +356,29 @@ impl Client {
     /// Whether the shard has a session that will still be open when a transaction that begins now
     /// commits. If not, queues the request and opens one.
     fn has_session(&mut self, ticket: TicketId, connection: ConnectionId) -> bool {
-        let Some(pending) = self.requests.pending.get_mut(&ticket) else { return false };
-        let shard = pending.request.shard_key();
+        let Some(shard) = self.requests.pending.get(&ticket).map(|p| p.request.shard_key()) else {
+            return false;
+        };
+        let will_last = self.session_will_last(&shard);
         let session = self.requests.sessions.entry(shard.clone()).or_default();
-        if session.will_last(self.now) {
+        if will_last && let Some(pending) = self.requests.pending.get_mut(&ticket) {
             pending.begun_in = session.key();
             return true;
         }
         session.waiting.push_back(ticket);
         self.open_session(shard, connection);
         false
+    }
+
+    /// See [`Session::will_last`].
+    fn session_will_last(&self, shard: &ShardKey) -> bool {
+        let has_transaction = |key: SessionKey| {
+            let mut origins = self.replays.journals.iter().map(|journal| journal.origin);
+            origins.any(|origin| matches!(origin, Origin::Session(known) if known == key))
+                || self.requests.pending.values().any(|pending| pending.begun_in == Some(key))
+        };
+        let session = self.requests.sessions.get(shard);
+        session.is_some_and(|session| session.will_last(self.now, has_transaction))
     }
 
     fn open_session(&mut self, shard: ShardKey, connection: ConnectionId) {
@@ -467,12 +481,13 @@ impl Client {
     ) {
         let is_quorum_lost = self.is_quorum_lost(&shard, connection, &reply);
         let behind = self.is_behind(connection, shard_id);
+        let will_last = self.session_will_last(&shard);
         let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         session.opening = false;
         if let (Reply::Session { session: id }, Some(shard_id)) = (&reply, shard_id) {
             // If the previous session came back into use while this one was being opened, keep it:
             // writes in flight are identified by it.
-            if !session.will_last(self.now) {
+            if !will_last {
                 session.opened(shard_id, *id, self.now);
             }
             self.set_healthy(connection, true);

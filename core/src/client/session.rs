@@ -1,6 +1,7 @@
 //! The client side of a session, which numbers writes so that servers can deduplicate retries.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use super::api::TicketId;
 use crate::shard::{IdempotencyKey, SessionId, ShardId, ShardLimits};
@@ -9,6 +10,9 @@ use crate::time::Time;
 /// Maximum number of unacknowledged sequence numbers per session. Servers cache a bounded number of
 /// results.
 pub(super) const UNACKNOWLEDGED_MAX: usize = 256;
+
+/// A session that has been unused for this long may have been evicted from a full table.
+const EVICTABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Identifies a session. Includes the shard, because session IDs are unique only within one.
 pub(super) type SessionKey = (ShardId, SessionId);
@@ -50,11 +54,20 @@ impl Session {
         self.last_sequence == self.acknowledged && self.waiting.is_empty()
     }
 
-    /// Whether the session is open and not about to expire. Outstanding requests keep it alive.
-    pub(super) fn will_last(&self, now: Time) -> bool {
-        let unused =
-            || now.since(self.last_used) >= ShardLimits::default().session_time_to_live / 2;
-        self.open.is_some() && (self.last_sequence != self.acknowledged || !unused())
+    /// Whether the session is open and unlikely to have been evicted or to expire soon. Outstanding
+    /// requests keep it alive. While it `has_transaction`, it is kept for longer, because that
+    /// transaction cannot be replayed in another session.
+    pub(super) fn will_last(
+        &self,
+        now: Time,
+        has_transaction: impl Fn(SessionKey) -> bool,
+    ) -> bool {
+        let unused = now.since(self.last_used);
+        self.open.is_some_and(|key| {
+            self.last_sequence != self.acknowledged
+                || unused < EVICTABLE_AFTER
+                || unused < ShardLimits::default().session_time_to_live / 2 && has_transaction(key)
+        })
     }
 
     /// Records that a request ran in `session`.

@@ -583,7 +583,7 @@ pub struct ShardLimits {
     pub retain_bytes_max: u64,
     /// Maximum number of retention holds for snapshot transfers.
     pub holds_max: usize,
-    /// Maximum number of sessions.
+    /// Maximum number of sessions. Opening another evicts the least recently used one.
     pub sessions_max: usize,
     /// How long an unused session lives, in log time.
     pub session_time_to_live: Duration,

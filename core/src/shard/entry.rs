@@ -67,22 +67,37 @@ pub(super) fn encode(records: &SessionRecords, effects: &Bytes) -> Bytes {
     if records.is_empty() {
         return [&[EFFECTS], &effects[..]].concat().into();
     }
-    let records = postcard::to_allocvec(records);
-    let records = records.unwrap_or_else(|e| unreachable!("records always encode: {e}"));
+    let records = encode_records(records);
     let length = u32::try_from(records.len());
     let length =
         length.unwrap_or_else(|_| unreachable!("the responses in an entry are bounded in size"));
     [&[SESSIONS], &length.to_le_bytes()[..], &records, effects].concat().into()
 }
 
+/// Encodes session records. Earlier releases reject evictions as trailing bytes.
+fn encode_records(records: &SessionRecords) -> Vec<u8> {
+    let encoded = match records.evicted.is_empty() {
+        true => postcard::to_allocvec(records),
+        false => postcard::to_allocvec(&(records, &records.evicted)),
+    };
+    encoded.unwrap_or_else(|e| unreachable!("records always encode: {e}"))
+}
+
+/// Decodes session records that fill all of `data`.
+fn decode_records(data: &[u8]) -> Option<SessionRecords> {
+    let (mut records, mut rest): (SessionRecords, _) = postcard::take_from_bytes(data).ok()?;
+    if !rest.is_empty() {
+        (records.evicted, rest) = postcard::take_from_bytes(rest).ok()?;
+    }
+    rest.is_empty().then_some(records)
+}
+
 /// Decodes the body of a [`SESSIONS`] entry.
 fn decode_with_sessions(data: &Bytes) -> Option<EntryContent> {
     let (length, rest) = data.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-    let records = rest.get(..length)?;
-    let (records, trailing) = postcard::take_from_bytes(records).ok()?;
-    let complete = trailing.is_empty();
-    complete.then(|| EntryContent::Effects(records, data.slice(4 + length..)))
+    let records = decode_records(rest.get(..length)?)?;
+    Some(EntryContent::Effects(records, data.slice(4 + length..)))
 }
 
 /// Encodes a chunk entry.
@@ -92,8 +107,9 @@ pub(super) fn chunk(number: u64, effects: &[u8]) -> Bytes {
 
 /// Encodes the commit entry of a run.
 pub(super) fn commit(run: RunSummary, records: &SessionRecords) -> Bytes {
-    let encoded = postcard::to_extend(&(run, records), vec![COMMIT]);
-    encoded.unwrap_or_else(|e| unreachable!("records always encode: {e}")).into()
+    let summary = postcard::to_extend(&run, vec![COMMIT]);
+    let summary = summary.unwrap_or_else(|e| unreachable!("summaries always encode: {e}"));
+    [summary, encode_records(records)].concat().into()
 }
 
 /// Encodes a verification mark.
@@ -152,8 +168,8 @@ pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
             Some(EntryContent::Chunk(number, data.slice(9..)))
         }
         Some(&COMMIT) => {
-            let ((run, records), trailing) = postcard::take_from_bytes(data.get(1..)?).ok()?;
-            trailing.is_empty().then_some(EntryContent::Commit(run, records))
+            let (run, records) = postcard::take_from_bytes(data.get(1..)?).ok()?;
+            Some(EntryContent::Commit(run, decode_records(records)?))
         }
         _ => None,
     }
@@ -209,11 +225,18 @@ mod tests {
     fn entries_round_trip_and_unknown_formats_decode_to_none() {
         let bytes = Bytes::from_static(b"changes");
         let none = SessionRecords::default();
-        let some = SessionRecords { time: 5, opened: vec![7, 8], executed: Vec::new() };
-        for (records, effects) in [(&none, &bytes), (&some, &bytes), (&some, &Bytes::new())] {
+        let some = SessionRecords { time: 5, opened: vec![7, 8], ..none.clone() };
+        let evicting = SessionRecords { evicted: vec![256, 513], ..some.clone() };
+        for (records, effects) in
+            [(&none, &bytes), (&some, &bytes), (&some, &Bytes::new()), (&evicting, &bytes)]
+        {
             let expected = EntryContent::Effects(records.clone(), effects.clone());
             assert_eq!(decode(&encode(records, effects)), Some(expected));
+            let run = RunSummary::starting_at(Index(3));
+            let expected = EntryContent::Commit(run, records.clone());
+            assert_eq!(decode(&commit(run, records)), Some(expected));
         }
+        assert_eq!(encode_records(&some), [5, 2, 7, 8, 0], "the released encoding");
         let encoded = encode(&some, &bytes);
         assert_eq!(records(&encoded), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);

@@ -14,6 +14,8 @@
 //!   it, loaded on opening, and included in a full sync. A restored file has no sessions.
 //! * The table is bounded in sessions, in responses and bytes per session, and in total bytes. For
 //!   a response that does not fit, only success or failure is cached.
+//! * Opening a session in a full table evicts the least recently used one, which is then unknown
+//!   like an expired one. The entry names it, so copies need not agree on the table's size.
 //!
 //! Log ids and positions are unique only within a cluster, so a session is also tied to its cluster
 //! id. A manual recovery changes that id and so invalidates all sessions, whose responses might
@@ -158,6 +160,19 @@ impl SessionTable {
         }
     }
 
+    /// The sessions to evict so that at most `sessions_max` remain after `records`. Sessions that
+    /// `records` use are kept, even if the table then exceeds its limit by up to one batch.
+    pub(super) fn evictions(&self, records: &SessionRecords, sessions_max: usize) -> Vec<u64> {
+        let excess = (self.by_key.len() + records.opened.len()).saturating_sub(sessions_max);
+        if records.opened.is_empty() || excess == 0 {
+            return Vec::new();
+        }
+        let used: BTreeSet<u64> = records.executed.iter().map(|request| request.key).collect();
+        let oldest = self.expiries.iter().filter(|(_, key)| !used.contains(key)).take(excess);
+        // The entry removes expired sessions anyway.
+        oldest.filter(|(end, _)| *end > records.time).map(|(_, key)| *key).collect()
+    }
+
     /// Looks up a request at log time `time`.
     pub(super) fn deduplicate(&self, key: &IdempotencyKey, time: u64) -> DedupResult {
         let session = self.by_key.get(&key.session.key());
@@ -242,6 +257,10 @@ impl SessionTable {
             let key = *key;
             self.remove(key);
             metadata.insert(key, Bytes::new());
+        }
+        for key in &records.evicted {
+            self.remove(*key);
+            metadata.insert(*key, Bytes::new());
         }
         for (number, time_to_live) in (0..=u8::MAX).zip(&records.opened) {
             let key = key(at.index, number);

@@ -233,7 +233,8 @@ impl Shard {
             match write.kind {
                 WriteKind::Plain => picked.push(write),
                 WriteKind::OpenSession
-                    if !self.sessions.has_capacity(time, opens, self.limits.sessions_max) =>
+                    if !self.can_evict_sessions()
+                        && !self.sessions.has_capacity(time, opens, self.limits.sessions_max) =>
                 {
                     self.fail(write.id, ShardError::Busy);
                 }
@@ -263,6 +264,11 @@ impl Shard {
         deferred.append(&mut self.writer.queue);
         self.writer.queue = deferred;
         picked
+    }
+
+    /// Whether all of the shard's servers understand entries that evict sessions.
+    fn can_evict_sessions(&self) -> bool {
+        self.policy.protocol >= Protocol::SESSION_EVICTION
     }
 
     /// Returns true if the request has not run yet according to its session. Otherwise answers it.
@@ -368,7 +374,11 @@ impl Shard {
     ) {
         let bytes = batch.bytes;
         let ran: Vec<(&Write, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
-        let records = self.sessions.records(batch.time, &self.limits, &ran);
+        let mut records = self.sessions.records(batch.time, &self.limits, &ran);
+        if self.can_evict_sessions() {
+            records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
+            sometimes!(!records.evicted.is_empty(), SessionEvicted);
+        }
         let has_changes = bytes > 0 || !records.is_empty();
         let proposed =
             has_changes.then(|| self.raft.propose(self.with_commit_time(encode(&records))));

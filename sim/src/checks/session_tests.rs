@@ -27,7 +27,7 @@ fn rows() -> Vec<Rows> {
 fn execution(sequence: u64, acknowledged: u64, outcome: &Outcome) -> SessionRecords {
     let response = postcard::to_allocvec(outcome).expect("encodes").into();
     let executed = vec![ExecutedRequest { key: ID.key(), sequence, acknowledged, response }];
-    SessionRecords { time: 10 * sequence, opened: Vec::new(), executed }
+    SessionRecords { time: 10 * sequence, executed, ..SessionRecords::default() }
 }
 
 fn intent(operation: u64) -> OperationIntent {
@@ -37,7 +37,7 @@ fn intent(operation: u64) -> OperationIntent {
 /// A model with one session that lives for a second, in which requests 1 to 3 have been sent.
 fn opened() -> SessionModel {
     let mut sessions = SessionModel::default();
-    let records = SessionRecords { time: 0, opened: vec![1_000], executed: Vec::new() };
+    let records = SessionRecords { time: 0, opened: vec![1_000], ..SessionRecords::default() };
     sessions.apply_records(OPENED, &records).expect("opens a session");
     (1..=3)
         .for_each(|sequence| sessions.record_send((ID.key(), sequence), intent(100 + sequence), 0));
@@ -84,6 +84,12 @@ fn detects_execution_in_an_expired_session() {
         sessions.apply_records(at(7), &execution(2, 0, &Ok(rows()))),
         "executed-without-session",
     );
+}
+
+#[test]
+fn detects_execution_in_an_evicted_session() {
+    let evicting = SessionRecords { evicted: vec![ID.key()], ..execution(1, 0, &Ok(rows())) };
+    assert_violates(opened().apply_records(at(5), &evicting), "executed-without-session");
 }
 
 #[test]

@@ -83,14 +83,16 @@ impl SessionModel {
     }
 
     /// Applies the session records of a committed entry. Reports:
-    /// - `executed-without-session`: a request was executed in an expired session.
+    /// - `executed-without-session`: a request was executed in an expired or evicted session.
     /// - `request-executed-twice`: a request was executed before.
     /// - `unsent-request-executed`: no client sent the request.
     /// - `operation-applied-twice`: the operation was already applied by a different request.
     pub(super) fn apply_records(&mut self, at: Position, records: &SessionRecords) -> CheckResult {
         let mut sum = self.checksum_at(at.index);
         let expired = self.live.iter().filter(|(_, session)| session.expires_at() <= records.time);
-        for key in expired.map(|(key, _)| *key).collect::<Vec<_>>() {
+        let removed: Vec<u64> =
+            expired.map(|(key, _)| key).chain(&records.evicted).copied().collect();
+        for key in removed {
             sum = sum.wrapping_sub(self.session_checksum(key));
             self.live.remove(&key);
         }

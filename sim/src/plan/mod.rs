@@ -263,6 +263,15 @@ impl Plan {
         {
             plan.apps.push(AppPlan { unknown_user: true, ..template });
         }
+        let mut overload = SimRng::new(seed, RngStream::Overload);
+        if let Some(plan) = databases.as_mut().filter(|_| overload.one_in(4)) {
+            plan.shrink_session_table(&mut overload, failover.as_ref().map_or(&[], |f| &f.apps));
+            if hosts.iter().any(|host| host.upgraded_at > 0) {
+                // A server that is removed before its upgrade may rule out eviction for good.
+                let time_to_live = &mut plan.limits.session_time_to_live;
+                *time_to_live = (*time_to_live).min(std::time::Duration::from_secs(5));
+            }
+        }
         if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;

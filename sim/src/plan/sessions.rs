@@ -1,8 +1,10 @@
 //! The plan for direct clients that use sessions, and their retry behaviour.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{ClientPlan, DatabasePlan};
+use super::{AppPlan, ClientPlan, DatabasePlan};
+
 use crate::random::SimRng;
 
 /// How a client sends and retries its exactly-once writes.
@@ -22,6 +24,9 @@ pub struct SessionPlan {
     /// The probability that an attempt acknowledges fewer replies than were received, in parts per
     /// million.
     pub lag_ppm: u32,
+    /// The probability that the client abandons its session before an operation, in parts per
+    /// million.
+    pub abandon_ppm: u32,
 }
 
 /// A session lifetime longer than any run.
@@ -40,6 +45,20 @@ impl DatabasePlan {
         }
         self
     }
+
+    /// Shrinks the session table to one session per client of the busiest shard, and makes direct
+    /// clients abandon sessions, so that those of slower clients are evicted.
+    pub(super) fn shrink_session_table(&mut self, rng: &mut SimRng, apps: &[AppPlan]) {
+        let mut clients = BTreeMap::<_, usize>::new();
+        for client in &mut self.clients {
+            if let Some(sessions) = &mut client.sessions {
+                sessions.abandon_ppm = rng.pick(&[50_000, 500_000]);
+                *clients.entry((client.database, client.shard)).or_default() += 1;
+            }
+        }
+        apps.iter().for_each(|app| *clients.entry((app.database, app.shard)).or_default() += 1);
+        self.limits.sessions_max = clients.into_values().max().unwrap_or(1);
+    }
 }
 
 fn draw(rng: &mut SimRng, client: &ClientPlan) -> SessionPlan {
@@ -51,5 +70,6 @@ fn draw(rng: &mut SimRng, client: &ClientPlan) -> SessionPlan {
         race_ppm: rng.pick(&[0, 100_000, 500_000]),
         late_ppm: rng.pick(&[0, 100_000, 500_000]),
         lag_ppm: rng.pick(&[0, 300_000]),
+        abandon_ppm: 0,
     }
 }

@@ -104,6 +104,9 @@ impl World {
         host: usize,
         plan: &SessionPlan,
     ) -> Result<bool, Violation> {
+        if self.fault_free.is_none() && self.rng.session.chance(plan.abandon_ppm) {
+            self.clients.sessions.open.remove(&client);
+        }
         if !self.clients.sessions.open.contains_key(&client) {
             self.open_session(client, host)?;
             return Ok(false);

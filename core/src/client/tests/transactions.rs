@@ -62,6 +62,32 @@ fn session_near_expiry_is_replaced_before_begin() {
 }
 
 #[test]
+fn eviction_of_an_idle_session_is_invisible() {
+    let mut world = World::of(3);
+    world.write_ok(1);
+    world.sessions.clear();
+    let write = world.write(2, 1000);
+    world.deliver_and_run_for(11_000);
+    assert!(world.results[&write].is_ok(), "{:?}", world.results);
+    world.sessions.clear();
+    let txn = begin(&mut world);
+    world.request_ok(RequestKind::Step(txn), 3);
+    world.request_ok(RequestKind::Finish(txn), 0);
+    assert_eq!(Vec::from_iter(world.keys.into_values()), [1, 1, 1]);
+}
+
+#[test]
+fn idle_session_is_kept_for_the_replay_of_its_transaction() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.request_ok(RequestKind::Step(txn), 1);
+    world.run_for(20_000);
+    world.change_owner();
+    world.request_ok(RequestKind::Finish(txn), 0);
+    assert_eq!((world.keys.len(), world.sessions.len()), (1, 1));
+}
+
+#[test]
 fn commit_proceeds_when_the_session_window_is_full() {
     let mut world = World::of(3);
     let txn = begin(&mut world);

@@ -150,8 +150,55 @@ fn unused_session_expires_in_log_time() {
 }
 
 #[test]
-fn expired_sessions_do_not_count_towards_the_limit() {
+fn full_table_evicts_the_least_recently_used_session_on_every_copy() {
+    reaches!(SessionEvicted);
     let (mut world, _) = World::with_owner(&[A, B, C]);
+    world.limits.sessions_max = 2;
+    let owner = world.restart_and_elect();
+    world.write_ok(owner, insert(1));
+    let [first, second] = [(); 2].map(|()| world.session(owner));
+    for session in [second, first] {
+        world.run(10);
+        let id = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
+        world.assert_done(id);
+    }
+    world.session(owner);
+    world.run(200);
+    let metadata = world.hosts[&owner].engine.committed_metadata();
+    assert_eq!(metadata.len(), 3, "two sessions and the identity record");
+    for node in [A, B, C] {
+        assert_eq!(world.hosts[&node].engine.committed_metadata(), metadata, "{node:?}");
+    }
+    // A larger limit does not bring the session back, and neither retry runs again.
+    world.limits.sessions_max = 100;
+    let owner = world.restart_and_elect();
+    let evicted = world.send_and_settle(owner, add(1, 1), idempotent(second, 1, 0));
+    assert_eq!(world.error(evicted), ShardError::SessionExpired);
+    let kept = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
+    world.assert_done(kept);
+    assert_eq!(value(&world, 1), Some(Value::Integer(3)));
+}
+
+#[test]
+fn session_used_by_a_batch_is_not_evicted_by_it() {
+    let (mut world, _) = World::with_owner(&[A, B, C]);
+    world.limits.sessions_max = 2;
+    let owner = world.restart_and_elect();
+    let [first, second] = [(); 2].map(|()| world.session(owner));
+    // The next two requests queue behind this one, and form one batch.
+    world.write(owner, insert(1));
+    world.send(owner, Transaction::default(), WriteKind::OpenSession);
+    let write = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
+    let retry = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
+    assert_eq!(world.done_at(write), world.done_at(retry));
+    let evicted = world.send_and_settle(owner, add(1, 1), idempotent(second, 1, 0));
+    assert_eq!(world.error(evicted), ShardError::SessionExpired);
+}
+
+#[test]
+fn only_expired_sessions_make_room_during_a_rolling_upgrade() {
+    let (mut world, _) = World::with_owner(&[A, B, C]);
+    world.policy.protocol = crate::Protocol(4);
     world.limits.sessions_max = 2;
     world.limits.session_time_to_live = Duration::from_secs(5);
     let owner = world.restart_and_elect();
