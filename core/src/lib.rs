@@ -20,6 +20,7 @@
 //!   prefix of the outstanding writes.
 //! * The driver authenticates and encrypts links. The core trusts only a link's [`NodeId`]. All
 //!   received bytes are decoded by [`wire`], which enforces its size limits on any input.
+//! * The driver may share the node's [`budget::MemoryBudget`], whose use is then an input too.
 //! * [`Output::Stop`] is the last output. Its reason determines whether the data directory may be
 //!   reused.
 //!
@@ -53,6 +54,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod budget;
 pub mod client;
 pub mod configuration;
 pub mod engine;

@@ -72,6 +72,8 @@ marks! {
     SessionExpired = "session-expired",
     /// An owner evicts a session from a full table.
     SessionEvicted = "session-evicted",
+    /// A forwarded request does not fit in the node's memory budget.
+    ForwardedRequestRefused = "forwarded-request-refused",
     /// A retry arrives after the client has acknowledged the result.
     Superseded = "request-superseded",
     /// An owner rolls back a batch that it has already executed and appended.

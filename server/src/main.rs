@@ -2,6 +2,7 @@
 //! `quorate-core`, and the I/O in `quorate-io`.
 #![forbid(unsafe_code)]
 
+mod admission;
 mod api;
 mod api_client;
 mod auth;

@@ -16,6 +16,7 @@ use thiserror::Error;
 
 use super::api::{ToClient, ToServer};
 use super::layout::{Layout, LayoutServer, LayoutShard};
+use crate::budget::TINY_BYTES_MAX;
 use crate::configuration::{Configuration, ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId, Term};
 use crate::node::SqlRequest;
@@ -25,7 +26,8 @@ use crate::shard::{Reply, ShardError, ShardId, SqlKind};
 pub const IN_FLIGHT_MAX: usize = 4096;
 
 /// Maximum total size of the requests in flight per connection. A request that exceeds it gets
-/// [`ShardError::Busy`], unless it is the only one.
+/// [`ShardError::Busy`], unless it is the only one, or is tiny and
+/// [essential](SqlKind::is_essential).
 pub const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Upper bound on the timeout that a client can request.
@@ -101,8 +103,9 @@ impl Service {
             return Ok(ServiceAction::Send(ToClient::Denied { id, reason }));
         }
         let bytes = transaction.bytes();
+        let is_exempt = bytes <= TINY_BYTES_MAX && kind.is_essential(&transaction);
         let over_byte_limit =
-            !self.in_flight.is_empty() && self.bytes + bytes > IN_FLIGHT_BYTES_MAX;
+            !is_exempt && !self.in_flight.is_empty() && self.bytes + bytes > IN_FLIGHT_BYTES_MAX;
         if over_byte_limit || self.in_flight.len() >= IN_FLIGHT_MAX {
             let reply = Reply::Failed(ShardError::Busy);
             return Ok(ServiceAction::Send(ToClient::Reply { id, reply, shard: None }));

@@ -17,7 +17,8 @@ use crate::engine::{
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::protocol::Protocol;
-use crate::snapshot_read::{SnapshotId, SnapshotKey};
+use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
+use crate::spool::SpoolRequest;
 use crate::time::Time;
 
 /// Identifies a request on this node. Unique within one incarnation.
@@ -150,6 +151,21 @@ impl SqlKind {
     #[must_use]
     pub fn can_use_any_copy(&self) -> bool {
         matches!(self, Self::Read(consistency) if consistency.can_use_any_copy())
+    }
+
+    /// Whether the request continues or ends an open transaction, or uses a snapshot or a spooled
+    /// result. Refusing it under load would keep resources in use that others wait for.
+    #[must_use]
+    pub fn is_essential(&self, transaction: &Transaction) -> bool {
+        let statements = &transaction.statements;
+        match self {
+            Self::Step(_) | Self::Finish(..) | Self::Rollback(_) => true,
+            Self::Read(_) => {
+                SnapshotRequest::of(statements).and_then(SnapshotRequest::holder).is_some()
+                    || SpoolRequest::of(statements).is_some()
+            }
+            _ => false,
+        }
     }
 
     /// The request's idempotency key, if it has one.

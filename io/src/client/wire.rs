@@ -30,7 +30,7 @@ pub const REQUEST_BYTES_MAX: usize = quorate_core::wire::MESSAGE_BYTES_MAX;
 pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A connection does not keep the memory of a larger message.
-const RETAINED_BYTES_MAX: usize = 4 * 1024 * 1024;
+const RETAINED_BYTES_MAX: usize = 64 * 1024;
 
 /// The first message that a client sends.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -109,6 +109,11 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> MessageReader<R, T> {
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.frames.read_buffer().len()
+    }
+
+    /// The underlying stream.
+    pub fn stream_mut(&mut self) -> &mut R {
+        self.frames.get_mut()
     }
 
     /// Switches to another message type and size limit, keeping the buffered bytes.

@@ -12,11 +12,11 @@ use tracing::{info, warn};
 
 use super::logging::LogArgs;
 use super::{logging, signals};
+use crate::admission::RequestSizeArgs;
 use crate::api_client::{add_credentials, local_node_options};
 use crate::cli::{DATA_DEFAULT, Target};
 use crate::exit::Failure;
 use crate::http::Tls;
-use crate::http::request_body::RequestSizeArgs;
 use crate::listener::{bind_exact, raise_open_files};
 use crate::proxy;
 use crate::proxy::ProxyState;

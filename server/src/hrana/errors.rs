@@ -3,11 +3,13 @@
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use quorate_core::budget::Overloaded;
 use quorate_core::engine::{SqlError, SqlErrorKind};
 use quorate_core::shard::ShardError;
 use serde_json::json;
 
 use super::proto::Error;
+use crate::admission::RETRY_AFTER_SECONDS;
 use crate::auth::AuthRejection;
 use crate::http::backend::{Backend, BackendError};
 use crate::http::routes::sql;
@@ -18,7 +20,7 @@ use crate::http::routes::sql;
 pub(super) struct HranaRejection {
     status: StatusCode,
     pub(super) error: Error,
-    /// Value of the `Retry-After` header for a rate-limited client, in seconds.
+    /// Value of the `Retry-After` header, in seconds.
     retry_after: Option<u64>,
 }
 
@@ -29,6 +31,11 @@ impl HranaRejection {
 
     pub(super) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", message)
+    }
+
+    pub(super) fn overloaded(error: Overloaded) -> Self {
+        let (status, retry_after) = (StatusCode::SERVICE_UNAVAILABLE, Some(RETRY_AFTER_SECONDS));
+        Self { status, error: error.into(), retry_after }
     }
 
     /// A 400 response for a protocol violation.
@@ -52,7 +59,14 @@ impl HranaRejection {
             "RESPONSE_TOO_LARGE" | "SQLITE_TOOBIG" => StatusCode::PAYLOAD_TOO_LARGE,
             _ => StatusCode::BAD_REQUEST,
         };
-        Self { status, error, retry_after: None }
+        let retry_after = (status == StatusCode::TOO_MANY_REQUESTS).then_some(RETRY_AFTER_SECONDS);
+        Self { status, error, retry_after }
+    }
+}
+
+impl From<Overloaded> for Error {
+    fn from(error: Overloaded) -> Self {
+        Self::new("BUSY", error.to_string())
     }
 }
 

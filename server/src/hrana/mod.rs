@@ -17,7 +17,7 @@
 //! failed request in a pipeline returns an error in its position, and the other requests still run.
 //!
 //! Limits:
-//! - Request body: [`request_body::request_bytes_max`].
+//! - Request body: [`crate::admission::request_bytes_max`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
 //! - Rows of a response in memory: [`stream::RESPONSE_BYTES_MAX`]. Spooled rows do not count.
 //! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or in a
@@ -400,7 +400,7 @@ impl From<BodyError> for HranaRejection {
         let code = match error {
             BodyError::Incomplete => "HRANA_PROTO_ERROR",
             BodyError::TooLarge => "REQUEST_TOO_LARGE",
-            BodyError::Overloaded => "BUSY",
+            BodyError::Overloaded(error) => return Self::overloaded(error),
         };
         Self::new(error.status(), code, error.to_string())
     }

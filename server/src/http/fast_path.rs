@@ -11,20 +11,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::{Body, Bytes};
-use axum::http::{Method, Request, StatusCode, header};
-use axum::response::Response;
-use http_body_util::BodyExt as _;
+use axum::body::Body;
+use axum::http::{Method, Request, header};
+use axum::response::{IntoResponse as _, Response};
 use hyper::body::Body as _;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use quorate_core::budget::SMALL_BYTES_MAX;
 
 use super::backend::Backend;
 use super::body_timeout::BodyReadTimeout;
-use super::request_body::SMALL_BYTES_MAX;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
-use super::{App, error_response};
+use super::{App, request_body};
 use crate::api::sql::SqlBody;
 use crate::auth::Peer;
 use crate::{auth, hrana};
@@ -48,11 +47,10 @@ impl FastPath {
     ) -> Result<Response, Infallible> {
         let (parts, body) = request.into_parts();
         let config_before = self.app.handle.configuration();
-        let Ok(body) = body.collect().await else {
-            let message = "incomplete request body; no changes were made";
-            return Ok(error_response(StatusCode::BAD_REQUEST, message));
+        let (body, memory) = match request_body::read(body).await {
+            Ok(read) => read,
+            Err(error) => return Ok(error.into_response()),
         };
-        let body: Bytes = body.to_bytes();
         // Authorize again if the configuration changed while the body was being read.
         let is_authorized = || {
             let config = self.app.handle.configuration();
@@ -66,6 +64,7 @@ impl FastPath {
                 Ok(sql::run(&node, database, None, body, access).await)
             }
             _ => {
+                drop(memory);
                 let mut request = Request::from_parts(parts, Body::from(body));
                 request.extensions_mut().insert(self.peer);
                 self.router.call(request).await

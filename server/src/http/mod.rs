@@ -40,7 +40,7 @@
 //!   request within [`server::IDLE_TIMEOUT`].
 //! - A request body may stall for [`body_timeout::BODY_READ_TIMEOUT`], and a response for
 //!   [`write_timeout::WRITE_TIMEOUT`].
-//! - Body size: [`BODY_BYTES_MAX`], [`request_body::request_bytes_max`] for SQL, or
+//! - Body size: [`BODY_BYTES_MAX`], [`crate::admission::request_bytes_max`] for SQL, or
 //!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 

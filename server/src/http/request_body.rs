@@ -1,57 +1,28 @@
 //! Reads and parses the bodies of SQL requests, which may be hundreds of megabytes long.
 //!
-//! Large bodies share one memory budget, so that many clients cannot exhaust the server's memory.
-//! They are parsed on a blocking thread, because the node's thread must keep sending heartbeats.
-
-use std::sync::atomic::{AtomicUsize, Ordering};
+//! Bodies count against the [memory budget](crate::admission). Large ones are parsed on a blocking
+//! thread, so that they do not delay other requests or heartbeats.
 
 use axum::Json;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
-use axum::http::StatusCode;
-use axum::response::Response;
-use clap::Args;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use http_body_util::BodyExt as _;
+use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX, TINY_BYTES_MAX};
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::json;
 use thiserror::Error;
 
 use super::body::rejection_response;
 use super::error_response;
+use crate::admission::{
+    CHECK_INTERVAL, PartialRequest, RETRY_AFTER_SECONDS, budget, request_bytes_max,
+};
 
-/// A body of at most this many bytes is parsed in place and does not count against the budget.
-pub(crate) const SMALL_BYTES_MAX: usize = 256 * 1024;
-/// The budget holds this many requests of the maximum size.
-const BUDGET_REQUESTS: usize = 2;
-const BUDGET_BYTES_MIN: usize = 64 * 1024 * 1024;
 /// A rejected body is read and discarded up to this far beyond the limit, so that the client
 /// receives the error response instead of a connection reset.
 const DRAIN_BYTES_MAX: usize = 1024 * 1024 * 1024;
-const DEFAULT_MEGABYTES: u16 = 256;
-
-static BYTES_MAX: AtomicUsize = AtomicUsize::new(DEFAULT_MEGABYTES as usize * 1_000_000);
-/// Bytes of the budget that are in use.
-static RESERVED: AtomicUsize = AtomicUsize::new(0);
-
-/// The flag that limits the size of requests.
-#[derive(Args, Debug)]
-pub(crate) struct RequestSizeArgs {
-    /// Maximum size of one SQL request with its parameters, in megabytes
-    #[arg(long, env = "QUORATE_MAX_REQUEST_SIZE", value_name = "MB",
-        default_value_t = DEFAULT_MEGABYTES, value_parser = clap::value_parser!(u16).range(1..=480))]
-    max_request_size: u16,
-}
-
-impl RequestSizeArgs {
-    /// Sets the limit for this process. Call before serving requests.
-    pub(crate) fn apply(&self) {
-        BYTES_MAX.store(usize::from(self.max_request_size) * 1_000_000, Ordering::Relaxed);
-    }
-}
-
-/// Maximum size of an SQL request, in bytes.
-pub(crate) fn request_bytes_max() -> usize {
-    BYTES_MAX.load(Ordering::Relaxed)
-}
 
 /// Why a body was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -64,8 +35,8 @@ pub(crate) enum BodyError {
         request_bytes_max()
     )]
     TooLarge,
-    #[error("too many large requests are in progress; retry later. No changes were made")]
-    Overloaded,
+    #[error(transparent)]
+    Overloaded(#[from] Overloaded),
 }
 
 impl BodyError {
@@ -73,61 +44,67 @@ impl BodyError {
         match self {
             Self::Incomplete => StatusCode::BAD_REQUEST,
             Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Overloaded(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 }
 
-/// A share of the memory budget, which is released on drop. Keep it until the request completes.
-#[derive(Default, Debug)]
-pub(crate) struct Reservation {
-    bytes: usize,
-}
-
-impl Reservation {
-    /// Covers a body of `bytes` bytes.
-    fn grow_to(&mut self, bytes: usize) -> Result<(), BodyError> {
-        if bytes > request_bytes_max() {
-            return Err(BodyError::TooLarge);
-        }
-        if bytes > SMALL_BYTES_MAX {
-            let budget = BUDGET_BYTES_MIN.max(BUDGET_REQUESTS * request_bytes_max());
-            let add = |used: usize| Some(used + bytes - self.bytes).filter(|sum| *sum <= budget);
-            RESERVED
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
-                .map_err(|_| BodyError::Overloaded)?;
-            self.bytes = bytes;
-        }
-        Ok(())
+impl IntoResponse for BodyError {
+    fn into_response(self) -> Response {
+        let (status, message) = (self.status(), self.to_string());
+        let Self::Overloaded(_) = self else { return error_response(status, &message) };
+        let body = json!({ "error": message, "outcome": "nothing-done", "kind": "busy" });
+        (status, [(header::RETRY_AFTER, RETRY_AFTER_SECONDS)], Json(body)).into_response()
     }
 }
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        RESERVED.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// Reads a whole body. Memory is reserved as data arrives, so a stalled client holds only what it
-/// has sent.
+/// Reads a whole body. Keep the reservation until the request is answered.
+///
+/// A tiny body is always admitted, because it may end a transaction. The connection limit bounds
+/// their number.
 pub(crate) async fn read(
     mut body: impl HttpBody<Data = Bytes> + Unpin,
 ) -> Result<(Bytes, Reservation), BodyError> {
-    let mut state = Ok((Vec::new(), Reservation::default()));
-    let mut length = 0;
-    while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|_| BodyError::Incomplete)?.into_data() else { continue };
-        length += data.len();
-        if let Ok((buffer, reservation)) = &mut state {
-            match reservation.grow_to(length) {
-                Ok(()) => buffer.extend_from_slice(&data),
-                Err(error) => state = Err(error),
-            }
-        } else if length > request_bytes_max() + DRAIN_BYTES_MAX {
-            break;
+    let declared = body.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
+    if let Some(bytes @ ..=TINY_BYTES_MAX) = declared {
+        let body = body.collect().await.map_err(|_| BodyError::Incomplete)?;
+        return Ok((body.to_bytes(), budget().charge(bytes)));
+    }
+    let result = read_within_budget(&mut body, declared).await;
+    if matches!(result, Err(BodyError::TooLarge | BodyError::Overloaded(_))) {
+        let mut discarded = 0;
+        while discarded <= request_bytes_max() + DRAIN_BYTES_MAX
+            && let Some(Ok(frame)) = body.frame().await
+        {
+            discarded += frame.data_ref().map_or(0, Bytes::len);
         }
     }
-    state.map(|(buffer, reservation)| (buffer.into(), reservation))
+    result
+}
+
+async fn read_within_budget(
+    body: &mut (impl HttpBody<Data = Bytes> + Unpin),
+    declared: Option<usize>,
+) -> Result<(Bytes, Reservation), BodyError> {
+    if declared > Some(request_bytes_max()) {
+        return Err(BodyError::TooLarge);
+    }
+    let mut request = PartialRequest::new(budget(), declared.unwrap_or(SMALL_BYTES_MAX));
+    let mut buffer = Vec::new();
+    while !request.is_too_slow() {
+        let Ok(frame) = tokio::time::timeout(CHECK_INTERVAL, body.frame()).await else { continue };
+        let Some(frame) = frame else { return Ok((buffer.into(), request.into_reservation())) };
+        let Ok(data) = frame.map_err(|_| BodyError::Incomplete)?.into_data() else { continue };
+        let length = buffer.len() + data.len();
+        if length > request_bytes_max() {
+            return Err(BodyError::TooLarge);
+        }
+        if length > TINY_BYTES_MAX {
+            request.grow_to(length)?;
+        }
+        buffer.extend_from_slice(&data);
+    }
+    Err(Overloaded.into())
 }
 
 /// Calls `parse` on `input`, on a blocking thread if the input is large.
@@ -155,8 +132,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send + 'static> FromRequest<S> for La
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         let (parts, body) = request.into_parts();
-        let (body, reservation) =
-            read(body).await.map_err(|error| error_response(error.status(), &error.to_string()))?;
+        let (body, reservation) = read(body).await.map_err(BodyError::into_response)?;
         // axum checks the content type only while extracting, so give it a trivial body.
         let headers_only = Request::from_parts(parts, Body::from("null"));
         let parsed = match Json::<IgnoredAny>::from_request(headers_only, state).await {
@@ -164,26 +140,5 @@ impl<S: Send + Sync, T: DeserializeOwned + Send + 'static> FromRequest<S> for La
             Err(rejection) => Err(rejection),
         };
         parsed.map(|Json(value)| Self(value, reservation)).map_err(|e| rejection_response(&e))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_bodies_share_a_budget_and_small_ones_are_exempt() {
-        let reserve = |bytes| {
-            let mut reservation = Reservation::default();
-            reservation.grow_to(bytes / 2)?;
-            reservation.grow_to(bytes).map(|()| reservation)
-        };
-        let max = request_bytes_max();
-        assert_eq!(reserve(max + 1).unwrap_err(), BodyError::TooLarge);
-        let (first, _second) = (reserve(max).unwrap(), reserve(max).unwrap());
-        assert_eq!(reserve(SMALL_BYTES_MAX + 1).unwrap_err(), BodyError::Overloaded);
-        reserve(SMALL_BYTES_MAX).unwrap();
-        drop(first);
-        reserve(max).unwrap();
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
 use quorate_core::node::SqlRequest;
@@ -27,8 +28,8 @@ use tokio::time::Instant;
 use super::layouts::{LayoutFrames, LayoutReceiver};
 use super::progress::ProgressRelay;
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
+use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Peer, Principal, authenticate_client, client_rights};
-use crate::http::request_body::{SMALL_BYTES_MAX, request_bytes_max};
 use crate::http::{App, WRITE_TIMEOUT};
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
@@ -82,6 +83,7 @@ pub(super) async fn serve(
 ) -> Result<(), ConnectionError> {
     let (reader, writer) = tokio::io::split(stream);
     let (reader, mut writer) = (std::pin::pin!(reader), std::pin::pin!(writer));
+    let reader = MeteredReader::new(reader, budget());
     let mut incoming = MessageReader::<_, Hello>::new(reader, HELLO_BYTES_MAX);
     let hello = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming.next()).await;
     let hello = match hello.map_err(|_| ConnectionError::HandshakeTimeout)? {
@@ -172,7 +174,7 @@ impl ClientConnection {
 
     async fn run<R: AsyncRead + Unpin>(
         mut self,
-        mut incoming: MessageReader<R, ToServer>,
+        mut incoming: MessageReader<MeteredReader<R>, ToServer>,
         mut writer: impl AsyncWrite + Unpin,
         mut stop_rx: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
@@ -233,9 +235,14 @@ impl ClientConnection {
                 {
                     let Some(message) = message else { return Ok(()) };
                     self.last_read = Instant::now();
-                    if let Some((id, request)) = self.handle_message(message?)? {
+                    let leftover = incoming.buffered_bytes();
+                    incoming.stream_mut().end_message(leftover);
+                    if let Some((id, request, memory)) = self.handle_message(message?)? {
                         let (app, listener) = (self.app.clone(), self.progress.listener(id));
-                        in_flight.push(async move { (id, app.sql_with_progress(request, listener).await) });
+                        in_flight.push(async move {
+                            let _memory = memory;
+                            (id, app.sql_with_progress(request, listener).await)
+                        });
                     }
                 }
                 changed = self.layouts.changed(), if self.out.is_empty() && close_deadline.is_none() => {
@@ -263,23 +270,21 @@ impl ClientConnection {
     fn handle_message(
         &mut self,
         message: ToServer,
-    ) -> Result<Option<(u64, SqlRequest)>, DuplicateRequestId> {
+    ) -> Result<Option<(u64, SqlRequest, Reservation)>, DuplicateRequestId> {
         let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
         match self.service.on_message(message, rights)? {
-            client::ServiceAction::Execute(id, request)
-                if request.transaction.bytes() > request_bytes_max() =>
-            {
-                let advice = "split it or raise --max-request-size";
-                let error = ShardError::request_too_large(request_bytes_max(), advice);
-                if let Some(message) = self.service.on_reply(id, Reply::Failed(error), None) {
-                    wire::frame(&message, &mut self.out);
+            client::ServiceAction::Execute(id, request) => match admit(&request) {
+                Ok(memory) => {
+                    self.app.client_metrics.requests.fetch_add(1, Ordering::Relaxed);
+                    Ok(Some((id, request, memory)))
                 }
-                Ok(None)
-            }
-            client::ServiceAction::Execute(id, request) => {
-                self.app.client_metrics.requests.fetch_add(1, Ordering::Relaxed);
-                Ok(Some((id, request)))
-            }
+                Err(error) => {
+                    if let Some(message) = self.service.on_reply(id, Reply::Failed(error), None) {
+                        wire::frame(&message, &mut self.out);
+                    }
+                    Ok(None)
+                }
+            },
             client::ServiceAction::Cancel(id) => {
                 if self.service.is_in_flight(id) {
                     self.progress.cancel(id);
@@ -336,6 +341,16 @@ impl ClientConnection {
         }
         Ok(false)
     }
+}
+
+/// Checks a request's size, and reserves its memory.
+fn admit(SqlRequest { transaction, kind, .. }: &SqlRequest) -> Result<Reservation, ShardError> {
+    let bytes = transaction.bytes();
+    if bytes > request_bytes_max() {
+        let advice = "split it or raise --max-request-size";
+        return Err(ShardError::request_too_large(request_bytes_max(), advice));
+    }
+    budget().admit(bytes, kind.is_essential(transaction)).map_err(|_| ShardError::Busy)
 }
 
 async fn wait_for_shutdown(stop_rx: &mut watch::Receiver<bool>) {

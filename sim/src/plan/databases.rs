@@ -87,6 +87,8 @@ fn own_database(host: usize) -> u8 {
 pub struct DatabasePlan {
     /// The batch, queue and retention limits of shards.
     pub limits: ShardLimits,
+    /// Each node's memory budget for requests in bytes, if it is not the default.
+    pub request_memory: Option<usize>,
     /// How much of each shard log is kept in memory.
     pub window: Window,
     /// The minimum duration of an engine call, in microseconds.

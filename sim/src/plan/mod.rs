@@ -272,6 +272,10 @@ impl Plan {
                 *time_to_live = (*time_to_live).min(std::time::Duration::from_secs(5));
             }
         }
+        if let Some(plan) = databases.as_mut().filter(|_| overload.one_in(6)) {
+            // An eighth of it is for tiny requests, which have about 200 bytes.
+            plan.request_memory = Some(overload.pick(&[4_000, 16_000]));
+        }
         if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;

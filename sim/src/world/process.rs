@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use quorate_core::budget::MemoryBudget;
 use quorate_core::configuration::Addresses;
 use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
 use quorate_core::{
@@ -143,9 +144,11 @@ impl World {
             AddressKnowledge::Configured | AddressKnowledge::Detected => address(host),
             AddressKnowledge::Late(_) => SocketAddr::from((Ipv4Addr::LOCALHOST, PORT)),
         };
+        let request_memory = self.plan.databases.as_ref().and_then(|plan| plan.request_memory);
         NodeConfig {
             limits: Limits { window: self.window(), ..self.plan.limits },
             shards: self.plan.databases.as_ref().map(|plan| plan.limits),
+            request_memory: request_memory.map(MemoryBudget::new).unwrap_or_default(),
             name: host_state.plan.name.clone(),
             group: host_state.plan.credentials.group_name(),
             default_password: false,

@@ -43,6 +43,7 @@ mod membership_flags;
 mod merge;
 mod modules;
 mod openapi;
+mod overload;
 mod packaging;
 mod partitioned_writes;
 mod partitions;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::backup::BackupSettings;
+use crate::budget::MemoryBudget;
 use crate::configuration::{Addresses, Defaults, Registration, Role};
 use crate::ids::ClusterId;
 use crate::node::{LocalAccess, SeedSource};
@@ -103,6 +104,8 @@ pub struct NodeConfig {
     /// Resource limits for local shard copies. `None` if the adapter has no SQL engine, so the node
     /// holds no copies.
     pub shards: Option<ShardLimits>,
+    /// The budget for SQL requests in progress, which the driver may share with its listeners.
+    pub request_memory: MemoryBudget,
     /// The protocol version: [`Protocol::NEWEST`], unless the node emulates an older release.
     pub protocol: Protocol,
     /// The SQLite version that its engines use.
@@ -160,6 +163,7 @@ impl NodeConfig {
             timings: Timings::default(),
             limits: Limits::default(),
             shards: None,
+            request_memory: MemoryBudget::default(),
             protocol: Protocol::NEWEST,
             sqlite_version: SqliteVersion::UNREPORTED,
             import_target: None,

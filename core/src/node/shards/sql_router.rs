@@ -14,6 +14,7 @@ use super::open_transactions::OpenTransactions;
 use super::read_watermark::ReadWatermarks;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
+use crate::budget::Reservation;
 use crate::configuration::{MAIN, ShardRef};
 use crate::engine::{Position, SqlLimits, Transaction};
 use crate::faults::Fault;
@@ -38,6 +39,8 @@ use crate::{faults, interruption, wire};
 /// The retry interval for a request that found no server to run it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const PENDING_MAX: usize = 16 * 1024;
+/// How many more requests may be pending if they are [essential](SqlKind::is_essential).
+const ESSENTIAL_RESERVE: usize = 4096;
 
 /// The most read snapshots of all copies on one node. Each holds a SQLite connection.
 const SNAPSHOTS_PER_NODE: usize = 256;
@@ -54,7 +57,7 @@ enum SqlRequester {
     Peer { link: LinkId, id: u64 },
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct PendingSql {
     requester: SqlRequester,
     log: LogId,
@@ -70,6 +73,7 @@ struct PendingSql {
     maybe_applied: bool,
     /// Since when the shard's quorum has been unreachable.
     quorum_lost_since: Option<Time>,
+    _memory: Reservation,
 }
 
 impl PendingSql {
@@ -253,11 +257,11 @@ impl SqlRouter {
     }
 
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
-        if self.pending.len() >= PENDING_MAX {
-            return self.send_reply(cx, requester, Reply::Failed(ShardError::Busy));
-        }
-        self.last_id += 1;
         let (log, transaction, kind, timeout) = request;
+        let Some(memory) = self.admit(cx, requester, kind, &transaction) else {
+            return self.send_reply(cx, requester, Reply::Failed(ShardError::Busy));
+        };
+        self.last_id += 1;
         let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
         let pending = PendingSql {
             requester,
@@ -270,10 +274,35 @@ impl SqlRouter {
             owner_hint: None,
             maybe_applied: false,
             quorum_lost_since: None,
+            _memory: memory,
         };
         self.pending.insert(id, pending);
         self.waiting.insert((deadline, id));
         self.dispatch(cx, id);
+    }
+
+    /// Reserves memory for a request until it is answered. Returns `None` if the node is overloaded.
+    fn admit(
+        &self,
+        cx: &View,
+        requester: SqlRequester,
+        kind: SqlKind,
+        transaction: &Transaction,
+    ) -> Option<Reservation> {
+        let is_essential = kind.is_essential(transaction);
+        if self.pending.len() >= PENDING_MAX + usize::from(is_essential) * ESSENTIAL_RESERVE {
+            return None;
+        }
+        let (budget, bytes) = (&cx.config.request_memory, transaction.bytes());
+        match requester {
+            // A listener has admitted it, but this copy stays even if the client disconnects.
+            SqlRequester::Local { .. } => Some(budget.charge(bytes)),
+            SqlRequester::Peer { .. } => {
+                let admitted = budget.admit(bytes, is_essential).ok();
+                sometimes!(admitted.is_none(), ForwardedRequestRefused);
+                admitted
+            }
+        }
     }
 
     /// Runs a request locally, forwards it, or schedules a retry.

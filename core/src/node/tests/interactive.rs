@@ -210,3 +210,25 @@ fn step_at_a_silent_owner_fails_once_its_successor_is_known() {
     world.run(SECOND / 10);
     assert_lost(&world[other].sql_replies[&id], "owner changed");
 }
+
+#[test]
+fn owner_without_memory_refuses_forwarded_writes_but_not_the_lock_holder() {
+    reaches!(ForwardedRequestRefused);
+    let (mut world, log, owner, other) = owner_and_follower();
+    let budget = crate::budget::MemoryBudget::new(0);
+    world.machines[owner].config.request_memory = budget.clone();
+    world.restart(owner);
+    world.run(SECOND * 10);
+    assert_eq!(super::owner(&world, log), owner);
+    let txn = begin(&mut world, other);
+    let queued = world.sql(other, "demo", SqlKind::Write, insert(1));
+    assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(ShardError::Busy));
+    assert_eq!((budget.used(), budget.refusals()), (insert(1).bytes(), 1));
+    assert_matches!(step(&mut world, other, txn, insert(3)), Reply::Stepped { error: None, .. });
+    assert_done(&finish(&mut world, other, txn, None));
+    assert_done(&await_reply(&mut world, other, queued));
+    assert_eq!(budget.used(), 0);
+    assert_done(&write(&mut world, other, insert(4)));
+    world.run(SECOND / 10);
+    assert_eq!(keys(&world, owner, log), [1, 3, 4]);
+}

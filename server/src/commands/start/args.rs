@@ -12,9 +12,9 @@ use quorate_io::config::PublicAddress;
 use quorate_io::runtime::RESULT_BYTES_DEFAULT;
 
 use super::backup::BackupArgs;
+use crate::admission::RequestSizeArgs;
 use crate::cli::{DATA_DEFAULT, Role};
 use crate::commands::logging::LogArgs;
-use crate::http::request_body::RequestSizeArgs;
 use crate::listener::Listen;
 use crate::timeouts::NodeTimeouts;
 

@@ -79,6 +79,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
             transaction_bytes_max,
             ..args.timeouts.shard_limits()
         }),
+        request_memory: crate::admission::budget().clone(),
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -10,6 +11,8 @@ use super::Login;
 use super::messages::{SocketRequest, SocketResponse, StreamSql};
 use super::responder::{Completion, Outgoing};
 use super::worker::{self, Job, Operation};
+use crate::admission::budget;
+use crate::hrana::classify::{self, StatementKind};
 use crate::hrana::proto::{Error, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
 use crate::hrana::stream::{Stream, TIMEOUT};
@@ -94,7 +97,11 @@ impl Dispatcher {
         let stored = self.stored.subset(operation.sql_texts());
         let bytes = bytes + stored.bytes();
         let closes = matches!(operation, Operation::Request(StreamRequest::Close));
-        let job = Job { request_id, operation, stored, login: Arc::clone(login), bytes };
+        let memory = match admit(&operation, &stored, bytes) {
+            Ok(memory) => memory,
+            Err(error) => return Some(Err(error.into())),
+        };
+        let job = Job { request_id, operation, stored, login: Arc::clone(login), bytes, memory };
         if self.streams.get(&stream_id).is_none_or(|stream| stream.jobs.send(job).is_err()) {
             return Some(Err(unknown_stream(stream_id)));
         }
@@ -226,6 +233,24 @@ impl Dispatcher {
         let finished = async { while self.workers.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(TIMEOUT, finished).await;
     }
+}
+
+/// Reserves `bytes` bytes for an operation, including its `stored` SQL.
+fn admit(
+    operation: &Operation,
+    stored: &StoredSql,
+    bytes: usize,
+) -> Result<Reservation, Overloaded> {
+    // A large message was admitted before it was parsed.
+    if bytes - stored.bytes() > SMALL_BYTES_MAX {
+        return Ok(budget().charge(bytes));
+    }
+    let ends_transaction = |text| {
+        let kind = stored.resolve(text).map(classify::kind);
+        matches!(kind, Ok(StatementKind::Commit | StatementKind::Rollback))
+    };
+    // Operations without SQL are essential too: they close a stream or a cursor, or read a result.
+    budget().admit(bytes, operation.sql_texts().into_iter().all(ends_transaction))
 }
 
 fn unknown_stream(stream_id: i32) -> Error {

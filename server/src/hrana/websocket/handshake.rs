@@ -6,19 +6,15 @@ use axum::http::{HeaderValue, Request, header};
 use axum::response::Response;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use tokio_tungstenite::WebSocketStream;
 use tungstenite::handshake::server::create_response_with_body;
-use tungstenite::protocol::{Role, WebSocketConfig};
 
+use super::socket::Socket;
 use crate::hrana::errors::HranaRejection;
-use crate::http::request_body::request_bytes_max;
 
 /// The supported subprotocols, in order of preference. A client that offers none speaks Hrana 1.
 const SUBPROTOCOLS: [&str; 3] = ["hrana3", "hrana2", "hrana1"];
-/// Initial size of each connection's read buffer.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
 
-pub(super) type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
+pub(super) type WebSocket = Socket<TokioIo<Upgraded>>;
 
 /// Validates a handshake request and returns its response.
 pub(super) fn response(parts: &Parts) -> Result<Response, HranaRejection> {
@@ -41,10 +37,5 @@ pub(super) fn response(parts: &Parts) -> Result<Response, HranaRejection> {
 
 /// Waits until the response has been sent. Returns `None` if the client has disconnected.
 pub(super) async fn socket(upgrade: OnUpgrade) -> Option<WebSocket> {
-    let stream = TokioIo::new(upgrade.await.ok()?);
-    let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .max_frame_size(Some(request_bytes_max()))
-        .max_message_size(Some(request_bytes_max()));
-    Some(WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await)
+    Some(Socket::new(TokioIo::new(upgrade.await.ok()?)).await)
 }

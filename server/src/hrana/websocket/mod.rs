@@ -12,16 +12,18 @@ mod dispatcher;
 mod handshake;
 mod messages;
 mod responder;
+mod socket;
 mod worker;
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
-use futures_util::{SinkExt as _, StreamExt as _};
 use hyper::upgrade::OnUpgrade;
+use quorate_core::budget::{Overloaded, SMALL_BYTES_MAX};
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tungstenite::protocol::CloseFrame;
 use tungstenite::protocol::frame::coding::CloseCode;
@@ -36,9 +38,10 @@ use super::holder::StreamHolder;
 use super::proto::Error;
 use super::route::DatabaseSelector;
 use super::{Gateway, RequestContext};
+use crate::admission::{budget, request_bytes_max};
 use crate::auth::RequiredRole;
 use crate::http::backend::Backend;
-use crate::http::request_body::{parse_with, request_bytes_max};
+use crate::http::request_body::parse_with;
 use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
 use crate::http::upgrade::UpgradeGuard;
 
@@ -110,6 +113,10 @@ impl Disconnect {
         Self::ByServer(CloseCode::Policy, "access was revoked or has expired".to_owned())
     }
 
+    fn overloaded() -> Self {
+        Self::ByServer(CloseCode::Again, Overloaded.to_string())
+    }
+
     fn protocol_error(reason: impl Into<String>) -> Self {
         Self::ByServer(CloseCode::Protocol, reason.into())
     }
@@ -150,7 +157,7 @@ impl Connection {
                 self.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await;
             // Closing a socket with unread data sends a reset, which could discard the close frame.
             // The rest of an oversized message cannot be read, so give the client time instead.
-            if code == CloseCode::Size {
+            if matches!(code, CloseCode::Size | CloseCode::Again) {
                 tokio::time::sleep(CLOSE_TIMEOUT).await;
             }
         }
@@ -247,6 +254,17 @@ impl Connection {
         login: &mut Arc<Login>,
         dispatcher: &mut Dispatcher,
     ) -> Result<(), Disconnect> {
+        self.socket.shrink().await.map_err(|_| Disconnect::Closed)?;
+        // A large message is admitted before it is parsed, and others by the dispatcher.
+        let memory = (text.len() > SMALL_BYTES_MAX).then(|| budget().admit(text.len(), false));
+        if let Some(Err(error)) = memory {
+            let envelope =
+                parse_with(&text.clone().into(), |text| serde_json::from_slice(text)).await;
+            let Ok(RequestEnvelope { request_id }) = envelope else {
+                return Err(Disconnect::overloaded());
+            };
+            return self.send(ServerMessage::response(request_id, Err(error.into()))).await;
+        }
         match parse_with(&text.clone().into(), |text| serde_json::from_slice(text)).await {
             Ok(ClientMessage::Hello { jwt }) => *login = self.hello(jwt).await?,
             Ok(ClientMessage::Request { request_id, .. }) if login.is_revoked() => {
@@ -323,6 +341,9 @@ async fn receive(socket: &mut WebSocket) -> Result<Option<Utf8Bytes>, Disconnect
                 CloseCode::Size,
                 format!("message is longer than {} bytes; split it", request_bytes_max()),
             ),
+            tungstenite::Error::Io(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+                Disconnect::overloaded()
+            }
             _ => Disconnect::Closed,
         }),
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::budget::Reservation;
 use tokio::sync::mpsc;
 
 use super::Login;
@@ -27,6 +28,7 @@ pub(super) struct Job {
     pub(super) login: Arc<Login>,
     /// The request's share of the connection's bytes in flight.
     pub(super) bytes: usize,
+    pub(super) memory: Reservation,
 }
 
 /// The work that a [`Job`] does.
@@ -61,7 +63,7 @@ pub(super) async fn run(
 ) {
     let mut cursor = None;
     let mut last_login = None;
-    while let Some(Job { request_id, operation, stored, login, bytes }) = jobs.recv().await
+    while let Some(Job { request_id, operation, stored, login, bytes, memory }) = jobs.recv().await
         && !completions.is_closed()
     {
         stream.stored = stored;
@@ -75,6 +77,7 @@ pub(super) async fn run(
             () = execute(executor, &mut cursor, operation, responder) => {}
             () = abandoned => {}
         }
+        drop(memory);
         stream.stored = StoredSql::default();
         last_login = Some(login);
     }

@@ -140,6 +140,11 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, client_metrics: &Clien
     scalar("messages_dropped_total", "Unexpected Raft messages that were dropped.", dropped);
     scalar("handshakes_refused_total", "Handshakes refused.", c.refused);
     scalar("campaigns_total", "Elections started.", c.campaigns);
+    let memory = crate::admission::budget();
+    scalar("request_memory_bytes", "Memory of SQL requests in progress.", memory.used() as u64);
+    scalar("request_memory_limit_bytes", "The budget for that memory.", memory.limit() as u64);
+    let help = "Times that a request was refused or paused for lack of that memory.";
+    scalar("request_memory_refusals_total", help, memory.refusals());
     let [clients, requests] =
         [&client_metrics.clients, &client_metrics.requests].map(|n| n.load(Ordering::Relaxed));
     scalar("clients", "Open connections on the client port.", clients);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use crate::admission::RETRY_AFTER_SECONDS;
 use crate::api::sql::{
     ConsistencyBody, OWNER_AWAY, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody,
 };
@@ -279,7 +280,8 @@ fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
         body["statement"] = sql.statement.into();
         body["code"] = sql.code.into();
     }
-    (code, Json(body)).into_response()
+    let retry_after = (kind == "busy").then_some([(header::RETRY_AFTER, RETRY_AFTER_SECONDS)]);
+    (code, retry_after, Json(body)).into_response()
 }
 
 /// The HTTP status of an error, and the `outcome` and machine-readable `kind` in its body.

@@ -54,6 +54,7 @@ async fn response_is_flushed_completely() {
     let (server_end, mut requests) = tokio::io::duplex(1024);
     // The pipe is smaller than one response.
     let (inner, client_end) = tokio::io::duplex(1);
+    let server_end = MeteredReader::new(server_end, budget());
     let incoming = MessageReader::<_, ToServer>::new(server_end, REQUEST_BYTES_MAX);
     let writer = BufferedWriter { inner, buffer: BytesMut::new() };
     tokio::spawn(async move { connection.run(incoming, writer, stop_rx).await });
