@@ -8,13 +8,16 @@ use std::time::Duration;
 
 use quorate_io::net::Source;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
 use crate::exit::Failure;
 
 /// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Connections that may wait to be accepted, unless `net.core.somaxconn` is lower. With tokio's
+/// default of 128, a burst of clients would lose packets and wait seconds for retransmissions.
+const LISTEN_BACKLOG: u32 = 4096;
 /// Number of consecutive ports tried when none is specified.
 const PORT_SEARCH_RANGE: u16 = 100;
 
@@ -221,7 +224,10 @@ impl Drop for ConnectionPermit {
 
 /// Binds exactly `address`.
 pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
-    let listener = TcpListener::bind(address).await?;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    let listener = socket.listen(LISTEN_BACKLOG)?;
     let address = listener.local_addr()?;
     Ok(BoundListener { listener, address })
 }
