@@ -121,13 +121,13 @@ fn hrana(node: &Node, sql: &str) -> u64 {
 }
 
 /// The sum of the terms of all Raft logs, which every election increases.
-fn terms(node: &Node) -> u64 {
+pub(crate) fn terms(node: &Node) -> u64 {
     let (_, layout) = node.get("/layout").expect("a layout");
     let logs = layout["shards"].as_array().into_iter().flatten().chain([&layout]);
     logs.map(|log| &log["term"]).filter_map(Value::as_u64).sum()
 }
 
-fn peak_megabytes(pid: u32) -> String {
+pub(crate) fn peak_megabytes(pid: u32) -> String {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the node is running");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a line");
     let kib: u64 = line.trim_end_matches("kB").trim().parse().expect("a number");

@@ -7,6 +7,7 @@ mod compare;
 mod copies;
 mod large;
 mod lifecycle;
+mod overload;
 mod postgres;
 mod report;
 mod writers;
@@ -43,6 +44,10 @@ enum Command {
     ///
     /// Needs the Debian package postgresql. See docs/performance.md for the method.
     Postgres(postgres::Options),
+    /// Throughput with thousands of connections, memory under large writes, and new clients
+    ///
+    /// Needs the Debian package wrk.
+    Overload(overload::Options),
     /// Layout propagation to many clients, and write stalls during client failover
     Clients(clients::Options),
     /// Full sync, delta sync, reads and owner failover with a large database
@@ -76,6 +81,7 @@ fn main() {
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Compare(options) => compare::run(&options),
         Command::Postgres(options) => postgres::run(&options),
+        Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
