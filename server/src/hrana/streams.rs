@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -61,6 +61,9 @@ pub(crate) struct StreamRegistry {
     transaction_idle_timeout: Duration,
     next_id: AtomicU64,
     slots: Mutex<BTreeMap<u128, Slot>>,
+    /// At least the number of idle streams, so that `open` rarely has to count them. Changed only
+    /// while `slots` is locked.
+    idle_upper_bound: AtomicUsize,
 }
 
 enum Slot {
@@ -118,6 +121,7 @@ impl StreamRegistry {
             transaction_idle_timeout,
             next_id: AtomicU64::default(),
             slots: Mutex::default(),
+            idle_upper_bound: AtomicUsize::default(),
         })
     }
 
@@ -136,7 +140,7 @@ impl StreamRegistry {
         // Ids need not be secret, because batons are authenticated.
         let id = u128::from(self.next_id.fetch_add(1, Ordering::Relaxed));
         let mut slots = self.slots();
-        let removed = if slots.len() < STREAMS_MAX { None } else { evict_if_full(&mut slots)? };
+        let removed = evict_if_full(&mut slots, &self.idle_upper_bound)?;
         slots.insert(id, Slot::Leased { request_hash: None, sequence: 0 });
         drop(slots);
         drop(removed);
@@ -372,7 +376,9 @@ impl StreamLease<'_> {
         if let Some(stream) = self.stream.take() {
             let (request_hash, sequence) = (self.request_hash, self.sequence);
             let idle = Slot::Idle { stream, request_hash, sequence, since: Instant::now() };
-            self.streams.slots().insert(self.id, idle);
+            let mut slots = self.streams.slots();
+            slots.insert(self.id, idle);
+            self.streams.idle_upper_bound.fetch_add(1, Ordering::Relaxed);
         }
         self.streams.encode_baton(baton)
     }
@@ -388,8 +394,15 @@ impl Drop for StreamLease<'_> {
 
 /// At the limit, evicts the longest-idle stream, preferring streams outside a transaction and never
 /// one in a write transaction that was used recently. The caller must drop the result after releasing the lock.
-fn evict_if_full(slots: &mut BTreeMap<u128, Slot>) -> Result<Option<Slot>, HranaRejection> {
+fn evict_if_full(
+    slots: &mut BTreeMap<u128, Slot>,
+    idle_upper_bound: &AtomicUsize,
+) -> Result<Option<Slot>, HranaRejection> {
+    if slots.len().min(idle_upper_bound.load(Ordering::Relaxed)) < STREAMS_MAX {
+        return Ok(None);
+    }
     let idle_count = slots.values().filter(|slot| matches!(slot, Slot::Idle { .. })).count();
+    idle_upper_bound.store(idle_count, Ordering::Relaxed);
     if idle_count < STREAMS_MAX {
         return Ok(None);
     }
