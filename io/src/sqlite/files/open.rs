@@ -115,9 +115,15 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
             Err(error) => return Err(io_fault(&path, &error)),
         }
     }
-    File::create_new(path).map_err(|error| io_fault(path, &error))?;
-    let conn = connect(path, ConnectionRole::Applier)?;
+    let file = File::create_new(path).map_err(|error| io_fault(path, &error))?;
+    // Nothing refers to the file until this function returns, so one sync at the end replaces
+    // SQLite's journal and its syncs.
+    let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
+    conn.execute_batch("PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY").map_err(fault)?;
     conn.execute_batch(&create_tables_sql()).map_err(fault)?;
+    conn.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(())).map_err(fault)?;
+    conn.close().map_err(|(_, error)| fault(error))?;
+    file.sync_all().map_err(|error| io_fault(path, &error))?;
     sync_directory(path)
 }
 
