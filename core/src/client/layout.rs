@@ -1,6 +1,6 @@
 //! The cluster layout: the client's view of servers, shards and owners.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -77,8 +77,10 @@ impl Layout {
         sometimes!(older, OlderLayout);
         let (mut newest, other) =
             if older { (std::mem::take(self), received) } else { (received, std::mem::take(self)) };
+        let by_log: BTreeMap<LogId, &LayoutShard> =
+            other.shards.iter().map(|known| (known.log, known)).collect();
         for shard in &mut newest.shards {
-            let known = other.shards.iter().find(|known| known.log == shard.log);
+            let known = by_log.get(&shard.log);
             if let Some(known) = known.filter(|known| known.term > shard.term) {
                 (shard.owner, shard.term) = (known.owner, known.term);
             }
@@ -91,7 +93,9 @@ impl Layout {
     #[must_use]
     pub fn shard(&self, database: &str, shard: Option<&str>) -> Option<&LayoutShard> {
         let shard = shard.unwrap_or(crate::configuration::MAIN);
-        self.shards.iter().find(|s| s.database == database && s.name == shard)
+        let found =
+            self.shards.binary_search_by_key(&(database, shard), |s| (&s.database, &s.name));
+        self.shards.get(found.ok()?)
     }
 
     /// The names of all databases.
