@@ -1,6 +1,6 @@
-//! Serializes the layout to JSON once per change and broadcasts it to `/events` subscribers.
+//! Broadcasts layout changes to `/events` subscribers, and serializes each at most once.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_core::configuration::Configuration;
 use quorate_io::runtime::{Handle, Layout};
@@ -16,7 +16,19 @@ const CHANGES_MAX: usize = 64;
 pub(crate) struct LayoutUpdate {
     /// The cluster configuration that the layout is derived from.
     pub(crate) configuration: Arc<Configuration>,
-    pub(crate) json: String,
+    layout: Layout,
+    json: OnceLock<String>,
+}
+
+impl LayoutUpdate {
+    /// Serializes the layout on first use. It lists every shard, and often has no subscriber.
+    pub(crate) fn json(&self) -> &str {
+        self.json.get_or_init(|| {
+            // Serializing a view cannot fail.
+            serde_json::to_string(&LayoutView::of(&self.configuration, &self.layout))
+                .unwrap_or_default()
+        })
+    }
 }
 
 /// The latest layout and a channel of its changes.
@@ -54,8 +66,5 @@ impl LayoutFeed {
 
 fn update(layout: &Layout) -> Option<Arc<LayoutUpdate>> {
     let configuration = Arc::clone(layout.configuration.as_ref()?);
-    let view = LayoutView::of(&configuration, layout);
-    // Serializing a view cannot fail.
-    let json = serde_json::to_string(&view).unwrap_or_default();
-    Some(Arc::new(LayoutUpdate { configuration, json }))
+    Some(Arc::new(LayoutUpdate { configuration, layout: layout.clone(), json: OnceLock::new() }))
 }

@@ -4,6 +4,7 @@
 mod tests;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::layouts::{LayoutFrames, LayoutReceiver};
+use super::layouts::{LayoutReceiver, LayoutVersion};
 use super::progress::ProgressRelay;
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
@@ -146,7 +147,7 @@ struct ClientConnection {
     /// Written bytes may still be buffered in the writer; see [`wire::write`].
     needs_flush: bool,
     /// The layout last sent to the client.
-    sent: LayoutFrames,
+    sent: Arc<LayoutVersion>,
     /// When data last arrived from the client.
     last_read: Instant,
     /// Bytes of the next message that had arrived at the last check.
@@ -165,7 +166,7 @@ impl ClientConnection {
             progress: ProgressRelay::new(),
             out: BytesMut::new(),
             needs_flush: false,
-            sent: LayoutFrames::default(),
+            sent: Arc::default(),
             last_read: Instant::now(),
             partial_bytes: 0,
             last_write: Instant::now(),
@@ -188,15 +189,16 @@ impl ClientConnection {
                     self.last_write = Instant::now();
                 }
                 let newest = self.layouts.borrow_and_update().clone();
-                if newest != self.sent {
+                if !Arc::ptr_eq(&newest, &self.sent) {
                     if !self.reauthorize(&mut writer).await? {
                         return Ok(());
                     }
-                    if newest.layout != self.sent.layout {
-                        self.out.extend_from_slice(&newest.layout);
+                    let (frames, sent) = (newest.frames(), self.sent.frames());
+                    if frames.layout != sent.layout {
+                        self.out.extend_from_slice(&frames.layout);
                     }
-                    if newest.copies != self.sent.copies {
-                        self.out.extend_from_slice(&newest.copies);
+                    if frames.copies != sent.copies {
+                        self.out.extend_from_slice(&frames.copies);
                     }
                     self.sent = newest;
                 }

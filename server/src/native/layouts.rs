@@ -1,4 +1,6 @@
-//! Encodes the cluster layout and copy status once per change, for all native-protocol clients.
+//! Encodes the cluster layout and copy status at most once per change, for all native clients.
+
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use quorate_core::client::{Layout, ToClient};
@@ -16,21 +18,43 @@ pub(super) struct LayoutFrames {
     pub(super) copies: Bytes,
 }
 
-/// Receives the latest frames. A slow receiver skips intermediate values.
-pub(super) type LayoutReceiver = watch::Receiver<LayoutFrames>;
+/// One version of the layout.
+#[derive(Debug, Default)]
+pub(super) struct LayoutVersion {
+    current: runtime::Layout,
+    on_loopback: bool,
+    /// Whether this or an earlier version has listed an incomplete copy.
+    has_listed_copies: bool,
+    frames: OnceLock<LayoutFrames>,
+}
+
+impl LayoutVersion {
+    /// Encodes the frames on first use. They list every shard, and often there is no client.
+    pub(super) fn frames(&self) -> &LayoutFrames {
+        self.frames.get_or_init(|| LayoutFrames {
+            layout: layout(&self.current, self.on_loopback),
+            copies: copies(&self.current, !self.has_listed_copies),
+        })
+    }
+}
+
+/// Receives the latest version. A slow receiver skips intermediate ones.
+pub(super) type LayoutReceiver = watch::Receiver<Arc<LayoutVersion>>;
 
 /// Spawns a task that publishes layout changes until the node stops. If the port is `on_loopback`,
 /// every client is local and also receives the loopback ports of other servers.
 pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiver {
-    let (sender, layouts) = watch::channel(LayoutFrames::default());
+    let (sender, layouts) = watch::channel(Arc::default());
+    let mut has_listed_copies = false;
     tokio::spawn(handle.follow_layout(move |current| {
-        // Encode outside `send_if_modified`, so that readers do not wait on its lock.
-        let never_sent = sender.borrow().copies.is_empty();
-        let next = LayoutFrames {
-            layout: layout(current, on_loopback),
-            copies: copies(current, never_sent),
-        };
-        sender.send_if_modified(|frames| std::mem::replace(frames, next.clone()) != next);
+        has_listed_copies |= !current.copies.is_empty();
+        let (current, frames) = (current.clone(), OnceLock::new());
+        sender.send_replace(Arc::new(LayoutVersion {
+            current,
+            on_loopback,
+            has_listed_copies,
+            frames,
+        }));
     }));
     layouts
 }

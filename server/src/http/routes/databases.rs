@@ -106,7 +106,7 @@ pub(super) async fn commit(
     request: DatabaseRequest,
 ) -> Result<ChangeResponse, Response> {
     tracing::info!(request = %json!(request), "database change requested");
-    let Some(configuration) = app.handle.layout().configuration else {
+    let Some(configuration) = app.handle.configuration() else {
         return Err(not_in_cluster());
     };
     let command = match command(app, &configuration, &request) {

@@ -44,7 +44,7 @@ pub(crate) async fn serve(
         stream::unfold((subscriber, principal), |(mut subscriber, principal)| async move {
             let update = subscriber.next_for(&principal).await?;
             Some((
-                layout_event(update.configuration.version.0, &update.json),
+                layout_event(update.configuration.version.0, update.json()),
                 (subscriber, principal),
             ))
         });
