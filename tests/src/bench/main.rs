@@ -5,6 +5,7 @@ mod clients;
 mod clusters;
 mod compare;
 mod copies;
+mod idle;
 mod large;
 mod lifecycle;
 mod overload;
@@ -29,6 +30,8 @@ use tokio::runtime::{Builder, Runtime};
 enum Command {
     /// Cluster formation, join and election times, and the cost of an idle node
     Lifecycle(lifecycle::Options),
+    /// Creation time, idle cost and failover of many databases
+    Idle(idle::Options),
     /// Insert throughput, latency and CPU time for each way of reaching a shard's owner
     Writes(Load),
     /// A large transaction, result and dump load compared with the `sqlite3` shell
@@ -77,6 +80,7 @@ fn main() {
     quorate_tests::quorate();
     match command {
         Command::Lifecycle(options) => lifecycle::run(&options),
+        Command::Idle(options) => in_lab(|lab| idle::run(lab, &options)),
         Command::Writes(load) => in_lab(|lab| writes::run(lab, &load)),
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Compare(options) => compare::run(&options),

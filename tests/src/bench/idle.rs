@@ -1,0 +1,99 @@
+//! `bench idle`: the cost of creating and keeping many databases in a three-node cluster.
+
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use quorate_tests::{Lab, Node, ResourceUsage, eventually, measure, resident_kb};
+use serde_json::{Value, json};
+
+use crate::report::{self, ms};
+
+/// The creation time is reported for this many of the last databases.
+const TIMED: usize = 50;
+/// How long the nodes are left alone before they are observed, so that they close idle files.
+const SETTLE: Duration = Duration::from_secs(45);
+const OBSERVE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Number of databases, each with one table
+    #[arg(long, default_value_t = 1000)]
+    databases: usize,
+}
+
+pub(crate) fn run(lab: &Lab, options: &Options) {
+    let mut nodes = lab.cluster(3);
+    let creation_ms: Vec<f64> =
+        (0..options.databases).map(|number| create(&nodes[0], &format!("db{number}"))).collect();
+
+    thread::sleep(SETTLE);
+    let pids: Vec<u32> = nodes.iter().map(Node::id).collect();
+    let before = ResourceUsage::now(&pids);
+    thread::sleep(OBSERVE);
+    let cpu_us = ResourceUsage::now(&pids).since(&before).cpu_us;
+
+    report::header();
+    let (first, last) = (creation_ms.iter().take(TIMED), creation_ms.iter().rev().take(TIMED));
+    report::row(&format!("create a database and a table, first {TIMED}"), first.copied(), "ms", "");
+    report::row(
+        &format!("create a database and a table, last {TIMED}"),
+        last.copied(),
+        "ms",
+        "< 40",
+    );
+    report::row("threads of a node", pids.iter().map(|pid| count(*pid, "task")), "", "< 64");
+    report::row("open files of a node", pids.iter().map(|pid| count(*pid, "fd")), "", "< 500");
+    let memory_mb = pids.iter().map(|pid| resident_kb(*pid) as f64 / 1024.0);
+    report::row("memory of a node", memory_mb, "MB", "< 100");
+    let cpu_percent = cpu_us.iter().map(|us| *us as f64 / ms(OBSERVE) / 10.0);
+    report::row("CPU of a node", cpu_percent, "%", "< 2.1");
+    fail_over(&mut nodes);
+}
+
+/// Creates a database and its first table, and returns the time that both took.
+fn create(node: &Node, name: &str) -> f64 {
+    let started = Instant::now();
+    // The request fails if the coordinator changes. It may have been applied nevertheless.
+    eventually("the database and its table exist", TIMEOUT, || {
+        let created = node.post_ok("/admin/db", &json!({ "todo": "create", "name": name }))?;
+        let table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, text TEXT)";
+        node.execute(name, table).map_err(|error| format!("{created}; {error}"))
+    });
+    ms(started.elapsed())
+}
+
+/// The number of entries in a directory under `/proc/PID`.
+fn count(pid: u32, directory: &str) -> f64 {
+    fs::read_dir(format!("/proc/{pid}/{directory}")).expect("the process is running").count() as f64
+}
+
+/// Kills the last node and restarts it, and reports how long the databases take to settle.
+fn fail_over(nodes: &mut [Node]) {
+    let before = eventually("a layout", TIMEOUT, || shards(&nodes[0]));
+    let name = nodes[2].name.clone();
+    let owned = |shards: &[Value]| shards.iter().filter(|shard| shard["owner"] == name).count();
+    let time_until_owned = |observer: &Node, expected: usize| {
+        let took = measure(TIMEOUT, || {
+            // Leave the node some time between requests: each serializes the whole layout.
+            thread::sleep(Duration::from_millis(20));
+            let count = owned(&shards(observer)?);
+            if count == expected { Ok(()) } else { Err(count.to_string()) }
+        });
+        [took.map_or(f64::INFINITY, ms)]
+    };
+    nodes[2].kill();
+    report::row("all have an owner after kill -9", time_until_owned(&nodes[0], 0), "ms", "");
+    nodes[2].start();
+    let returned_ms = time_until_owned(&nodes[0], owned(&before));
+    report::row("the restarted node owns its share again", returned_ms, "ms", "");
+    let after = eventually("a layout", TIMEOUT, || shards(&nodes[0]));
+    let terms = |shards: &[Value]| shards.iter().filter_map(|s| s["term"].as_f64()).sum::<f64>();
+    let elections = (terms(&after) - terms(&before)) / owned(&before) as f64;
+    report::row("elections per database that moved away and back", [elections], "", "2");
+}
+
+fn shards(node: &Node) -> Result<Vec<Value>, String> {
+    let (_, layout) = node.get("/layout")?;
+    layout["shards"].as_array().cloned().ok_or_else(|| layout.to_string())
+}
