@@ -114,6 +114,10 @@ marks! {
     DemotedTransactionValidated = "demoted-transaction-validated",
     /// A demoted transaction cannot write, because data that it has read has changed.
     DemotedTransactionConflicted = "demoted-transaction-conflicted",
+    /// An idle shard wakes because its leader or a follower has stopped sending heartbeats.
+    IdleShardPeerSilent = "idle-shard-peer-silent",
+    /// A node receives a message for a new shard before it has initialized the log.
+    MessageBeforeLog = "message-before-its-log",
 
     // Snapshot transfers.
     /// A transfer reuses chunks from an earlier attempt.

@@ -287,13 +287,7 @@ impl Archiver {
                 false
             }
             Chain::NeedsSnapshot(index) => newest.is_none_or(|newest| newest.at.index < index),
-            // Wait until the segments have reached the newest snapshot; `Catalog::resume_point`
-            // looks no further back.
-            Chain::Open(end) => newest.is_some_and(|newest| {
-                let is_outdated = newest.at.index < self.restored
-                    || wall.since(newest.time) >= self.settings.snapshot_interval;
-                newest.at.index <= end.index && newest.at.index < position && is_outdated
-            }),
+            Chain::Open(end) => self.is_snapshot_outdated(wall, end, position),
         };
         let live = shard.generation().filter(|_| snapshot_due && shard.is_open());
         // Pruning goes first, so that continuous snapshots cannot starve it.
@@ -306,6 +300,25 @@ impl Archiver {
         };
         self.maintenance.begin();
         Some(op)
+    }
+
+    /// Whether the store has every committed entry, and neither a snapshot nor pruning is due.
+    pub(crate) fn is_up_to_date(&self, wall: WallTime, shard: &Shard) -> bool {
+        let Chain::Open(end) = self.chain else { return false };
+        end.index == shard.log().commit()
+            && !self.is_snapshot_outdated(wall, end, shard.position().index)
+            && self.prunable(wall).is_none()
+    }
+
+    /// Whether a new snapshot is due for a chain that ends at `end` and a copy at `position`.
+    fn is_snapshot_outdated(&self, wall: WallTime, end: Position, position: Index) -> bool {
+        // Wait until the segments have reached the newest snapshot; `Catalog::resume_point` looks
+        // no further back.
+        self.snapshots.last().is_some_and(|newest| {
+            let is_outdated = newest.at.index < self.restored
+                || wall.since(newest.time) >= self.settings.snapshot_interval;
+            newest.at.index <= end.index && newest.at.index < position && is_outdated
+        })
     }
 
     /// The index of the snapshot from which the start of the retention period is restored, if there

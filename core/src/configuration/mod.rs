@@ -10,6 +10,7 @@ mod cluster;
 mod command;
 mod database;
 mod databases;
+mod diff;
 mod dispatch;
 mod import;
 mod merge;
@@ -36,6 +37,7 @@ pub use database::{
     CopyStatus, Database, ExecutionMode, IGNORED_SHARD_NAMES, ImportOrigin, MAIN, PlacementEntry,
     PlacementRule, QuorumRule, Settings, Shard, ShardBootstrap, WILDCARD,
 };
+pub use diff::DatabaseChange;
 pub use dispatch::apply;
 pub(crate) use merge::take_over;
 pub use moves::{ShardChange, ShardPresence, placement_changes, preview};

@@ -150,11 +150,21 @@ fn reconciled(
         let mut all = shard.placements.iter().filter(|p| matches!(p, PlacementEntry::Named(_)));
         all.any(|place| resolve(place, names) == Some(*node))
     };
-    let mut placements = shard.placements.clone();
-    placements.retain(|place| match place {
+    let stays = |place: &PlacementEntry| match place {
         PlacementEntry::Joined(node) => servers.contains(node) && !named(node),
         PlacementEntry::Named(_) | PlacementEntry::NewNode => true,
-    });
+    };
+    // Nearly all shards are in line already, which can be established without allocating.
+    let resolved = || shard.placements.iter().filter_map(|place| resolve(place, names));
+    if shard.bootstrap.is_none()
+        && shard.placements.iter().all(stays)
+        && resolved().all(|node| shard.copies.contains_key(&node))
+        && shard.copies.keys().all(|node| resolved().any(|placed| placed == *node))
+    {
+        return None;
+    }
+    let mut placements = shard.placements.clone();
+    placements.retain(stays);
     let placed: BTreeSet<NodeId> = placements.iter().filter_map(|p| resolve(p, names)).collect();
     let bootstrap = shard.bootstrap_with_placement(&placed);
     let same_copies = shard.copies.keys().eq(placed.iter());

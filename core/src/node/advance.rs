@@ -37,6 +37,7 @@ impl Node {
             self.drive_barriers();
         }
         self.flush_logs(idle);
+        self.find_idle_shards();
         if !idle || self.schedule.is_dirty() {
             self.update_idle_deadline();
         }

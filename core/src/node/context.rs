@@ -13,6 +13,7 @@ use rand_core::Rng as _;
 
 use super::identity::LocalIdentity;
 use super::peers::links::{Links, push_packet};
+use super::shards::index::ShardIndex;
 use super::shards::registry::ShardRegistry;
 use super::{Counters, Event, NodeConfig, Output, Reply, State};
 use crate::configuration::{Configuration, ShardRef};
@@ -37,6 +38,7 @@ pub(crate) struct View<'a> {
     pub cluster_config: Option<&'a Arc<Configuration>>,
     /// A configuration relayed by a peer. Read it through [`View::latest_config`].
     pub relayed_config: Option<&'a Arc<Configuration>>,
+    pub shard_index: &'a ShardIndex,
 }
 
 impl<'a> View<'a> {
@@ -61,7 +63,7 @@ impl<'a> View<'a> {
 
     /// The shard with this log in the applied configuration.
     pub(super) fn listed_shard(&self, log: LogId) -> Option<ShardRef<'a>> {
-        self.cluster_config?.shard_of(log)
+        self.shard_index.find(self.cluster_config?, log)
     }
 
     /// The servers on which the shard with this log is placed, in order of id.
@@ -79,7 +81,9 @@ impl<'a> View<'a> {
     }
 
     pub(super) fn is_dropped(&self, log: LogId) -> bool {
-        self.latest_config().is_some_and(|config| config.is_dropped(log))
+        self.latest_config().is_some_and(|config| {
+            log <= config.last_log && self.shard_index.find(config, log).is_none()
+        })
     }
 
     /// Whether this node belongs to a cluster and so may serve from its copies.
@@ -176,6 +180,7 @@ macro_rules! view {
             raft: $node.raft.as_ref(),
             cluster_config: $node.cluster_config.as_ref(),
             relayed_config: $node.relayed_config.as_ref(),
+            shard_index: &$node.shard_index,
         }
     };
 }

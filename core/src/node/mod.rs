@@ -68,6 +68,7 @@ pub struct Node {
     cluster_config: Option<Arc<Configuration>>,
     /// The configuration that peers relayed after this node's removal: see [`Node::latest_config`].
     relayed_config: Option<Arc<Configuration>>,
+    shard_index: shards::index::ShardIndex,
 
     reported: status::report::Reported,
     links: peers::links::Links,
@@ -119,6 +120,7 @@ impl Node {
 
             cluster_config: None,
             relayed_config: None,
+            shard_index: shards::index::ShardIndex::default(),
             reported: status::report::Reported::default(),
             links: peers::links::Links::new(peer_incarnations),
             local_peers,
@@ -143,6 +145,7 @@ impl Node {
             counters: Counters::default(),
             schedule: schedule::Schedule::new(now),
         };
+        node.shards.now = now;
         node.out.push_back(Output::Event(Event::State(node.state)));
         node.persist.push(node.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
         if member {
@@ -166,6 +169,7 @@ impl Node {
         }
         debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
         self.now = self.now.max(now);
+        self.shards.now = self.now;
         let slack = match &input {
             Input::Timer => self.config.timings.heartbeat / 4,
             _ => Duration::ZERO,
@@ -474,9 +478,11 @@ impl Node {
     }
 
     fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
-        match self.shards.touch(log).filter(|_| !self.spare_disk.refuses(&message)) {
-            Some(shard) => shard.receive(self.now, from, message),
-            None => self.counters.messages_dropped += 1,
+        let Some(message) = self.shards.receive_if_idle(log, from, message) else { return };
+        if let Some(shard) = self.shards.touch(log).filter(|_| !self.spare_disk.refuses(&message)) {
+            shard.receive(self.now, from, message);
+        } else if !(self.expects_log(log) && self.shards.early.hold(log, from, message)) {
+            self.counters.messages_dropped += 1;
         }
     }
 
@@ -569,6 +575,7 @@ impl Node {
         if self.state != state {
             self.schedule.mark_dirty();
             self.state = state;
+            self.shards.wake_all();
             self.out.push_back(Output::Event(Event::State(state)));
         }
     }

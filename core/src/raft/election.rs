@@ -125,6 +125,16 @@ impl Raft {
         self.pre_campaign(now);
     }
 
+    /// Campaigns now if the log is in its first term, in which it has no leader, and this node is
+    /// the tie-breaker. The other voters wait for their election timeout, so the vote is not split.
+    pub(crate) fn campaign_if_first(&mut self, now: Time) {
+        let tie_breaker = self.log.membership().incoming.tie_breaker;
+        if self.term == Term(1) && tie_breaker == Some(self.settings.node) {
+            self.reset_election(now);
+            self.campaign_if_voter(now);
+        }
+    }
+
     fn pre_campaign(&mut self, now: Time) {
         self.campaigns += 1;
         self.leader = None;

@@ -156,6 +156,12 @@ impl Raft {
         }
     }
 
+    /// Evicts all entries that are durable and committed. Requires [`SnapshotData::External`].
+    pub(crate) fn evict_entries(&mut self) {
+        debug_assert_eq!(self.settings.snapshot_data, SnapshotData::External);
+        self.log.trim(self.durable_index.min(self.commit), 0, 0);
+    }
+
     /// Keeps the prefix of a read result that matches the log. If that is empty, the store has lost
     /// durable data, and the entry counts as unreadable. An unreadable entry is reconstructed if
     /// possible.

@@ -29,6 +29,7 @@ mod log;
 mod model;
 mod outbox;
 mod progress;
+mod quiescence;
 mod quorum;
 mod read;
 mod replication;

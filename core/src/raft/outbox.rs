@@ -109,6 +109,14 @@ impl Outbox {
         }
     }
 
+    /// Whether no write or message is queued or in flight.
+    pub(super) fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+            && self.pending_batches.is_empty()
+            && self.held.is_empty()
+            && self.ready.is_empty()
+    }
+
     pub(super) fn has_ops(&self) -> bool {
         !self.ops.is_empty()
     }

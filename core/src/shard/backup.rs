@@ -31,9 +31,9 @@ impl Shard {
     }
 
     /// Retains the entries after `archived`, up to a size limit. Followers do so too, because any
-    /// of them may have to continue the backup.
-    pub(crate) fn set_archived(&mut self, archived: Index) {
-        self.backup.archived = archived;
+    /// of them may have to continue the backup. Returns whether the index has changed.
+    pub(crate) fn set_archived(&mut self, archived: Index) -> bool {
+        std::mem::replace(&mut self.backup.archived, archived) != archived
     }
 
     /// The last restore entry that this process has applied, while the copy is open.

@@ -58,7 +58,9 @@ impl LogRetention {
             bytes: fraction(bytes, step, steps),
             at: now,
         };
-        Self { points: (1..=steps).map(point).collect(), holds: BTreeMap::new() }
+        // A short log has fewer entries than steps, and needs only the last point for each.
+        let is_last = |step: &u64| *step == steps || point(*step).index < point(step + 1).index;
+        Self { points: (1..=steps).filter(is_last).map(point).collect(), holds: BTreeMap::new() }
     }
 
     /// The latest point that is at least `bytes` before `end` and satisfies `old`.
@@ -123,11 +125,7 @@ impl Shard {
         self.record_compaction_point();
         let base = self.raft.snapshot().index;
         let first = self.retention.points.front().map(|point| point.index);
-        if first.is_none_or(|first| first > self.local_compaction_limit()) {
-            return;
-        }
-        // A new leader does not know its followers' progress yet.
-        if self.raft.is_leader() && self.now.since(self.role_since) < self.limits.grace_period {
+        if !self.has_compactable_entries() || self.is_new_leader() {
             return;
         }
         let cut = self.local_compaction_limit().min(self.peer_compaction_limit());
@@ -144,6 +142,22 @@ impl Shard {
         if index > base {
             self.raft.compact_to(index);
         }
+    }
+
+    /// Whether the local copy no longer needs the entries up to the first compaction point.
+    fn has_compactable_entries(&self) -> bool {
+        let first = self.retention.points.front();
+        first.is_some_and(|first| first.index <= self.local_compaction_limit())
+    }
+
+    /// A new leader does not know its followers' progress yet.
+    fn is_new_leader(&self) -> bool {
+        self.raft.is_leader() && self.now.since(self.role_since) < self.limits.grace_period
+    }
+
+    /// Whether compaction may be waiting for a short period to end.
+    pub(super) fn is_compaction_deferred(&self) -> bool {
+        self.has_compactable_entries() && (self.is_new_leader() || !self.retention.holds.is_empty())
     }
 
     fn record_compaction_point(&mut self) {

@@ -24,6 +24,7 @@ mod compaction;
 mod entry;
 mod full_sync;
 mod identity;
+mod idle;
 mod interactive;
 mod log_clock;
 mod log_decoder;
@@ -147,6 +148,7 @@ pub struct Shard {
     /// The earliest time for the next write pause.
     next_write_pause: Time,
     next_expiry_check: Option<Time>,
+    idle: Option<idle::IdleState>,
 }
 
 impl Shard {
@@ -195,6 +197,7 @@ impl Shard {
             writes_paused_until: now,
             next_write_pause: now,
             next_expiry_check: None,
+            idle: None,
         };
         shard.drive();
         shard
@@ -279,6 +282,14 @@ impl Shard {
         self.drive();
     }
 
+    /// Campaigns without waiting for an election timeout, if the log has just been initialized and
+    /// this node is meant to lead it.
+    pub(crate) fn start_first_election(&mut self, now: Time) {
+        self.now = now;
+        self.raft.campaign_if_first(now);
+        self.drive();
+    }
+
     /// Handles an expired timer.
     pub fn tick(&mut self, now: Time) {
         self.now = now;
@@ -295,6 +306,11 @@ impl Shard {
         if let CopyState::Closed { until } = self.copy {
             due = due.min(until);
         }
+        self.next_deadline().map_or(due, |deadline| deadline.min(due))
+    }
+
+    /// The earliest deadline of a request or transaction.
+    fn next_deadline(&self) -> Option<Time> {
         let deadlines = [
             self.next_expiry_check,
             self.apply_state.delay_deadline(),
@@ -303,7 +319,7 @@ impl Shard {
             self.reads.next_expiry(&self.limits),
             self.progress.next_probe,
         ];
-        deadlines.into_iter().flatten().fold(due, Time::min)
+        deadlines.into_iter().flatten().min()
     }
 
     /// Reports that a storage batch of the log is durable.

@@ -415,8 +415,11 @@ impl Driver {
         match event {
             Event::Configuration(configuration) => layout.publish(|layout| {
                 layout.owners.extend(owners.drain(..));
-                let listed = configuration.shards_by_log();
-                layout.owners.retain(|log, _| listed.contains_key(log));
+                if let Some(before) = &layout.configuration {
+                    for change in configuration.database_changes(before) {
+                        change.dropped_logs().for_each(|log| _ = layout.owners.remove(&log));
+                    }
+                }
                 layout.configuration = Some(configuration);
             }),
             Event::Coordinator { node, term } => layout.publish(|layout| {

@@ -239,11 +239,12 @@ fn log_server_changes(version: u64, before: &Server, after: &Server) {
 
 fn log_databases_and_merges(old: &Configuration, new: &Configuration) {
     let version = new.version.0;
-    for name in new.databases.keys().filter(|name| !old.databases.contains_key(*name)) {
-        info!(version, database = name, "database created");
-    }
-    for name in old.databases.keys().filter(|name| !new.databases.contains_key(*name)) {
-        info!(version, database = name, "database dropped");
+    for change in new.database_changes(old) {
+        if change.before.is_none() {
+            info!(version, database = change.name, "database created");
+        } else if change.after.is_none() {
+            info!(version, database = change.name, "database dropped");
+        }
     }
     for (other, state) in &new.absorbed {
         match (old.absorbed.get(other), state) {

@@ -143,12 +143,15 @@ fn configuration_changes(old: &Configuration, new: &Configuration, changes: &mut
             _ => {}
         }
     }
-    for (from, to, what) in [(old, new, "Database dropped"), (new, old, "Database created")] {
-        for name in from.databases.keys().filter(|name| !to.databases.contains_key(*name)) {
-            add(what, name);
+    let databases = new.database_changes(old);
+    for change in &databases {
+        if change.before.is_none() {
+            add("Database created", change.name);
+        } else if change.after.is_none() {
+            add("Database dropped", change.name);
         }
     }
-    for shard in new.shards() {
+    for shard in databases.iter().flat_map(|change| new.shards_of(change.name)) {
         let Some(before) = old.shard(shard.database_name, shard.name) else { continue };
         for (node, status) in &shard.shard.copies {
             let what = match (before.shard.copies.get(node), status) {

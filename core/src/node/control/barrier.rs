@@ -19,7 +19,7 @@ use crate::transfer::CopyState;
 use crate::wire::{BarrierScope, Packet};
 
 /// The shortest poll interval. The interval grows to an eighth of the time already waited.
-const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MIN: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 struct Barrier {
@@ -147,10 +147,9 @@ impl Node {
                         && self.planned_change().is_none());
                 settled && config.shards().all(|shard| self.roles_are_settled(shard))
             }
-            BarrierScope::Database(name) => config
-                .shards()
-                .filter(|shard| shard.database_name == name)
-                .all(|shard| self.shard_is_usable(shard, None)),
+            BarrierScope::Database(name) => {
+                config.shards_of(name).all(|shard| self.shard_is_usable(shard, None))
+            }
             BarrierScope::Entry { log, index } => {
                 config.shard_of(*log).is_none_or(|shard| self.shard_is_usable(shard, Some(*index)))
             }

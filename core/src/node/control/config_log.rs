@@ -31,7 +31,8 @@ fn decode_exact<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
 impl Node {
     /// Applies committed entries and compacts the log.
     pub(crate) fn apply_committed(&mut self) {
-        let before = self.cluster_config.as_ref().map(|config| config.version);
+        let before = self.cluster_config.clone();
+        let was_relayed = self.relayed_config.is_some();
         let Some(raft) = &mut self.raft else { return };
         if let Some(index) = raft.committed_conflict() {
             return self.stop(StopReason::CommittedEntryLost { log: LogId::CONFIGURATION, index });
@@ -54,12 +55,10 @@ impl Node {
         // Update shards only after all committed entries are applied. Replay after a restart passes
         // through versions that would initialize shards which were dropped later.
         if let Some(config) = self.cluster_config.clone()
-            && Some(config.version) != before
+            && Some(config.version) != before.as_ref().map(|before| before.version)
         {
-            // Build the index once per batch: a cluster may have thousands of shards.
-            let listed = config.shards_by_log();
-            self.sql.watermarks.retain_listed(config.cluster, &listed);
-            self.reconcile_shards(&config, &listed);
+            // The shards follow a relayed configuration if there is one, and not `before`.
+            self.reconcile_shards(before.as_deref().filter(|_| !was_relayed), &config);
             self.apply_join_options();
         }
         let Some(raft) = &mut self.raft else { return };
@@ -72,6 +71,7 @@ impl Node {
     }
 
     fn set_config(&mut self, config: Option<Configuration>) {
+        self.shard_index.update(self.cluster_config.as_deref(), config.as_ref());
         self.cluster_config = config.map(Arc::new);
         self.out.extend(self.cluster_config.clone().map(Event::Configuration).map(Output::Event));
     }

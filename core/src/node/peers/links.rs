@@ -223,6 +223,7 @@ impl Node {
                 raft.link_lost(now, closed.peer);
             }
             self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
+            self.shards.early.forget_peer(closed.peer);
             self.copies.receiver.link_lost(context!(self), closed.peer);
             self.sql.restores.link_lost(closed.peer);
         }

@@ -21,7 +21,8 @@ impl Node {
     /// Tells every log that `peer` has restarted from its durable state.
     pub(crate) fn peer_restarted(&mut self, peer: NodeId) {
         self.raft.iter_mut().for_each(|raft| raft.restarted(peer));
-        self.shards.all.values_mut().for_each(|shard| shard.restarted(peer));
+        self.shards.each_shard(self.now, |shard, _| shard.restarted(peer));
+        self.shards.early.forget_peer(peer);
     }
 
     pub(crate) fn send_acknowledged_positions(&mut self, link: LinkId, peer: NodeId) {

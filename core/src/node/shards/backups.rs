@@ -145,20 +145,23 @@ impl Backups {
 
     fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: WallTime) {
         let is_due = cx.now >= self.next_report;
-        let mut outgoing = Vec::new();
+        let (mut outgoing, mut advanced) = (Vec::new(), Vec::new());
         for (log, archiver) in &mut self.archivers {
             let Some(shard) = cx.shards.all.get_mut(log) else { continue };
             archiver.track_commit(wall, shard.log());
-            self.uploads.push(*log);
-            self.maintenance.push(*log);
+            if !shard.is_idle() || !archiver.is_up_to_date(wall, shard) {
+                self.uploads.push(*log);
+                self.maintenance.push(*log);
+            }
             let report = self.reports.entry(*log).or_default();
             if report.term <= archiver.term() {
                 archiver.update_report(wall, report);
                 report.error = report.error.take().or_else(|| self.watermarks.error().cloned());
-                shard.set_archived(report.archived);
+                advanced.extend(shard.set_archived(report.archived).then_some(*log));
                 outgoing.extend(is_due.then(|| (*log, report.clone())));
             }
         }
+        advanced.into_iter().for_each(|log| cx.shards.wake(log));
         let (Some(config), false) = (cx.cluster_config, outgoing.is_empty()) else { return };
         self.next_report = cx.now + settings.interval;
         let links = cx.links;
@@ -177,13 +180,18 @@ impl Backups {
         peer: NodeId,
         reports: Vec<(LogId, BackupReport)>,
     ) {
-        let Some(config) = cx.cluster_config.filter(|_| cx.is_server(peer)) else { return };
-        let listed = config.shards_by_log();
-        for (log, report) in reports.into_iter().filter(|(log, _)| listed.contains_key(log)) {
+        let view = cx.view;
+        if !view.is_server(peer) {
+            return;
+        }
+        for (log, report) in
+            reports.into_iter().filter(|(log, _)| view.listed_shard(*log).is_some())
+        {
             let known = self.reports.entry(log).or_default();
             if report.term >= known.term {
-                if let Some(shard) = cx.shards.all.get_mut(&log) {
-                    shard.set_archived(report.archived);
+                let shard = cx.shards.all.get_mut(&log);
+                if shard.is_some_and(|shard| shard.set_archived(report.archived)) {
+                    cx.shards.wake(log);
                 }
                 *known = report;
             }

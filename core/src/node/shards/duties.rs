@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::registry::ShardRegistry;
 use crate::configuration::{ConfigCommand, CopyStatus, ServerStatus, ShardRef};
 use crate::faults;
 use crate::faults::Fault;
@@ -137,6 +138,25 @@ impl ShardDuties {
         self.last_requested.insert(key, now);
         Some(command)
     }
+}
+
+/// Whether the shard's leader has a change to request, or is tracking a copy that catches up.
+pub(super) fn has_requests(
+    cx: &View,
+    shards: &ShardRegistry,
+    copies: &Copies,
+    shard: ShardRef<'_>,
+) -> bool {
+    let log = shard.shard.log;
+    let Some(raft) = shards.shard(log).map(|local| local.log()) else { return false };
+    let mut pending = shard.shard.bootstrap.iter().flat_map(|bootstrap| &bootstrap.pending_voters);
+    pending.any(|node| *node == cx.id() || raft.matched(*node) > Some(Index::ZERO))
+        || shard.shard.copies.iter().any(|(node, status)| {
+            let report = copies.report_of(cx, shards, log, *node);
+            report.is_some_and(|report| downgraded_status(&report.state, *status).is_some())
+                || matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
+                    && raft.is_active(cx.now, *node)
+        })
 }
 
 /// The status that a copy should be downgraded to, if its state is worse than its recorded status.

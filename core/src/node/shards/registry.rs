@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 
+use super::early_messages::EarlyMessages;
+use super::idle::IdleShards;
 use super::sql_router::sql_context;
 use crate::configuration::{
     Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
@@ -11,6 +13,7 @@ use crate::configuration::{
 use crate::faults;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
+use crate::marks::sometimes;
 use crate::node::context::{context, view};
 use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
 use crate::node::peers::links::push_packet;
@@ -35,7 +38,12 @@ pub(crate) struct ShardRegistry {
     pub(crate) initializing: BTreeMap<LogId, RecoveredLog>,
     /// Shards that this node has yet to import.
     pub(crate) importing: BTreeMap<LogId, PendingImport>,
-    /// The next timer of each shard.
+    /// Messages that arrived before their log was initialized.
+    pub(crate) early: EarlyMessages,
+    /// The shards that are not idle. Periodic work covers only these.
+    pub(super) awake: BTreeSet<LogId>,
+    pub(super) idle: IdleShards,
+    /// The next timer of each shard that is not idle.
     due: BTreeMap<LogId, Time>,
     timers: BTreeSet<(Time, LogId)>,
     /// Shards affected by the current input.
@@ -45,12 +53,17 @@ pub(crate) struct ShardRegistry {
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
     /// The wall-clock time of the current input, if this node backs up its shards.
     pub(crate) wall: Option<WallTime>,
+    /// The time of the current input.
+    pub(crate) now: Time,
+    /// The number of calls of [`ShardRegistry::touch`].
+    #[cfg(test)]
+    pub(crate) touches: usize,
 }
 
 impl ShardRegistry {
     pub(crate) fn next(&self) -> Option<Time> {
         let first = self.timers.first().map(|(at, _)| *at);
-        first.into_iter().chain(self.next_leader_tasks).min()
+        first.into_iter().chain(self.next_leader_tasks).chain(self.idle.next_tick()).min()
     }
 
     /// Brings the shard leaders' tasks forward to `now`.
@@ -64,11 +77,27 @@ impl ShardRegistry {
         self.names.get(&log).cloned().unwrap_or_else(unnamed)
     }
 
+    /// Borrows a shard in order to change it. Wakes it if it is idle, and has its outputs collected
+    /// at the end of the current input.
     pub(crate) fn touch(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
         shard.set_wall_clock(self.wall);
+        if shard.is_idle() {
+            shard.wake(self.now);
+            self.awake.insert(log);
+        }
         self.touched.insert(log);
+        #[cfg(test)]
+        {
+            self.touches += 1;
+        }
         Some(shard)
+    }
+
+    pub(super) fn clear_timer(&mut self, log: LogId) {
+        if let Some(at) = self.due.remove(&log) {
+            self.timers.remove(&(at, log));
+        }
     }
 
     /// Sets a shard's timer. Most inputs leave it unchanged.
@@ -110,10 +139,10 @@ impl ShardRegistry {
     }
 
     pub(crate) fn each_shard(&mut self, now: Time, mut f: impl FnMut(&mut Shard, Time)) {
-        for (log, shard) in &mut self.all {
-            self.touched.insert(*log);
-            shard.set_wall_clock(self.wall);
-            f(shard, now);
+        for log in Vec::from_iter(self.all.keys().copied()) {
+            if let Some(shard) = self.touch(log) {
+                f(shard, now);
+            }
         }
     }
 
@@ -169,16 +198,43 @@ impl Node {
     }
 
     /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
-    /// shards.
+    /// shards. If the shards already follow the version `before`, visits only those that changed.
     pub(crate) fn reconcile_shards(
         &mut self,
+        before: Option<&Configuration>,
         config: &Configuration,
-        listed: &BTreeMap<LogId, ShardRef<'_>>,
     ) {
-        if self.config.shards.is_none() {
-            return;
+        let before = before.filter(|before| has_same_servers(before, config));
+        let changes = before.map(|before| config.database_changes(before));
+        match &changes {
+            Some(changes) => {
+                self.open_shards(|| {
+                    changes.iter().flat_map(|change| config.shards_of(change.name))
+                });
+            }
+            None => self.open_placed_shards(config),
         }
-        self.open_placed_shards(config);
+        let has_drops = changes.is_none_or(|changes| {
+            changes.iter().any(|change| change.dropped_logs().next().is_some())
+        });
+        if has_drops || !self.shards.recovered.is_empty() {
+            self.close_dropped_shards(config);
+        }
+        let ShardRegistry { early, initializing, .. } = &mut self.shards;
+        early.retain_logs(|log| log > config.last_log || initializing.contains_key(&log));
+        self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
+    }
+
+    /// Whether this node may be about to initialize `log`.
+    pub(crate) fn expects_log(&self, log: LogId) -> bool {
+        let is_newer = self.cluster_config.as_ref().is_some_and(|config| log > config.last_log);
+        is_newer || self.shards.initializing.contains_key(&log)
+    }
+
+    /// Forgets everything about shards and servers that `config` no longer lists.
+    fn close_dropped_shards(&mut self, config: &Configuration) {
+        let listed = config.shards_by_log();
+        self.sql.watermarks.retain_listed(config.cluster, &listed);
         // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
         // shards.
         let was_dropped = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
@@ -201,21 +257,27 @@ impl Node {
         }
         self.backups.retain_shards(|log| listed.contains_key(log));
         self.copies.retain_servers(|node| config.servers.contains_key(node));
-        self.shards.next_leader_tasks = (!self.shards.all.is_empty()).then_some(self.now);
     }
 
     /// Opens the copies placed on this node and initializes new logs, but deletes nothing. The
     /// configuration may be a relayed one: after a restart the node would know only an older
     /// version, and would initialize a deleted log again.
     pub(crate) fn open_placed_shards(&mut self, config: &Configuration) {
+        self.open_shards(|| config.shards());
+    }
+
+    fn open_shards<'a, I: Iterator<Item = ShardRef<'a>>>(&mut self, shards: impl Fn() -> I) {
         if self.config.shards.is_none() {
             return;
         }
         // With a corrupt configuration log, the node cannot know which logs it has initialized or
         // dropped.
         let may_initialize = self.raft.as_ref().is_none_or(|raft| !raft.abstains());
-        config.shards().for_each(|shard| self.open_placed_shard(shard, may_initialize));
-        self.refresh_all_policies();
+        shards().for_each(|shard| self.open_placed_shard(shard, may_initialize));
+        match self.relayed_config {
+            Some(_) => self.refresh_all_policies(),
+            None => shards().for_each(|shard| self.refresh_policy(shard)),
+        }
     }
 
     fn open_placed_shard(&mut self, shard: ShardRef<'_>, may_initialize: bool) {
@@ -268,9 +330,8 @@ impl Node {
         self.shards.all.remove(&log);
         self.shards.owners.remove(&log);
         self.shards.touched.remove(log);
-        if let Some(at) = self.shards.due.remove(&log) {
-            self.shards.timers.remove(&(at, log));
-        }
+        self.shards.awake.remove(&log);
+        self.shards.clear_timer(log);
         self.out.push_back(Output::CloseEngine { log });
         self.sql.on_shard_dropped(context!(self), log);
         self.drop_log(log);
@@ -292,9 +353,16 @@ impl Node {
     pub(crate) fn on_shard_log_initialized(&mut self, log: LogId) {
         let Some(recovered) = self.shards.initializing.remove(&log) else { return };
         let Some(config) = self.latest_config().cloned() else { return };
-        if let Some(shard) = config.shard_of(log) {
+        let early = self.shards.early.take(log);
+        if let Some(shard) = self.shard_index.find(&config, log) {
             self.open_shard(log, recovered);
             self.refresh_policy(shard);
+            let Some(local) = self.shards.touch(log) else { return };
+            sometimes!(!early.is_empty(), MessageBeforeLog);
+            for (from, message) in early {
+                local.receive(self.now, from, message);
+            }
+            local.start_first_election(self.now);
         } else if self.cluster_config.as_ref().is_some_and(|c| c.is_dropped(log)) {
             // The shard was dropped while its first entry was being written. A drop known only from
             // a relayed configuration is ignored: see `open_placed_shards`.
@@ -314,7 +382,16 @@ impl Node {
         config.shards().for_each(|shard| self.refresh_policy(shard));
     }
 
-    pub(crate) fn refresh_policy(&mut self, shard: ShardRef<'_>) {
+    pub(crate) fn refresh_policies(&mut self, logs: &[LogId]) {
+        let Some(config) = self.latest_config().cloned() else { return };
+        for log in logs {
+            if let Some(shard) = self.shard_index.find(&config, *log) {
+                self.refresh_policy(shard);
+            }
+        }
+    }
+
+    fn refresh_policy(&mut self, shard: ShardRef<'_>) {
         let (now, log) = (self.now, shard.shard.log);
         if !self.shards.all.contains_key(&log) {
             return;
@@ -376,12 +453,14 @@ impl Node {
             shard.seal(self.now, true);
         }
         self.shards.all.insert(log, Box::new(shard));
+        self.shards.awake.insert(log);
         self.shards.touched.insert(log);
         self.shards.next_leader_tasks = Some(self.now);
     }
 
     pub(crate) fn run_shards(&mut self) {
         self.shards.tick_due(self.now);
+        self.tick_idle_shards();
         if self.shards.next_leader_tasks.is_some_and(|at| self.schedule.is_due(at)) {
             self.shards.next_leader_tasks =
                 (!self.shards.all.is_empty()).then_some(self.now + self.config.timings.heartbeat);
@@ -395,9 +474,10 @@ impl Node {
     fn run_leader_tasks(&mut self) {
         self.duties.expire(self.now, self.config.timings.retry);
         let Some(config) = self.latest_config().cloned() else { return };
-        for shard in config.shards() {
-            let log = shard.shard.log;
-            if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
+        for log in self.shards.awake_logs() {
+            if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader())
+                && let Some(shard) = self.shard_index.find(&config, log)
+            {
                 if let Some(change) = self.planned_shard_change(shard)
                     && let Some(local) = self.shards.touch(log)
                 {
@@ -457,6 +537,11 @@ impl Node {
     pub(crate) fn drain_shards(&mut self) {
         let (mut coalesced, mut stop_reason) = (CoalescedMessages::new(), None);
         let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
+        for (to, log, message) in self.shards.idle.drain_messages() {
+            if let Some(link) = self.links.usable(to) {
+                coalesced.entry(link).or_default().push((log, message));
+            }
+        }
         while let Some(log) = self.shards.touched.pop_first() {
             let Some(shard) = self.shards.all.get_mut(&log) else { continue };
             while let Some((to, message)) = shard.next_message() {
@@ -536,6 +621,13 @@ impl Node {
             self.stop(reason);
         }
     }
+}
+
+/// Whether two versions agree on everything outside the databases that a [`ShardPolicy`] or a
+/// leader's tasks depend on.
+fn has_same_servers(a: &Configuration, b: &Configuration) -> bool {
+    (a.cluster, &a.servers, &a.owner_slots, &a.departed)
+        == (b.cluster, &b.servers, &b.owner_slots, &b.departed)
 }
 
 /// Small Raft messages of several logs, grouped into one packet per link and sorted by link.

@@ -9,7 +9,6 @@ pub(crate) mod restore;
 pub(crate) mod resync;
 pub(crate) mod verify;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::catch_up::CatchUpRounds;
@@ -51,17 +50,24 @@ impl Copies {
         self.rounds.retain_servers(is_server);
     }
 
-    /// The reports of all copies, including local ones, whose state matches `wanted`.
+    /// Whether the local copy needs no transfer, cleanup or new report.
+    pub(super) fn is_settled(&self, cx: &View, shards: &ShardRegistry, log: LogId) -> bool {
+        let report = self.receiver.own_report(cx.now, shards, log);
+        self.receiver.is_settled(cx.now, shards, log)
+            && report.is_some_and(|report| self.reports.was_sent(log, &report))
+    }
+
+    /// The reports whose state matches `wanted`: of the `local` copies, and of all remote ones.
     pub(super) fn known_copies(
         &self,
         cx: &View,
         shards: &ShardRegistry,
+        local: impl Iterator<Item = LogId>,
         wanted: impl Fn(&CopyState) -> bool,
     ) -> Vec<(LogId, NodeId, CopyReport)> {
         let report =
-            |log: &LogId| Some((*log, cx.id(), self.receiver.own_report(cx.now, shards, *log)?));
-        let own =
-            shards.all.keys().filter_map(report).filter(|(_, _, report)| wanted(&report.state));
+            |log: LogId| Some((log, cx.id(), self.receiver.own_report(cx.now, shards, log)?));
+        let own = local.filter_map(report).filter(|(_, _, report)| wanted(&report.state));
         let others = self.reports.reports().filter(|(_, _, report)| wanted(&report.state));
         let others = others.map(|(log, node, report)| (log, node, report.clone()));
         own.chain(others).collect()
@@ -119,8 +125,11 @@ impl Node {
         let incomplete = |state: &CopyState| {
             matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
         };
-        let copies = self.copies.known_copies(view!(self), &self.shards, incomplete);
+        // An idle copy is healthy.
+        let local = self.shards.awake_logs().into_iter();
+        let copies = self.copies.known_copies(view!(self), &self.shards, local, incomplete);
         self.copies.reports.emit_transfer_progress(context!(self), copies);
+        self.shards.request_idle_search();
     }
 
     /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
@@ -234,38 +243,17 @@ impl Node {
     fn broadcast_copy_reports(&mut self) {
         let Some(cluster) = self.identity.known_cluster() else { return };
         let Copies { receiver, reports, .. } = &mut self.copies;
-        let report = |log: &LogId| Some((*log, receiver.own_report(self.now, &self.shards, *log)?));
-        let (updates, busy_flips) =
-            reports.update_own(self.now, self.shards.all.keys().filter_map(report));
-        self.on_busy_changed(&busy_flips);
+        let report = |log: LogId| Some((log, receiver.own_report(self.now, &self.shards, log)?));
+        let own = self.shards.awake_logs().into_iter().filter_map(report);
+        let (updates, busy_flips) = reports.update_own(self.now, own);
+        // The preferred owner depends on which copies are busy.
+        self.refresh_policies(&busy_flips);
         reports::send_reports(context!(self), cluster, &updates, None);
-    }
-
-    /// Recomputes the preferred owner of shards where a copy became busy or stopped being busy.
-    fn on_busy_changed(&mut self, busy_flips: &[LogId]) {
-        match busy_flips {
-            [] => {}
-            [log] => {
-                let Some(config) = self.latest_config().cloned() else { return };
-                if let Some(shard) = config.shard_of(*log) {
-                    self.refresh_policy(shard);
-                }
-            }
-            _ => self.refresh_all_policies(),
-        }
     }
 
     pub(super) fn on_reports(&mut self, from: NodeId, copies: Vec<(LogId, CopyReport)>) {
         let Some(config) = self.latest_config().cloned() else { return };
         let is_server = config.servers.contains_key(&from);
-        let status_of = |shard: ShardRef<'_>| shard.shard.copies.get(&from).copied();
-        let entry_of = |log: LogId| config.shard_of(log).map(|shard| (log, status_of(shard)));
-        let all = || config.shards().map(|shard| (shard.shard.log, status_of(shard)));
-        // Usually there is a single report, which needs no index of all shards.
-        let statuses: BTreeMap<LogId, Option<CopyStatus>> = match copies.as_slice() {
-            [(log, _)] => entry_of(*log).into_iter().collect(),
-            _ => all().collect(),
-        };
         let (mut replies, mut busy_flips) = (Vec::new(), Vec::new());
         for (log, report) in copies {
             if !is_server && report.state != CopyState::Healthy {
@@ -273,8 +261,14 @@ impl Node {
                 self.copies.reports.remove(log, from);
                 continue;
             }
-            if let Some(status) = statuses.get(&log) {
-                if report.state == CopyState::Healthy && *status != Some(CopyStatus::Online) {
+            if self.copies.reports.report(log, from) != Some(&report) {
+                self.shards.wake(log);
+            } else if report.applied > Index::ZERO && !self.shards.is_awake(log) {
+                continue;
+            }
+            if let Some(shard) = self.shard_index.find(&config, log) {
+                let status = shard.shard.copies.get(&from);
+                if report.state == CopyState::Healthy && status != Some(&CopyStatus::Online) {
                     // The leader may be waiting for this report to mark the copy online.
                     self.shards.schedule_leader_tasks(self.now);
                 }
@@ -290,7 +284,7 @@ impl Node {
                 }
             }
         }
-        self.on_busy_changed(&busy_flips);
+        self.refresh_policies(&busy_flips);
         if let Some(cluster) = self.identity.cluster.filter(|_| !replies.is_empty()) {
             reports::send_reports(context!(self), cluster, &replies, Some(from));
         }

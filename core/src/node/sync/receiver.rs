@@ -136,6 +136,22 @@ impl Receiver {
         self.incoming.len() >= INCOMING_MAX || self.local_backoffs.contains_key(&log)
     }
 
+    /// Whether the periodic checks have nothing to do for a healthy copy.
+    pub(super) fn is_settled(&self, now: Time, shards: &ShardRegistry, log: LogId) -> bool {
+        let live = shards.shard(log).and_then(|local| local.generation());
+        live.is_some_and(|live| self.is_cleaned_up(now, log, live))
+            && !self.incoming.contains_key(&log)
+            && !self.empty_copies.contains_key(&log)
+            && !self.newly_installed.contains_key(&log)
+            && !self.resyncs.is_pending(log)
+    }
+
+    fn is_cleaned_up(&self, now: Time, log: LogId, live: Generation) -> bool {
+        self.cleanups.get(&log).is_some_and(|(cleaned, retry)| {
+            *cleaned == live && retry.is_none_or(|retry| now < retry)
+        })
+    }
+
     pub(super) fn own_report(
         &self,
         now: Time,
@@ -210,6 +226,7 @@ impl Receiver {
             }
             let replaces = local.generation();
             self.resyncs.request(log, cx.now);
+            cx.shards.wake(log);
             return SyncMethod::Full { replaces };
         }
         match applied >= commit {
@@ -241,11 +258,10 @@ impl Receiver {
     pub(super) fn begin_transfers(&mut self, cx: &mut Context, reports: &Reports) {
         self.next = cx.now + CHECK_INTERVAL;
         self.local_backoffs.retain(|_, (until, _)| *until > cx.now);
-        let Some(config) = cx.cluster_config else { return };
         let (member, me) = (cx.accepts_requests(), cx.id());
         let mut needing = BTreeSet::new();
-        for shard in config.shards() {
-            let log = shard.shard.log;
+        for log in cx.shards.awake_logs() {
+            let Some(shard) = cx.listed_shard(log) else { continue };
             // A removed server votes until its successor can, so it must keep a usable copy until
             // then.
             if !member && !cx.shards.votes_in(log, me) {
@@ -569,15 +585,17 @@ impl Receiver {
     /// Archives or deletes obsolete files next to each live copy, after a restart, a swap or a
     /// transfer.
     pub(super) fn clean_up_copy_files(&mut self, cx: &mut Context) {
-        let open = cx.shards.all.iter().filter(|(_, local)| local.is_open());
+        for (log, (_, retry)) in &self.cleanups {
+            if retry.is_some_and(|retry| cx.now >= retry) {
+                cx.shards.wake(*log);
+            }
+        }
+        let open = cx.shards.awake_shards().filter(|(_, local)| local.is_open());
         // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
-        let open = open.filter(|(log, _)| !self.incoming.contains_key(*log));
+        let open = open.filter(|(log, _)| !self.incoming.contains_key(log));
         let due = open.filter_map(|(log, local)| {
             let live = local.generation()?;
-            let done = |(cleaned, retry): &(Generation, Option<Time>)| {
-                *cleaned == live && retry.is_none_or(|retry| cx.now < retry)
-            };
-            (!self.cleanups.get(log).is_some_and(done)).then_some((*log, live))
+            (!self.is_cleaned_up(cx.now, log, live)).then_some((log, live))
         });
         let due: Vec<(LogId, Generation)> = due.collect();
         for (log, live) in due {

@@ -64,33 +64,40 @@ impl Reports {
         self.reports.remove(&(log, node));
     }
 
-    /// Records the reports of the local copies. Returns those to send, and the logs whose copy
-    /// became busy or stopped being busy.
+    /// Whether `report` is the last one that was sent about the local copy.
+    pub(super) fn was_sent(&self, log: LogId, report: &CopyReport) -> bool {
+        self.sent_reports.get(&log) == Some(report)
+    }
+
+    /// Records the reports of the local copies that may have changed. Returns the reports to send,
+    /// and the logs whose copy became busy or stopped being busy.
     pub(super) fn update_own(
         &mut self,
         now: Time,
         own: impl Iterator<Item = (LogId, CopyReport)>,
     ) -> (Vec<(LogId, CopyReport)>, Vec<LogId>) {
-        let resend_all = now >= self.next_full_report;
-        if resend_all {
-            self.next_full_report = now + FULL_REPORT_INTERVAL;
-        }
         let (mut updates, mut busy_flips) = (Vec::new(), Vec::new());
         for (log, report) in own {
-            if resend_all || self.sent_reports.get(&log) != Some(&report) {
+            if !self.was_sent(log, &report) {
                 let before = self.sent_reports.insert(log, report.clone());
                 busy_flips.extend(busy_changed(before.as_ref(), &report).then_some(log));
                 updates.push((log, report));
             }
         }
+        if now >= self.next_full_report {
+            self.next_full_report = now + FULL_REPORT_INTERVAL;
+            updates = self.all_sent();
+        }
         (updates, busy_flips)
+    }
+
+    fn all_sent(&self) -> Vec<(LogId, CopyReport)> {
+        self.sent_reports.iter().map(|(log, report)| (*log, report.clone())).collect()
     }
 
     pub(crate) fn send_all(&self, cx: &mut Context, peer: NodeId) {
         let Some(cluster) = cx.identity.known_cluster() else { return };
-        let all: Vec<(LogId, CopyReport)> =
-            self.sent_reports.iter().map(|(log, report)| (*log, report.clone())).collect();
-        send_reports(cx, cluster, &all, Some(peer));
+        send_reports(cx, cluster, &self.all_sent(), Some(peer));
     }
 
     /// Emits [`Event::Copies`] for clients.
@@ -129,7 +136,7 @@ pub(super) fn send_reports(
     }
     let Some(config) = cx.latest_config() else { return };
     // A removed server that still leads a shard needs the reports to know when it can hand over.
-    let leaders = cx.shards.all.values().filter_map(|local| local.log().leader());
+    let leaders = cx.shards.owners.values().map(|(leader, _)| *leader);
     let removed: BTreeSet<NodeId> =
         leaders.filter(|leader| !config.servers.contains_key(leader)).collect();
     let peers = config.servers.keys().chain(&removed);

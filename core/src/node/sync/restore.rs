@@ -436,8 +436,8 @@ impl Restores {
 
     /// Deletes the files staged in earlier terms once a copy has applied an entry of a later term.
     pub(crate) fn sweep_stages(&mut self, cx: &mut Context) {
-        let terms = cx.shards.all.iter();
-        let terms = terms.filter_map(|(log, local)| Some((*log, local.applied_term()?)));
+        let terms = cx.shards.awake_shards();
+        let terms = terms.filter_map(|(log, local)| Some((log, local.applied_term()?)));
         let due = |(log, term): &(LogId, Term)| self.swept.get(log) != Some(term);
         let due: Vec<(LogId, Term)> = terms.filter(due).collect();
         for (log, term) in due {

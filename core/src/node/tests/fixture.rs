@@ -9,6 +9,7 @@ use crate::ids::NodeId;
 use crate::node::context::{Context, View};
 use crate::node::identity::LocalIdentity;
 use crate::node::peers::links::Links;
+use crate::node::shards::index::ShardIndex;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::{Counters, NodeConfig, Output, State};
 use crate::storage::Identity;
@@ -24,6 +25,7 @@ pub(in crate::node) struct Fixture {
     rng: ChaCha8Rng,
     counters: Counters,
     shards: ShardRegistry,
+    shard_index: ShardIndex,
 }
 
 impl Fixture {
@@ -40,6 +42,7 @@ impl Fixture {
             rng: ChaCha8Rng::from_seed([0; 32]),
             counters: Counters::default(),
             shards: ShardRegistry::default(),
+            shard_index: ShardIndex::default(),
         }
     }
 
@@ -53,6 +56,7 @@ impl Fixture {
             raft: None,
             cluster_config: None,
             relayed_config: None,
+            shard_index: &self.shard_index,
         };
         let Self { out, rng, counters, shards, .. } = self;
         Context { view, out, rng, counters, shards }

@@ -25,6 +25,7 @@ mod failures;
 pub(super) mod fixture;
 mod helpers;
 mod idle;
+mod idle_shards;
 mod import;
 mod interactive;
 mod leave;

@@ -128,6 +128,8 @@ pub(super) struct World {
     pub dials: usize,
     /// The total number of packets sent.
     pub packets: usize,
+    /// The total number of engine calls, apart from supervision.
+    pub engine_calls: usize,
     /// The backup store that all machines share.
     pub store: TestStore,
 }
@@ -654,6 +656,7 @@ impl World {
                 }
             }
             Output::Engine { log, call } => {
+                self.engine_calls += 1;
                 let at = self.now + self.machines[number].engine;
                 self.schedule(at, number, WorldEvent::Engine(log, call));
             }

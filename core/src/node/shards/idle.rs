@@ -1,0 +1,164 @@
+//! Keeps the cost of idle shards low.
+//!
+//! A shard is *idle* if it has no work other than heartbeats. Its Raft replica still sends and
+//! answers every heartbeat, so peers cannot tell the difference and failures are detected as fast.
+//! Everything else is skipped: the shard has no timer of its own, its components are not driven,
+//! and the leader's tasks and the checks of copies leave it out.
+//!
+//! [`ShardRegistry::touch`] wakes a shard, so every other change to it does. A component that keeps
+//! state about a shard elsewhere must touch the shard when that state calls for periodic work, and
+//! must keep it awake in [`Node::has_periodic_work`] until the work is done.
+
+use super::duties;
+use super::registry::ShardRegistry;
+use crate::ids::{LogId, NodeId};
+use crate::marks::sometimes;
+use crate::node::Node;
+use crate::node::context::view;
+use crate::raft::Message;
+use crate::shard::Shard;
+use crate::time::Time;
+
+/// Each shard is revisited once in this many heartbeat intervals, for work that is not urgent:
+/// compacting its log by age, adjusting its share of the node's limits, and releasing memory.
+const REVISIT_TICKS: u64 = 256;
+
+/// The timer and the outgoing messages that all idle shards share.
+#[derive(Default, Debug)]
+pub(super) struct IdleShards {
+    /// `None` until the node has an idle shard.
+    next_tick: Option<Time>,
+    ticks: u64,
+    /// Whether to look for idle shards at the end of the current input.
+    search_requested: bool,
+    messages: Vec<(NodeId, LogId, Message)>,
+}
+
+impl IdleShards {
+    pub(super) fn next_tick(&self) -> Option<Time> {
+        self.next_tick
+    }
+
+    /// Removes the heartbeats and replies to send, each with its recipient and log.
+    pub(super) fn drain_messages(&mut self) -> impl Iterator<Item = (NodeId, LogId, Message)> {
+        self.messages.drain(..)
+    }
+
+    fn collect_messages(&mut self, log: LogId, shard: &mut Shard) {
+        while let Some((to, message)) = shard.next_message() {
+            self.messages.push((to, log, message));
+        }
+    }
+}
+
+impl ShardRegistry {
+    /// The logs of the shards that are not idle.
+    pub(crate) fn awake_logs(&self) -> Vec<LogId> {
+        self.awake.iter().copied().collect()
+    }
+
+    /// The shards that are not idle.
+    pub(crate) fn awake_shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
+        self.awake.iter().filter_map(|log| Some((*log, self.shard(*log)?)))
+    }
+
+    pub(crate) fn is_awake(&self, log: LogId) -> bool {
+        self.awake.contains(&log)
+    }
+
+    /// Includes a shard in the periodic work again.
+    pub(crate) fn wake(&mut self, log: LogId) {
+        self.touch(log);
+    }
+
+    pub(crate) fn wake_all(&mut self) {
+        self.each_shard(self.now, |_, _| {});
+    }
+
+    /// Looks for shards that have become idle, once the outputs of this input are collected.
+    pub(crate) fn request_idle_search(&mut self) {
+        self.idle.search_requested = true;
+    }
+
+    /// Handles a routine message for an idle shard. Returns any other message.
+    pub(crate) fn receive_if_idle(
+        &mut self,
+        log: LogId,
+        from: NodeId,
+        message: Message,
+    ) -> Option<Message> {
+        let Some(shard) = self.all.get_mut(&log) else { return Some(message) };
+        let unhandled = shard.receive_if_idle(self.now, from, message);
+        if unhandled.is_none() {
+            self.idle.collect_messages(log, shard);
+        }
+        unhandled
+    }
+}
+
+impl Node {
+    /// Once per heartbeat interval: sends the heartbeats of idle shards, and wakes those whose
+    /// peers have fallen silent.
+    pub(super) fn tick_idle_shards(&mut self) {
+        let (now, ShardRegistry { all, idle, .. }) = (self.now, &mut self.shards);
+        if idle.next_tick.is_none_or(|at| now < at) {
+            return;
+        }
+        let next = now.after_multiple(self.config.timings.heartbeat);
+        idle.next_tick = (!all.is_empty()).then_some(next);
+        idle.ticks += 1;
+        let (mut disturbed, mut revisited) = (Vec::new(), Vec::new());
+        for (log, shard) in all {
+            if log.0 % REVISIT_TICKS == idle.ticks % REVISIT_TICKS {
+                shard.release_memory_if_idle();
+                revisited.push(*log);
+            }
+            if !shard.is_idle() {
+                continue;
+            }
+            if !shard.tick_idle(now, next) {
+                sometimes!(IdleShardPeerSilent);
+                disturbed.push(*log);
+            }
+            idle.collect_messages(*log, shard);
+        }
+        for log in disturbed {
+            if let Some(shard) = self.shards.touch(log) {
+                shard.tick(now);
+            }
+        }
+        self.refresh_policies(&revisited);
+    }
+
+    /// Marks the shards without any work as idle, if a search was requested.
+    pub(crate) fn find_idle_shards(&mut self) {
+        if !std::mem::take(&mut self.shards.idle.search_requested) {
+            return;
+        }
+        let now = self.now;
+        let awake = self.shards.awake_shards();
+        let found = awake
+            .filter(|(log, shard)| shard.is_quiescent(now) && !self.has_periodic_work(*log, shard));
+        for log in Vec::from_iter(found.map(|(log, _)| log)) {
+            let ShardRegistry { all, awake, idle, .. } = &mut self.shards;
+            let Some(shard) = all.get_mut(&log) else { continue };
+            shard.become_idle(now);
+            awake.remove(&log);
+            idle.next_tick.get_or_insert(now.after_multiple(self.config.timings.heartbeat));
+            self.shards.clear_timer(log);
+        }
+    }
+
+    /// Whether the checks of copies or the leader's tasks have anything to do for a shard.
+    fn has_periodic_work(&self, log: LogId, local: &Shard) -> bool {
+        let cx = view!(self);
+        let Some(shard) = cx.latest_config().and_then(|config| cx.shard_index.find(config, log))
+        else {
+            return true;
+        };
+        !self.copies.is_settled(cx, &self.shards, log)
+            || local.log().is_leader()
+                && (duties::has_requests(cx, &self.shards, &self.copies, shard)
+                    || self.planned_shard_change(shard).is_some())
+    }
+}
