@@ -83,7 +83,7 @@ fn bodies() -> Vec<Body> {
         Body::Append { prev_index: index, prev_term: term, entries: vec![], commit: index },
         Body::Appended { matched: index },
         Body::AppendRefused { prev_index: index, hint_index: index, hint_term: term },
-        Body::Install { snapshot },
+        Body::Install { snapshot: Box::new(snapshot) },
         Body::Heartbeat { commit: index, round: 7 },
         Body::HeartbeatReply { round: 7 },
         Body::TimeoutNow,

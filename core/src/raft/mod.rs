@@ -62,6 +62,7 @@ pub use latency::Latency;
 #[cfg(feature = "model")]
 pub use model::TimerEvent;
 pub use outbox::Ticket;
+pub(crate) use quiescence::HeartbeatResponder;
 pub use quorum::Quorum;
 pub use read::ReadError;
 pub use types::{
@@ -399,7 +400,7 @@ impl Raft {
             }
             Body::Install { snapshot } => {
                 self.follow_leader(now, from);
-                self.on_install(from, snapshot);
+                self.on_install(from, *snapshot);
             }
             Body::Heartbeat { commit, round } => {
                 self.follow_leader(now, from);

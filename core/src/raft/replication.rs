@@ -251,7 +251,7 @@ impl Raft {
         if !self.counts_as_active(now, to) {
             return;
         }
-        let snapshot = self.snapshot_to_send();
+        let snapshot = Box::new(self.snapshot_to_send());
         let until = snapshot.index;
         if let RoleState::Leader(leading) = &mut self.role_state
             && let Some(progress) = leading.progress.get_mut(&to)

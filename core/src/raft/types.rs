@@ -76,8 +76,8 @@ pub enum Body {
     },
     /// Sends a snapshot in place of compacted entries (InstallSnapshot).
     Install {
-        /// The snapshot.
-        snapshot: Snapshot,
+        /// The snapshot. Boxed because it would triple the size of every message.
+        snapshot: Box<Snapshot>,
     },
     /// The leader's keepalive.
     Heartbeat {

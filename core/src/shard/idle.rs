@@ -1,12 +1,12 @@
 //! The idle state, in which a shard does nothing but exchange heartbeats.
 //!
-//! The caller decides when a quiescent shard becomes idle. It must then use
-//! [`Shard::receive_if_idle`] and [`Shard::tick_idle`], and call [`Shard::wake`] before any other
-//! method that changes the shard.
+//! The caller decides when a quiescent shard becomes idle. It must then pass heartbeats to the
+//! responder of a follower or to the methods for an idle leader, and call [`Shard::wake`] before
+//! any other method that changes the shard.
 
 use super::{CopyState, Shard};
 use crate::ids::NodeId;
-use crate::raft::Message;
+use crate::raft::{HeartbeatResponder, Message};
 use crate::time::Time;
 
 /// What an idle shard remembers in order to notice a change.
@@ -46,43 +46,44 @@ impl Shard {
         self.idle.is_some()
     }
 
-    /// Enters the idle state. The shard must be quiescent.
-    pub(crate) fn become_idle(&mut self, now: Time) {
+    /// Enters the idle state. The shard must be quiescent. A follower returns its responder.
+    pub(crate) fn become_idle(&mut self, now: Time) -> Option<HeartbeatResponder> {
         self.idle = Some(IdleState { active_members: self.raft.active_members(now) });
+        self.raft.heartbeat_responder()
     }
 
-    /// Leaves the idle state.
-    pub(crate) fn wake(&mut self, now: Time) {
+    /// Leaves the idle state. `responder` is the result of [`Shard::become_idle`].
+    pub(crate) fn wake(&mut self, now: Time, responder: Option<HeartbeatResponder>) {
         (self.idle, self.now) = (None, now);
+        if let Some(responder) = responder {
+            self.raft.resume(&responder);
+        }
         self.drive();
     }
 
-    /// Handles a heartbeat or reply that leaves an idle shard idle. Returns any other message.
-    pub(crate) fn receive_if_idle(
+    /// Handles a heartbeat reply that leaves an idle leader idle. Returns any other message.
+    pub(crate) fn receive_if_idle_leader(
         &mut self,
         now: Time,
         from: NodeId,
         message: Message,
     ) -> Option<Message> {
-        if !self.is_idle() || !self.raft.is_routine(now, from, &message) {
+        if !self.is_idle() || !self.raft.is_routine_reply(now, from, &message) {
             return Some(message);
         }
         self.raft.receive(now, from, message);
         None
     }
 
-    /// Sends the heartbeats that are due. Returns whether the shard may stay idle until the `next`
-    /// call, which it may not if a peer is falling silent.
-    pub(crate) fn tick_idle(&mut self, now: Time, next: Time) -> bool {
-        if !self.raft.is_leader() {
-            return self.raft.next_timeout() > next;
-        }
+    /// Sends an idle leader's heartbeats, which are due again at `next`. Returns false instead if
+    /// a member has become inactive, so that the shard must wake.
+    pub(crate) fn tick_idle_leader(&mut self, now: Time, next: Time) -> bool {
         let active = self.raft.active_members(now);
-        if self.idle.is_none_or(|idle| idle.active_members != active) {
-            return false;
+        let is_unchanged = self.idle.is_some_and(|idle| idle.active_members == active);
+        if is_unchanged {
+            self.raft.tick_quiescent_leader(next);
         }
-        self.raft.tick(now);
-        self.raft.is_leader()
+        is_unchanged
     }
 
     /// Evicts the log entries of an idle shard from memory, unless the backup still needs them.

@@ -120,7 +120,8 @@ fn largest_config_fits_in_a_packet_after_unchecked_growth() {
     membership.outgoing = Some(membership.incoming.clone());
     membership.learners = nodes(&members);
     let snapshot = Snapshot { index: Index(u64::MAX), term: Term(u64::MAX), membership, data };
-    let message = Message { term: Term(u64::MAX), body: Body::Install { snapshot } };
+    let message =
+        Message { term: Term(u64::MAX), body: Body::Install { snapshot: Box::new(snapshot) } };
     let (cluster, log) = (ClusterId(u128::MAX), LogId::CONFIGURATION);
     let bytes = wire::encode_packet(&Packet::Raft { cluster, log, message });
     assert!(bytes.len() < PACKET_BYTES_MAX, "{}", bytes.len());

@@ -1,7 +1,7 @@
 //! Keeps the cost of idle shards low.
 //!
-//! A shard is *idle* if it has no work other than heartbeats. Its Raft replica still sends and
-//! answers every heartbeat, so peers cannot tell the difference and failures are detected as fast.
+//! A shard is *idle* if it has no work other than heartbeats. It still sends and answers every
+//! heartbeat, so peers cannot tell the difference and failures are detected as fast.
 //! Everything else is skipped: the shard has no timer of its own, its components are not driven,
 //! and the leader's tasks and the checks of copies leave it out.
 //!
@@ -9,13 +9,15 @@
 //! state about a shard elsewhere must touch the shard when that state calls for periodic work, and
 //! must keep it awake in [`Node::has_periodic_work`] until the work is done.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::duties;
 use super::registry::ShardRegistry;
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::Node;
 use crate::node::context::view;
-use crate::raft::Message;
+use crate::raft::{HeartbeatResponder, Message};
 use crate::shard::Shard;
 use crate::time::Time;
 
@@ -23,9 +25,11 @@ use crate::time::Time;
 /// compacting its log by age, adjusting its share of the node's limits, and releasing memory.
 const REVISIT_TICKS: u64 = 256;
 
-/// The timer and the outgoing messages that all idle shards share.
+/// The idle shards, and the timer and outgoing messages that they share.
 #[derive(Default, Debug)]
 pub(super) struct IdleShards {
+    leaders: BTreeSet<LogId>,
+    followers: BTreeMap<LogId, HeartbeatResponder>,
     /// `None` until the node has an idle shard.
     next_tick: Option<Time>,
     ticks: u64,
@@ -44,10 +48,10 @@ impl IdleShards {
         self.messages.drain(..)
     }
 
-    fn collect_messages(&mut self, log: LogId, shard: &mut Shard) {
-        while let Some((to, message)) = shard.next_message() {
-            self.messages.push((to, log, message));
-        }
+    /// Removes a shard that wakes or is dropped. Returns its responder if it is a follower.
+    pub(super) fn remove(&mut self, log: LogId) -> Option<HeartbeatResponder> {
+        self.leaders.remove(&log);
+        self.followers.remove(&log)
     }
 }
 
@@ -87,12 +91,17 @@ impl ShardRegistry {
         from: NodeId,
         message: Message,
     ) -> Option<Message> {
-        let Some(shard) = self.all.get_mut(&log) else { return Some(message) };
-        let unhandled = shard.receive_if_idle(self.now, from, message);
-        if unhandled.is_none() {
-            self.idle.collect_messages(log, shard);
+        if let Some(responder) = self.idle.followers.get_mut(&log) {
+            let Some(reply) = responder.answer(self.now, from, &message) else {
+                return Some(message);
+            };
+            self.idle.messages.push((from, log, reply));
+            return None;
         }
-        unhandled
+        match self.all.get_mut(&log) {
+            Some(shard) => shard.receive_if_idle_leader(self.now, from, message),
+            None => Some(message),
+        }
     }
 }
 
@@ -107,21 +116,28 @@ impl Node {
         let next = now.after_multiple(self.config.timings.heartbeat);
         idle.next_tick = (!all.is_empty()).then_some(next);
         idle.ticks += 1;
-        let (mut disturbed, mut revisited) = (Vec::new(), Vec::new());
+        let election_min = self.config.timings.election_min;
+        let followers = idle.followers.iter();
+        let expiring =
+            followers.filter(|(_, responder)| responder.earliest_election(election_min) <= next);
+        let mut disturbed: Vec<LogId> = expiring.map(|(log, _)| *log).collect();
+        for log in &idle.leaders {
+            let Some(shard) = all.get_mut(log) else { continue };
+            if !shard.tick_idle_leader(now, next) {
+                disturbed.push(*log);
+            }
+            while let Some((to, message)) = shard.next_message() {
+                idle.messages.push((to, *log, message));
+            }
+        }
+        let mut revisited = Vec::new();
         for (log, shard) in all {
             if log.0 % REVISIT_TICKS == idle.ticks % REVISIT_TICKS {
                 shard.release_memory_if_idle();
                 revisited.push(*log);
             }
-            if !shard.is_idle() {
-                continue;
-            }
-            if !shard.tick_idle(now, next) {
-                sometimes!(IdleShardPeerSilent);
-                disturbed.push(*log);
-            }
-            idle.collect_messages(*log, shard);
         }
+        sometimes!(!disturbed.is_empty(), IdleShardPeerSilent);
         for log in disturbed {
             if let Some(shard) = self.shards.touch(log) {
                 shard.tick(now);
@@ -142,7 +158,10 @@ impl Node {
         for log in Vec::from_iter(found.map(|(log, _)| log)) {
             let ShardRegistry { all, awake, idle, .. } = &mut self.shards;
             let Some(shard) = all.get_mut(&log) else { continue };
-            shard.become_idle(now);
+            match shard.become_idle(now) {
+                Some(responder) => _ = idle.followers.insert(log, responder),
+                None => _ = idle.leaders.insert(log),
+            }
             awake.remove(&log);
             idle.next_tick.get_or_insert(now.after_multiple(self.config.timings.heartbeat));
             self.shards.clear_timer(log);

@@ -83,7 +83,7 @@ impl ShardRegistry {
         let shard = self.all.get_mut(&log)?;
         shard.set_wall_clock(self.wall);
         if shard.is_idle() {
-            shard.wake(self.now);
+            shard.wake(self.now, self.idle.remove(log));
             self.awake.insert(log);
         }
         self.touched.insert(log);
@@ -331,6 +331,7 @@ impl Node {
         self.shards.owners.remove(&log);
         self.shards.touched.remove(log);
         self.shards.awake.remove(&log);
+        self.shards.idle.remove(log);
         self.shards.clear_timer(log);
         self.out.push_back(Output::CloseEngine { log });
         self.sql.on_shard_dropped(context!(self), log);

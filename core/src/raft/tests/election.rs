@@ -126,7 +126,11 @@ fn follower_in_a_higher_term_responds_to_a_stale_leader() {
             _ => {
                 let snapshot = net.raft(A).snapshot().clone();
                 let term = net.raft(A).term();
-                net.inject(A, C, Message { term, body: Body::Install { snapshot } });
+                net.inject(
+                    A,
+                    C,
+                    Message { term, body: Body::Install { snapshot: Box::new(snapshot) } },
+                );
             }
         }
         net.advance_clock(HEARTBEAT_MS);
