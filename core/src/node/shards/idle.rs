@@ -151,10 +151,13 @@ impl Node {
         if !std::mem::take(&mut self.shards.idle.search_requested) {
             return;
         }
-        let now = self.now;
-        let awake = self.shards.awake_shards();
-        let found = awake
-            .filter(|(log, shard)| shard.is_quiescent(now) && !self.has_periodic_work(*log, shard));
+        let (now, next_tick) = (self.now, self.now.after_multiple(self.config.timings.heartbeat));
+        let found = self.shards.awake_shards().filter(|(log, shard)| {
+            // An election timeout before the next tick needs the shard's own timer.
+            (shard.log().is_leader() || shard.next_timeout() > next_tick)
+                && shard.is_quiescent(now)
+                && !self.has_periodic_work(*log, shard)
+        });
         for log in Vec::from_iter(found.map(|(log, _)| log)) {
             let ShardRegistry { all, awake, idle, .. } = &mut self.shards;
             let Some(shard) = all.get_mut(&log) else { continue };
@@ -163,7 +166,7 @@ impl Node {
                 None => _ = idle.leaders.insert(log),
             }
             awake.remove(&log);
-            idle.next_tick.get_or_insert(now.after_multiple(self.config.timings.heartbeat));
+            idle.next_tick.get_or_insert(next_tick);
             self.shards.clear_timer(log);
         }
     }

@@ -358,6 +358,7 @@ impl Node {
         if let Some(shard) = self.shard_index.find(&config, log) {
             self.open_shard(log, recovered);
             self.refresh_policy(shard);
+            self.copies.receiver.on_log_initialized(log);
             let Some(local) = self.shards.touch(log) else { return };
             sometimes!(!early.is_empty(), MessageBeforeLog);
             for (from, message) in early {

@@ -67,8 +67,8 @@ pub(crate) struct Receiver {
     empty_copies: BTreeMap<LogId, EmptyCopy>,
     /// Operator requests to replace healthy copies.
     resyncs: ResyncRequests,
-    /// Copies just installed from a snapshot, with the commit index to reach once they are open.
-    /// Opening and reaching that index are both reported without delay.
+    /// Copies just created or installed from a snapshot, with the commit index to reach once they
+    /// are open. Opening and reaching that index are both reported without delay.
     newly_installed: BTreeMap<LogId, Option<Index>>,
     /// The live generation at each copy's last file cleanup, and when to repeat the cleanup if it
     /// failed or kept a partly received snapshot.
@@ -233,6 +233,11 @@ impl Receiver {
             true => SyncMethod::UpToDate,
             false => SyncMethod::Delta { from: applied.0, to: commit.0 },
         }
+    }
+
+    /// Reports the copy of a new shard as soon as it is open. Until then, peers consider it busy.
+    pub(crate) fn on_log_initialized(&mut self, log: LogId) {
+        self.newly_installed.insert(log, None);
     }
 
     /// Triggers an immediate report when a newly installed copy opens or catches up.
