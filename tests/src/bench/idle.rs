@@ -11,7 +11,7 @@ use crate::report::{self, ms};
 /// The creation time is reported for this many of the last databases.
 const TIMED: usize = 50;
 /// How long the nodes are left alone before they are observed, so that they close idle files.
-const SETTLE: Duration = Duration::from_secs(45);
+const SETTLE: Duration = Duration::from_secs(75);
 const OBSERVE: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
