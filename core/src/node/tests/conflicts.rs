@@ -232,7 +232,8 @@ fn a_shard_added_just_before_the_dissolution_is_archived() {
     let (name, id) = ("demo".to_owned(), world.config(JOINER).databases["demo"].id);
     let add = ConfigCommand::AddShard { name, id, shard: "late".to_owned(), rules: Box::default() };
     world.command(JOINER, Command::Change(add));
-    world.run(SECOND * 3);
+    // Later writes are fast again. The merge is refused if the new copy is not open at its retry.
+    world.run(SECOND * 3 / 2);
     world[JOINER].sync_latency = latency;
     world.await_stop(SECOND * 14, JOINER);
     let Some(StopReason::Dissolved { archived, .. }) = &world[JOINER].stopped else {
