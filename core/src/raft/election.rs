@@ -40,8 +40,9 @@ impl Raft {
                 hint_index: self.log.snapshot().index,
                 hint_term: self.log.snapshot().term,
             },
-            Body::Heartbeat { round, .. } => Body::HeartbeatReply { round: *round },
-            Body::Install { .. } => Body::HeartbeatReply { round: 0 },
+            // Do not echo the round. The sender may lead again in the current term, where rounds
+            // start over, and would take the reply as confirming its reads.
+            Body::Heartbeat { .. } | Body::Install { .. } => Body::HeartbeatReply { round: 0 },
             Body::PreVote { next, .. } => Body::PreVoteReply { next: *next, granted: false },
             Body::Vote { .. } => Body::VoteReply { granted: false },
             _ => return,

@@ -182,7 +182,10 @@ impl Raft {
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.mark_active(now);
-        progress.round = progress.round.max(round);
+        // Earlier releases echo the round of a heartbeat from an earlier term.
+        if round <= leading.round {
+            progress.round = progress.round.max(round);
+        }
         progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
         // Probe even if there is no entry to send: only a rejection reveals that a snapshot was

@@ -31,6 +31,22 @@ fn reply_to_an_earlier_heartbeat_confirms_no_read() {
 }
 
 #[test]
+fn heartbeat_from_an_earlier_term_confirms_no_read() {
+    let mut net = Net::with_leader(&[A, B, C], &[]);
+    let term = net.raft(A).term();
+    read(&mut net, A, 7).unwrap();
+    net.lose_everything();
+    let round = net.raft(A).next_round().unwrap() - 1;
+    let body = Body::Heartbeat { commit: Index::ZERO, round };
+    net.inject(A, B, Message { term: Term(term.0 - 1), body });
+    net.deliver_all(B, A);
+    assert_eq!(net.host(A).reads, []);
+    // The reply of an earlier release.
+    net.inject(B, A, Message { term, body: Body::HeartbeatReply { round: round + 100 } });
+    assert_eq!(net.host(A).reads, []);
+}
+
+#[test]
 fn read_requires_a_commit_in_the_current_term() {
     let mut net = Net::of(&[A, B, C]);
     assert_eq!(read(&mut net, A, 1), Err(ReadError::NotLeader));
