@@ -92,6 +92,12 @@ faults! {
     OlderLayoutAccepted = "older-layout-accepted",
     /// An owner serves linearizable reads without confirming its leadership with a quorum.
     ReadIndexSkipped = "read-index-skipped",
+    /// A leader counts a reply to an earlier heartbeat round as confirming a read index.
+    StaleRoundConfirmsRead = "stale-round-confirms-read",
+    /// A leader that cannot reach a quorum does not step down.
+    CheckQuorumSkipped = "check-quorum-skipped",
+    /// A caretaker runs transactions with the rights of the static owner.
+    CaretakerActsAsOwner = "caretaker-acts-as-owner",
     /// A client forgets its observed positions when it fails over.
     TokenIgnoredAfterSwitch = "token-ignored-after-switch",
     /// A client treats a reply on a closed connection as the response to its oldest request.

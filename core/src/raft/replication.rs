@@ -186,6 +186,9 @@ impl Raft {
         if round <= leading.round {
             progress.round = progress.round.max(round);
         }
+        if faults::active(Fault::StaleRoundConfirmsRead) {
+            progress.round = leading.round;
+        }
         progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
         // Probe even if there is no entry to send: only a rejection reveals that a snapshot was
@@ -285,7 +288,9 @@ impl Raft {
         }
         leading.check_quorum = beat;
         let transferring = leading.transfer.is_some();
-        if !self.quorum_met(|node| self.counts_as_active(now, node)) {
+        if !self.quorum_met(|node| self.counts_as_active(now, node))
+            && !faults::active(Fault::CheckQuorumSkipped)
+        {
             sometimes!(LeaderWithoutQuorum);
             self.step_down(now);
         } else if overdue && !transferring && !self.is_quorum_alone() && self.has_faster_voter(now)

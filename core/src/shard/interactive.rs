@@ -551,6 +551,7 @@ impl Shard {
     /// The rights with which this leader runs transactions.
     pub(super) fn rights(&self) -> WriteRights {
         match self.policy.static_owner {
+            Some(_) if faults::active(Fault::CaretakerActsAsOwner) => WriteRights::Owner,
             Some(_) => WriteRights::Caretaker,
             None => WriteRights::Owner,
         }

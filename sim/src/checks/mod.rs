@@ -11,6 +11,7 @@ mod content;
 pub(crate) mod copies;
 #[cfg(test)]
 mod copy_tests;
+pub(crate) mod leadership;
 mod ledger;
 pub(crate) mod linearizability;
 mod messages;
@@ -35,7 +36,8 @@ pub(crate) use sessions::{OperationIntent, RequestKey};
 use std::collections::BTreeMap;
 
 use quorate_core::configuration::Configuration;
-use quorate_core::{ClusterId, ConfigVersion, LogId, NodeId, Term};
+use quorate_core::raft::{Raft, size_of_entry};
+use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use crate::outcome::{CheckResult, ensure};
 
@@ -140,5 +142,15 @@ impl Checks {
 pub(crate) fn check_bound(node: NodeId, items: &str, length: usize, bound: usize) -> CheckResult {
     ensure(length <= bound, "queue-unbounded", || {
         format!("{node:?} has {length} {items}, but the limit is {bound}")
+    })
+}
+
+/// Checks the size that a log reports for its entries in memory, which decides their eviction.
+/// Reports `window-miscounted` if it is wrong.
+pub(crate) fn check_window(log: LogId, raft: &Raft) -> CheckResult {
+    let entries = (0..=raft.last_index().0).rev().map_while(|index| raft.entry(Index(index)));
+    let (actual, reported) = (entries.map(size_of_entry).sum::<usize>(), raft.window_bytes());
+    ensure(actual == reported, "window-miscounted", || {
+        format!("{:?} has {actual} bytes of {log:?} in memory, but counts {reported}", raft.node())
     })
 }

@@ -303,7 +303,7 @@ impl Checks {
         }
     }
 
-    /// Checks a session that is reported as expired in a run where sessions never time out.
+    /// Checks a session that is reported as expired although its time to live cannot have passed.
     /// Reports `session-lost` if the session still exists.
     pub(crate) fn check_session_expired(
         &self,
@@ -515,7 +515,8 @@ fn check_read(
         Consistency::AtLeast(position) | Consistency::LinearizableAtLeast(position) => {
             position.index.min(ledger.content.position().index)
         }
-        Consistency::Linearizable => request.before.acknowledged,
+        // A read index is never below an index that was committed before the read began.
+        Consistency::Linearizable => request.before.committed,
     };
     // A copy's position is its last entry with content, so ignore trailing entries without any.
     if at.index < min_index && ledger.content.position_at(min_index) > at.index {

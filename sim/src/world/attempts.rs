@@ -8,7 +8,7 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{IdempotencyKey, SqlKind};
 
 use super::World;
-use super::clients::{AckKind, PendingRequest};
+use super::clients::PendingRequest;
 use super::sessions::Attempt;
 use crate::checks::OperationIntent;
 use crate::counts::Count;
@@ -79,10 +79,11 @@ impl World {
             process,
             at: self.now,
             record,
-            ack_kind: AckKind::SessionWrite,
+            kind: request.kind,
             attempt: Some(attempt),
             watermark: Index::ZERO,
             timeout: request.timeout,
+            has_progressed: false,
         };
         self.deliver_request(host, in_flight, request)?;
         Ok(())

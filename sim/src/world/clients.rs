@@ -53,14 +53,16 @@ pub(crate) struct PendingRequest {
     pub at: u64,
     /// The operation and the context for checking its reply.
     pub record: RequestRecord,
-    /// The kind of write that a successful reply acknowledges.
-    pub ack_kind: AckKind,
+    /// The kind of request.
+    pub kind: SqlKind,
     /// Set if the request is an attempt of an exactly-once operation.
     pub attempt: Option<Attempt>,
     /// The node's read watermark for the shard when the request was submitted.
     pub watermark: Index,
     /// The timeout given to the node.
     pub timeout: Duration,
+    /// Whether the node has reported progress, which extends the timeout.
+    pub has_progressed: bool,
 }
 
 impl PendingRequest {
@@ -76,6 +78,9 @@ impl PendingRequest {
     }
 }
 
+/// The shard and kind of a request, and when it was sent.
+pub(super) type IssuedRequest = (LogId, SqlKind, u64);
+
 /// All direct clients and their pending requests.
 #[derive(Debug, Default)]
 pub(crate) struct DirectClients {
@@ -83,7 +88,7 @@ pub(crate) struct DirectClients {
     /// The pending requests by id.
     pub requests: BTreeMap<u64, PendingRequest>,
     /// Requests that a node forwarded to an owner, by the sender's link id and the request id.
-    forwarded: BTreeMap<(LinkId, u64), (LogId, AckKind)>,
+    forwarded: BTreeMap<(LinkId, u64), IssuedRequest>,
     pub(super) watermarks: Watermarks,
     pub(super) snapshots: SnapshotReads,
     /// Sessions and their exactly-once operations.
@@ -137,12 +142,12 @@ impl DirectClients {
     }
 
     /// Records a request that a node forwards over `link`.
-    pub(super) fn record_forward(&mut self, link: LinkId, id: u64, log: LogId, kind: SqlKind) {
-        self.forwarded.insert((link, id), (log, AckKind::of(kind)));
+    pub(super) fn record_forward(&mut self, link: LinkId, id: u64, request: IssuedRequest) {
+        self.forwarded.insert((link, id), request);
     }
 
     /// Removes a forwarded request that is being answered. `link` is the forwarding node's link id.
-    pub(super) fn take_forwarded(&mut self, link: LinkId, id: u64) -> Option<(LogId, AckKind)> {
+    pub(super) fn take_forwarded(&mut self, link: LinkId, id: u64) -> Option<IssuedRequest> {
         self.forwarded.remove(&(link, id))
     }
 
@@ -276,11 +281,20 @@ impl World {
     ) -> Result<u64, Violation> {
         let before = self.checks.shard_progress(cluster, log);
         let record = RequestRecord { cluster, log, operation, before };
-        let (process, ack_kind) = (self.process_of(host), AckKind::of(request.kind));
+        let (process, kind) = (self.process_of(host), request.kind);
         let watermark = self.clients.watermarks.get(process, cluster, log);
         let (at, timeout, attempt) = (self.now, request.timeout, None);
-        let pending =
-            PendingRequest { client, process, at, record, ack_kind, attempt, watermark, timeout };
+        let pending = PendingRequest {
+            client,
+            process,
+            at,
+            record,
+            kind,
+            attempt,
+            watermark,
+            timeout,
+            has_progressed: false,
+        };
         self.deliver_request(host, pending, request)
     }
 
@@ -334,8 +348,10 @@ impl World {
         if request.process != replier {
             return unexpected("it was sent to another process");
         }
-        let (log, ack_kind) = (request.record.log, request.ack_kind);
-        self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
+        self.check_reply_time(&request, reply)?;
+        let (log, kind) = (request.record.log, request.kind);
+        self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(kind), reply.clone()));
+        self.expect_confirmation((log, kind, request.at), reply);
         self.count_reply(reply);
         self.track_watermark(request.watermark_request(), reply);
         if let Some(attempt) = request.attempt {
@@ -351,7 +367,7 @@ impl World {
             return Ok(());
         };
         if request.record.operation == Operation::OpenSession {
-            self.on_session_reply(client_index, &request.record, reply);
+            self.on_session_reply(client_index, &request, reply);
             return Ok(());
         }
         self.clients.all[client_index].pending_request = None;

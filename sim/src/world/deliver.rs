@@ -65,6 +65,7 @@ impl World {
                 );
                 self.observe_config_log(host, false)?;
                 self.observe_shards(host, false)?;
+                self.observe_leaderships(host)?;
                 self.run_deferred_checks(host)?;
                 let down = self.rng.fault.between(1, 3_000) * 1_000_000;
                 return self.kill(host, false, Some(down));
@@ -80,7 +81,9 @@ impl World {
         // state.
         self.observe_config_log(host, self.stopped[host].is_none())?;
         self.observe_shards(host, self.stopped[host].is_none())?;
+        self.observe_leaderships(host)?;
         self.run_deferred_checks(host)?;
+        self.observe_executions(host);
         self.push_layout(host);
         self.finish_if_stopped(host)?;
         self.crash_if_due(host)?;

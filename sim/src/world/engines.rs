@@ -70,12 +70,12 @@ impl World {
         let term = shard.map(|shard| shard.log().term()).unwrap_or_default();
         let engine = host_state.engines.entry(log).or_default();
         match call.kind {
-            EngineCallKind::Execute(..) => {
+            EngineCallKind::Execute(_, limits) => {
                 self.counts.add(Count::Batches);
-                self.deferred_checks.push(DeferredCheck::Execution(log));
+                self.deferred_checks.push(DeferredCheck::Execution(log, limits));
             }
-            EngineCallKind::Begin(..) => {
-                self.deferred_checks.push(DeferredCheck::Execution(log));
+            EngineCallKind::Begin(limits) => {
+                self.deferred_checks.push(DeferredCheck::Execution(log, limits));
             }
             // The reply to `Finish` determines whether a transaction is open afterwards, as for a
             // batch.

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use quorate_core::{Generation, Index, Input, LinkId, LogId, Node, NodeId, Term, Time};
+use quorate_core::{
+    ConfigVersion, Generation, Index, Input, LinkId, LogId, Node, NodeId, Term, Time,
+};
 
 use super::engines::SimEngine;
 use super::files::FileCalls;
 use crate::checks::ReportedConfig;
+use crate::checks::leadership::Leadership;
 use crate::clock::Clock;
 use crate::disk::DirId;
 use crate::plan::{CrashPoint, HostPlan};
@@ -57,6 +60,10 @@ pub(crate) struct Host {
     pub seen: ObservedRaftState,
     /// The last checked state of each shard's log.
     pub seen_shards: BTreeMap<LogId, ObservedRaftState>,
+    /// The logs that the node led after its last input.
+    pub leaderships: BTreeMap<LogId, Leadership>,
+    /// When the last packet from each node arrived.
+    pub last_received: BTreeMap<NodeId, u64>,
     /// The generation that the node last recorded as the live copy of each shard.
     pub live_generations: BTreeMap<LogId, Generation>,
     /// The engine of each open copy.
@@ -71,6 +78,10 @@ pub(crate) struct Host {
     pub engine_delay: u64,
     /// The time until which all engine calls hang.
     pub engines_hang_until: u64,
+    /// When an engine was last seen executing a batch.
+    pub executing_at: u64,
+    /// The configuration version that the node acts on, and since when.
+    pub config_since: (ConfigVersion, u64),
     /// The configuration that this process last reported.
     pub reported_config: ReportedConfig,
     /// A crash that is waiting for its crash point.

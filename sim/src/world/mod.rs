@@ -8,6 +8,7 @@ mod attempts;
 mod backups;
 mod clients;
 mod convergence;
+mod deadlines;
 mod deliver;
 mod engines;
 mod event;
@@ -16,6 +17,7 @@ mod faults;
 mod files;
 mod host;
 mod interactive;
+mod leadership;
 mod operator;
 mod outputs;
 mod poison;
@@ -43,13 +45,13 @@ use self::host::{Host, ObservedRaftState, PendingCrash};
 use self::operator::IssuedCommand;
 use self::probes::Probes;
 use self::triggers::Triggers;
-use crate::checks::{Checks, check_bound};
+use crate::checks::{Checks, check_bound, check_window};
 use crate::clock::Clock;
 use crate::counts::{Count, Counts};
 use crate::disk::Disks;
 use crate::hash::Fingerprint;
 use crate::network::{HOSTS_MAX, Network};
-use crate::outcome::{CheckResult, Report, Violation};
+use crate::outcome::{CheckResult, Report, Violation, ensure};
 use crate::plan::{Plan, ScheduledAction, schedule};
 use crate::queue::Queue;
 use crate::random::RngStreams;
@@ -321,6 +323,16 @@ impl World {
         self.counts.add(Count::Sweeps);
         if self.fingerprint.events().is_multiple_of(20 * SWEEP_EVERY) {
             self.checks.check_all_replies()?;
+        }
+        for node in self.hosts.iter().filter_map(|host| host.node.as_ref()) {
+            leadership::logs(node).try_for_each(|(log, raft)| check_window(log, raft))?;
+            if let Some(raft) = node.configuration_log() {
+                let applied = raft.applied().0 - raft.snapshot().index.0;
+                let limit = self.plan.limits.entries_before_snapshot;
+                ensure(applied <= limit, "log-not-compacted", || {
+                    format!("{:?} keeps {applied} applied configuration entries", node.id())
+                })?;
+            }
         }
         self.checks.sweep(&self.disks)
     }

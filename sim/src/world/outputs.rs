@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
+use quorate_core::engine::SqlLimits;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
 use quorate_core::shard::SessionId;
 use quorate_core::stats::Traffic;
@@ -42,15 +43,18 @@ pub(super) enum DeferredCheck {
     Import(LogId, Box<Snapshot>),
     /// The previous and the new membership of a shard.
     MembershipChange(LogId, Arc<Membership>, Arc<Membership>),
-    Execution(LogId),
+    /// An owner starts a batch or an interactive transaction with these limits.
+    Execution(LogId, SqlLimits),
     LogDropped(LogId),
     WriteQuorum(LogId, AckKind, shard::Reply),
+    /// A request that was issued at this time and needs a quorum's confirmation has succeeded.
+    Confirmed(LogId, u64),
     ClientReply(Box<RequestRecord>, shard::Reply),
     /// A session request received a final reply.
     SessionReply(ShardKey, RequestKey, shard::Reply),
     /// A session request that was sent only once is reported as not executed.
     NotExecuted(ShardKey, RequestKey),
-    /// A session is reported as expired in a run where sessions never time out.
+    /// A session is reported as expired although its time to live cannot have passed.
     SessionExpired(ShardKey, SessionId),
     OnlineRequested(OnlineGrant, Index),
     /// A node served a read from the first index although its read watermark was the second.
@@ -102,8 +106,9 @@ impl World {
                 self.on_failover_progress(host, id);
             }
             Output::SqlProgress { id } => {
-                let pending = self.clients.requests.get_mut(&id.0);
-                if let Some(attempt) = pending.and_then(|pending| pending.attempt.as_mut()) {
+                let Some(pending) = self.clients.requests.get_mut(&id.0) else { return Ok(()) };
+                pending.has_progressed = true;
+                if let Some(attempt) = &mut pending.attempt {
                     let grace = quorate_core::shard::PROGRESS_GRACE.as_secs() + 1;
                     attempt.deadline = attempt.deadline.max(self.now + grace * 1_000_000_000);
                 }
@@ -426,6 +431,7 @@ impl World {
         } else {
             self.checks.check_packet(self.disks.get(dir), to, &packet)?;
         }
+        self.track_raft_messages((host, self.disks.get(dir).node), (other.host, to), &packet)?;
         self.track_forwarded_packet(host, link, side, &packet)?;
         let pre_vote = matches!(
             packet,
@@ -518,10 +524,21 @@ impl World {
                     let Some(cluster) = cluster else { continue };
                     self.checks.check_log_drop(node, cluster, log)?;
                 }
-                DeferredCheck::Execution(log) => self.check_committed_in_own_term(host, log)?,
+                DeferredCheck::Execution(log, limits) => {
+                    self.check_committed_in_own_term(host, log)?;
+                    self.check_may_execute(host, log, limits)?;
+                }
                 DeferredCheck::WriteQuorum(log, ack_kind, reply) => {
                     if let Some(ack) = self.write_ack(host, log, ack_kind, &reply) {
                         self.checks.check_write_ack(&self.disks, self.disks.get(dir), ack)?;
+                    }
+                }
+                DeferredCheck::Confirmed(log, issued_at) => {
+                    if let Some(leadership) = self.hosts[host].leaderships.get(&log) {
+                        leadership.check_confirmed(issued_at)?;
+                        if leadership.covers(issued_at) {
+                            self.check_committed_in_own_term(host, log)?;
+                        }
                     }
                 }
                 DeferredCheck::ClientReply(request, reply) => {
@@ -660,12 +677,13 @@ impl World {
     ) -> CheckResult {
         match packet {
             Packet::Sql { id, log, kind, .. } => {
-                self.clients.record_forward(link.id(side), *id, *log, *kind);
+                self.clients.record_forward(link.id(side), *id, (*log, *kind, self.now));
             }
             Packet::SqlReply { id, reply } => {
                 let request = self.clients.take_forwarded(link.id(1 - side), *id);
-                if let Some((log, ack_kind)) = request {
-                    self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
+                if let Some((log, kind, at)) = request {
+                    self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(kind), reply.clone()));
+                    self.expect_confirmation((log, kind, at), reply);
                 }
             }
             Packet::Copy { log, message: CopyMessage::Request { at_least, .. }, .. } => {
@@ -702,7 +720,7 @@ impl World {
         })
     }
 
-    /// Checks that a leader executes transactions only after committing an entry of its own term.
+    /// Checks that a leader runs transactions and reads only after committing an entry of its own term.
     fn check_committed_in_own_term(&self, host: usize, log: LogId) -> CheckResult {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let Some(raft) = node.shard(log).map(|shard| shard.log()) else { return Ok(()) };

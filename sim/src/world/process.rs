@@ -86,6 +86,7 @@ impl World {
         host_state.inbox.clear();
         host_state.seen = ObservedRaftState::default();
         host_state.seen_shards.clear();
+        host_state.leaderships.clear();
         host_state.live_generations.clear();
         host_state.engines.clear();
         host_state.file_calls.clear();

@@ -25,6 +25,8 @@ use crate::view::{EventKind, Lane, TraceEvent};
 pub(super) struct OpenSession {
     target: ShardKey,
     pub(super) id: SessionId,
+    /// When the client asked to open it.
+    requested_at: u64,
     /// The last sequence number used.
     pub(super) last_sequence: u64,
     /// The sequence numbers above `acknowledged` that have a final reply.
@@ -143,15 +145,22 @@ impl World {
     pub(super) fn on_session_reply(
         &mut self,
         client: usize,
-        record: &RequestRecord,
+        request: &PendingRequest,
         reply: &Reply,
     ) {
         self.clients.sessions.opening.remove(&client);
         if let Reply::Session { session } = reply {
             self.counts.add(Count::SessionsOpened);
-            let target = (record.cluster, record.log);
-            let (id, answered) = (*session, BTreeSet::new());
-            let open = OpenSession { target, id, last_sequence: 0, answered, acknowledged: 0 };
+            let target = (request.record.cluster, request.record.log);
+            let (id, requested_at, answered) = (*session, request.at, BTreeSet::new());
+            let open = OpenSession {
+                target,
+                id,
+                requested_at,
+                last_sequence: 0,
+                answered,
+                acknowledged: 0,
+            };
             self.clients.sessions.open.insert(client, open);
         }
     }
@@ -345,7 +354,9 @@ impl World {
         let sessions = &mut self.clients.sessions;
         let Some(pending) = sessions.operations.get_mut(&op_id) else { return };
         let (client, done, attempts) = (pending.client, pending.completed, pending.attempts);
-        if sessions.open.get(&client).is_some_and(|open| open.matches(target, session)) {
+        let current = sessions.open.get(&client).filter(|open| open.matches(target, session));
+        let requested_at = current.map(|open| open.requested_at);
+        if current.is_some() {
             sessions.open.remove(&client);
             self.counts.add(Count::SessionsExpired);
         }
@@ -353,7 +364,8 @@ impl World {
         let name = format!("db{}", plan.database);
         let same_shard = self.shard_at(host, &name, plan.shard) == Some(target);
         let ttl = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
-        if same_shard && ttl == Some(UNLIMITED_SESSION_TTL) {
+        let is_young = requested_at.zip(ttl).is_some_and(|(at, ttl)| self.is_well_within(at, ttl));
+        if same_shard && (is_young || ttl == Some(UNLIMITED_SESSION_TTL)) {
             self.defer(DeferredCheck::SessionExpired(target, session));
         }
         if done {

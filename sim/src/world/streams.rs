@@ -96,6 +96,9 @@ impl World {
             self.record_arrival(trace_id, host, is_deliverable);
         }
         let Some(process) = arrival.filter(|_| is_deliverable) else { return Ok(()) };
+        if let Some(link_state) = self.network.links.get(link) {
+            self.hosts[process.host].last_received.insert(link_state.nodes[1 - side], self.now);
+        }
         self.counts.add(Count::Packets);
         self.fingerprint.word(0x200 + process.host as u64);
         self.deliver(process.host, Input::Packet { link: link.id(side), bytes }, pre_vote)

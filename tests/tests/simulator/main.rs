@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 46] = [
+const FAULTS: [&str; 49] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -44,6 +44,9 @@ const FAULTS: [&str; 46] = [
     "interactive-without-a-limit",
     "older-layout-accepted",
     "read-index-skipped",
+    "stale-round-confirms-read",
+    "check-quorum-skipped",
+    "caretaker-acts-as-owner",
     "token-ignored-after-switch",
     "reply-of-an-earlier-connection",
     "replay-not-compared",

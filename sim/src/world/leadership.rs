@@ -1,0 +1,126 @@
+//! Tracks which logs each node leads and whom it hears from, for the [`Leadership`] checks.
+
+use quorate_core::engine::{SqlLimits, WriteRights};
+use quorate_core::raft::{Message, Raft};
+use quorate_core::shard::Reply;
+use quorate_core::wire::Packet;
+use quorate_core::{LogId, Node, NodeId};
+
+use super::clients::IssuedRequest;
+use super::outputs::DeferredCheck;
+use super::{Host, World};
+use crate::checks::leadership::{Leadership, needs_confirmation};
+use crate::clock::millis;
+use crate::network::MS;
+use crate::outcome::{CheckResult, ensure};
+use crate::plan::Plan;
+
+/// A leader steps down after one election timeout without a quorum. The check allows this many,
+/// because clocks drift and timers are late.
+const ISOLATED_TIMEOUTS_MAX: u64 = 3;
+
+/// All Raft logs of a node.
+pub(super) fn logs(node: &Node) -> impl Iterator<Item = (LogId, &Raft)> {
+    let config = node.configuration_log().map(|raft| (LogId::CONFIGURATION, raft));
+    config.into_iter().chain(node.shards().map(|(log, shard)| (log, shard.log())))
+}
+
+/// The time before which a packet no longer shows a leader that its sender is reachable, or 0.
+fn contact_cutoff(host: &Host, plan: &Plan, now: u64) -> u64 {
+    let cutoff = now.saturating_sub(ISOLATED_TIMEOUTS_MAX * millis(plan.timings.election_max) * MS);
+    // A node that notices a pause or a clock jump gives its peers more time.
+    if cutoff <= host.resumed_at.max(host.jumped_at) { 0 } else { cutoff }
+}
+
+impl World {
+    /// Updates a host's leaderships after an input, and checks that each still has a quorum.
+    pub(super) fn observe_leaderships(&mut self, host: usize) -> CheckResult {
+        let host = &mut self.hosts[host];
+        let Some(node) = &host.node else { return Ok(()) };
+        let led = || logs(node).filter(|(_, raft)| raft.is_leader());
+        let mut count = 0;
+        for (log, raft) in led() {
+            count += 1;
+            let (term, membership) = (raft.term(), raft.membership());
+            let new = || Leadership::new(node.id(), term, membership.clone(), self.now);
+            host.leaderships.entry(log).or_insert_with(new).update(term, membership, self.now);
+        }
+        if host.leaderships.len() > count {
+            host.leaderships.retain(|known, _| led().any(|(log, _)| log == *known));
+        }
+        let version = node.latest_config().map(|config| config.version).unwrap_or_default();
+        if host.config_since.0 != version {
+            host.config_since = (version, self.now);
+        }
+        let cutoff = contact_cutoff(host, &self.plan, self.now);
+        let mut leaderships = host.leaderships.values();
+        leaderships.try_for_each(|leadership| leadership.check_contact(cutoff, &host.last_received))
+    }
+
+    /// Checks an owner that starts a transaction against its release and configuration. Reports
+    /// `executed-with-newer-protocol`, `executed-with-wrong-rights` or
+    /// `executed-without-write-quorum`.
+    pub(super) fn check_may_execute(
+        &self,
+        host: usize,
+        log: LogId,
+        SqlLimits { rights, protocol, .. }: SqlLimits,
+    ) -> CheckResult {
+        ensure(protocol <= self.protocol(host), "executed-with-newer-protocol", || {
+            format!("host {host} writes effects to {log:?} that need {protocol:?}")
+        })?;
+        let host = &self.hosts[host];
+        let (Some(node), Some(leadership)) = (&host.node, host.leaderships.get(&log)) else {
+            return Ok(());
+        };
+        // The transaction may have started before the same input changed the configuration.
+        let config = node.latest_config().filter(|_| host.config_since.1 < self.now);
+        let Some(shard) = config.and_then(|config| config.shard_of(log)) else { return Ok(()) };
+        let name = shard.config.servers.get(&node.id()).map(|server| &server.name);
+        let static_owner = shard.shard.owner.as_ref();
+        let is_caretaker = static_owner.is_some() && static_owner != name;
+        let is_valid = is_caretaker == (rights == WriteRights::Caretaker);
+        ensure(is_valid, "executed-with-wrong-rights", || {
+            format!(
+                "{name:?} writes to {log:?} as {rights:?}; the static owner is {static_owner:?}"
+            )
+        })?;
+        let cutoff = contact_cutoff(host, &self.plan, self.now);
+        leadership.check_write_quorum(shard.write_quorum(), cutoff, &host.last_received)
+    }
+
+    /// Records and checks the Raft messages in a packet. Each end is a host and its node.
+    pub(super) fn track_raft_messages(
+        &mut self,
+        (from, sender): (usize, NodeId),
+        (to, receiver): (usize, NodeId),
+        packet: &Packet,
+    ) -> CheckResult {
+        let mut track = |log: &LogId, message: &Message| {
+            if let Some(leadership) = self.hosts[to].leaderships.get_mut(log) {
+                leadership.record_message(sender, message, self.now);
+            }
+            let Some(leadership) = self.hosts[from].leaderships.get(log) else { return Ok(()) };
+            // The current input may have made the leader step down, which keeps its term.
+            let own = self.node(from).and_then(|node| logs(node).find(|(id, _)| id == log));
+            if own.is_some_and(|(_, raft)| raft.is_leader()) {
+                leadership.check_own_message(receiver, message)?;
+            }
+            Ok(())
+        };
+        match packet {
+            Packet::Raft { log, message, .. } => track(log, message),
+            Packet::Logs { messages, .. } => {
+                messages.iter().try_for_each(|(log, message)| track(log, message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Queues the check that a quorum has confirmed the owner, if this reply requires it.
+    pub(super) fn expect_confirmation(&mut self, (log, kind, at): IssuedRequest, reply: &Reply) {
+        if needs_confirmation(kind) && matches!(reply, Reply::Done { .. }) {
+            self.defer(DeferredCheck::Confirmed(log, at));
+        }
+    }
+}
