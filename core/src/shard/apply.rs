@@ -501,6 +501,8 @@ impl Shard {
             let call = EngineCallKind::Apply(vec![Effect { at, effects: Bytes::new() }], metadata);
             self.submit(PendingEngineCall::Apply { at, through: at.index }, call);
         }
+        let expected = (batch.results.len() + self.writer.queue.len()).min(self.limits.batch_max);
+        self.writer.commit_delay.on_committed(self.now, expected);
         self.on_batch_committed(batch);
     }
 

@@ -20,6 +20,7 @@ mod apply;
 mod backoff;
 mod backup;
 mod catch_up;
+mod commit_delay;
 mod compaction;
 mod entry;
 mod full_sync;
@@ -314,6 +315,7 @@ impl Shard {
         let deadlines = [
             self.next_expiry_check,
             self.apply_state.delay_deadline(),
+            self.writer.commit_delay.deadline(self.now).filter(|_| !self.writer.queue.is_empty()),
             self.interactive_deadline(),
             self.demoted_deadline(),
             self.reads.next_expiry(&self.limits),

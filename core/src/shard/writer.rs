@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::api::WriteOutcome;
 use super::apply::PendingEngineCall;
+use super::commit_delay::CommitDelay;
 use super::interactive::{DemotedTransactions, InteractiveTransaction, TransactionHistory};
 use super::log_clock::LogClock;
 use super::schema_gate::SchemaGate;
@@ -102,6 +103,7 @@ pub(super) struct Writer {
     /// A leadership transfer is waiting, so no new interactive transaction may begin.
     pub transfer_pending: bool,
     pub schema_gate: SchemaGate,
+    pub commit_delay: CommitDelay,
     /// The last request that exceeded [`SHARED_BATCH_TIMEOUT`].
     slow: Option<RequestId>,
     clock: LogClock,
@@ -162,6 +164,14 @@ impl Shard {
                 return;
             }
             return self.fail_queued(&error);
+        }
+        // Only writes that can share a batch gain from waiting.
+        let shares =
+            |write: &Write| matches!(write.kind, WriteKind::Plain | WriteKind::Idempotent(_));
+        if self.writer.queue.front().is_some_and(shares)
+            && !self.writer.commit_delay.is_over(self.now, self.writer.queue.len())
+        {
+            return;
         }
         let time = self.log_time();
         let writes = self.take_next_writes(time);
@@ -417,6 +427,7 @@ impl Shard {
             let results = std::mem::take(&mut batch.results);
             self.acknowledge(at, results);
         }
+        self.writer.commit_delay.on_proposed(self.now);
         self.writer.open = Some(batch);
     }
 

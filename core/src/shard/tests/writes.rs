@@ -264,3 +264,31 @@ fn preparatory_engine_work_becomes_its_own_entry() {
         assert_eq!(world.keys(node), [1, 7].into(), "{node:?}");
     }
 }
+
+/// Commits one write in a round of 2 ms while another is queued. Returns the queued one.
+fn write_queued_behind_a_slow_commit(world: &mut World, owner: NodeId) -> RequestId {
+    let (first, queued) = (world.write(owner, insert(1)), world.write(owner, insert(2)));
+    assert!(world.step_engine(owner));
+    world.advance(2);
+    world.settle();
+    world.assert_done(first);
+    assert!(!world.replies.contains_key(&queued), "the batch waits for the answered client");
+    queued
+}
+
+#[test]
+fn answered_client_joins_the_next_batch() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let queued = write_queued_behind_a_slow_commit(&mut world, owner);
+    let next = world.write_and_settle(owner, insert(3));
+    assert_eq!(world.done_at(next), world.done_at(queued));
+}
+
+#[test]
+fn batch_starts_if_the_answered_client_does_not_return() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let queued = write_queued_behind_a_slow_commit(&mut world, owner);
+    world.advance(4);
+    world.settle();
+    world.assert_done(queued);
+}
