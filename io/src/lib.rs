@@ -7,6 +7,8 @@
 #![deny(unsafe_code)]
 
 #[cfg(feature = "node")]
+mod allocator;
+#[cfg(feature = "node")]
 pub mod backup;
 #[cfg(feature = "client")]
 pub mod client;
@@ -35,6 +37,9 @@ use quorate_sqlite as _;
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
+
+#[cfg(feature = "node")]
+pub use allocator::Allocator;
 
 /// The number of cores that this process may use.
 #[must_use]

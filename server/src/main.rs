@@ -28,7 +28,7 @@ use clap::Parser;
 use crate::cli::Command;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: quorate_io::Allocator = quorate_io::Allocator;
 
 fn main() -> ExitCode {
     let result = match cli::Cli::parse().command {
