@@ -161,6 +161,7 @@ pub(crate) use directory::{LOG, TEMP, utc_timestamp};
 pub use error::StoreError;
 pub use scan::CorruptionFinding;
 pub use writer::Completion;
+#[cfg(feature = "node")]
 pub(crate) use writer::StoreWaker;
 
 use log::SegmentedLog;
@@ -286,10 +287,12 @@ impl Store {
     }
 
     /// Like [`Store::submit`], but the batch may wait until [`Store::waker`] is used.
+    #[cfg(feature = "node")]
     pub(crate) fn enqueue(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
         self.writer.enqueue(id, ops)
     }
 
+    #[cfg(feature = "node")]
     pub(crate) fn waker(&self) -> StoreWaker {
         self.writer.waker()
     }

@@ -51,8 +51,10 @@ pub(super) struct Writer {
 }
 
 /// Wakes the writer thread after batches have been queued.
+#[cfg(feature = "node")]
 pub(crate) struct StoreWaker(Arc<WriterQueue>);
 
+#[cfg(feature = "node")]
 impl StoreWaker {
     pub(crate) fn wake(&self) {
         self.0.work_available.notify_one();
@@ -99,6 +101,7 @@ impl Writer {
         Ok(())
     }
 
+    #[cfg(feature = "node")]
     pub(super) fn waker(&self) -> StoreWaker {
         StoreWaker(Arc::clone(&self.shared))
     }

@@ -117,7 +117,7 @@ impl Tls {
                     () = tokio::time::sleep(RELOAD_CHECK_INTERVAL) => false,
                     _ = hangup.recv() => true,
                 };
-                // File system calls can block, which must not stall the node's thread.
+                // File system calls can block, which must not stall other tasks.
                 let tls = Arc::clone(&tls);
                 let check = move || tls.reload_if_changed(seen, forced);
                 seen = tokio::task::spawn_blocking(check).await.unwrap_or(seen);

@@ -74,7 +74,8 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     let clients =
         build_runtime(Builder::new_multi_thread().worker_threads(workers).thread_name("client"))?;
     let result = peers.block_on(async {
-        let _ = tokio::task::spawn_blocking(|| ()).await;
+        // Start the first blocking thread of each runtime while that is certainly possible.
+        let _ = tokio::join!(peers.spawn_blocking(|| ()), clients.spawn_blocking(|| ()));
         node(args, clients.handle()).await
     });
     // Do not wait for background file work, which can take hours and is redone at the next start.
