@@ -241,3 +241,30 @@ fn databases_may_be_named_like_hrana_versions() {
         node.run_ok(&["verify", name]);
     }
 }
+
+#[test]
+fn idle_databases_hold_no_threads_or_files_and_reopen_on_use() {
+    const DATABASES: usize = 80;
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let node = &nodes[0];
+    let run = |number: usize, sql: &str| {
+        node.post_ok(&format!("/db/d{number}/execute"), &json!({ "sql": sql })).unwrap()
+    };
+    for number in 0..DATABASES {
+        node.run_ok(&["db", "create", &format!("d{number}")]);
+        run(number, &format!("CREATE TABLE t AS SELECT {number} AS n"));
+    }
+    let count =
+        |kind: &str| std::fs::read_dir(format!("/proc/{}/{kind}", node.id())).unwrap().count();
+    eventually("idle databases are closed", SETTLE_TIMEOUT, || {
+        let (threads, files) = (count("task"), count("fd"));
+        (threads <= 64 && files <= 400)
+            .then_some(())
+            .ok_or(format!("{threads} threads, {files} files"))
+    });
+    for number in 0..DATABASES {
+        let updated = run(number, "UPDATE t SET n = n + 1 RETURNING n");
+        assert_eq!(updated["results"][0]["rows"], json!([[number + 1]]), "{updated}");
+    }
+}
