@@ -27,10 +27,10 @@ fn large_hrana_statement() -> Value {
 }
 
 fn metric(node: &Node, name: &str) -> usize {
-    let (_, text) = node.get("/metrics").unwrap();
+    let (_, text) = node.get("/metrics").expect("the node serves metrics");
     let prefix = format!("quorate_request_memory_{name} ");
-    let value = text.as_str().unwrap().lines().find_map(|line| line.strip_prefix(&prefix));
-    value.unwrap().parse().unwrap()
+    let value = text.as_str().expect("text").lines().find_map(|line| line.strip_prefix(&prefix));
+    value.and_then(|value| value.parse().ok()).expect("the metric is a number")
 }
 
 fn await_metric(node: &Node, name: &str, test: impl Fn(usize) -> bool) {
@@ -63,7 +63,7 @@ fn over_websocket(node: &Node, statement: &Value) -> String {
         bytes.extend([&[0x81, 0xff][..], &length, &[0; 4], text.as_bytes()].concat());
     }
     bytes.extend([0x88, 0x80, 0, 0, 0, 0]);
-    node.exchange(&bytes, RESPONSE_TIMEOUT).unwrap()
+    node.exchange(&bytes, RESPONSE_TIMEOUT).expect("a response")
 }
 
 #[test]
