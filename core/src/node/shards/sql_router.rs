@@ -14,7 +14,7 @@ use super::open_transactions::OpenTransactions;
 use super::read_watermark::ReadWatermarks;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
-use crate::budget::Reservation;
+use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
 use crate::engine::{Position, SqlLimits, Transaction};
 use crate::faults::Fault;
@@ -258,7 +258,7 @@ impl SqlRouter {
 
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
         let (log, transaction, kind, timeout) = request;
-        let Some(memory) = self.admit(cx, requester, kind, &transaction) else {
+        let Some(memory) = self.admit(cx, requester, (log, kind), &transaction) else {
             return self.send_reply(cx, requester, Reply::Failed(ShardError::Busy));
         };
         self.last_id += 1;
@@ -286,7 +286,7 @@ impl SqlRouter {
         &self,
         cx: &View,
         requester: SqlRequester,
-        kind: SqlKind,
+        (log, kind): (LogId, SqlKind),
         transaction: &Transaction,
     ) -> Option<Reservation> {
         let is_essential = kind.is_essential(transaction);
@@ -298,7 +298,12 @@ impl SqlRouter {
             // A listener has admitted it, but this copy stays even if the client disconnects.
             SqlRequester::Local { .. } => Some(budget.charge(bytes)),
             SqlRequester::Peer { .. } => {
-                let admitted = budget.admit(bytes, is_essential).ok();
+                // Each shard may always have one tiny request. Otherwise the requests that wait for
+                // an unavailable shard could starve all others.
+                let is_first = || self.pending.values().all(|pending| pending.log != log);
+                let admitted = budget.admit(bytes, is_essential).ok().or_else(|| {
+                    (bytes <= TINY_BYTES_MAX && is_first()).then(|| budget.charge(bytes))
+                });
                 sometimes!(admitted.is_none(), ForwardedRequestRefused);
                 admitted
             }
