@@ -124,19 +124,38 @@ fn slow_sender_gives_up_its_memory_at_a_proxy() {
     let lab = Lab::loopback();
     let nodes = start(&lab);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, ""), "--request-memory", "1"]);
-    let mut slow = lab.inside(1, || std::net::TcpStream::connect(&proxy.address)).unwrap();
-    let head = format!("POST /db/demo/execute HTTP/1.1\r\n{}", headers(&nodes[0]));
-    write!(slow, "{head}content-length: 9000000\r\n\r\n{}", " ".repeat(VALUE_BYTES)).unwrap();
+    let head = format!(
+        "POST /db/demo/execute HTTP/1.1
+{}",
+        headers(&nodes[0])
+    );
+    let start_slow_sender = || {
+        let mut slow = lab.inside(1, || std::net::TcpStream::connect(&proxy.address)).unwrap();
+        write!(
+            slow,
+            "{head}content-length: 9000000
+
+{}",
+            " ".repeat(VALUE_BYTES)
+        )
+        .unwrap();
+        slow
+    };
     let authorization = format!("Bearer {}", nodes[0].admin_token());
     let body = large_insert(1).to_string();
-    for expected in [503, 200] {
-        eventually(&format!("the status is {expected}"), Duration::from_secs(120), || {
-            // The sender never stalls for long enough to time out.
-            slow.write_all(b" ").unwrap();
-            match proxy.send(&lab, "POST", "/db/demo/execute", &authorization, &body)? {
-                (code, _) if code == expected => Ok(()),
-                (_, response) => Err(response),
-            }
-        });
-    }
+    let expect_status =
+        |expected| match proxy.send(&lab, "POST", "/db/demo/execute", &authorization, &body)? {
+            (code, _) if code == expected => Ok(()),
+            (_, response) => Err(response),
+        };
+    let mut slow = start_slow_sender();
+    eventually("the slow sender holds the memory", RESPONSE_TIMEOUT, || {
+        // If this request got the memory first, the slow sender was refused and must start again.
+        expect_status(503).inspect_err(|_| slow = start_slow_sender())
+    });
+    eventually("the slow sender has lost the memory", Duration::from_secs(120), || {
+        // The sender never stalls for long enough to time out.
+        slow.write_all(b" ").unwrap();
+        expect_status(200)
+    });
 }
