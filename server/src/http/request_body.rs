@@ -3,6 +3,8 @@
 //! Bodies count against the [memory budget](crate::admission). Large ones are parsed on a blocking
 //! thread, so that they do not delay other requests or heartbeats.
 
+use std::sync::LazyLock;
+
 use axum::Json;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
@@ -13,6 +15,7 @@ use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX, TINY_BYTES_
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 use thiserror::Error;
+use tokio::sync::Semaphore;
 
 use super::body::rejection_response;
 use super::error_response;
@@ -115,8 +118,15 @@ pub(crate) async fn parse_with<T: Send + 'static>(
     if input.len() <= SMALL_BYTES_MAX {
         return parse(input);
     }
-    let input = input.clone();
-    match tokio::task::spawn_blocking(move || parse(&input)).await {
+    // Dozens of parsing threads would take the CPU away from heartbeats and from the log.
+    static PARSERS: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(quorate_io::cores().div_ceil(2)));
+    let (permit, input) = (PARSERS.acquire().await, input.clone());
+    let parse = move || {
+        let _permit = permit;
+        parse(&input)
+    };
+    match tokio::task::spawn_blocking(parse).await {
         Ok(parsed) => parsed,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down and will drop this task.
