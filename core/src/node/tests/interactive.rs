@@ -232,3 +232,15 @@ fn owner_without_memory_refuses_forwarded_writes_but_not_the_lock_holder() {
     world.run(SECOND / 10);
     assert_eq!(keys(&world, owner, log), [1, 3, 4]);
 }
+
+#[test]
+fn shard_is_not_starved_by_memory_that_other_shards_hold() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let budget = crate::budget::MemoryBudget::new(0);
+    world.machines[owner].config.request_memory = budget.clone();
+    world.restart(owner);
+    world.run(SECOND * 10);
+    assert_eq!(super::owner(&world, log), owner);
+    let _held = budget.charge(100);
+    assert_done(&write(&mut world, other, insert(1)));
+}
