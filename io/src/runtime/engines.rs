@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
@@ -76,6 +76,8 @@ struct CopyEngine {
     has_pending_vacuum: AtomicBool,
     /// Whether the last [`WriterJob::Suspend`] has closed all files.
     is_suspended: AtomicBool,
+    /// The log index at which the engine is suspended, or 0.
+    suspended_index: AtomicU64,
     /// Declared last, so that it is dropped after the connections.
     _closed: mpsc::Sender<Infallible>,
 }
@@ -91,8 +93,8 @@ enum WriterJob {
     Call(EngineCall),
     /// Closes the files of an idle copy.
     Suspend,
-    /// Reopens a suspended copy after a query of this epoch failed, so that the core learns if the
-    /// file is gone.
+    /// Reopens a suspended copy after a query of this epoch failed or saw an earlier state, so that
+    /// the core learns if the file is gone or was replaced.
     CheckFiles(u64),
 }
 
@@ -272,6 +274,7 @@ impl CopyEntry {
             closing,
             has_pending_vacuum: AtomicBool::default(),
             is_suspended: AtomicBool::default(),
+            suspended_index: AtomicU64::default(),
             _closed,
         };
         Self {
@@ -305,7 +308,8 @@ impl CopyEngine {
     fn drain_queries(self: &Arc<Self>) {
         while let Some(query) = self.readers.dequeue() {
             let result = self.readers.run(&query);
-            if result.is_err()
+            let closed_at = self.suspended_index.load(Ordering::SeqCst);
+            if !result.as_ref().is_ok_and(|(at, _)| at.index.0 >= closed_at)
                 && let Some(job) = self.submit_write(WriterJob::CheckFiles(query.epoch))
             {
                 self.shared.pool.submit(job);
@@ -356,10 +360,11 @@ impl CopyEngine {
             WriterJob::CheckFiles(epoch) => writer.check_files(epoch).map(|failed| (epoch, failed)),
             WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, scope) }) => {
                 let (log, shared) = (self.log, Arc::clone(&self.shared));
+                let failed = writer.check_files(epoch);
                 writer.hash(scope, move |hash| {
                     (shared.respond)((log, epoch, EngineResponse::Hashed(mark, hash)));
                 });
-                None
+                failed.map(|failed| (epoch, failed))
             }
             WriterJob::Call(EngineCall { epoch, kind }) => {
                 if let EngineCallKind::Open { .. } = kind {
@@ -373,6 +378,8 @@ impl CopyEngine {
             }
         };
         self.has_pending_vacuum.store(writer.vacuum_delay().is_some(), Ordering::SeqCst);
+        let suspended_index = writer.suspended_at().map_or(0, |at| at.index.0);
+        self.suspended_index.store(suspended_index, Ordering::SeqCst);
         response
     }
 }

@@ -110,6 +110,11 @@ impl Writer {
         EngineResponse::Failed(fault)
     }
 
+    /// The position of the copy while its engine is suspended.
+    pub(super) fn suspended_at(&self) -> Option<Position> {
+        self.suspended_at
+    }
+
     pub(super) fn is_wal_oversized(&self) -> bool {
         self.engine.as_ref().is_some_and(|engine| engine.is_wal_oversized())
     }
@@ -319,11 +324,11 @@ impl Writer {
         respond: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
     ) {
         let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
-        let view = self.resume().and_then(|()| match &self.engine {
+        let view = match &self.engine {
             _ if busy => Err(Fault::Io("an earlier hash of this copy is still running".into())),
             Some(engine) => engine.view(scope),
             None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
-        });
+        };
         let name = format!("shard-{}-hash", self.log.0);
         let respond_on_error = respond.clone();
         match view.and_then(|view| HashTask::start(view, name, respond)) {

@@ -329,3 +329,21 @@ fn wal_of_a_busy_copy_restarts_without_a_sync_call() {
     let response = fixture.call(query(1, "PRAGMA integrity_check"));
     assert!(format!("{response:?}").contains("Text(\"ok\")"), "{response:?}");
 }
+
+#[test]
+fn outdated_file_of_a_closed_copy_is_reported_after_a_read_or_a_hash() {
+    let mark = quorate_core::shard::VerifyMark::default();
+    let hash = EngineCallKind::Hash(mark, quorate_core::engine::HashScope::default());
+    for call in [query(1, "SELECT a FROM t"), hash] {
+        let mut fixture = Fixture::new();
+        fixture.run(&["CREATE TABLE t(a)"]);
+        assert!(fixture.suspend());
+        let older = std::fs::read(fixture.path()).unwrap();
+        fixture.run(&["INSERT INTO t VALUES(1)"]);
+        assert!(fixture.suspend());
+        std::fs::write(fixture.path(), older).unwrap();
+        let responses = [fixture.call(call), fixture.responses.blocking_recv().unwrap().2];
+        let is_failure = |it: &EngineResponse| matches!(it, EngineResponse::Failed(Fault::Io(_)));
+        assert!(responses.iter().any(is_failure), "{responses:?}");
+    }
+}
