@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::raft::{HeartbeatResponder, Message};
 use crate::time::Time;
 
-/// What an idle shard remembers in order to notice a change.
+/// The state that an idle shard keeps in order to notice a change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IdleState {
     /// [`crate::raft::Raft::active_members`] when the shard became idle.

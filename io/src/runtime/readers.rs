@@ -70,7 +70,7 @@ struct QueryQueue {
     is_watched: bool,
 }
 
-/// What the caller must do for the queued queries.
+/// The actions that the queued queries require of the caller.
 #[derive(Default)]
 pub(super) struct QueueNeeds {
     /// Start a consumer, which calls [`Readers::dequeue`] until that returns `None`.
