@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::archiver::{Archiver, UploadStep};
 pub use self::catalog::{Catalog, RestorableRange, SegmentName, SnapshotName, Timeline};
 pub use self::replay::{Replay, ReplayEnd, RestoreTarget};
-use crate::engine::Position;
+use crate::engine::{Fault, Position};
 use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Term};
 use crate::raft::Entry;
 use crate::time::{Time, WallTime};
@@ -97,13 +97,15 @@ pub struct BackupCall {
     pub op: BackupOp,
 }
 
-/// The value that a successful [`BackupOp`] returns.
+/// The value that a [`BackupOp`] returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupOutput {
     /// The result of [`BackupOp::List`].
     Listed(Catalog),
     /// The result of [`BackupOp::PutSnapshot`].
     Snapshot(SnapshotName),
+    /// [`BackupOp::PutSnapshot`] stored nothing because this generation of the copy is corrupt.
+    CorruptCopy(Generation, Fault),
     /// The result of any other operation.
     Done,
 }

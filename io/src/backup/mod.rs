@@ -62,15 +62,12 @@ pub enum BackupError {
         /// The backup is intact but ends before the target, so a later attempt may succeed.
         is_behind: bool,
     },
-    /// A local file or thread failed.
+    /// A local database file could not be read or written.
+    #[error(transparent)]
+    Engine(#[from] Fault),
+    /// Another local file or a thread failed.
     #[error("{0}")]
     Local(String),
-}
-
-impl From<Fault> for BackupError {
-    fn from(fault: Fault) -> Self {
-        Self::Local(fault.to_string())
-    }
 }
 
 impl From<std::io::Error> for BackupError {

@@ -191,3 +191,13 @@ fn timeline_is_selected_only_if_it_is_unambiguous() {
     assert_eq!([5, 15, 25, 45, 55, 65].map(select), expected);
     assert_eq!(select_history(&all, None), None);
 }
+
+#[test]
+fn snapshot_of_a_corrupt_copy_reports_the_copy() {
+    let mut fixture = Fixture::new();
+    let files = CopyFiles::new(&fixture.dir.path().join("data"));
+    drop(files.create(LOG, Generation(2)).unwrap());
+    std::fs::write(files.copy(LOG, Generation(2)), [b'x'; 8192]).unwrap();
+    let output = fixture.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(2)));
+    assert!(matches!(output, BackupOutput::CorruptCopy(Generation(2), _)), "{output:?}");
+}

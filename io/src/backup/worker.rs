@@ -11,6 +11,7 @@ use quorate_core::Generation;
 use quorate_core::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Timeline,
 };
+use quorate_core::engine::Fault;
 use quorate_core::transfer::ChunkData;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::UnboundedSender;
@@ -115,7 +116,13 @@ impl Shared {
                 let shared = self.clone();
                 let upload = move || shared.put_snapshot(id, &timeline, live);
                 let name = tokio::task::spawn_blocking(upload).await;
-                return name.map_err(std::io::Error::other)?.map(BackupOutput::Snapshot);
+                return match name.map_err(std::io::Error::other)? {
+                    Err(BackupError::Engine(fault @ Fault::Corrupt(_))) => {
+                        self.log_failure(&fault.to_string());
+                        Ok(BackupOutput::CorruptCopy(live, fault))
+                    }
+                    name => name.map(BackupOutput::Snapshot),
+                };
             }
             BackupOp::PutSegment(timeline, segment) => {
                 store.put_segment(&timeline, segment).await?

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use quorate_core::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, SnapshotName, Timeline,
 };
-use quorate_core::engine::Engine as _;
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::{ClusterId, Index, Input, LogId, Protocol, WallTime};
+use quorate_core::engine::{Engine as _, Fault};
+use quorate_core::{ClusterId, Index, Input, LogId, Node, Protocol, WallTime};
 
 use super::{ProcessId, SimEvent, World};
 use crate::checks::{ShardKey, StoredTimeline};
@@ -79,6 +79,11 @@ impl World {
         let mut snapshot = None;
         if let BackupOp::PutSnapshot(timeline, live) = &call.op {
             let files = self.disks.get_mut(dir).files(timeline.log);
+            if files.corrupt.contains(live) {
+                let fault = Fault::Corrupt("database disk image is malformed".to_owned());
+                let output = BackupOutput::CorruptCopy(*live, fault);
+                return self.reply_from_store(process, id, Ok(output));
+            }
             let intact = files.is_intact(*live);
             let file = files.copy(*live).filter(|_| intact).map(|copy| copy.to_file());
             let Some(copy) = file.and_then(|file| MemoryEngine::from_file(&file)) else {
@@ -171,13 +176,22 @@ impl World {
     }
 
     /// Describes the shards with a working owner whose backup has not yet reached the commit index
-    /// that they had when this was first asked.
+    /// that they had when this was first asked. A shard is exempt if its owner has detected that
+    /// its copy is corrupt and no running node has another copy.
     pub(super) fn lagging_backups(&mut self) -> Vec<String> {
         let mut lagging = Vec::new();
         let hosts = self.hosts.iter().filter(|_| self.plan.backup.is_some());
-        for node in hosts.filter_map(|host| host.node.as_ref()) {
+        let nodes = hosts.filter_map(|host| host.node.as_ref());
+        for node in nodes.clone() {
             let Some(cluster) = node.cluster() else { continue };
             for (log, shard) in node.shards().filter(|(_, shard)| shard.is_owner()) {
+                let members = nodes.clone().filter(|member| member.cluster() == Some(cluster));
+                let mut copies = members.flat_map(Node::shards).filter(|(id, _)| *id == log);
+                if shard.corruption().is_some()
+                    && !copies.any(|(_, copy)| copy.is_open() && copy.corruption().is_none())
+                {
+                    continue;
+                }
                 let target =
                     *self.store.targets.entry((cluster, log)).or_insert(shard.log().commit());
                 let catalog = self.store.timelines.entry((cluster, log)).or_default().catalog();

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::backup::{
-    Archiver, Attempts, BackupCall, BackupOp, BackupReport, BackupResult, BackupSettings,
-    BackupStatus, Timeline, UploadStep,
+    Archiver, Attempts, BackupCall, BackupOp, BackupOutput, BackupReport, BackupResult,
+    BackupSettings, BackupStatus, Timeline, UploadStep,
 };
 use crate::ids::{Index, LogId, NodeId, Term};
 use crate::node::Output;
@@ -276,11 +276,22 @@ impl Backups {
     pub(crate) fn on_result(
         &mut self,
         cx: &mut Context,
-        BackupResult { id, outcome }: BackupResult,
+        BackupResult { id, mut outcome }: BackupResult,
     ) {
         let (Some(caller), Some(settings)) = (self.calls.remove(&id), cx.config.backup) else {
             return;
         };
+        if let (Caller::Maintenance(log, _), Ok(BackupOutput::CorruptCopy(live, fault))) =
+            (caller, &outcome)
+        {
+            // Otherwise the snapshot keeps failing until a query happens to read the bad page.
+            if let Some(shard) = cx.shards.touch(log)
+                && shard.generation() == Some(*live)
+            {
+                shard.record_corruption(fault.clone());
+            }
+            outcome = Err(fault.to_string());
+        }
         self.errors += u64::from(outcome.is_err());
         let (Caller::Upload(log, term) | Caller::Maintenance(log, term)) = caller else {
             return match outcome {

@@ -5,6 +5,7 @@ use crate::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, Catalog, Replay, ReplayEnd,
     RestoreTarget, Segment, SegmentName, SnapshotName, Watermark,
 };
+use crate::engine::Fault;
 use crate::time::{Time, WallTime};
 
 /// A backup store for one timeline.
@@ -40,6 +41,11 @@ impl TestStore {
             }
             BackupOp::List(_) => output = BackupOutput::Listed(self.catalog()),
             BackupOp::PutSegment(_, segment) => _ = self.segments.insert(segment.name(), segment),
+            BackupOp::PutSnapshot(timeline, live)
+                if machine.corrupt_on_read.contains(&(timeline.log, live)) =>
+            {
+                output = BackupOutput::CorruptCopy(live, Fault::Corrupt("malformed".into()));
+            }
             BackupOp::PutSnapshot(timeline, live) => {
                 let copy = &machine.files[&timeline.log].generations[&live];
                 let name = SnapshotName { at: copy.position(), time: Self::wall(now) };
@@ -250,4 +256,18 @@ fn entries_have_no_time_while_a_server_runs_an_older_release() {
     assert!(world.store.segments.keys().all(|name| name.committed == WallTime(0)));
     assert_eq!(world.store.keys_at(world.now).0, rows(0..5));
     assert_eq!(world.status(2).counters.packets_bad, 0);
+}
+
+#[test]
+fn copy_found_corrupt_by_a_backup_snapshot_is_replaced() {
+    let settings = BackupSettings { snapshot_interval: SECOND * 10, ..BackupSettings::default() };
+    let (mut world, log) = backed_up(3, |machine| machine.config.backup = Some(settings));
+    let at = owner(&world, log);
+    insert_keys(&mut world, at, 0..3);
+    let (live, snapshots) = (world.generation(at, log).unwrap(), world.store.snapshots.len());
+    world[at].corrupt_on_read.insert((log, live));
+    world.run(SECOND * 30);
+    assert_ne!(world.generation(at, log), Some(live));
+    assert!(world.store.snapshots.len() > snapshots);
+    assert_eq!(world.store.keys_at(world.now).0, rows(0..3));
 }
