@@ -26,7 +26,7 @@ fn main() {
     let mut at = Position::default();
     let all = std::iter::once(table).chain((0..megabytes / 2).map(|_| rows));
     for (index, sql) in (1..).zip(all) {
-        let batch = [Transaction { statements: vec![Statement::new(sql)] }];
+        let batch = [Transaction::new(vec![Statement::new(sql)])];
         engine.execute(&batch, &SqlLimits::default()).expect("execute the batch");
         at = Position { index: Index(index), term: Term(1) };
         engine.commit(at, &[]).expect("commit the batch");

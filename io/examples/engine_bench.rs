@@ -76,7 +76,7 @@ fn report(label: &str, count: usize, [took, cpu]: [Duration; 2]) {
 }
 
 fn single_statement(sql: &str, args: Vec<Value>) -> Transaction {
-    Transaction { statements: vec![Statement::with(sql, args)] }
+    Transaction::new(vec![Statement::with(sql, args)])
 }
 
 fn create(path: &Path) -> BenchResult<(SqliteEngine, Vec<Effect>)> {

@@ -11,7 +11,7 @@ pub(crate) fn at(index: u64) -> Position {
 }
 
 pub(crate) fn transaction(statements: &[&str]) -> Transaction {
-    Transaction { statements: statements.iter().map(|sql| Statement::new(*sql)).collect() }
+    Transaction::new(statements.iter().map(|sql| Statement::new(*sql)).collect())
 }
 
 /// A small deterministic RNG (SplitMix64, Steele et al. 2014).

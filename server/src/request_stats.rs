@@ -91,7 +91,8 @@ fn kind_label(kind: &SqlKind) -> &'static str {
 /// The start of the request's SQL. Parameter values are never copied.
 fn sql_prefix(request: &SqlRequest) -> Vec<String> {
     let mut remaining = LOGGED_SQL_BYTES_MAX;
-    let texts = request.transaction.statements.iter().map(|statement| split_hint(&statement.sql).1);
+    let texts =
+        request.transaction.statements().iter().map(|statement| split_hint(&statement.sql).1);
     let prefixes = texts.filter(|sql| !is_marker(sql)).map_while(|sql| {
         let prefix = (remaining > 0).then(|| &sql[..sql.floor_char_boundary(remaining)])?;
         remaining = remaining.saturating_sub(sql.len() + 1);

@@ -43,7 +43,7 @@ impl Request {
     /// The snapshot operation of a read, if it has one.
     pub(super) fn snapshot_request(&self) -> Option<SnapshotRequest> {
         let RequestKind::Read(_) = self.kind else { return None };
-        SnapshotRequest::of(&self.transaction.statements)
+        SnapshotRequest::of(self.transaction.statements())
     }
 
     /// The open transaction that this request refers to, if any.
@@ -69,8 +69,8 @@ impl Request {
                     Action::Step => SnapshotRequest::Read(id),
                     Action::Commit | Action::Release => SnapshotRequest::Close(id),
                 };
-                self.transaction.statements.pop();
-                self.transaction.statements.push(operation.marker());
+                self.transaction.statements_mut().pop();
+                self.transaction.statements_mut().push(operation.marker());
             }
         }
     }

@@ -95,7 +95,7 @@ impl Client {
             id: self.requests.next_wire_id(),
             database,
             shard,
-            transaction: Transaction { statements },
+            transaction: Transaction::new(statements),
             kind,
             timeout_ms: ROLLBACK_TIMEOUT_MS,
         };

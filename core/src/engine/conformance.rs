@@ -89,7 +89,7 @@ fn at(index: u64) -> Position {
 }
 
 fn single(sql: &str, args: &[Value]) -> Transaction {
-    Transaction { statements: vec![Statement::with(sql, args)] }
+    Transaction::new(vec![Statement::with(sql, args)])
 }
 
 fn create() -> Transaction {
@@ -163,7 +163,7 @@ fn content<B: EngineHarness>(harness: &mut B, copy: &mut B::Copy) -> Vec<(i64, i
 fn failed_transaction_rolls_back_alone<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     let mut duplicate = insert(4, 40);
-    duplicate.statements.extend(insert(1, 0).statements);
+    duplicate.statements_mut().extend(insert(1, 0).into_statements());
     let ExecuteResult { outcomes, .. } = execute(&mut copy, &[insert(3, 30), duplicate, add(3, 1)]);
     rows(&outcomes[0]);
     let error = outcomes[1].as_ref().err();
@@ -512,7 +512,7 @@ fn random_transaction(rng: &mut ChaCha8Rng) -> Transaction {
             14 => single("DROP TABLE t", &[]),
             _ => create(),
         };
-        transaction.statements
+        transaction.into_statements()
     });
-    Transaction { statements: statements.collect() }
+    Transaction::new(statements.collect())
 }

@@ -217,6 +217,6 @@ mod tests {
     fn marker_does_not_shorten_the_time_limit_of_ddl() {
         let ddl = Statement::new("CREATE INDEX i ON t (a)");
         let statements = vec![ddl, ConnectionState::default().marker()];
-        assert!(Transaction { statements }.is_indivisible());
+        assert!(Transaction::new(statements).is_indivisible());
     }
 }

@@ -24,6 +24,8 @@ mod connection;
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod memory;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -103,13 +105,38 @@ impl Statement {
 }
 
 /// Statements that run atomically.
+///
+/// Clones share the statements. A request can be hundreds of megabytes long, and copying it would
+/// delay the node's heartbeats.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The statements, in order. A failure rolls back the earlier ones.
-    pub statements: Vec<Statement>,
+    statements: Arc<Vec<Statement>>,
 }
 
 impl Transaction {
+    /// A transaction that runs `statements` in order.
+    #[must_use]
+    pub fn new(statements: Vec<Statement>) -> Self {
+        Self { statements: Arc::new(statements) }
+    }
+
+    /// The statements, in execution order.
+    #[must_use]
+    pub fn statements(&self) -> &[Statement] {
+        &self.statements
+    }
+
+    /// The statements, for modification. Copies them if a clone exists.
+    pub fn statements_mut(&mut self) -> &mut Vec<Statement> {
+        Arc::make_mut(&mut self.statements)
+    }
+
+    /// Takes the statements. Copies them if a clone exists.
+    #[must_use]
+    pub fn into_statements(self) -> Vec<Statement> {
+        Arc::unwrap_or_clone(self.statements)
+    }
+
     /// Whether this is a single statement that may scan whole tables and that the application
     /// cannot split into smaller ones: a schema change, `REINDEX`, `ANALYZE` or `VACUUM`.
     #[must_use]

@@ -157,7 +157,7 @@ impl SqlKind {
     /// result. Refusing it under load would keep resources in use that others wait for.
     #[must_use]
     pub fn is_essential(&self, transaction: &Transaction) -> bool {
-        let statements = &transaction.statements;
+        let statements = transaction.statements();
         match self {
             Self::Step(_) | Self::Finish(..) | Self::Rollback(_) => true,
             Self::Read(_) => {

@@ -36,7 +36,7 @@ impl StepKind {
                 (false, false) => Self::Query,
             }
         };
-        step.statements.iter().map(kind).max().unwrap_or(Self::Query)
+        step.statements().iter().map(kind).max().unwrap_or(Self::Query)
     }
 }
 

@@ -42,7 +42,7 @@ impl SchemaGate {
     ) -> Transaction {
         self.refused.clear();
         if let Some(statement) = self.refuse(id, &step, reason) {
-            step.statements.truncate(statement);
+            step.statements_mut().truncate(statement);
         }
         step
     }
@@ -68,7 +68,7 @@ impl SchemaGate {
         reason: Option<&str>,
     ) -> Option<usize> {
         let reason = reason?;
-        let statement = transaction.statements.iter().position(is_ddl)?;
+        let statement = transaction.statements().iter().position(is_ddl)?;
         let (kind, message) = (SqlErrorKind::Unsupported, reason.to_owned());
         self.refused.insert(id, SqlError { kind, code: 0, message, statement });
         Some(statement)

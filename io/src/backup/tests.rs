@@ -58,7 +58,7 @@ impl Fixture {
     fn write(&mut self, sql: &str) {
         let after = self.engine.position();
         let (index, term) = (after.index.next(), Term(1));
-        let batch = [Transaction { statements: vec![Statement::new(sql)] }];
+        let batch = [Transaction::new(vec![Statement::new(sql)])];
         let effects = self.engine.execute(&batch, &SqlLimits::default()).unwrap().effects;
         self.engine.commit(Position { index, term }, &[]).unwrap();
         let payload = Payload::Data([&[EFFECTS], &effects[..]].concat().into());

@@ -610,7 +610,7 @@ impl Client {
         Request {
             database: self.database.as_ref().to_owned(),
             shard: self.shard.as_deref().map(str::to_owned),
-            transaction: quorate_core::engine::Transaction { statements },
+            transaction: quorate_core::engine::Transaction::new(statements),
             kind,
             timeout: self.timeout,
         }

@@ -132,7 +132,7 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
 }
 
 fn sql(kind: SqlKind, text: &str) -> SqlRequest {
-    let transaction = Transaction { statements: vec![Statement::new(text)] };
+    let transaction = Transaction::new(vec![Statement::new(text)]);
     let database = "demo".to_owned();
     SqlRequest { database, shard: None, transaction, kind, timeout: TEST_TIMEOUT }
 }

@@ -22,7 +22,7 @@ struct Fixture {
 
 fn spooling(statements: &[&str]) -> Transaction {
     let mut transaction = transaction(statements);
-    allow_spooling(&mut transaction.statements, INLINE_BYTES);
+    allow_spooling(transaction.statements_mut(), INLINE_BYTES);
     transaction
 }
 

@@ -149,7 +149,7 @@ impl StreamExecutor<'_> {
         let request = SqlRequest {
             database: self.stream.database.clone(),
             shard: None,
-            transaction: Transaction { statements },
+            transaction: Transaction::new(statements),
             kind,
             timeout: self.backend.request_timeout(),
         };

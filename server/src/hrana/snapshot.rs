@@ -33,7 +33,7 @@ pub(super) async fn read(
 ) -> BackendResponse {
     let kind = SqlKind::Read(Consistency::Local);
     let (database, timeout) = (request.database.clone(), request.timeout);
-    let marker_index = request.transaction.statements.len();
+    let marker_index = request.transaction.statements().len();
     let operation = match snapshot {
         Some(snapshot) => {
             request.kind = kind;
@@ -41,13 +41,13 @@ pub(super) async fn read(
         }
         None => SnapshotRequest::Open,
     };
-    request.transaction.statements.push(operation.marker());
+    request.transaction.statements_mut().push(operation.marker());
     let mut response = backend.sql(request).await;
     match &mut response.result {
         Ok(Reply::Done { rows, .. }) if snapshot.is_none() => match SnapshotId::take_from(rows) {
             Some(id) => {
                 let statements = vec![SnapshotRequest::Close(id).marker()];
-                let transaction = Transaction { statements };
+                let transaction = Transaction::new(statements);
                 let close = SqlRequest { database, shard: None, transaction, kind, timeout };
                 *snapshot = Some(Snapshot { backend: backend.clone(), id, close: close.into() });
             }

@@ -204,7 +204,7 @@ impl AppState {
         timeout: Duration,
     ) -> Result<Reply, Stopped> {
         let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
-        let transaction = Transaction { statements: vec![Statement::new(sql)] };
+        let transaction = Transaction::new(vec![Statement::new(sql)]);
         let request =
             SqlRequest { database, shard, transaction, kind: SqlKind::Read(consistency), timeout };
         Ok(self.handle.sql(request).await?.reply)

@@ -138,7 +138,7 @@ fn lease(backend: &Backend, database: &str, shard: Option<&str>, id: SpoolId) ->
         let request = SqlRequest {
             database: database.clone(),
             shard: shard.clone(),
-            transaction: Transaction { statements: vec![marker] },
+            transaction: Transaction::new(vec![marker]),
             kind: SqlKind::Read(Consistency::Local),
             timeout: PAGE_TIMEOUT,
         };

@@ -115,7 +115,7 @@ impl ProxyCaller {
         let shard = shard.as_deref().or(self.default_shard.as_deref());
         let client = shard.map_or(client.clone(), |shard| client.shard(shard));
         let remaining = deadline.saturating_duration_since(Instant::now());
-        client.timeout(remaining).run_raw(transaction.statements, kind).await
+        client.timeout(remaining).run_raw(transaction.into_statements(), kind).await
     }
 
     /// Returns the cluster client for this token. It may not be connected yet.
@@ -240,7 +240,7 @@ impl ProxyCaller {
         let request = SqlRequest {
             database: database.to_owned(),
             shard: None,
-            transaction: Transaction { statements: vec![Statement::new("SELECT 1")] },
+            transaction: Transaction::new(vec![Statement::new("SELECT 1")]),
             kind: SqlKind::Read(Consistency::Local),
             timeout: LOOKUP_TIMEOUT,
         };
@@ -350,7 +350,7 @@ mod tests {
         let request = SqlRequest {
             database: "demo".to_owned(),
             shard: None,
-            transaction: Transaction { statements: vec![Statement::new("DELETE FROM t")] },
+            transaction: Transaction::new(vec![Statement::new("DELETE FROM t")]),
             kind: SqlKind::Write,
             timeout: Duration::from_millis(300),
         };

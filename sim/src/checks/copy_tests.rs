@@ -37,7 +37,7 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
     let statements = std::iter::once(table).chain(keys.iter().map(insert));
     let mut entries = Vec::new();
     for (index, statement) in (2..).zip(statements) {
-        let batch = [Transaction { statements: vec![statement] }];
+        let batch = [Transaction::new(vec![statement])];
         let executed = copy.execute(&batch, &SqlLimits::default()).expect("it runs");
         copy.commit(at(index), &[]).expect("it commits");
         let data = [&[1], executed.effects.as_ref()].concat().into();

@@ -64,7 +64,7 @@ impl World {
         let request = SqlRequest {
             database: name,
             shard: Some(plan.shard.to_owned()),
-            transaction: Transaction { statements },
+            transaction: Transaction::new(statements),
             kind: SqlKind::IdempotentWrite(key),
             timeout: Duration::from_millis(timeout_ms),
         };

@@ -242,7 +242,7 @@ impl World {
         let request = SqlRequest {
             database: name,
             shard: shard.map(str::to_owned),
-            transaction: Transaction { statements },
+            transaction: Transaction::new(statements),
             kind,
             timeout: Duration::from_millis(plan.timeout_ms),
         };

@@ -121,7 +121,7 @@ impl World {
             }
             Some(None) => append(self.clients.unique()),
         };
-        let transaction = Transaction { statements };
+        let transaction = Transaction::new(statements);
         let timeout = Duration::from_secs(3);
         let kind = SqlKind::Write;
         let request = SqlRequest { database, shard, transaction, kind, timeout };

@@ -40,7 +40,7 @@ impl World {
         shard: ShardKey,
         mut request: SqlRequest,
     ) -> CheckResult {
-        let statements = &mut request.transaction.statements;
+        let statements = request.transaction.statements_mut();
         let (operation, expected) = match self.clients.snapshots.open.get(&client).cloned() {
             None => (SnapshotRequest::Open, Expected::Opened(statements.clone())),
             Some((id, ..)) if self.rng.client.one_in(8) => {

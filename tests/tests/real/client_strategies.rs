@@ -172,7 +172,7 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
                 id,
                 database: "demo".to_owned(),
                 shard: None,
-                transaction: Transaction { statements: statements.clone() },
+                transaction: Transaction::new(statements.clone()),
                 kind: SqlKind::Read(Consistency::Local),
                 timeout_ms: 60_000,
             };

@@ -210,7 +210,7 @@ fn snapshot_read(world: &mut World, request: SnapshotRequest) -> TicketId {
     let ticket = world.submit_request(Request {
         database: "demo".to_owned(),
         shard: None,
-        transaction: Transaction { statements: vec![Statement::new("SELECT"), request.marker()] },
+        transaction: Transaction::new(vec![Statement::new("SELECT"), request.marker()]),
         kind: RequestKind::Read(ReadConsistency::Local),
         timeout: Duration::from_secs(1),
     });

@@ -110,7 +110,7 @@ fn in_flight_bytes_are_limited() {
         let mut message = sql(id, READ);
         let ToServer::Sql { transaction, .. } = &mut message else { unreachable!() };
         let args = vec![Value::Blob(vec![0; IN_FLIGHT_BYTES_MAX * 2 / 3])];
-        transaction.statements.push(Statement { args, ..Statement::default() });
+        transaction.statements_mut().push(Statement { args, ..Statement::default() });
         message
     };
     let is_busy = |action| matches!(action, Ok(ServiceAction::Send(ToClient::Reply { .. })));

@@ -280,7 +280,7 @@ impl World {
         self.submit_request(Request {
             database: name.to_owned(),
             shard: None,
-            transaction: Transaction { statements: vec![sql] },
+            transaction: Transaction::new(vec![sql]),
             kind,
             timeout: Duration::from_millis(ms),
         })
@@ -351,7 +351,7 @@ impl World {
             self.to_client.push_back((id, ToClient::Denied { id: wire_id, reason }));
             return true;
         }
-        let key = match transaction.statements.first().and_then(|s| s.args.first()) {
+        let key = match transaction.statements().first().and_then(|s| s.args.first()) {
             Some(Value::Integer(key)) => *key,
             _ => 0,
         };
@@ -374,7 +374,7 @@ impl World {
                 self.run(to, kind, key);
                 return true;
             }
-            _ => match SnapshotRequest::of(&transaction.statements) {
+            _ => match SnapshotRequest::of(transaction.statements()) {
                 Some(request) => self.run_snapshot_request(request, kind),
                 None => self.run(to, kind, key),
             },

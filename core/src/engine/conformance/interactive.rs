@@ -68,7 +68,7 @@ fn steps_are_isolated<B: EngineHarness>(harness: &mut B) {
     let hash = expect_ok(copy.content_hash());
     begin(&mut copy);
     let mut several = insert(3, 30);
-    several.statements.extend(add(3, 1).statements);
+    several.statements_mut().extend(add(3, 1).into_statements());
     let stepped = step(&mut copy, &several);
     assert_eq!(stepped.rows.len(), 2);
     assert_eq!(stepped.rows[0].last_insert_rowid, Some(3));
@@ -89,8 +89,8 @@ fn only_failed_statement_rolls_back<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     begin(&mut copy);
     let mut clash = insert(3, 30);
-    clash.statements.extend(insert(1, 0).statements);
-    clash.statements.extend(insert(9, 0).statements);
+    clash.statements_mut().extend(insert(1, 0).into_statements());
+    clash.statements_mut().extend(insert(9, 0).into_statements());
     let (error, lost) = failing_step(&mut copy, &clash, 1);
     assert_eq!((error.kind, lost), (SqlErrorKind::Constraint, false));
     let (error, lost) = failing_step(&mut copy, &single("SELECT v FROM nowhere", &[]), 0);
@@ -162,7 +162,7 @@ fn statement_can_abort_transaction<B: EngineHarness>(harness: &mut B) {
     let row = [Value::Integer(1), Value::Integer(0)];
     let mut all_or_nothing = add(1, 1);
     let clash = single("INSERT OR ROLLBACK INTO t (k, v) VALUES (?, ?)", &row);
-    all_or_nothing.statements.extend(clash.statements);
+    all_or_nothing.statements_mut().extend(clash.into_statements());
     let (error, lost) = failing_step(&mut copy, &all_or_nothing, 1);
     assert_eq!((error.kind, lost), (SqlErrorKind::Constraint, true));
     assert_eq!(expect_ok(copy.content_hash()), hash);
@@ -203,10 +203,14 @@ fn limits_cover_whole_transaction<B: EngineHarness>(harness: &mut B) {
     let (error, lost) = failing_step(&mut copy, &large(5), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
     // The result limit applies per step, so a rejected result does not count against the next step.
-    let thrice = Transaction {
-        statements: [select_all().statements, select_all().statements, select_all().statements]
-            .concat(),
-    };
+    let thrice = Transaction::new(
+        [
+            select_all().into_statements(),
+            select_all().into_statements(),
+            select_all().into_statements(),
+        ]
+        .concat(),
+    );
     let (error, lost) = failing_step(&mut copy, &thrice, 2);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
     step(&mut copy, &select_all());

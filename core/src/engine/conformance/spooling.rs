@@ -18,7 +18,7 @@ fn limits() -> SqlLimits {
 
 /// Inserts `count` rows of 10,000 bytes.
 fn many(count: i64) -> Transaction {
-    Transaction { statements: (100..100 + count).flat_map(|key| large(key).statements).collect() }
+    Transaction::new((100..100 + count).flat_map(|key| large(key).into_statements()).collect())
 }
 
 /// Returns all effects of the open transaction.

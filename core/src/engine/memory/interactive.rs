@@ -30,7 +30,7 @@ impl MemoryEngine {
         interactive.results_left = interactive.limits.result_bytes;
         let mut changes = self.open.take().unwrap_or_default();
         let mut stepped = StepResult::default();
-        for numbered in step.statements.iter().enumerate() {
+        for numbered in step.statements().iter().enumerate() {
             let before = changes.len();
             match self.run_statement(&mut interactive, numbered, &mut changes) {
                 Ok(rows) => stepped.rows.push(rows),

@@ -338,7 +338,7 @@ impl Engine for MemoryEngine {
                 outcome.is_ok() && !batch_changes.is_empty() && bytes + size > limits.effect_bytes;
             if size as u64 > limits.transaction_bytes() {
                 let error = limits.too_large();
-                outcome = Err(SqlError { statement: transaction.statements.len(), ..error });
+                outcome = Err(SqlError { statement: transaction.statements().len(), ..error });
             }
             if outcome.is_err() || deferred {
                 changes.drain(..).rev().for_each(|change| revert(&mut self.tables, &change));

@@ -17,7 +17,7 @@ pub(super) fn run(
     rights: WriteRights,
     changes: &mut Vec<Change>,
 ) -> Outcome {
-    let each = transaction.statements.iter().enumerate();
+    let each = transaction.statements().iter().enumerate();
     each.map(|(number, statement)| run_one(tables, (number, statement), rights, changes)).collect()
 }
 

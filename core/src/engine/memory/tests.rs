@@ -7,7 +7,7 @@ use conformance::InMemory;
 
 fn sql(text: &str, args: &[i64]) -> Transaction {
     let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
-    Transaction { statements: vec![Statement::with(text, args)] }
+    Transaction::new(vec![Statement::with(text, args)])
 }
 
 fn at(index: u64) -> Position {
@@ -55,7 +55,7 @@ fn readers_see_neither_open_nor_failed_transactions() {
     let mut copy = with_table();
     let hash = copy.content_hash().unwrap();
     let duplicate =
-        Transaction { statements: [insert(1).statements, insert(1).statements].concat() };
+        Transaction::new([insert(1).into_statements(), insert(1).into_statements()].concat());
     let result = copy.execute(&[insert(7), duplicate, insert(8)], &SqlLimits::default()).unwrap();
     assert_eq!(result.outcomes.iter().filter(|o| o.is_ok()).count(), 2);
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);

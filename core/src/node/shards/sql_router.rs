@@ -79,12 +79,12 @@ struct PendingSql {
 impl PendingSql {
     fn snapshot_request(&self) -> Option<SnapshotRequest> {
         let SqlKind::Read(_) = self.kind else { return None };
-        SnapshotRequest::of(&self.transaction.statements)
+        SnapshotRequest::of(self.transaction.statements())
     }
 
     fn spool_request(&self) -> Option<SpoolRequest> {
         let SqlKind::Read(_) = self.kind else { return None };
-        SpoolRequest::of(&self.transaction.statements)
+        SpoolRequest::of(self.transaction.statements())
     }
 }
 
@@ -824,7 +824,7 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
 /// Whether a request belongs to a transaction that is already open. A node that is shutting down
 /// still accepts these.
 fn continues_transaction(kind: SqlKind, transaction: &Transaction) -> bool {
-    let snapshot = || SnapshotRequest::of(&transaction.statements);
+    let snapshot = || SnapshotRequest::of(transaction.statements());
     match kind {
         SqlKind::Step(_) | SqlKind::Finish(..) | SqlKind::Rollback(_) => true,
         SqlKind::Read(_) => snapshot().and_then(SnapshotRequest::holder).is_some(),
@@ -877,7 +877,7 @@ fn serve_snapshot_request(
         SnapshotRequest::Open => ShardError::NotOwner { owner: None },
         _ => transaction_lost(interruption::HOLDER_REMOVED),
     })?;
-    read.transaction.statements.pop();
+    read.transaction.statements_mut().pop();
     read.snapshot = Some(match request {
         SnapshotRequest::Open => {
             SnapshotAccess::Open(SnapshotId { holder, key: SnapshotKey(cx.rng.next_u64()) })

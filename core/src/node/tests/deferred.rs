@@ -20,7 +20,7 @@ fn set(key: i64, value: i64) -> Transaction {
 
 fn begin(world: &mut World, at: usize, deferred: bool) -> TransactionId {
     let statements = deferred.then(deferred_begin).into_iter().collect();
-    match world.query(at, "demo", SqlKind::Begin, Transaction { statements }) {
+    match world.query(at, "demo", SqlKind::Begin, Transaction::new(statements)) {
         Reply::Began { transaction } => transaction,
         other => panic!("{other:?}"),
     }

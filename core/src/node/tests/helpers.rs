@@ -287,7 +287,7 @@ pub(super) fn succeeded(world: &World, at: usize, id: CommandId) -> bool {
 
 pub(super) fn sql(text: &str, args: &[i64]) -> Transaction {
     let args: Vec<Value> = args.iter().map(|arg| Value::Integer(*arg)).collect();
-    Transaction { statements: vec![Statement::with(text, args)] }
+    Transaction::new(vec![Statement::with(text, args)])
 }
 
 pub(super) fn insert(key: i64) -> Transaction {

@@ -186,8 +186,7 @@ fn stopping_node_waits_for_the_open_transaction() {
 #[test]
 fn stopping_node_waits_for_a_limited_time() {
     let (mut world, _, owner, other) = owner_and_follower();
-    let open =
-        Transaction { statements: vec![crate::snapshot_read::SnapshotRequest::Open.marker()] };
+    let open = Transaction::new(vec![crate::snapshot_read::SnapshotRequest::Open.marker()]);
     assert_done(&world.query(owner, "demo", SqlKind::Read(Consistency::Local), open));
     world.stop(owner);
     assert_done(&write(&mut world, other, insert(1)));

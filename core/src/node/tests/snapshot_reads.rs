@@ -16,7 +16,7 @@ fn cluster() -> World {
 
 fn send(world: &mut World, at: usize, request: SnapshotRequest) -> Reply {
     let mut read = select_all();
-    read.statements.push(request.marker());
+    read.statements_mut().push(request.marker());
     world.query(at, "demo", SqlKind::Read(Consistency::Local), read)
 }
 

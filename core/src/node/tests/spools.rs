@@ -7,7 +7,7 @@ use crate::spool::{SpoolId, SpoolOperation, SpoolRequest};
 fn read_page(world: &mut World, at: usize, holder: NodeId) -> Reply {
     let operation = SpoolOperation::Read { start: 0, end: 9 };
     let request = SpoolRequest { id: SpoolId { holder, key: 7 }, operation };
-    let read = Transaction { statements: vec![request.marker()] };
+    let read = Transaction::new(vec![request.marker()]);
     world.query(at, "demo", SqlKind::Read(Consistency::Local), read)
 }
 

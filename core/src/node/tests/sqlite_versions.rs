@@ -20,7 +20,7 @@ fn ddl() -> Transaction {
 }
 
 fn insert_then_ddl(key: i64) -> Transaction {
-    Transaction { statements: [insert(key).statements, ddl().statements].concat() }
+    Transaction::new([insert(key).into_statements(), ddl().into_statements()].concat())
 }
 
 #[track_caller]

@@ -46,7 +46,7 @@ pub fn deferred_begin() -> Statement {
 }
 
 pub(super) fn is_deferred(begin: &Write) -> bool {
-    begin.transaction.statements.first().is_some_and(|first| first.sql == MARKER)
+    begin.transaction.statements().first().is_some_and(|first| first.sql == MARKER)
 }
 
 /// A transaction that is open without the write lock.

@@ -75,8 +75,8 @@ fn failed_statement_ends_the_step_but_not_the_transaction() {
     world.write(owner, insert(1));
     let txn = world.open_transaction(owner);
     let mut batch = insert(2);
-    batch.statements.extend(insert(1).statements);
-    batch.statements.extend(insert(3).statements);
+    batch.statements_mut().extend(insert(1).into_statements());
+    batch.statements_mut().extend(insert(3).into_statements());
     let id = world.step(owner, txn, batch);
     world.settle();
     let Reply::Stepped { rows, error: Some(error) } = &world.replies[&id] else {

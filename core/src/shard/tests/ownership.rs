@@ -140,7 +140,8 @@ fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
     world.write_ok(owner, insert(1));
     world.update_policy(|policy| policy.static_owner = static_owner(None));
     let refused = world.write(owner, insert(2));
-    let mixed = Transaction { statements: [add(1, 7).statements, insert(3).statements].concat() };
+    let mixed =
+        Transaction::new([add(1, 7).into_statements(), insert(3).into_statements()].concat());
     let mixed = world.write(owner, mixed);
     let update = world.write_and_settle(owner, add(1, 5));
     let away = ShardError::OwnerAway { owner: "usa".to_owned() };

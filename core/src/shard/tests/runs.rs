@@ -20,7 +20,7 @@ fn with_small_entries() -> (World, NodeId) {
 }
 
 fn large() -> Transaction {
-    Transaction { statements: (100..).take(ROWS).flat_map(|key| insert(key).statements).collect() }
+    Transaction::new((100..).take(ROWS).flat_map(|key| insert(key).into_statements()).collect())
 }
 
 /// Lets every node take one step of each kind.

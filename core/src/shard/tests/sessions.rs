@@ -19,7 +19,7 @@ fn with_session() -> (World, NodeId, SessionId) {
 fn with_large_response(bytes: usize) -> Transaction {
     let args = [Value::Text("x".repeat(bytes)), Value::Integer(1)];
     let mut transaction = sql_with("UPDATE t SET v = ? WHERE k = ?", args);
-    transaction.statements.extend(select().statements);
+    transaction.statements_mut().extend(select().into_statements());
     transaction
 }
 

@@ -88,7 +88,7 @@ pub(super) fn sql(text: &str) -> Transaction {
 }
 
 pub(super) fn sql_with(text: &str, args: impl Into<Vec<Value>>) -> Transaction {
-    Transaction { statements: vec![Statement::with(text, args)] }
+    Transaction::new(vec![Statement::with(text, args)])
 }
 
 pub(super) fn idempotency_key(

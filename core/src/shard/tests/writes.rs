@@ -99,7 +99,7 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.write(owner, insert(1));
     let mut both = insert(2);
-    both.statements.extend(insert(1).statements);
+    both.statements_mut().extend(insert(1).into_statements());
     let duplicate = world.write(owner, both);
     let third = world.write(owner, insert(3));
     world.run(200);
@@ -117,7 +117,7 @@ fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
     world.write(owner, insert(0));
     let ids: Vec<RequestId> = (1..20).map(|key| world.write(owner, insert(key))).collect();
     let mut large = insert(20);
-    (21..40).for_each(|key| large.statements.extend(insert(key).statements));
+    (21..40).for_each(|key| large.statements_mut().extend(insert(key).into_statements()));
     let refused = world.write_and_settle(owner, large);
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
     let error = world.error(refused);

@@ -83,9 +83,9 @@ impl Executor {
         statements: &Transaction,
     ) -> Result<StepResult, Fault> {
         let mut result = StepResult::default();
-        txn.results = ResultBudget::new(&txn.limits, &statements.statements);
+        txn.results = ResultBudget::new(&txn.limits, statements.statements());
         txn.started = Instant::now();
-        let (statements, state) = ConnectionState::split(&statements.statements);
+        let (statements, state) = ConnectionState::split(statements.statements());
         if let Some(state) = &state {
             self.counters.load(Some(state.clone()));
             if let Some(error) = self.adopt_temp_schema(txn, state)? {

@@ -126,9 +126,9 @@ impl SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<Outcome, Fault> {
-        let mut budget = ResultBudget::new(limits, &transaction.statements);
-        let mut results = Vec::with_capacity(transaction.statements.len());
-        let (statements, state) = ConnectionState::split(&transaction.statements);
+        let mut budget = ResultBudget::new(limits, transaction.statements());
+        let mut results = Vec::with_capacity(transaction.statements().len());
+        let (statements, state) = ConnectionState::split(transaction.statements());
         self.settings = Settings(state.as_ref().map_or(0, |state| state.settings));
         self.counters.load(state.clone());
         match state.as_ref().map_or(Ok(()), |state| self.restore_temp(&state.temp)) {

@@ -149,7 +149,7 @@ impl Executor {
                 break;
             }
             let mut end = self.run_transaction(transaction, limits)?;
-            if let (_, Some(_)) = ConnectionState::split(&transaction.statements) {
+            if let (_, Some(_)) = ConnectionState::split(transaction.statements()) {
                 let failed_with_changes = self.failed_with_changes;
                 end.report(&ConnectionState { failed_with_changes, ..self.counters.current() });
             }
@@ -232,7 +232,7 @@ impl Executor {
         merge_disabled: &[String],
         limits: &SqlLimits,
     ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
-        let (statements, state) = ConnectionState::split(&transaction.statements);
+        let (statements, state) = ConnectionState::split(transaction.statements());
         // VACUUM does not involve temporary objects, and its entry must not be normalized.
         let uses_state = |_: &&ConnectionState| self.vacuum.rebuilt.is_none();
         let lifetime = TempLifetime::of(state.as_ref().filter(uses_state), statements.len());

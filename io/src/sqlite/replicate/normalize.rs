@@ -51,7 +51,7 @@ impl SqliteEngine {
                     let outcome = &mut batch.outcomes[index];
                     let mut state = requests
                         .get(index)
-                        .and_then(|request| ConnectionState::split(&request.statements).1);
+                        .and_then(|request| ConnectionState::split(request.statements()).1);
                     if let (Some(state), Ok(results)) = (&mut state, &mut *outcome) {
                         state.update_from_results(results);
                     }

@@ -11,7 +11,7 @@ struct Client(ConnectionState);
 impl Client {
     fn request(&self, statements: &[&str]) -> Transaction {
         let mut request = transaction(statements);
-        request.statements.push(self.0.marker());
+        request.statements_mut().push(self.0.marker());
         request
     }
 

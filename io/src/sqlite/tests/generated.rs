@@ -288,7 +288,7 @@ impl SqlGenerator {
                 Statement::new(format!("{before}{sql}{after}"))
             })
             .collect();
-        Transaction { statements }
+        Transaction::new(statements)
     }
 }
 

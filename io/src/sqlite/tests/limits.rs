@@ -186,7 +186,7 @@ fn oversized_parameter_is_named_in_the_error() {
         args: Vec::new(),
         named: vec![("photo".into(), Value::Blob(vec![0; 100_000_000]))],
     };
-    let outcomes = copies.batch(&[Transaction { statements: vec![statement] }]);
+    let outcomes = copies.batch(&[Transaction::new(vec![statement])]);
     assert_kind(outcomes[0].as_ref().unwrap_err(), TooLarge, ":photo has 100000000 bytes");
     let long = format!("SELECT '{}'", "x".repeat(4_000_000));
     copies.rejects(&[&long], TooLarge, "4000009 bytes");

@@ -277,12 +277,12 @@ fn last_insert_rowid_does_not_leak_between_transactions() {
 #[test]
 fn parameters_bind_by_position_and_by_name() {
     let mut copies = Copies::new();
-    let select = |sql: &str, args: &[Value], named: &[(&str, Value)]| Transaction {
-        statements: vec![Statement {
+    let select = |sql: &str, args: &[Value], named: &[(&str, Value)]| {
+        Transaction::new(vec![Statement {
             sql: sql.into(),
             args: args.to_vec(),
             named: named.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),
-        }],
+        }])
     };
     let rows = |outcome: &Outcome| outcome.as_ref().unwrap()[0].rows.clone();
     let outcomes = copies.batch(&[

@@ -87,7 +87,7 @@ impl SqliteEngine {
     ) -> Result<&'b [Transaction], Fault> {
         self.executor.vacuum.rebuilt = None;
         let command = |transaction: &Transaction| {
-            let ([statement], _) = ConnectionState::split(&transaction.statements) else {
+            let ([statement], _) = ConnectionState::split(transaction.statements()) else {
                 return None;
             };
             VacuumCommand::parse(&statement.sql)

@@ -107,7 +107,7 @@ pub(crate) async fn run(
         Ok(parsed) => parsed,
         Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
-    allow_spooling(&mut transaction.statements, INLINE_BYTES);
+    allow_spooling(transaction.statements_mut(), INLINE_BYTES);
     let request =
         SqlRequest { database: database.clone(), shard: shard.clone(), transaction, kind, timeout };
     let response = backend.sql(request).await;
@@ -183,7 +183,7 @@ fn transaction(body: SqlBody) -> Result<Transaction, String> {
         return Err(format!("a transaction can have at most {STATEMENTS_MAX} statements"));
     }
     let statements = statements.into_iter().map(statement).collect::<Result<_, _>>()?;
-    Ok(Transaction { statements })
+    Ok(Transaction::new(statements))
 }
 
 fn statement(body: StatementBody) -> Result<Statement, String> {
@@ -370,7 +370,7 @@ mod tests {
         for text in ["216.67000000000002", "0.9452706955539223"] {
             let sent = format!(r#"{{"sql": "SELECT ?", "args": [{text}]}}"#);
             let parsed = transaction(serde_json::from_str(&sent).unwrap()).unwrap();
-            assert_eq!(parsed.statements[0].args, [Value::Real(text.parse().unwrap())]);
+            assert_eq!(parsed.statements()[0].args, [Value::Real(text.parse().unwrap())]);
         }
     }
 
@@ -389,9 +389,9 @@ mod tests {
     #[test]
     fn body_requires_at_least_one_statement() {
         let parse = |text: &str| transaction(serde_json::from_str(text).unwrap());
-        assert_eq!(parse(r#"{"sql": "SELECT 1"}"#).unwrap().statements.len(), 1);
+        assert_eq!(parse(r#"{"sql": "SELECT 1"}"#).unwrap().statements().len(), 1);
         let several = r#"{"statements": [{"sql": "a"}, {"sql": "b", "args": {"x": 1}}]}"#;
-        assert_eq!(parse(several).unwrap().statements[1].named.len(), 1);
+        assert_eq!(parse(several).unwrap().statements()[1].named.len(), 1);
         assert!(parse("{}").is_err());
         for wrong in ["1", "\"x\"", "true"] {
             let body = format!(r#"{{"sql": "a", "args": {wrong}}}"#);

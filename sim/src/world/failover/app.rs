@@ -425,7 +425,7 @@ pub(super) fn request(
     Request {
         database: format!("db{}", plan.database),
         shard: (plan.shard != "main").then(|| plan.shard.to_owned()),
-        transaction: Transaction { statements: statements.to_vec() },
+        transaction: Transaction::new(statements.to_vec()),
         kind,
         timeout,
     }

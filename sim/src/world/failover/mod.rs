@@ -473,7 +473,7 @@ impl World {
                 transfer.transaction.and_then(current) == Some(*txn)
             }
             (SqlKind::Finish(..), None) | (_, Some(_)) => false,
-            (_, None) => request.statements == transaction.statements,
+            (_, None) => request.statements == transaction.statements(),
         });
         let Some(request) = request else {
             let detail = format!(
