@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::BufMut as _;
 use quorate_core::LinkId;
 use thiserror::Error;
 use tokio::io::AsyncReadExt;
@@ -118,8 +119,10 @@ async fn read(
             }
         }
         frames.buffer().reserve(read_size);
-        match read_half.read_buf(frames.buffer()).await {
+        match read_half.read_buf(&mut frames.buffer().limit(READ_BYTES_MAX)).await {
             Ok(0) => return CloseReason::ClosedByPeer,
+            // Tokio yields only after 128 reads, which would delay this thread's heartbeats.
+            Ok(READ_BYTES_MAX) if read_size == READ_BYTES_MAX => tokio::task::yield_now().await,
             Ok(bytes) if bytes >= read_size => read_size = (read_size * 2).min(READ_BYTES_MAX),
             Ok(bytes) if bytes < read_size / 8 => read_size = (read_size / 2).max(READ_BYTES_MIN),
             Ok(_) => {}
