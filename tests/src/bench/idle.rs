@@ -6,6 +6,8 @@ use std::{fs, thread};
 use quorate_tests::{Lab, Node, ResourceUsage, eventually, measure, resident_kb};
 use serde_json::{Value, json};
 
+use crate::clusters::{Cluster as _, Quorate};
+use crate::overload::{WORKLOADS, run_statement};
 use crate::report::{self, ms};
 
 /// The creation time is reported for this many of the last databases.
@@ -13,6 +15,9 @@ const TIMED: usize = 50;
 /// How long the nodes are left alone before they are observed, so that they close idle files.
 const SETTLE: Duration = Duration::from_secs(75);
 const OBSERVE: Duration = Duration::from_secs(30);
+const CLIENTS: u32 = 16;
+const ROUNDS: usize = 9;
+const ROUND_SECONDS: u64 = 2;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Args)]
@@ -23,9 +28,10 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(lab: &Lab, options: &Options) {
-    let mut nodes = lab.cluster(3);
+    let mut cluster = Quorate::start(lab);
+    let nodes = &cluster.nodes;
     let creation_ms: Vec<f64> =
-        (0..options.databases).map(|number| create(&nodes[0], &format!("db{number}"))).collect();
+        (1..options.databases).map(|number| create(&nodes[0], &format!("db{number}"))).collect();
 
     thread::sleep(SETTLE);
     let pids: Vec<u32> = nodes.iter().map(Node::id).collect();
@@ -48,7 +54,25 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
     report::row("memory of a node", memory_mb, "MB", "< 100");
     let cpu_percent = cpu_us.iter().map(|us| *us as f64 / ms(OBSERVE) / 10.0);
     report::row("CPU of a node", cpu_percent, "%", "< 2.1");
-    fail_over(&mut nodes);
+    compare_throughput(lab, &cluster);
+    fail_over(&mut cluster.nodes);
+}
+
+/// Reports the throughput of one database in `crowded`, relative to a cluster that has no other.
+/// The two clusters take turns.
+fn compare_throughput(lab: &Lab, crowded: &Quorate) {
+    let rate = |lab: &Lab, cluster: &Quorate, sql| {
+        run_statement(lab, &cluster.nodes[cluster.leader()], sql, CLIENTS, ROUND_SECONDS).rate()
+    };
+    let other_lab = Lab::loopback();
+    let alone = other_lab.inside(1, || Quorate::start(&other_lab));
+    for (name, sql) in WORKLOADS {
+        let percent = |_| {
+            100.0 * rate(lab, crowded, sql) / other_lab.inside(1, || rate(&other_lab, &alone, sql))
+        };
+        let label = format!("{name} rate, relative to a cluster with one database");
+        report::row(&label, (0..ROUNDS).map(percent), "%", "100");
+    }
 }
 
 /// Creates a database and its first table, and returns the time that both took.

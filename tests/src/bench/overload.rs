@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::block_on;
 use crate::clusters::{Cluster as _, Quorate};
 use crate::large::{peak_megabytes, terms};
+use crate::report::Samples;
 use crate::writers::{Writer, admin_token};
 
 /// The connection counts that determine the peak throughput.
@@ -20,6 +21,11 @@ const MODERATE_CONNECTIONS: [u32; 3] = [16, 64, 256];
 const SESSIONS_MAX: f64 = 65_536.0;
 const CONCURRENT_NEW_CLIENTS: usize = 32;
 const EXECUTE: &str = "/db/bench/v1/execute";
+/// The name and statement of each workload. The read finds a row once the insert has run.
+pub(crate) const WORKLOADS: [(&str, &str); 2] = [
+    ("insert", "INSERT INTO t (text) VALUES ('text')"),
+    ("read", "SELECT text FROM t WHERE id = 1"),
+];
 
 /// Prints the totals of a `wrk` run in one line.
 const WRK_SUMMARY: &str = "function done(s) local e = s.errors print(s.duration, s.requests, \
@@ -30,6 +36,9 @@ pub(crate) struct Options {
     /// Duration of each measurement
     #[arg(long, default_value_t = 5)]
     seconds: u64,
+    /// Number of throughput measurements for each number of connections
+    #[arg(long, default_value_t = 3)]
+    rounds: usize,
     /// Number of connections to compare with 16, 64 and 256
     #[arg(long, default_value_t = 2000)]
     connections: u32,
@@ -42,7 +51,7 @@ pub(crate) struct Options {
 }
 
 /// The result of a `wrk` run.
-struct Totals {
+pub(crate) struct Totals {
     seconds: f64,
     succeeded: f64,
     /// Responses with an error status.
@@ -52,7 +61,7 @@ struct Totals {
 }
 
 impl Totals {
-    fn rate(&self) -> f64 {
+    pub(crate) fn rate(&self) -> f64 {
         self.succeeded / self.seconds
     }
 }
@@ -70,24 +79,28 @@ pub(crate) fn run(lab: &Lab, options: &Options) {
 fn throughput(lab: &Lab, options: &Options) {
     let cluster = Quorate::start(lab);
     let owner = &cluster.nodes[cluster.leader()];
-    owner.execute("bench", "INSERT INTO t VALUES (1, 'text')").expect("insert a row");
     println!("workload connections requests/s of peak errors elections");
-    for (name, sql) in [
-        ("read", "SELECT text FROM t WHERE id = 1"),
-        ("insert", "INSERT INTO t (text) VALUES ('text')"),
-    ] {
-        let (body, mut peak) = (json!({ "stmt": { "sql": sql } }), 0.0_f64);
-        for connections in MODERATE_CONNECTIONS.into_iter().chain([options.connections]) {
-            let before = terms(owner);
-            let totals = wrk(lab, owner, (EXECUTE, &body), connections, options.seconds);
-            let (rate, errors) = (totals.rate(), totals.refused + totals.lost);
+    for (name, sql) in WORKLOADS {
+        let counts = MODERATE_CONNECTIONS.into_iter().chain([options.connections]);
+        let mut series = Vec::from_iter(counts.map(|count| (count, Vec::new(), 0)));
+        // Alternate, so that a change in the machine's speed affects all counts alike.
+        for _ in 0..options.rounds {
+            for (connections, runs, elections) in &mut series {
+                let before = terms(owner);
+                runs.push(run_statement(lab, owner, sql, *connections, options.seconds));
+                *elections += terms(owner) - before;
+            }
+        }
+        let mut peak = 0.0_f64;
+        for (connections, runs, elections) in series {
+            let rate = Samples::from_iter(runs.iter().map(Totals::rate)).median();
+            let errors: f64 = runs.iter().map(|run| run.refused + run.lost).sum();
             let mut share = String::new();
             if MODERATE_CONNECTIONS.contains(&connections) {
                 peak = peak.max(rate);
             } else {
                 share = format!("{:.0} %", 100.0 * rate / peak);
             }
-            let elections = terms(owner) - before;
             println!(
                 "{name:<8} {connections:>11} {rate:>10.0} {share:>7} {errors:>6} {elections:>9}"
             );
@@ -140,6 +153,17 @@ fn new_clients(lab: &Lab, options: &Options) {
     let (served, failed): (Vec<_>, Vec<_>) = outcomes.iter().flatten().partition(|o| o.is_some());
     let rate = served.len() as f64 / start.elapsed().as_secs_f64();
     println!("with a full session table: {rate:.0} new clients/s, {} failed", failed.len());
+}
+
+/// Runs `sql` repeatedly in the database `bench`.
+pub(crate) fn run_statement(
+    lab: &Lab,
+    node: &Node,
+    sql: &str,
+    connections: u32,
+    seconds: u64,
+) -> Totals {
+    wrk(lab, node, (EXECUTE, &json!({ "stmt": { "sql": sql } })), connections, seconds)
 }
 
 /// Posts `body` to `path` on `connections` connections, each with one request in flight.
