@@ -361,9 +361,12 @@ impl CopyEngine {
             WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, scope) }) => {
                 let (log, shared) = (self.log, Arc::clone(&self.shared));
                 let failed = writer.check_files(epoch);
-                writer.hash(scope, move |hash| {
-                    (shared.respond)((log, epoch, EngineResponse::Hashed(mark, hash)));
-                });
+                let respond =
+                    move |hash| (shared.respond)((log, epoch, EngineResponse::Hashed(mark, hash)));
+                match &failed {
+                    Some(EngineResponse::Failed(fault)) => respond(Err(fault.clone())),
+                    _ => writer.hash(scope, respond),
+                }
                 failed.map(|failed| (epoch, failed))
             }
             WriterJob::Call(EngineCall { epoch, kind }) => {

@@ -345,5 +345,6 @@ fn outdated_file_of_a_closed_copy_is_reported_after_a_read_or_a_hash() {
         let responses = [fixture.call(call), fixture.responses.blocking_recv().unwrap().2];
         let is_failure = |it: &EngineResponse| matches!(it, EngineResponse::Failed(Fault::Io(_)));
         assert!(responses.iter().any(is_failure), "{responses:?}");
+        assert!(!format!("{responses:?}").contains("Misuse"), "{responses:?}");
     }
 }
