@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 
 use super::store::damaged;
 use super::{BackupError, BackupStore, History, format_time, store_runtime};
-use crate::sqlite::{SqliteEngine, adopt};
+use crate::sqlite::{SqliteEngine, adopt, check_file_pages};
 
 /// Bytes of a snapshot per request. Each request has its own timeout and retries.
 const DOWNLOAD_BYTES: u64 = 8 << 20;
@@ -198,7 +198,7 @@ impl BackupReader {
         if let Some(corruption) = corruption {
             return Err(download.error.unwrap_or_else(|| damaged(&path, corruption)));
         }
-        match SqliteEngine::open(&file) {
+        match check_file_pages(&file).and_then(|()| SqliteEngine::open(&file)) {
             Ok(engine) if engine.position() == name.at => Ok(engine),
             Ok(_) => Err(damaged(&path, "its content does not match its name")),
             Err(fault @ (Fault::Full(_) | Fault::Io(_))) => Err(fault.into()),

@@ -1,5 +1,6 @@
 //! Writes backups of a real copy to a directory, damages them, and restores them.
 
+use std::fs::File;
 use std::path::PathBuf;
 
 use quorate_core::backup::{
@@ -192,12 +193,49 @@ fn timeline_is_selected_only_if_it_is_unambiguous() {
     assert_eq!(select_history(&all, None), None);
 }
 
+/// Overwrites the header of the last page.
+fn damage_last_page(file: &mut [u8]) {
+    let start = file.len() - 4096;
+    file[start..start + 8].fill(0xff);
+}
+
 #[test]
-fn snapshot_of_a_corrupt_copy_reports_the_copy() {
+fn copy_with_a_damaged_page_is_reported_and_not_uploaded() {
     let mut fixture = Fixture::new();
+    let mut file = zstd::decode_all(File::open(fixture.object(1, ".sqlite.zst")).unwrap()).unwrap();
+    damage_last_page(&mut file);
     let files = CopyFiles::new(&fixture.dir.path().join("data"));
     drop(files.create(LOG, Generation(2)).unwrap());
-    std::fs::write(files.copy(LOG, Generation(2)), [b'x'; 8192]).unwrap();
-    let output = fixture.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(2)));
-    assert!(matches!(output, BackupOutput::CorruptCopy(Generation(2), _)), "{output:?}");
+    for content in [file, vec![b'x'; 8192]] {
+        std::fs::write(files.copy(LOG, Generation(2)), content).unwrap();
+        let output = fixture.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(2)));
+        assert!(matches!(output, BackupOutput::CorruptCopy(Generation(2), _)), "{output:?}");
+    }
+    assert_eq!(fixture.history().catalog.snapshots.len(), 1);
+}
+
+#[test]
+fn snapshot_with_a_damaged_page_is_bypassed() {
+    let mut fixture = Fixture::new();
+    fixture.insert(2);
+    fixture.snapshot();
+    let path = fixture.object(3, ".sqlite.zst");
+    let mut file = zstd::decode_all(File::open(&path).unwrap()).unwrap();
+    damage_last_page(&mut file);
+    std::fs::write(&path, zstd::encode_all(&file[..], 1).unwrap()).unwrap();
+    assert_eq!(fixture.rows(lsn(3)), Ok(2));
+    let problems = fixture.problems();
+    assert!(matches!(&problems[..], [only] if only.contains(".zst is damaged")), "{problems:?}");
+}
+
+#[test]
+fn page_check_accepts_virtual_tables_and_functions_in_the_schema() {
+    let mut fixture = Fixture::new();
+    fixture.write("CREATE VIRTUAL TABLE words USING fts5(text)");
+    fixture.write("INSERT INTO words VALUES ('some text')");
+    fixture.write("CREATE TABLE g (a CHECK (a REGEXP 'x'), b NOT NULL AS (a REGEXP 'y'))");
+    fixture.write("INSERT INTO g VALUES ('x')");
+    let output = fixture.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(1)));
+    assert!(matches!(output, BackupOutput::Snapshot(_)), "{output:?}");
+    assert_eq!((fixture.rows(lsn(5)), fixture.problems()), (Ok(0), vec![]));
 }

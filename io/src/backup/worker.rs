@@ -22,6 +22,7 @@ use tracing::{debug, warn};
 use super::store::compressor;
 use super::{BackupError, BackupStore, store_runtime, wall_clock};
 use crate::snapshot::{CopyFiles, EvictionPolicy, SnapshotSource};
+use crate::sqlite::check_copy_pages;
 
 /// Bytes read from a copy at a time.
 const READ_BYTES: u32 = 1 << 20;
@@ -50,7 +51,7 @@ pub(crate) struct BackupWorker {
 struct Shared {
     store: BackupStore,
     files: CopyFiles,
-    stopping: AtomicBool,
+    stopping: Arc<AtomicBool>,
     last_logged: Mutex<Option<Instant>>,
 }
 
@@ -61,7 +62,7 @@ impl BackupWorker {
         results: UnboundedSender<BackupResult>,
     ) -> std::io::Result<Self> {
         store.create_directory();
-        let (stopping, last_logged) = (AtomicBool::new(false), Mutex::new(None));
+        let (stopping, last_logged) = (Arc::default(), Mutex::new(None));
         let shared = Arc::new(Shared { store, files, stopping, last_logged });
         Ok(Self { runtime: Some(store_runtime()?), tasks: JoinSet::new(), shared, results })
     }
@@ -153,6 +154,8 @@ impl Shared {
         timeline: &Timeline,
         live: Generation,
     ) -> Result<SnapshotName, BackupError> {
+        // A corrupt snapshot cannot be restored, and would cause the intact ones to be pruned.
+        check_copy_pages(&self.files.copy(timeline.log, live), &self.stopping)?;
         let (export, keep) = (EXPORT_ID_BASE + id, EvictionPolicy::Keep);
         let running = || !self.is_stopping();
         let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;

@@ -140,12 +140,26 @@ fn fetch(
     }
     partial.as_file().sync_all().map_err(write_error)?;
     match partial.persist_noclobber(file) {
-        Ok(_) => Ok(Download { lsn, bytes, may_lack_writes, body: () }),
+        Ok(_) => {
+            check_pages(client, file).map(|()| Download { lsn, bytes, may_lack_writes, body: () })
+        }
         Err(failed) if failed.error.kind() == io::ErrorKind::AlreadyExists => {
             Err(already_exists(file))
         }
         Err(failed) => Err(write_error(failed.error)),
     }
+}
+
+/// Fails if the downloaded `file` is corrupt. It is kept, because it may be the only copy.
+fn check_pages(client: &Client, file: &Path) -> Result<(), Failure> {
+    quorate_io::sqlite::check_file_pages(file).map_err(|fault| {
+        Failure::Refused(format!(
+            "{} was written but failed its check: {fault}. The copy at {} may be damaged; back up \
+             from another server, and run `quorate verify`",
+            file.display(),
+            client.label
+        ))
+    })
 }
 
 /// Creates a unique temporary file next to `file`, which is deleted on drop. First removes partial

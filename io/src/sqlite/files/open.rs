@@ -328,6 +328,30 @@ pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
     checked.map_err(fault)?.map_or(Ok(()), |damage| Err(Fault::Corrupt(damage)))
 }
 
+/// Checks the structure of all pages, in time proportional to the file's size. Violated constraints
+/// and outdated indexes are ignored, because every copy would have them.
+/// Fails with [`Fault::Corrupt`] if a page is damaged, or another fault if the file cannot be read.
+pub(crate) fn check_pages(conn: &Connection) -> Result<(), Fault> {
+    // SQLite checks the b-trees and the free list first, and reports them under this heading.
+    const HEADING: &str = "*** in database main ***";
+    conn.execute_batch("PRAGMA ignore_check_constraints = ON").map_err(fault)?;
+    let report: String =
+        conn.query_row("PRAGMA main.quick_check(1)", [], |row| row.get(0)).map_err(fault)?;
+    report.strip_prefix(HEADING).map_or(Ok(()), |damage| Err(Fault::Corrupt(damage.trim().into())))
+}
+
+/// Checks the structure of all pages of a database file that is not in use, such as a backup.
+///
+/// # Errors
+/// [`Fault::Corrupt`] if a page is damaged, or another fault if the file cannot be read.
+pub fn check_file_pages(path: &Path) -> Result<(), Fault> {
+    // A read-only connection would leave its `-wal` and `-shm` files behind.
+    let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fault)?;
+    configure(&conn, ConnectionRole::Reader).map_err(fault)?;
+    check_pages(&conn)
+}
+
 pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
     conn.prepare_cached(READ_META)?.query_row([], |row| {
         let index = Index(row.get::<_, i64>(0)?.cast_unsigned());

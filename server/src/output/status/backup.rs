@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_core::engine::Fault;
+
 use crate::api::backup::BackupView;
 use crate::output::terminal::printable;
 
@@ -24,11 +26,16 @@ pub(super) fn problems(backup: &BackupView) -> Vec<String> {
         };
         let until = first.current_until.as_ref();
         let until = until.map(|time| format!(" It is complete up to {time}."));
+        let error = first.error.as_deref().unwrap_or_default();
+        let advice = match error.starts_with(&Fault::Corrupt(String::new()).to_string()) {
+            true => "If no other server has an intact copy, run `quorate restore`.",
+            false => "Writes continue, and the owner keeps trying.",
+        };
         problems.push(format!(
-            "BACKUP FAILING for {}/{}{others}: {}.{} Writes continue, and the owner keeps trying.",
+            "BACKUP FAILING for {}/{}{others}: {}.{} {advice}",
             first.database,
             first.shard,
-            printable(first.error.as_deref().unwrap_or_default()),
+            printable(error),
             until.unwrap_or_default()
         ));
     }
