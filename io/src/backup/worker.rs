@@ -155,7 +155,10 @@ impl Shared {
         live: Generation,
     ) -> Result<SnapshotName, BackupError> {
         // A corrupt snapshot cannot be restored, and would cause the intact ones to be pruned.
-        check_copy_pages(&self.files.copy(timeline.log, live), &self.stopping)?;
+        let stopping = Arc::clone(&self.stopping);
+        check_copy_pages(&self.files.copy(timeline.log, live), move || {
+            !stopping.load(Ordering::Relaxed)
+        })?;
         let (export, keep) = (EXPORT_ID_BASE + id, EvictionPolicy::Keep);
         let running = || !self.is_stopping();
         let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;

@@ -24,6 +24,7 @@ use super::engines::EngineClosed;
 use super::handle::{SnapshotError, SnapshotResult, UploadResult};
 use super::snapshot::{Snapshot, stream_chunks};
 use crate::snapshot::{CopyFiles, EvictionPolicy, OutgoingFile, SnapshotSource, UploadFile};
+use crate::sqlite::check_copy_pages;
 
 type Call = (LogId, CopyCall);
 
@@ -199,19 +200,29 @@ fn run_export(
     (log, export, source): (LogId, u64, ExportSource),
     queue: &mpsc::Receiver<Call>,
     responses: &UnboundedSender<CopyResponse>,
-    stopped: &AtomicBool,
+    stopped: &Arc<AtomicBool>,
 ) {
-    let mut last_report = Instant::now();
-    let should_continue = || {
+    let (mut last_report, progress, stopped) = (Instant::now(), responses.clone(), stopped.clone());
+    let should_continue = move || {
         if last_report.elapsed() >= MAINTENANCE_INTERVAL {
             last_report = Instant::now();
-            let _ = responses.send((log, CopyResult::Exporting { export }));
+            let _ = progress.send((log, CopyResult::Exporting { export }));
         }
         !stopped.load(Ordering::Relaxed)
     };
     let opened = match source {
+        // Damaged pages would otherwise spread to the receiver's copy.
         ExportSource::Live(live) => {
-            SnapshotSource::pin(files, log, live, export, EvictionPolicy::Evict, should_continue)
+            check_copy_pages(&files.copy(log, live), should_continue.clone()).and_then(|()| {
+                SnapshotSource::pin(
+                    files,
+                    log,
+                    live,
+                    export,
+                    EvictionPolicy::Evict,
+                    should_continue,
+                )
+            })
         }
         ExportSource::Upload(upload) => {
             OutgoingFile::from_upload(files, log, upload).map(SnapshotSource::file)

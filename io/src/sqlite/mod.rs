@@ -96,7 +96,7 @@ use vacuum::PendingVacuum;
 
 pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::reader::SqliteReader;
-pub(crate) use execute::reader::{check_copy_integrity, check_copy_pages};
+pub(crate) use execute::reader::check_copy_integrity;
 pub use execute::savepoints::SavepointCommand;
 #[cfg(test)]
 pub(crate) use execute::statement::PANIC_SQL;
@@ -106,6 +106,7 @@ pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};
 pub(crate) use files::adopt::{check_adopted, check_protocol, write_position};
 pub use files::builder::{BuildError, DatabaseBuilder, scratch_directory};
+pub(crate) use files::open::check_copy_pages;
 pub use files::open::check_file_pages;
 pub(crate) use files::open::{checkpoint_all, io_fault};
 pub use files::pinned::PinnedFile;

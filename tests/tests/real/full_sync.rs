@@ -1,6 +1,7 @@
 //! Full sync: a missing or corrupt copy is fetched from another server while writes continue, and
 //! the old copy is archived only after its replacement is complete.
 
+use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use quorate_tests::{
@@ -52,6 +53,50 @@ fn missing_or_corrupt_copy_is_replaced_while_writes_continue() {
     let archived = nodes[2].archived_copies().remove(0).join("copy.sqlite");
     assert_eq!(std::fs::read(archived).expect("kept"), b"this is no database");
     await_exact_ids(&nodes, &[].into());
+}
+
+#[test]
+fn damaged_page_of_a_donor_is_not_copied() {
+    let lab = Lab::loopback();
+    let mut nodes = with_big_rows(&lab, 500);
+    await_all_rows(&nodes, 500);
+    // Followers are the preferred donors.
+    let owner = super::proxy::owner(&mut nodes).name.clone();
+    nodes.sort_by_key(|node| node.name != owner);
+    let (donor, receiver) = (&nodes[1], &nodes[2]);
+    let full_sync = |node: &Node| {
+        node.run_ok(&["sync", "demo", "--full", "--force"]);
+        await_archived(node, 1, SETTLE_TIMEOUT);
+        await_listed_online(&nodes[0], 3, SETTLE_TIMEOUT);
+    };
+    let back_up = |node: &Node| {
+        let backup = lab.path_string("backup.sqlite");
+        let _ = std::fs::remove_file(&backup);
+        node.run(&["backup", "demo", &backup])
+    };
+    // A fresh copy has all its pages in the file, and none in the WAL.
+    full_sync(donor);
+    let path = donor.copy_dirs().remove(0).join("copy.sqlite");
+    let file = std::fs::OpenOptions::new().write(true).open(path).expect("opened");
+    file.write_all_at(&[0xff; 4096], 100 * 4096).expect("written");
+    eventually("the backup reports the damage", SETTLE_TIMEOUT, || {
+        let (code, output) = back_up(donor);
+        if code == 1 && output.contains("failed its check") { Ok(()) } else { Err(output) }
+    });
+
+    full_sync(receiver);
+    // Check the file itself, because a query would find the damage and replace the copy.
+    eventually("the receiver's copy is intact", SETTLE_TIMEOUT, || match back_up(receiver) {
+        (0, _) => Ok(()),
+        (_, output) => Err(output),
+    });
+    await_all_rows(&nodes, 500);
+    eventually("all copies are equal", SETTLE_TIMEOUT, || {
+        match nodes[0].run(&["verify", "demo"]) {
+            (0, _) => Ok(()),
+            (_, output) => Err(output),
+        }
+    });
 }
 
 #[test]

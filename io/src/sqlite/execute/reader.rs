@@ -45,13 +45,6 @@ pub(crate) fn check_copy_integrity(
     read_meta(&reader.conn).map(|meta| meta.at).map_err(fault)
 }
 
-/// Runs [`open::check_pages`] on the live copy at `path`, until `stopping` is set.
-pub(crate) fn check_copy_pages(path: &Path, stopping: &Arc<AtomicBool>) -> Result<(), Fault> {
-    let reader = SqliteReader::open(path)?;
-    reader.interrupt_on(Arc::clone(stopping));
-    open::check_pages(&reader.conn)
-}
-
 /// Whether `sql` names an integrity check, as a pragma or as a table-valued function.
 fn checks_integrity(sql: &str) -> bool {
     let names = ["integrity_check", "quick_check", "pragma_integrity_check", "pragma_quick_check"];

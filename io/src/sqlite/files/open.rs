@@ -331,13 +331,25 @@ pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
 /// Checks the structure of all pages, in time proportional to the file's size. Violated constraints
 /// and outdated indexes are ignored, because every copy would have them.
 /// Fails with [`Fault::Corrupt`] if a page is damaged, or another fault if the file cannot be read.
-pub(crate) fn check_pages(conn: &Connection) -> Result<(), Fault> {
+fn check_pages(conn: &Connection) -> Result<(), Fault> {
     // SQLite checks the b-trees and the free list first, and reports them under this heading.
     const HEADING: &str = "*** in database main ***";
     conn.execute_batch("PRAGMA ignore_check_constraints = ON").map_err(fault)?;
     let report: String =
         conn.query_row("PRAGMA main.quick_check(1)", [], |row| row.get(0)).map_err(fault)?;
     report.strip_prefix(HEADING).map_or(Ok(()), |damage| Err(Fault::Corrupt(damage.trim().into())))
+}
+
+/// Runs [`check_pages`] on a live copy. Calls `should_continue` as it progresses, and fails if that
+/// returns false.
+pub(crate) fn check_copy_pages(
+    path: &Path,
+    mut should_continue: impl FnMut() -> bool + Send + 'static,
+) -> Result<(), Fault> {
+    const STEPS_PER_CALL: i32 = 1000;
+    let mut conn = connect(path, ConnectionRole::Reader)?;
+    conn.progress_handler(STEPS_PER_CALL, Some(move || !should_continue())).map_err(fault)?;
+    check_pages(&conn)
 }
 
 /// Checks the structure of all pages of a database file that is not in use, such as a backup.
