@@ -14,6 +14,13 @@ fn runs_are_deterministic() {
     }
 }
 
+/// In this seed one input commits an entry, drops its shard and uploads the entry.
+#[test]
+fn last_backup_segment_of_a_dropped_shard_is_committed() {
+    let (report, _) = run(42_013_207, Options::default());
+    assert!(report.is_clean(), "{:?}", report.violation);
+}
+
 #[test]
 fn different_seeds_give_different_runs() {
     let hash = |seed| run(seed, Options::default()).0.hash;

@@ -1,6 +1,7 @@
 //! Delivers an input to a node, executes the resulting outputs, and checks the node's new Raft
 //! state.
 
+use quorate_core::backup::BackupOp;
 use quorate_core::{Index, Input, LogId, Term};
 
 use super::{NEVER, ObservedRaftState, World};
@@ -322,6 +323,26 @@ impl World {
             checked = state.commit;
         }
         self.hosts[host].seen_shards.insert(log, ObservedRaftState { commit: checked, ..state });
+        Ok(())
+    }
+
+    /// Checks the commit that the last backup segment of a dropped shard implies. One input can both
+    /// commit an entry and drop its shard, so [`Self::observe_shards`] may never see that commit.
+    pub(super) fn observe_final_segment(&mut self, host: usize, op: &BackupOp) -> CheckResult {
+        let BackupOp::PutSegment(timeline, segment) = op else { return Ok(()) };
+        let (host_state, log, commit) =
+            (&self.hosts[host], timeline.log, segment.name().last.index);
+        let (Some(node), Some(dir)) = (&host_state.node, host_state.dir) else { return Ok(()) };
+        let directory = self.disks.get(dir);
+        let seen = host_state.seen_shards.get(&log).copied().unwrap_or_default();
+        if let (None, Some(written)) = (node.shard(log), directory.written(log))
+            && commit > seen.commit
+        {
+            let view = RaftView { log: written, term_at: &|_| None, membership: None };
+            let leader_term = seen.is_leader.then_some(seen.term);
+            self.checks.check_commit(&self.disks, directory, view, commit, leader_term)?;
+            self.record_commit_time(timeline.cluster, log, commit);
+        }
         Ok(())
     }
 }

@@ -142,7 +142,10 @@ impl World {
                 let detail = format!("host {host} reads a spool, but no client allows spooling");
                 return Err(Violation::new("unexpected-engine-call", detail));
             }
-            Output::Backup(call) => self.call_store(host, call),
+            Output::Backup(call) => {
+                self.observe_final_segment(host, &call.op)?;
+                self.call_store(host, call);
+            }
             Output::CountTraffic => {
                 let process = self.process_of(host);
                 self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));
