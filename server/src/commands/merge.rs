@@ -15,6 +15,8 @@ use crate::exit::Failure;
 use crate::output::print;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long status requests are retried. They fail while the node restarts with its new identity.
+const RESTART_WAIT: Duration = Duration::from_secs(5);
 /// Number of digits of a cluster ID that `quorate status` shows.
 const SHORT_ID: usize = 8;
 
@@ -52,7 +54,17 @@ pub(crate) fn run(args: &Merge) -> Result<(), Failure> {
              repeat this command if it still reports a SPLIT"
         ))
     };
-    let status = || client.get::<StatusView>("/status").map_err(|error| unknown(error.to_string()));
+    let status = || {
+        let first_attempt = Instant::now();
+        loop {
+            match client.get::<StatusView>("/status") {
+                Err(_) if first_attempt.elapsed() < RESTART_WAIT => {
+                    std::thread::sleep(POLL_INTERVAL)
+                }
+                result => return result.map_err(|error| unknown(error.to_string())),
+            }
+        }
+    };
     let started = Instant::now();
     let mut view = status()?;
     while let Some(pending) = pending_step(&before, &view, &request.into) {
