@@ -20,14 +20,15 @@ fn start_backup(lab: &Lab, host: usize, listener: &TcpListener, file: &Path) -> 
     Process::spawn(&mut command)
 }
 
-/// Accepts the next request and sends the first half of an eight-byte body.
-fn serve_first_half(listener: &TcpListener) -> TcpStream {
+/// Accepts the next request and sends the first half of `body`.
+fn serve_first_half(listener: &TcpListener, body: &[u8]) -> TcpStream {
     let (mut stream, _) = listener.accept().expect("a connection");
     let request = BufReader::new(stream.try_clone().expect("a second handle"));
     let head = request.lines().take_while(|line| line.as_ref().is_ok_and(|line| !line.is_empty()));
     assert!(head.count() > 1, "a request");
-    let response = "HTTP/1.1 200 OK\r\nx-quorate-lsn: 7\r\ncontent-length: 8\r\n\r\nhalf";
-    stream.write_all(response.as_bytes()).expect("sent");
+    let length = body.len();
+    let head = format!("HTTP/1.1 200 OK\r\nx-quorate-lsn: 7\r\ncontent-length: {length}\r\n\r\n");
+    stream.write_all(&[head.as_bytes(), &body[..length / 2]].concat()).expect("sent");
     stream
 }
 
@@ -46,7 +47,7 @@ fn backup_fails_when_the_server_becomes_unreachable() {
     fs::create_dir(&dir).expect("a directory");
     let listener = lab.inside(1, || TcpListener::bind("10.77.0.1:0").expect("a port"));
     let child = start_backup(&lab, 2, &listener, &dir.join("demo.sqlite"));
-    let _open = serve_first_half(&listener);
+    let _open = serve_first_half(&listener, b"halflost");
     eventually("the first half is on disk", Duration::from_secs(20), || {
         let files = list_dir(&dir);
         let content = files.first().map(|file| fs::read(file).expect("the file is readable"));
@@ -66,22 +67,32 @@ fn concurrent_backups_do_not_interfere() {
     fs::write(dir.join("demo.unfinished"), "old").expect("a file");
     let listener = lab.inside(1, || TcpListener::bind("127.0.0.1:0").expect("a port"));
     let timeout = Duration::from_secs(20);
-    let start = |name: &str| {
+    // Each download is a different database. Returns it, and a function that sends its second half.
+    let start = |name: &str, table: &str| {
+        let source = lab.path(table);
+        let conn = rusqlite::Connection::open(&source).expect("a database");
+        conn.execute_batch(&format!(
+            "CREATE TABLE {table} (a); INSERT INTO {table} VALUES ('{table}')"
+        ))
+        .expect("a table");
+        let body = fs::read(source).expect("the file is readable");
         let child = start_backup(&lab, 1, &listener, &dir.join(name));
-        (child, serve_first_half(&listener))
+        let (mut stream, rest) =
+            (serve_first_half(&listener, &body), body[body.len() / 2..].to_vec());
+        (child, body, move || stream.write_all(&rest).expect("sent"))
     };
-    let (first, mut rest_of_first) = start("demo.sqlite");
-    let (other, mut rest_of_other) = start("demo.db");
-    let (same, mut rest_of_same) = start("demo.sqlite");
-    rest_of_other.write_all(b"four").expect("sent");
+    let (first, first_body, mut finish_first) = start("demo.sqlite", "one");
+    let (other, _, mut finish_other) = start("demo.db", "two");
+    let (same, _, mut finish_same) = start("demo.sqlite", "three");
+    finish_other();
     assert_eq!(await_exit(other, timeout).0, 0);
-    rest_of_first.write_all(b"last").expect("sent");
+    finish_first();
     assert_eq!(await_exit(first, timeout).0, 0);
-    rest_of_same.write_all(b"late").expect("sent");
+    finish_same();
     await_exit(same, timeout).assert(2, &["already exists"]);
     assert_eq!(
         list_dir(&dir),
         ["demo.db", "demo.sqlite", "demo.unfinished"].map(|name| dir.join(name))
     );
-    assert_eq!(fs::read(dir.join("demo.sqlite")).expect("the backup exists"), b"halflast");
+    assert_eq!(fs::read(dir.join("demo.sqlite")).expect("the backup exists"), first_body);
 }
