@@ -33,8 +33,6 @@ impl Protocol {
     pub const SAFE_DEFAULTS: Self = Self(4);
     /// The server holds read snapshots: [`crate::snapshot_read`].
     pub const SNAPSHOT_READS: Self = Self(4);
-    /// Content hashes cover STORED generated columns: [`crate::engine::HashScope::Full`].
-    pub const STORED_HASH: Self = Self(4);
     /// Peers report their SQLite versions: [`crate::wire::Packet::SqliteVersions`].
     pub const SQLITE_VERSIONS: Self = Self(4);
     /// Commands wait for their effect on other servers: [`crate::wire::Packet::Barrier`].

@@ -428,14 +428,13 @@ pub struct ContentHash {
     pub hash: [u8; 32],
 }
 
-/// The columns that a [`ContentHash`] covers. Only hashes of the same scope are comparable.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum HashScope {
-    /// Every stored column.
-    #[default]
-    Full,
-    /// No generated columns, as in releases before [`crate::Protocol::STORED_HASH`].
-    WithoutGenerated,
+/// How fast a copy is checked and hashed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Pace {
+    /// Throttled, so that clients do not notice. For periodic scrubs.
+    Background,
+    /// As fast as possible, because something waits for the result.
+    Urgent,
 }
 
 /// The writer of one copy.

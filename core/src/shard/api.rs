@@ -12,7 +12,7 @@ use super::types::{
 };
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, ExecuteResult, Fault, HashScope, MetadataRecord, Outcome, Position, Rows,
+    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Outcome, Pace, Position, Rows,
     SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
@@ -48,8 +48,6 @@ pub struct ShardPolicy {
     pub asynchronous: bool,
     /// The preferred owner. The leader transfers leadership to it once it has caught up.
     pub preferred: Option<NodeId>,
-    /// The widest content hash scope that every copy of the shard supports.
-    pub hash_scope: HashScope,
     /// The oldest protocol version among the servers that hold a copy of the shard.
     pub protocol: Protocol,
     /// Whether this copy is `ONLINE` and may serve local reads.
@@ -490,9 +488,9 @@ pub enum EngineCallKind {
     QuerySnapshot(RequestId, SnapshotKey, Transaction),
     /// Releases a snapshot. There is no answer.
     CloseSnapshot(SnapshotKey),
-    /// Hashes the content as it is when this call is reached. Later calls run meanwhile and do not
-    /// affect the result.
-    Hash(VerifyMark, HashScope),
+    /// Checks the copy and hashes its content, as it is when this call is reached. Later calls run
+    /// meanwhile and do not affect the result. A failed check is [`Fault::Corrupt`].
+    Hash(VerifyMark, Pace),
     /// Inspects or interrupts running calls. Takes effect at once, before any later call.
     Supervise(Supervision),
 }

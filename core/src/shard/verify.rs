@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::types::{HashResult, HashUnavailable, VerifyMark};
 use super::{CopyState, EngineCallKind, Shard, ShardError, entry};
-use crate::engine::{ContentHash, Fault};
+use crate::engine::{ContentHash, Fault, Pace};
 use crate::raft::ProposeError;
 use crate::time::Time;
 
@@ -145,7 +145,7 @@ impl Shard {
     /// submitted to the engine.
     pub(super) fn on_mark_entry(&mut self, mark: VerifyMark) {
         if self.verify.begin_hash(mark, self.apply_state.epoch) {
-            self.call(EngineCallKind::Hash(mark, self.policy.hash_scope));
+            self.call(EngineCallKind::Hash(mark, Pace::Urgent));
         }
     }
 

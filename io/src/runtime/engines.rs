@@ -358,14 +358,14 @@ impl CopyEngine {
             }
             WriterJob::CheckFiles(epoch) if epoch != self.readers.epoch() => None,
             WriterJob::CheckFiles(epoch) => writer.check_files(epoch).map(|failed| (epoch, failed)),
-            WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, scope) }) => {
+            WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, _) }) => {
                 let (log, shared) = (self.log, Arc::clone(&self.shared));
                 let failed = writer.check_files(epoch);
                 let respond =
                     move |hash| (shared.respond)((log, epoch, EngineResponse::Hashed(mark, hash)));
                 match &failed {
                     Some(EngineResponse::Failed(fault)) => respond(Err(fault.clone())),
-                    _ => writer.hash(scope, respond),
+                    _ => writer.hash(respond),
                 }
                 failed.map(|failed| (epoch, failed))
             }

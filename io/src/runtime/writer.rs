@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Engine as _, ExecuteResult, Fault, HashScope, Outcome, Position, SqlError,
-    SqlErrorKind, SqlLimits, StepResult, Transaction,
+    ContentHash, Engine as _, ExecuteResult, Fault, Outcome, Position, SqlError, SqlErrorKind,
+    SqlLimits, StepResult, Transaction,
 };
 use quorate_core::shard::{EngineCallKind, EngineResponse};
 use quorate_core::{Generation, LogId};
@@ -320,13 +320,12 @@ impl Writer {
     /// Hashes the current content on a separate thread. Only one hash runs at a time.
     pub(super) fn hash(
         &mut self,
-        scope: HashScope,
         respond: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
     ) {
         let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
         let view = match &self.engine {
             _ if busy => Err(Fault::Io("an earlier hash of this copy is still running".into())),
-            Some(engine) => engine.view(scope),
+            Some(engine) => engine.view(),
             None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
         };
         let name = format!("shard-{}-hash", self.log.0);

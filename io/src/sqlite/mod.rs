@@ -78,8 +78,8 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Effect, Engine, ExecuteResult, Fault, HashScope, MetadataRecord, Position,
-    SqlLimits, StepResult, Transaction,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, Position, SqlLimits,
+    StepResult, Transaction,
 };
 use rusqlite::Connection;
 
@@ -292,8 +292,8 @@ impl SqliteEngine {
     ///
     /// # Errors
     /// The file cannot be opened.
-    pub fn view(&self, scope: HashScope) -> Result<ReadView, Fault> {
-        ReadView::open(&self.path, scope)
+    pub fn view(&self) -> Result<ReadView, Fault> {
+        ReadView::open(&self.path)
     }
 
     /// Returns a misuse fault unless the engine is in the state `wanted`.

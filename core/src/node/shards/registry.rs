@@ -18,7 +18,7 @@ use crate::node::context::{context, view};
 use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
 use crate::node::peers::links::push_packet;
 use crate::node::persist::{AfterPersist, LogBatch};
-use crate::node::sync::{restore, verify};
+use crate::node::sync::restore;
 use crate::node::{Event, Node, Output, StopReason};
 use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
 use crate::shard::{Shard, ShardId, ShardPolicy, StaticOwner};
@@ -415,7 +415,6 @@ impl Node {
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.next(),
-            hash_scope: verify::hash_scope(shard),
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.all.len(),

@@ -4,11 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::configuration::ShardRef;
-use crate::engine::HashScope;
 use crate::ids::{LinkId, LogId, NodeId};
 use crate::node::context::Context;
-use crate::protocol::Protocol;
 use crate::shard::{
     CopyHash, HashResult, HashUnavailable, Reply, RequestId, ShardError, VerifyMark,
 };
@@ -188,18 +185,6 @@ impl Verifications {
         let copies =
             responses.into_iter().map(|(node, hashed)| CopyHash { node, hashed }).collect();
         Some((id, Reply::Compared { copies }))
-    }
-}
-
-/// The widest scope that every copy of `shard` supports, so that equal copies have equal hashes
-/// during a rolling upgrade.
-pub(crate) fn hash_scope(shard: ShardRef<'_>) -> HashScope {
-    let mut incarnations =
-        shard.shard.copies.keys().filter_map(|node| shard.config.servers.get(node)?.incarnation);
-    if incarnations.all(|inc| inc.protocol >= Protocol::STORED_HASH) {
-        HashScope::Full
-    } else {
-        HashScope::WithoutGenerated
     }
 }
 

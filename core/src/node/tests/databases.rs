@@ -830,23 +830,3 @@ fn request_larger_than_a_packet_is_forwarded_and_keeps_the_link_open() {
     assert_eq!(world.link_between(other, owner), link);
     assert_done(&write(&mut world, other, insert(1)));
 }
-
-#[test]
-fn generated_columns_are_hashed_only_while_every_copy_supports_it() {
-    let mut world = demo(3).0;
-    for (protocol, scope) in [
-        (Protocol::ACK_WATERMARKS, HashScope::WithoutGenerated),
-        (Protocol::NEWEST, HashScope::Full),
-    ] {
-        world.kill(2);
-        world[2].config.protocol = protocol;
-        world.start(2);
-        let agreed = |world: &World| {
-            (0..2).all(|at| {
-                let shard = world.config(at).shard("demo", "main").unwrap();
-                crate::node::sync::verify::hash_scope(shard) == scope
-            })
-        };
-        assert!(world.until(SECOND * 10, agreed), "{scope:?}");
-    }
-}

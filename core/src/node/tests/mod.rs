@@ -55,7 +55,7 @@ use self::helpers::*;
 use self::world::{ArchivedDirs, Machine, STEP, World};
 use crate::configuration::*;
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine, Fault, HashScope, Position, SqlLimits, Statement, Transaction, Value};
+use crate::engine::{Engine, Fault, Position, SqlLimits, Statement, Transaction, Value};
 use crate::ids::*;
 use crate::marks::reaches;
 use crate::node::shards::registry::DirtyLogs;

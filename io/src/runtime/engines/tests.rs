@@ -333,7 +333,7 @@ fn wal_of_a_busy_copy_restarts_without_a_sync_call() {
 #[test]
 fn outdated_file_of_a_closed_copy_is_reported_after_a_read_or_a_hash() {
     let mark = quorate_core::shard::VerifyMark::default();
-    let hash = EngineCallKind::Hash(mark, quorate_core::engine::HashScope::default());
+    let hash = EngineCallKind::Hash(mark, quorate_core::engine::Pace::Urgent);
     for call in [query(1, "SELECT a FROM t"), hash] {
         let mut fixture = Fixture::new();
         fixture.run(&["CREATE TABLE t(a)"]);

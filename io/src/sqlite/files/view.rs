@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 
-use quorate_core::engine::{ContentHash, Fault, HashScope};
+use quorate_core::engine::{ContentHash, Fault};
 use rusqlite::Connection;
 
 use super::open::{self, BEGIN, ConnectionRole, read_meta, run};
@@ -18,7 +18,6 @@ const STEPS: i32 = 10_000;
 /// An open read transaction on a copy. The WAL grows while it exists.
 pub struct ReadView {
     conn: Connection,
-    scope: HashScope,
     stop: Arc<AtomicBool>,
 }
 
@@ -27,7 +26,7 @@ impl ReadView {
     ///
     /// # Errors
     /// The file is missing or is not a copy.
-    pub(crate) fn open(path: &Path, scope: HashScope) -> Result<Self, Fault> {
+    pub(crate) fn open(path: &Path) -> Result<Self, Fault> {
         let mut conn = open::connect(path, ConnectionRole::Reader)?;
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -36,7 +35,7 @@ impl ReadView {
             // The first read fixes the transaction's snapshot.
             .and_then(|()| read_meta(&conn))
             .map_err(fault)?;
-        Ok(Self { conn, scope, stop })
+        Ok(Self { conn, stop })
     }
 
     /// Hashes the view's content.
@@ -44,7 +43,7 @@ impl ReadView {
     /// # Errors
     /// A [`Fault`].
     pub fn content_hash(&self) -> Result<ContentHash, Fault> {
-        hash::hash_in_transaction(&self.conn, self.scope)
+        hash::hash_in_transaction(&self.conn)
     }
 }
 

@@ -6,7 +6,7 @@
 //! physical file layout.
 
 use blake3::Hasher;
-use quorate_core::engine::{ContentHash, Fault, HashScope};
+use quorate_core::engine::{ContentHash, Fault};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// Hashes the committed content in one read transaction.
 pub(crate) fn content_hash(conn: &Connection) -> Result<ContentHash, Fault> {
     run(conn, BEGIN).map_err(fault)?;
-    let hashed = hash_in_transaction(conn, HashScope::Full);
+    let hashed = hash_in_transaction(conn);
     let ended = run(conn, ROLLBACK);
     let hash = hashed?;
     ended.map_err(fault)?;
@@ -29,17 +29,14 @@ pub(crate) fn content_hash(conn: &Connection) -> Result<ContentHash, Fault> {
 }
 
 /// Hashes the state that the open transaction of `conn` sees.
-pub(crate) fn hash_in_transaction(
-    conn: &Connection,
-    scope: HashScope,
-) -> Result<ContentHash, Fault> {
-    hash(conn, scope).map_err(|error| match error {
+pub(crate) fn hash_in_transaction(conn: &Connection) -> Result<ContentHash, Fault> {
+    hash(conn).map_err(|error| match error {
         TableError::Sql(error) => fault(error),
         TableError::Unsupported(reason) => Fault::Corrupt(reason),
     })
 }
 
-fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> {
+fn hash(conn: &Connection) -> Result<ContentHash, TableError> {
     let meta = read_meta(conn)?;
     let mut sink = Sink { hasher: Hasher::new(), buffer: Vec::with_capacity(2 * BUFFER_BYTES) };
     sink.value(ValueRef::Integer(i64::from(meta.foreign_keys)));
@@ -49,11 +46,7 @@ fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> 
     }
     let names = hash_schema(conn, &mut sink)?;
     for name in names {
-        let mut loaded = TableInfo::load(conn, &name)?;
-        if scope == HashScope::WithoutGenerated {
-            loaded.stored.clear();
-        }
-        table(conn, &loaded, &mut sink)?;
+        table(conn, &TableInfo::load(conn, &name)?, &mut sink)?;
     }
     sink.flush();
     Ok(ContentHash { at: meta.at, hash: *sink.hasher.finalize().as_bytes() })

@@ -29,8 +29,8 @@ mod visible_schema;
 use bytes::Bytes;
 use quorate_core::engine::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
 use quorate_core::engine::{
-    Effect, Engine, ExecuteResult, Fault, HashScope, Outcome, Position, Reader, Rows, SqlError,
-    SqlErrorKind, SqlLimits, Statement, Transaction, Value,
+    Effect, Engine, ExecuteResult, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind,
+    SqlLimits, Statement, Transaction, Value,
 };
 use tempfile::TempDir;
 

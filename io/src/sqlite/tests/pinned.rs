@@ -106,7 +106,7 @@ fn file_cannot_be_pinned_while_an_older_reader_is_open() {
     copies.outcome(&["CREATE TABLE t(a)"]).unwrap();
     let path = copies.owner.path().to_owned();
     Syncer::open(&path).unwrap().sync().unwrap();
-    let view = copies.owner.view(HashScope::Full).unwrap();
+    let view = copies.owner.view().unwrap();
     copies.outcome(&["INSERT INTO t VALUES(1)"]).unwrap();
     let blocked = PinnedFile::open(&path).unwrap();
     assert!(blocked.is_none(), "the view reads an older state");

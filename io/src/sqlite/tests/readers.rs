@@ -124,7 +124,7 @@ fn view_hash_is_unaffected_by_later_writes() {
     // An uncommitted batch is not part of the view.
     let open = copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(2)"])], &copies.limits);
     assert!(!open.unwrap().effects.is_empty());
-    let view = copies.owner.view(HashScope::Full).unwrap();
+    let view = copies.owner.view().unwrap();
     copies.owner.commit(at(2), &[]).unwrap();
     assert_ne!(copies.owner.content_hash().unwrap(), before);
     let (tx, rx) = std::sync::mpsc::channel();
@@ -134,7 +134,7 @@ fn view_hash_is_unaffected_by_later_writes() {
     let task = task.unwrap();
     assert_eq!(rx.recv().unwrap(), Ok(before));
     drop(task);
-    let now = copies.owner.view(HashScope::Full).unwrap().content_hash();
+    let now = copies.owner.view().unwrap().content_hash();
     assert_eq!(now, copies.owner.content_hash());
 }
 
@@ -145,7 +145,7 @@ fn dropping_a_hash_task_stops_it() {
                 INSERT INTO t SELECT i FROM n";
     copies.run(&[fill]);
     let (tx, rx) = std::sync::mpsc::channel();
-    let view = copies.owner.view(HashScope::Full).unwrap();
+    let view = copies.owner.view().unwrap();
     let task = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
         tx.send(hash).unwrap();
     });

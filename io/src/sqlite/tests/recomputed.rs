@@ -163,10 +163,6 @@ fn checksums_and_the_content_hash_cover_stored_values() {
             let damage = "UPDATE t SET a = a WHERE a = 2";
             write_with_expression(&copies.follower, "a + 1", "a + 2", damage);
             assert_ne!(copies.owner.content_hash(), copies.follower.content_hash());
-            let legacy = |copy: &SqliteEngine| {
-                copy.view(HashScope::WithoutGenerated).unwrap().content_hash().unwrap()
-            };
-            assert_eq!(legacy(&copies.owner), legacy(&copies.follower));
 
             let executed = copies.execute(&[write]);
             let entry = Effect { at: at(2), effects: executed.effects };
