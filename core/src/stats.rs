@@ -1,5 +1,5 @@
-//! Statistics that one node collects: replication latency, traffic per peer, and whether the shards
-//! that it owns accept writes.
+//! Statistics that one node collects: replication latency, traffic per peer, and the shards that it
+//! owns.
 //!
 //! They are for operators and monitoring only. They affect no decision and are not persisted.
 
@@ -10,7 +10,6 @@ use crate::configuration::Configuration;
 use crate::ids::{LogId, NodeId, Term};
 use crate::packet_kind::PacketKind;
 use crate::raft::Latency;
-use crate::shard::ShardError;
 
 /// The statistics of one node.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -48,15 +47,13 @@ pub enum StatsUnavailable {
     TooLate,
 }
 
-/// The status of a shard, as reported by its owner.
+/// A shard that a node reports owning.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OwnedShard {
     /// The shard's log.
     pub log: LogId,
     /// The owner's term.
     pub term: Term,
-    /// The error that a write would get now; `None` if the shard accepts writes.
-    pub write_error: Option<ShardError>,
 }
 
 /// Traffic between two nodes, as counted by one of them since its process started.

@@ -59,12 +59,10 @@ fn stats() -> NodeStats {
         links: 2,
         ..Traffic::default()
     };
-    let missing = vec![NodeId(u128::MAX)];
-    let no_quorum = ShardError::NoQuorum { missing, needed: 2, voters: 3 };
     NodeStats {
         owned: vec![
-            OwnedShard { log: LogId(1), term: Term(9), write_error: None },
-            OwnedShard { log: LogId(2), term: Term(9), write_error: Some(no_quorum) },
+            OwnedShard { log: LogId(1), term: Term(9) },
+            OwnedShard { log: LogId(2), term: Term(9) },
         ],
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
@@ -134,6 +132,7 @@ fn other_samples() -> Vec<Packet> {
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
         Packet::Backups { cluster, reports: vec![(log, Default::default())] },
+        Packet::Conditions(Vec::new()),
     ]);
     all
 }

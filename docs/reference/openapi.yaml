@@ -637,6 +637,7 @@ components:
             needed: { type: integer }
             tie_breaker_counts: { type: boolean }
             joint: { type: boolean }
+        conditions: { type: array, description: "Everything that is wrong, most urgent first.", items: { $ref: "#/components/schemas/Condition" } }
         no_quorum: { type: [object, "null"], description: "Set while the quorum is lost; `missing` names the voters." }
         split_with: { $ref: "#/components/schemas/Strings" }
         damaged: { type: boolean }
@@ -646,6 +647,20 @@ components:
         shards: { type: array, items: { type: object } }
         latency: { type: array, items: { type: object } }
         messages: { type: array, items: { type: object } }
+    Condition:
+      type: object
+      required: [code, title, severity, blocks, message, next_step]
+      properties:
+        code: { type: string, description: Stable; see docs/operations/monitoring.md. New codes may be added. }
+        title: { type: string, description: The heading in `quorate status`. }
+        severity: { enum: [critical, warning, info] }
+        server: { $ref: "#/components/schemas/OptionalString" }
+        database: { $ref: "#/components/schemas/OptionalString" }
+        shard: { $ref: "#/components/schemas/OptionalString" }
+        blocks: { type: array, items: { enum: [inserts, writes, linearizable_reads, reads, readiness] } }
+        message: { type: string }
+        next_step: { type: string, description: Commands are in backticks. }
+        run_on: { type: [string, "null"], description: The server whose data directory `--data DIR` stands for in the next step. }
     Overview:
       type: object
       required: [user, role, status, problems, shards, timeline]

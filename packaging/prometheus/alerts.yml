@@ -9,23 +9,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is down. The cluster tolerates one failure fewer."
-      - alert: QuorateNoQuorum
-        expr: quorate_quorum == 0
+      # These two cover every condition that `quorate status` lists. Nodes share their conditions,
+      # so there is one alert for each cluster and code.
+      - alert: QuorateCritical
+        expr: max without (instance) (quorate_conditions{severity="critical"}) > 0
         for: 30s
-        labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot reach a quorum. Run `quorate status`."
-      - alert: QuorateWritesRefused
-        expr: quorate_shards_refusing_writes > 0
-        for: 30s
-        labels: { severity: critical }
+          summary: "Requests fail or data is at risk: {{ $labels.code }}. `quorate status` gives the next step."
+      - alert: QuorateWarning
+        expr: max without (instance) (quorate_conditions{severity="warning"}) > 0
+        for: 5m
         annotations:
-          summary: "{{ $value }} shards on {{ $labels.instance }} refuse writes. Run `quorate status --all`."
-      - alert: QuorateLogDamaged
-        expr: quorate_damaged == 1
-        labels: { severity: critical }
-        annotations:
-          summary: "The log of {{ $labels.instance }} is damaged. It must rejoin with a new identity."
+          summary: "The cluster is degraded: {{ $labels.code }}. `quorate status` gives the next step."
       - alert: QuorateFrequentElections
         # Each shard elects an owner, so the threshold is per local copy.
         expr: increase(quorate_owner_elections_total[15m]) > 5 * clamp_min(quorate_copies, 1)
@@ -61,12 +56,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The TLS certificate of {{ $labels.instance }} expires within two weeks."
-      - alert: QuorateBackupFailing
-        expr: quorate_backup_failing_shards > 0 or quorate_backup_lag_seconds > 60
+      - alert: QuorateBackupBehind
+        expr: quorate_backup_lag_seconds > 60
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The continuous backup is failing or behind. Run `quorate status` on {{ $labels.instance }}."
+          summary: "The continuous backup is behind. Run `quorate status` on {{ $labels.instance }}."
       - alert: QuorateBackupMissing
         expr: quorate_backup_pending_shards > 0
         for: 1h

@@ -3,22 +3,23 @@
 import { byId, count, h, patch, svg, table } from "./dom.js";
 
 const PROBLEMS_SHOWN = 5;
-/** Prefixes of the problems that make the cluster, or part of it, unusable. */
-const SEVERE = /^(NoQuorum|SPLIT|DAMAGED|STUCK|UNSERVED|WRITES)/;
+const TONES = { critical: "bad", warning: "warn", info: "muted" };
 /** With more servers, the diagram has no room for names. */
 const LABELS_MAX = 12;
 
-export function renderProblems(overview) {
-  // The server table already shows who did not answer.
-  const problems = overview.problems.filter((problem) => !problem.startsWith("NO ANSWER"));
-  const notices = problems.slice(0, PROBLEMS_SHOWN).map((problem) => {
+export function renderProblems({ status }) {
+  const problems = [
+    ...status.conditions.map(({ title, message, next_step, severity }) => [`${title}: ${message}. ${next_step}.`, severity]),
+    ...status.warnings.map((warning) => [warning, "warning"]),
+  ];
+  const notices = problems.slice(0, PROBLEMS_SHOWN).map(([problem, severity]) => {
     // Commands are quoted with backticks.
     const parts = problem.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
-    return h("p", { class: `notice ${SEVERE.test(problem) ? "bad" : "warn"}` }, h("span", {}, parts));
+    return h("p", { class: `notice ${TONES[severity]}` }, h("span", {}, parts));
   });
   if (problems.length > PROBLEMS_SHOWN) {
     const more = count(problems.length - PROBLEMS_SHOWN, "more problem");
-    notices.push(h("p", { class: "notice muted" }, `${more}; see `, h("code", {}, "quorate status --all")));
+    notices.push(h("p", { class: "notice muted" }, `${more}; see `, h("code", {}, "quorate status")));
   }
   patch(byId("problems"), notices);
 }

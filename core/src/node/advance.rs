@@ -101,6 +101,7 @@ impl Node {
             self.watch_split();
             self.apply_join_options();
             self.follow_dissolutions();
+            self.watch_conditions();
         }
         if self.schedule.is_due(self.discovery.next()) {
             self.discovery.announce(context!(self));

@@ -46,6 +46,10 @@ pub use self::peers::local_peers::{LocalAccess, LocalPeers};
 pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use self::shards::stuck::StuckShard;
 pub use self::status::advice::RecoveryAdvice;
+pub use self::status::cause::{Cause, MissingVoters};
+pub use self::status::condition::{
+    Blocked, Condition, ConditionKind, ConditionReport, Severity, ShardName, Subject,
+};
 pub use self::status::readiness::{NotReady, ReadyFor};
 pub use self::sync::resync::{LocalCopyStatus, ResyncStatus};
 
@@ -71,6 +75,7 @@ pub struct Node {
     shard_index: shards::index::ShardIndex,
 
     reported: status::report::Reported,
+    monitor: status::monitor::Monitor,
     links: peers::links::Links,
     duplicates: peers::duplicate_id::DuplicateLinks,
     local_peers: LocalPeers,
@@ -122,6 +127,7 @@ impl Node {
             relayed_config: None,
             shard_index: shards::index::ShardIndex::default(),
             reported: status::report::Reported::default(),
+            monitor: status::monitor::Monitor::default(),
             links: peers::links::Links::new(peer_incarnations),
             local_peers,
             duplicates: peers::duplicate_id::DuplicateLinks::default(),
@@ -357,7 +363,7 @@ impl Node {
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
         let routine = match &packet {
-            Packet::Alive { .. } | Packet::DiskSpace { .. } => true,
+            Packet::Alive { .. } | Packet::DiskSpace { .. } | Packet::Conditions(_) => true,
             Packet::Raft { .. } => {
                 self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
             }
@@ -403,6 +409,7 @@ impl Node {
             _ if !accepted => self.counters.messages_dropped += 1,
             Packet::PeerInfo(info) => self.on_peer_info(link, peer, &info),
             Packet::DiskSpace { spare_bytes } => self.on_peer_disk_space(link, spare_bytes),
+            Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
             Packet::Merge(message) => self.on_merge_message(link, peer, message),
             Packet::RelayedConfig(config) => self.on_relayed_config(*config),

@@ -21,7 +21,7 @@ impl PacketKind {
             9 | 12 | 24..=26 => Self::Sql,
             10 | 11 | 17 | 28 => Self::Copies,
             13 | 14 => Self::Comparisons,
-            15 | 16 => Self::Measures,
+            15 | 16 | 29 => Self::Measures,
             _ => Self::Unknown,
         }
     }
@@ -108,7 +108,9 @@ impl Packet {
             | Self::Backups { .. }
             | Self::RelayedConfig(_) => PacketKind::Copies,
             Self::Verify { .. } | Self::Verified { .. } => PacketKind::Comparisons,
-            Self::StatsRequest { .. } | Self::StatsResponse { .. } => PacketKind::Measures,
+            Self::StatsRequest { .. } | Self::StatsResponse { .. } | Self::Conditions(_) => {
+                PacketKind::Measures
+            }
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::configuration::{
 };
 use crate::engine::Transaction;
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
-use crate::node::LocalPeers;
+use crate::node::{Condition, LocalPeers};
 use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
 use crate::shard::{HashResult, Reply, SqlKind, VerifyMark};
@@ -52,6 +52,9 @@ pub const COPIES_MAX: usize = 256;
 
 /// Maximum number of reports in a [`Packet::SqliteVersions`].
 pub const VERSIONS_MAX: usize = 256;
+
+/// Maximum encoded size of the conditions in a [`Packet::Conditions`]: enough for one per shard.
+pub const CONDITIONS_BYTES_MAX: usize = 1024 * 1024;
 
 /// A message on an authenticated link. The sender's [`NodeId`] is known from the handshake.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -232,6 +235,9 @@ pub enum Packet {
         /// By log; at most [`LOGS_MAX`].
         reports: Vec<(LogId, BackupReport)>,
     },
+    /// The conditions that the sender has found, most urgent first; at most
+    /// [`CONDITIONS_BYTES_MAX`]. Replaces the previous list on this link.
+    Conditions(Vec<Condition>),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.
@@ -511,6 +517,8 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
             reports.len() <= LOGS_MAX
                 && errors.all(|error| error.len() <= BackupReport::ERROR_BYTES_MAX)
         }
+        // The variant and the length of the list take a few more bytes.
+        Packet::Conditions(_) => bytes.len() <= CONDITIONS_BYTES_MAX + 8,
         Packet::Hello(hello) => hello.name.len() <= 64,
         Packet::StatsResponse { stats, .. } => stats.is_within_bounds(),
         Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {

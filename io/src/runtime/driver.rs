@@ -272,6 +272,7 @@ impl Driver {
         // Sending a response fails only if the caller is gone.
         match request {
             NodeRequest::Status(reply_tx) => _ = reply_tx.send(self.node.status(self.clock.now())),
+            NodeRequest::Conditions(reply_tx) => _ = reply_tx.send(self.node.conditions()),
             NodeRequest::Readiness(traffic, database, reply_tx) => {
                 _ = reply_tx.send(self.node.readiness(traffic, database.as_deref()));
             }

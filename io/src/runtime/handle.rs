@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
-use quorate_core::node::{LocalPeers, NotReady, ReadyFor, SqlRequest};
+use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor, SqlRequest};
 use quorate_core::shard::{Reply as SqlReply, ShardId};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
@@ -64,6 +64,7 @@ pub(super) type ProgressListener = Box<dyn Fn() -> bool + Send + Sync>;
 pub(super) enum NodeRequest {
     Advertise(Option<IpAddr>, Option<SocketAddr>, Option<SocketAddr>),
     Status(oneshot::Sender<Status>),
+    Conditions(oneshot::Sender<Vec<Condition>>),
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
     Stats(oneshot::Sender<NodeStats>),
     Usage(oneshot::Sender<UsageProbe>),
@@ -181,6 +182,14 @@ impl Handle {
     /// [`Stopped`] if the node has stopped.
     pub async fn status(&self) -> Result<Status, Stopped> {
         self.request(NodeRequest::Status).await
+    }
+
+    /// Returns everything that is wrong, most urgent first. Cheaper than [`Handle::status`].
+    ///
+    /// # Errors
+    /// [`Stopped`] if the node has stopped.
+    pub async fn conditions(&self) -> Result<Vec<Condition>, Stopped> {
+        self.request(NodeRequest::Conditions).await
     }
 
     /// Whether the node can serve `traffic`, in general or for one database.

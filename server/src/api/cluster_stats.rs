@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, ServerStatus, ShardRef};
+use quorate_core::node::{Blocked, Condition, ShardName, Subject};
 use quorate_core::raft::Latency;
-use quorate_core::shard::ShardError;
 use quorate_core::stats::{NodeStats, PacketCount, StatsUnavailable, Traffic};
 use quorate_core::wire::PacketKind;
 use quorate_core::{LogId, NodeId, Status, Term};
@@ -86,11 +86,6 @@ pub(crate) struct QuorumView {
     /// Number of masters of the shard.
     pub(crate) of: usize,
 }
-
-/// Explanation for a shard that has no usable copy according to the cluster configuration.
-pub(crate) const NO_USABLE_COPY: &str = "no owner, because no copy is currently usable. If this \
-    persists, start a server that has a complete copy. If none is left, drop and re-add the shard \
-    with `quorate db config`, then `quorate restore` a backup";
 
 /// One copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -214,9 +209,10 @@ pub(crate) struct ClusterStatsBuilder<'a> {
     configuration: &'a Configuration,
     status: &'a Status,
     servers: BTreeMap<NodeId, Result<NodeStats, StatsUnavailable>>,
-    /// For each shard: the term, the server that reports owning it, and the error that it would
-    /// return for a write. The highest term wins.
-    owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)>,
+    /// For each shard: the highest term in which a server reports owning it, and that server.
+    owners: BTreeMap<LogId, (Term, NodeId)>,
+    /// For each shard: the most urgent condition that blocks its writes, or else its inserts.
+    obstacles: BTreeMap<&'a ShardName, &'a Condition>,
 }
 
 impl<'a> ClusterStatsBuilder<'a> {
@@ -226,15 +222,23 @@ impl<'a> ClusterStatsBuilder<'a> {
         servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
     ) -> Self {
         let servers: BTreeMap<_, _> = servers.into_iter().collect();
-        let mut owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)> = BTreeMap::new();
+        let mut owners: BTreeMap<LogId, (Term, NodeId)> = BTreeMap::new();
         for (node, stats) in &servers {
             for owned in stats.iter().flat_map(|stats| &stats.owned) {
                 if owners.get(&owned.log).is_none_or(|(term, ..)| *term < owned.term) {
-                    owners.insert(owned.log, (owned.term, *node, owned.write_error.clone()));
+                    owners.insert(owned.log, (owned.term, *node));
                 }
             }
         }
-        Self { configuration, status, servers, owners }
+        let mut obstacles = BTreeMap::new();
+        for blocked in [Blocked::Writes, Blocked::Inserts] {
+            for condition in status.conditions.iter().filter(|c| c.blocks(blocked)) {
+                if let Subject::Shard(name) = &condition.subject {
+                    obstacles.entry(name).or_insert(condition);
+                }
+            }
+        }
+        Self { configuration, status, servers, owners, obstacles }
     }
 
     /// Builds the requested sections.
@@ -312,7 +316,7 @@ impl<'a> ClusterStatsBuilder<'a> {
         ShardRow {
             database: shard.database_name.to_owned(),
             shard: shard.name.to_owned(),
-            owner: owner.map(|(_, node, _)| self.name(*node)),
+            owner: owner.map(|(_, node)| self.name(*node)),
             term: owner.map(|(term, ..)| term.0),
             writes,
             why,
@@ -331,7 +335,7 @@ impl<'a> ClusterStatsBuilder<'a> {
         views: &[&CopyStatusView],
     ) -> CopyCell {
         let server = self.name(node);
-        let owns = self.owners.get(&shard.shard.log).is_some_and(|(_, owner, _)| *owner == node);
+        let owns = self.owners.get(&shard.shard.log).is_some_and(|(_, owner)| *owner == node);
         let progress = views.iter().find(|copy| copy.server == server);
         let progress = progress.and_then(|copy| copy.progress.clone());
         let mark = match (status, &progress) {
@@ -353,52 +357,31 @@ impl<'a> ClusterStatsBuilder<'a> {
         server.is_some_and(|server| server.status == ServerStatus::Away)
     }
 
-    /// Returns whether a shard accepts writes and, if not, why. Uses the owner's report if there is
-    /// one.
+    /// Returns whether a shard accepts writes and, if not, why.
     fn writes(&self, shard: ShardRef<'_>) -> (WriteAvailability, Option<String>) {
-        match self.owners.get(&shard.shard.log) {
-            Some((_, _, None)) => (WriteAvailability::Yes, None),
-            Some((_, _, Some(error @ ShardError::OwnerAway { .. }))) => {
-                (WriteAvailability::NoInserts, Some(error.to_string()))
-            }
-            Some((_, _, Some(ShardError::NoQuorum { missing, needed, voters }))) => {
-                let missing: Vec<String> = missing.iter().map(|node| self.name(*node)).collect();
-                let missing = missing.join(", ");
-                let why = format!(
-                    "{needed} of its {voters} voting copies are required; missing: {missing}"
-                );
-                (WriteAvailability::No, Some(why))
-            }
-            Some((_, _, Some(error))) => (WriteAvailability::No, Some(error.to_string())),
-            None => self.ownerless(shard),
+        if let Some(condition) = self.obstacles.get(&ShardName::from(shard)) {
+            let writes = match condition.blocks(Blocked::Writes) {
+                true => WriteAvailability::No,
+                false => WriteAvailability::NoInserts,
+            };
+            return (writes, Some(condition.report().message));
         }
-    }
-
-    /// Write availability of a shard that no responding server owns.
-    fn ownerless(&self, shard: ShardRef<'_>) -> (WriteAvailability, Option<String>) {
-        let masters: Vec<NodeId> = shard.masters().map(|(node, _)| node).collect();
-        let unresponsive = |node: &NodeId| self.stats_of(*node).is_none();
-        let missing: Vec<String> =
-            masters.iter().filter(|node| unresponsive(node)).map(|node| self.name(*node)).collect();
-        let names = missing.join(", ");
+        if self.owners.contains_key(&shard.shard.log) {
+            return (WriteAvailability::Yes, None);
+        }
         // A connected master that timed out may still be the owner.
-        let may_own =
+        let is_late =
             |node: &NodeId| self.servers.get(node) == Some(&Err(StatsUnavailable::TooLate));
-        if masters.iter().any(may_own) {
-            let why = format!("owner unknown; no response from: {names}");
-            return (WriteAvailability::Unknown, Some(why));
+        let late = shard.masters().map(|(node, _)| node).filter(is_late);
+        let late = Vec::from_iter(late.map(|node| self.name(node))).join(", ");
+        match late.is_empty() {
+            // If this outlasts an election, a condition gives the reason.
+            true => (WriteAvailability::No, Some("the owner is changing".to_owned())),
+            false => (
+                WriteAvailability::Unknown,
+                Some(format!("owner unknown; no response from: {late}")),
+            ),
         }
-        if missing.len() * 2 >= masters.len() && !missing.is_empty() {
-            let (count, total) = (missing.len(), masters.len());
-            let why =
-                format!("no owner, because {count} of its {total} masters are missing: {names}");
-            return (WriteAvailability::No, Some(why));
-        }
-        if shard.holders().next().is_none() {
-            return (WriteAvailability::No, Some(NO_USABLE_COPY.to_owned()));
-        }
-        let why = "no owner at the moment; an election is in progress";
-        (WriteAvailability::No, Some(why.to_owned()))
     }
 
     fn latency(&self) -> Vec<PairLatency> {

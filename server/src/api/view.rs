@@ -7,7 +7,10 @@ use std::net::SocketAddr;
 use quorate_core::configuration::{
     Configuration, CopyStatus, Registration, Role, Server, ServerStatus, ShardRef,
 };
-use quorate_core::node::{BootstrapBlocker, RecoveryAdvice, SeedSource, StuckShard};
+use quorate_core::node::{
+    Blocked, BootstrapBlocker, Cause, Condition, ConditionReport, RecoveryAdvice, SeedSource,
+    StuckShard,
+};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::backup::wall_clock;
@@ -15,7 +18,7 @@ use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
 
 use super::backup::BackupView;
-use super::cluster_stats::{ClusterStats, NO_USABLE_COPY};
+use super::cluster_stats::ClusterStats;
 use super::copy_status::{CopyStatusView, copy_views};
 
 /// The response of `/status`: a node's view of itself and the cluster.
@@ -38,6 +41,9 @@ pub(crate) struct StatusView {
     pub(crate) databases: Vec<String>,
     /// The quorum of the configuration log.
     pub(crate) quorum: QuorumView,
+    /// Everything that is wrong, most urgent first.
+    #[serde(default)]
+    pub(crate) conditions: Vec<ConditionReport>,
     /// Details if the quorum is lost.
     pub(crate) no_quorum: Option<NoQuorum>,
     /// Shards that still need this node's vote after an operator removed it.
@@ -54,10 +60,6 @@ pub(crate) struct StatusView {
     pub(crate) join_refused: Option<String>,
     /// Set while the node cannot join because the cluster it found has no quorum.
     pub(crate) join_advice: Option<RecoveryAdvice>,
-    /// The node's shell-quoted data directory, set by `quorate status` for the commands it
-    /// suggests.
-    #[serde(skip)]
-    pub(crate) data_dir: Option<String>,
     /// IDs of other clusters in this group that could not be merged automatically.
     pub(crate) split_with: Vec<String>,
     /// Cluster ID and reason, for each cluster in `split_with` where a database import is blocked.
@@ -174,10 +176,6 @@ impl StatusView {
     /// Builds the view from core's status and the process-level `warnings`.
     pub(crate) fn new(status: &Status, warnings: Vec<String>) -> Self {
         let configuration = status.configuration.as_deref();
-        let mut unserved = configuration.map(unserved).unwrap_or_default();
-        unserved.retain(|shard| {
-            StuckShard::find(&status.stuck, &shard.database, &shard.shard).is_none()
-        });
         Self {
             node: status.node.to_string(),
             name: status.name.clone(),
@@ -192,6 +190,7 @@ impl StatusView {
                 .map(|c| c.databases.keys().cloned().collect())
                 .unwrap_or_default(),
             quorum: quorum(status),
+            conditions: status.conditions.iter().map(Condition::report).collect(),
             no_quorum: status.no_quorum.clone(),
             needed_by: needed_by(status),
             refused: status.refused.clone(),
@@ -199,7 +198,6 @@ impl StatusView {
             bootstrap_blocker: status.bootstrap_blocker,
             join_refused: status.join_refused.as_ref().map(ToString::to_string),
             join_advice: status.join_advice.clone(),
-            data_dir: None,
             split_with: status.split_with.iter().map(ToString::to_string).collect(),
             clashes: status.clashes.iter().map(|(c, why)| (c.to_string(), why.clone())).collect(),
             expect: status.expect.map(|(missing, expected)| ExpectView { missing, expected }),
@@ -209,7 +207,7 @@ impl StatusView {
             copies: configuration
                 .map(|c| incomplete_copies(c, &status.copies, &status.unreachable))
                 .unwrap_or_default(),
-            unserved,
+            unserved: status.conditions.iter().filter_map(unserved).collect(),
             stuck: status.stuck.clone(),
             backup: BackupView::new(status, wall_clock()),
             counters: status.counters,
@@ -240,26 +238,13 @@ fn incomplete_copies(
     all
 }
 
-fn unserved(configuration: &Configuration) -> Vec<UnservedShard> {
-    let is_online = |node: &NodeId| {
-        let server = configuration.servers.get(node);
-        server.is_some_and(|server| server.status == ServerStatus::Online)
-    };
-    let reason = |shard: ShardRef<'_>| {
-        let holders: Vec<NodeId> = shard.holders().collect();
-        if holders.is_empty() {
-            return Some(NO_USABLE_COPY.to_owned());
-        }
-        let names: Vec<String> = holders.iter().map(|node| configuration.name_of(*node)).collect();
-        let names = names.join(", ");
-        let all_down = !holders.iter().any(is_online);
-        all_down.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
-    };
-    let unserved = |shard: ShardRef<'_>| {
-        let (reason, database) = (reason(shard)?, shard.database_name.to_owned());
-        Some(UnservedShard { database, shard: shard.name.to_owned(), why: reason })
-    };
-    configuration.shards().filter_map(unserved).collect()
+fn unserved(condition: &Condition) -> Option<UnservedShard> {
+    if !condition.blocks(Blocked::Reads) || matches!(condition.cause, Cause::ShardStuck { .. }) {
+        return None;
+    }
+    let ConditionReport { database, shard, message, next_step, .. } = condition.report();
+    let why = format!("{message}. {next_step}");
+    Some(UnservedShard { database: database?, shard: shard?, why })
 }
 
 fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {

@@ -145,8 +145,12 @@ fn show(view: &StatusView, args: &Status, watching: bool) -> Result<(), Failure>
     }
     let colors = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let screen = Screen { width: comfy_table::Table::new().width().map(usize::from), colors };
-    let data_dir = args.target.http.is_none().then(|| shell_quote(&args.target.data));
-    let text = render(&StatusView { data_dir, ..view.clone() }, args.shows_servers(), screen);
+    let mut view = view.clone();
+    if args.target.http.is_none() {
+        let directory = shell_quote(&args.target.data);
+        view.conditions.iter_mut().for_each(|c| c.set_data_dir(&view.name, &directory));
+    }
+    let text = render(&view, args.shows_servers(), screen);
     if watching {
         clear();
     }

@@ -1,10 +1,12 @@
-//! Recent joins, leaves, elections and syncs, derived from the changes of this node's layout.
+//! Recent joins, leaves, elections and syncs, derived from the changes of this node's layout, and
+//! the conditions that began and ended.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_core::configuration::{Configuration, CopyStatus, MAIN, ServerStatus, ShardRef};
+use quorate_core::node::{Condition, Severity, Subject};
 use quorate_core::transfer::{CopyReport, CopyState};
 use quorate_core::{LogId, NodeId};
 use quorate_io::runtime::{Handle, Layout};
@@ -17,6 +19,8 @@ const EVENTS_MAX: usize = 200;
 const MERGE_MS: u64 = 3000;
 /// A merged event names this many of its subjects.
 const SUBJECTS_NAMED: usize = 3;
+/// How often the conditions are compared.
+const CONDITIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One line of the timeline.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -42,17 +46,26 @@ struct MergedChanges {
 pub(crate) struct Timeline(Arc<Mutex<VecDeque<MergedChanges>>>);
 
 impl Timeline {
-    /// Spawns a task that records events until the node stops.
+    /// Spawns tasks that record events until the node stops.
     pub(crate) fn spawn(handle: Handle) -> Self {
         let (timeline, mut previous) = (Self::default(), Layout::default());
         let recorder = timeline.clone();
+        tokio::spawn(timeline.clone().follow_conditions(handle.clone()));
         tokio::spawn(handle.follow_layout(move |layout| {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-            recorder.record(unix_ms, changes(&previous, layout));
+            recorder.record(unix_ms(), changes(&previous, layout));
             previous.clone_from(layout);
         }));
         timeline
+    }
+
+    async fn follow_conditions(self, handle: Handle) {
+        let mut previous = ActiveConditions::new();
+        while let Ok(conditions) = handle.conditions().await {
+            let current = active(conditions);
+            self.record(unix_ms(), condition_changes(&previous, &current));
+            previous = current;
+            tokio::time::sleep(CONDITIONS_INTERVAL).await;
+        }
     }
 
     fn record(&self, unix_ms: u64, changes: Vec<Change>) {
@@ -89,6 +102,31 @@ impl Timeline {
         };
         events.iter().map(describe).collect()
     }
+}
+
+fn unix_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The code and subject of each condition that is more than routine.
+type ActiveConditions = BTreeSet<(&'static str, Subject)>;
+
+fn active(conditions: Vec<Condition>) -> ActiveConditions {
+    let notable = conditions.into_iter().filter(|c| c.kind().severity < Severity::Info);
+    notable.map(|condition| (condition.kind().code, condition.subject)).collect()
+}
+
+/// Describes the conditions that began, and those that ended without giving way to another.
+fn condition_changes(old: &ActiveConditions, new: &ActiveConditions) -> Vec<Change> {
+    let began = || new.difference(old);
+    let replaced: BTreeSet<&Subject> = began().map(|(_, subject)| subject).collect();
+    let ended = old.difference(new).filter(|(_, subject)| !replaced.contains(subject));
+    let describe = |prefix: &str, (code, subject): &(&str, Subject)| {
+        (format!("{prefix} ({})", code.replace('_', " ")), subject.to_string())
+    };
+    let ended = ended.map(|condition| describe("Resolved", condition));
+    ended.chain(began().map(|condition| describe("Problem", condition))).collect()
 }
 
 fn changes(old: &Layout, new: &Layout) -> Vec<Change> {
@@ -179,6 +217,15 @@ fn shard_name(shard: ShardRef<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_condition_that_gives_way_to_another_is_not_reported_as_resolved() {
+        let only = |code| ActiveConditions::from([(code, Subject::Server("n1".to_owned()))]);
+        let (unreachable, away) = (only("server_unreachable"), only("server_away"));
+        let change = |what: &str| [(what.to_owned(), "n1".to_owned())];
+        assert_eq!(condition_changes(&unreachable, &away), change("Problem (server away)"));
+        assert_eq!(condition_changes(&away, &BTreeSet::new()), change("Resolved (server away)"));
+    }
 
     #[test]
     fn bursts_are_merged_but_one_subject_keeps_its_order() {

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 48] = [
+pub(super) const KINDS: [(&str, u8); 49] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -69,6 +69,7 @@ pub(super) const KINDS: [(&str, u8); 48] = [
     ("merge", 3),
     ("disk space", 3),
     ("backup reports", 8),
+    ("conditions", 3),
 ];
 
 /// The kind and key numbers of a message.
@@ -139,6 +140,7 @@ impl From<&Packet> for MessageInfo {
             Packet::Merge(_) => Self::of(45),
             Packet::DiskSpace { .. } => Self::of(46),
             Packet::Backups { reports, .. } => Self { count: Some(reports.len()), ..Self::of(47) },
+            Packet::Conditions(list) => Self { count: Some(list.len()), ..Self::of(48) },
         }
     }
 }

@@ -224,7 +224,9 @@ fn s3_backup_starts_once_the_store_is_reachable_and_restores_the_moment_before_a
         await_backup(node, "the error shows", |shard| shard["error"].is_string());
     }
     (0..5).for_each(|id| await_insert(&nodes[0], id, SETTLE_TIMEOUT));
-    nodes[1].run(&["status"]).assert(0, &["backup: 0 of 1", "BACKUP FAILING for demo/main"]);
+    nodes[1]
+        .run(&["status"])
+        .assert(0, &["backup: 0 of 1", "BACKUP FAILING: the backup of demo/main"]);
     let _seaweedfs = start_seaweedfs(&lab);
     let fresh = survive_disaster(&store, nodes, (0..5).collect());
 

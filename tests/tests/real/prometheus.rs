@@ -84,7 +84,11 @@ fn prometheus_scrapes_three_nodes_and_raises_alerts() {
     nodes[1].kill();
     nodes[2].kill();
     await_series(&lab, "ALERTS{alertname='QuorateNodeDown'}", 2);
-    await_series(&lab, "ALERTS{alertname='QuorateNoQuorum'}", 1);
+    await_series(
+        &lab,
+        "ALERTS{alertname='QuorateCritical',code='no_quorum',severity='critical'}",
+        1,
+    );
 }
 
 #[test]

@@ -131,6 +131,8 @@ try {
   await ask("kill n3");
   await see("#problems", /voters are missing: n[23], n[23]/);
   await see("#problems code", "quorate recover");
+  await see("#timeline", "Problem (no quorum)");
+  await see("#timeline", "Problem (server unreachable)");
   await see("#summary", "Unavailable for writes");
   await screenshot("no-quorum");
   await ask("kill n1");

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::backup::BackupStatus;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Incarnation, LogId, NodeId, Term};
-use crate::node::{BootstrapBlocker, LocalCopyStatus, RecoveryAdvice, SeedSource, StuckShard};
+use crate::node::{
+    BootstrapBlocker, Condition, LocalCopyStatus, RecoveryAdvice, SeedSource, StuckShard,
+};
 use crate::transfer::CopyReport;
 
 /// Describes the voters that the configuration log lacks for a quorum.
@@ -102,6 +104,8 @@ pub struct Status {
     pub tie_breaker: Option<NodeId>,
     /// Whether the configuration log is in joint consensus.
     pub joint: bool,
+    /// Everything that is wrong, most urgent first: see [`Node::conditions`](crate::Node::conditions).
+    pub conditions: Vec<Condition>,
     /// Set while the configuration log has no quorum.
     pub no_quorum: Option<NoQuorum>,
     /// After an operator has removed this node: the logs that still need its vote. The node stops

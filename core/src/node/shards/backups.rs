@@ -79,6 +79,11 @@ impl Backups {
         BackupStatus { enabled: view.config.backup.is_some(), errors: self.errors, shards }
     }
 
+    /// The latest report about each shard, whichever server owns it.
+    pub(crate) fn reports(&self) -> impl Iterator<Item = (LogId, &BackupReport)> {
+        self.reports.iter().map(|(log, report)| (*log, report))
+    }
+
     /// Runs the work that is due. Called after every input.
     pub(crate) fn drive(&mut self, cx: &mut Context) {
         let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };

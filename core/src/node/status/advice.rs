@@ -22,20 +22,30 @@ pub struct RecoveryAdvice {
     pub wiped: Vec<String>,
     /// The id of the cluster that this one has already been recovered as.
     pub recovered_as: Option<String>,
+    /// The server that gives the advice.
+    #[serde(default)]
+    pub adviser: String,
 }
 
 impl RecoveryAdvice {
-    /// The advice as text. `local` is the name and the shell-quoted data directory of a server
-    /// whose directory is known to the caller.
-    #[must_use]
-    pub fn render(&self, local: Option<(&str, &str)>) -> String {
-        let Self { cluster, survivors, wiped, recovered_as } = self;
+    /// The server on which to run the command.
+    pub(super) fn run_on(&self) -> Option<&str> {
+        match self.recovered_as {
+            Some(_) => Some(&self.adviser),
+            None => self.survivors.first().map(String::as_str),
+        }
+    }
+}
+
+impl fmt::Display for RecoveryAdvice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, survivors, wiped, recovered_as, .. } = self;
         if let Some(into) = recovered_as {
-            let data = local.map_or("DIR", |(_, data)| data);
-            return format!(
+            return write!(
+                f,
                 "This cluster has already been recovered as cluster {into:.8}; do not recover it again. \
                  To move this node's data to backup/clusters and rejoin, run on this node: \
-                 `quorate merge --into {into:.8} --data {data}`"
+                 `quorate merge --into {into:.8} --data DIR`"
             );
         }
         let condition = if wiped.is_empty() {
@@ -48,7 +58,6 @@ impl RecoveryAdvice {
             )
         };
         let node = survivors.first().map_or("the server with the newest data", String::as_str);
-        let data = local.filter(|(name, _)| *name == node).map_or("DIR", |(_, data)| data);
         let comparison = match survivors.len() {
             0 | 1 => String::new(),
             _ => format!(
@@ -57,17 +66,12 @@ impl RecoveryAdvice {
                 survivors.join(", ")
             ),
         };
-        format!(
-            "{condition}, stop {node}, run `quorate recover --unsafe --data {data} --confirm \
+        write!(
+            f,
+            "{condition}, stop {node}, run `quorate recover --unsafe --data DIR --confirm \
              {cluster}` on {node} only, and start it again; writes that only the missing servers \
              held are lost{comparison}"
         )
-    }
-}
-
-impl fmt::Display for RecoveryAdvice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.render(None))
     }
 }
 
@@ -110,6 +114,7 @@ pub(crate) fn recovery_advice(
         survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
         wiped: wiped.map(|server| server.name.clone()).collect(),
         recovered_as: successor.and_then(|(_, info)| info.cluster).map(|id| id.to_string()),
+        adviser: cx.name(),
     })
 }
 

@@ -186,10 +186,6 @@ impl Node {
     pub fn status(&self, now: Time) -> Status {
         let raft = self.raft.as_ref();
         let config = self.cluster_config.as_ref();
-        let expect = config.filter(|d| !d.expect_met).map(|d| {
-            let present = u32::try_from(d.servers.len()).unwrap_or(u32::MAX);
-            (d.defaults.expect.saturating_sub(present), d.defaults.expect)
-        });
         let age_ms = |at: &Time| u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
         let shards = config.into_iter().flat_map(|config| config.shards());
         Status {
@@ -204,6 +200,7 @@ impl Node {
             voters: raft.map(|r| r.membership().voters().into_iter().collect()).unwrap_or_default(),
             tie_breaker: raft.and_then(|r| r.membership().incoming.tie_breaker),
             joint: raft.is_some_and(|r| r.membership().is_joint()),
+            conditions: self.conditions(),
             no_quorum: self.no_quorum(),
             needed_by: self.needed_by(),
             heard_ms: self.detector.all().iter().map(|(node, at)| (*node, age_ms(at))).collect(),
@@ -217,7 +214,7 @@ impl Node {
             clashes: (self.merge.split_with.iter())
                 .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))
                 .collect(),
-            expect,
+            expect: self.expected_servers(),
             damaged: raft.is_some_and(|r| r.abstains())
                 || self.shards().any(|(_, shard)| shard.log().abstains()),
             start: self.identity.incarnation_durable().then_some(self.identity.incarnation()),

@@ -156,8 +156,7 @@ impl Node {
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let mut owned = Vec::new();
         for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
-            let (term, write_error) = (shard.log().term(), shard.write_rejection());
-            owned.push(OwnedShard { log, term, write_error });
+            owned.push(OwnedShard { log, term: shard.log().term() });
             for (node, latency) in shard.log().followers(now) {
                 let total = followers.entry(node).or_default();
                 *total = total.combine(latency);

@@ -13,6 +13,7 @@ macro_rules! assert_matches {
 mod admission;
 mod backups;
 mod barrier;
+mod conditions;
 mod conflicts;
 mod copies;
 mod corrupt_logs;

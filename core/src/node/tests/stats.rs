@@ -41,7 +41,7 @@ fn every_server_reports_its_owned_shards_and_follower_latency() {
         };
         let owner = stats(0);
         let term = world.shard(0, log).log().term();
-        assert_eq!(owner.owned, [OwnedShard { log, term, write_error: None }]);
+        assert_eq!(owner.owned, [OwnedShard { log, term }]);
         for (follower, (node, latency)) in [1, 2].into_iter().zip(&owner.followers) {
             assert_eq!(*node, world.id(follower));
             // Each direction takes one millisecond, and the disk one more.
@@ -85,21 +85,6 @@ fn server_that_disconnects_during_collection_is_unreachable() {
     assert_eq!(*stats_of(&servers, &world, 1), Err(StatsUnavailable::OutOfReach));
     assert_eq!(*stats_of(&servers, &world, 2), Err(StatsUnavailable::OutOfReach));
     assert!(stats_of(&servers, &world, 0).is_ok());
-}
-
-#[test]
-fn owner_below_its_write_quorum_reports_the_missing_servers() {
-    let settings = Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) };
-    let mut world = with_database(3, &Defaults::default(), &settings);
-    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
-    world.kill(1);
-    let lacks_quorum =
-        |w: &World| w.node(0).stats(w.now, Vec::new()).owned[0].write_error.is_some();
-    assert!(world.until(SECOND * 5, lacks_quorum), "the owner keeps leading with a majority");
-    let collected = collect(&mut world, 2);
-    let owned = &stats_of(&collected, &world, 0).as_ref().expect("the owner is reachable").owned;
-    let missing = vec![world.id(1)];
-    assert_eq!(owned[0].write_error, Some(ShardError::NoQuorum { missing, needed: 3, voters: 3 }));
 }
 
 #[test]

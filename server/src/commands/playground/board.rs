@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_core::NodeId;
 use quorate_core::configuration::CopyStatus;
+use quorate_core::node::{Blocked, ConditionReport};
 use quorate_io::client::ClusterView;
 
 use super::DATABASE;
@@ -64,6 +65,8 @@ pub(super) struct BoardState {
     pub(super) events: VecDeque<(Duration, String)>,
     /// Start time of each lane's in-flight write.
     pub(super) waiting: Vec<Option<Instant>>,
+    /// The condition that blocks writes to the database, if any.
+    pub(super) obstacle: Option<ConditionReport>,
     server_tracker: Option<ServerTracker>,
     owner: Option<NodeId>,
     /// When a fault was last injected into each node, to measure the failover time.
@@ -115,6 +118,25 @@ impl Board {
     /// Records a fault on `node`, from which the next failover is timed.
     pub(super) fn record_fault(&self, node: &str) {
         self.lock().faults.insert(node.to_owned(), Instant::now());
+    }
+
+    /// Updates the reason why writes wait, from the conditions that each running node reports. A
+    /// node that has just started knows little, so a reason counts only if all of them have one.
+    pub(super) fn update_conditions(&self, by_node: Vec<Vec<ConditionReport>>) {
+        let blocks_writes = |condition: &ConditionReport| {
+            condition.database.as_deref() == Some(DATABASE)
+                && condition.blocks.contains(&Blocked::Writes)
+        };
+        let obstacles = by_node.into_iter().map(|all| all.into_iter().find(blocks_writes));
+        let obstacle = obstacles.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().next());
+        let mut state = self.lock();
+        let message = |obstacle: &Option<ConditionReport>| Some(obstacle.as_ref()?.message.clone());
+        if let Some(text) = message(&obstacle)
+            && message(&state.obstacle).as_ref() != Some(&text)
+        {
+            self.note(&mut state, text);
+        }
+        state.obstacle = obstacle;
     }
 
     /// Updates the state from the writer's view of the cluster and records what changed.

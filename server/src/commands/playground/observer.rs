@@ -1,5 +1,5 @@
-//! Tracks the cluster for the display: the layout seen by the writer's client, and each copy's log
-//! position.
+//! Tracks the cluster for the display: the layout seen by the writer's client, each copy's log
+//! position, and the conditions that the nodes report.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use quorate_core::node::ConditionReport;
 use quorate_io::client;
 
 use super::DATABASE;
 use super::board::Board;
 use super::nodes::ProcessState;
 use crate::api::copy_status::CopyStatusView;
+use crate::api::view::StatusView;
 use crate::api_client::Client;
 use crate::cli::Target;
 
@@ -32,7 +34,7 @@ pub(super) async fn follow(client: client::Client, board: Arc<Board>) {
     }
 }
 
-/// A thread that polls each node's log position until it is dropped.
+/// A thread that polls each node's log position and conditions until it is dropped.
 pub(super) struct StatusPoller {
     stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -44,9 +46,9 @@ impl StatusPoller {
         let stop = Arc::clone(&stopped);
         let poll_loop = move || {
             while !stop.load(Ordering::Relaxed) {
-                for (index, data) in nodes.iter().enumerate() {
-                    poll_node(index, data, &board);
-                }
+                let nodes = nodes.iter().enumerate();
+                let reports = nodes.filter_map(|(index, data)| poll_node(index, data, &board));
+                board.update_conditions(reports.collect());
                 std::thread::sleep(POLL_INTERVAL);
             }
         };
@@ -65,17 +67,17 @@ impl Drop for StatusPoller {
     }
 }
 
-/// Polls one node, keeping the previous value if it does not respond.
-fn poll_node(index: usize, data: &std::path::Path, board: &Board) {
+/// Updates one node's log position and returns its conditions. `None` if it does not respond.
+fn poll_node(index: usize, data: &std::path::Path, board: &Board) -> Option<Vec<ConditionReport>> {
     if board.lock().rows[index].process != ProcessState::Running {
-        return;
+        return None;
     }
+    let client = Client::find(&Target::for_data_dir(data)).ok()?;
+    let status: StatusView = client.get_with_timeout("/status", POLL_TIMEOUT).ok()?;
     let path = format!("/db/{DATABASE}/copies");
-    let response = Client::find(&Target::for_data_dir(data))
-        .and_then(|client| client.get_with_timeout::<Vec<CopyStatusView>>(&path, POLL_TIMEOUT));
-    let mut state = board.lock();
-    let row = &mut state.rows[index];
-    let node_copy =
-        response.ok().and_then(|copies| copies.into_iter().find(|copy| copy.server == row.name));
-    row.lsn = node_copy.map(|node_copy| node_copy.lsn).or(row.lsn);
+    let copies: Vec<CopyStatusView> = client.get_with_timeout(&path, POLL_TIMEOUT).ok()?;
+    if let Some(copy) = copies.iter().find(|copy| copy.server == status.name) {
+        board.lock().rows[index].lsn = Some(copy.lsn);
+    }
+    Some(status.conditions)
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use quorate_core::configuration::CopyStatus;
+use quorate_core::node::Blocked;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Length, Min};
 use ratatui::layout::{Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize as _};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Block, Cell, Paragraph, Row, Table};
+use ratatui::widgets::{Block, Cell, Paragraph, Row, Table, Wrap};
 
 use super::DATABASE;
 use super::board::{Board, BoardState, NodeRow};
@@ -16,6 +17,8 @@ use super::nodes::ProcessState;
 
 /// Height of the writer panel, including its border.
 const STATS_HEIGHT: u16 = 6;
+/// Height of the reason why writes wait.
+const REASON_HEIGHT: u16 = 3;
 
 /// Draws the whole screen. `selected` is the selected node, and `console` the link to its console.
 pub(super) fn draw(
@@ -27,8 +30,13 @@ pub(super) fn draw(
 ) {
     let state = board.lock();
     let nodes_height = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
-    let parts = [Length(nodes_height), Length(STATS_HEIGHT), Min(3), Length(1), Length(1)];
-    let [above, middle, below, link, keys] = Layout::vertical(parts).areas(frame.area());
+    let reason = why_writes_wait(&state);
+    let reason_height = Length(if reason.is_some() { REASON_HEIGHT } else { 0 });
+    let parts =
+        [Length(nodes_height), reason_height, Length(STATS_HEIGHT), Min(1), Length(1), Length(1)];
+    let [above, notice, middle, below, link, keys] = Layout::vertical(parts).areas(frame.area());
+    let reason = Paragraph::new(reason.unwrap_or_default()).wrap(Wrap { trim: true });
+    frame.render_widget(reason.red().bold(), notice);
     draw_nodes(frame, above, &state, selected);
     draw_stats(frame, middle, &state);
     draw_events(frame, below, &state);
@@ -41,17 +49,29 @@ pub(super) fn draw(
     frame.render_widget(Paragraph::new(footer), keys);
 }
 
+fn why_writes_wait(state: &BoardState) -> Option<String> {
+    if state.rows.iter().all(|row| row.process != ProcessState::Running) {
+        return Some("Writes wait: no node is running.".to_owned());
+    }
+    let obstacle = state.obstacle.as_ref()?;
+    Some(format!("Writes wait: {}. {}.", obstacle.message, obstacle.next_step))
+}
+
 fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &BoardState, selected: usize) {
     let head = ["", "NODE", "PROCESS", "SERVER", "OWNER", "COPY", "LSN", ""];
     let widths = [2, 5, 8, 11, 6, 14, 9].map(Length).into_iter().chain([Min(6)]);
-    let rows = state.rows.iter().enumerate().map(|(index, row)| node_row(row, index == selected));
+    // The writer's layout keeps the last owner until another is elected.
+    let mut blocked = state.obstacle.iter().flat_map(|obstacle| &obstacle.blocks);
+    let has_owner = !blocked.any(|what| *what == Blocked::LinearizableReads);
+    let rows = state.rows.iter().enumerate();
+    let rows = rows.map(|(index, row)| node_row(row, index == selected, has_owner));
     let table = Table::new(rows, widths)
         .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::bordered().title(format!(" quorate playground: database {DATABASE} ")));
     frame.render_widget(table, area);
 }
 
-fn node_row(row: &NodeRow, selected: bool) -> Row<'static> {
+fn node_row(row: &NodeRow, selected: bool, has_owner: bool) -> Row<'static> {
     let color = match row.process {
         ProcessState::Running => Color::Green,
         ProcessState::Frozen | ProcessState::Leaving => Color::Yellow,
@@ -65,21 +85,25 @@ fn node_row(row: &NodeRow, selected: bool) -> Row<'static> {
         Some(false) => "AWAY",
         None => "-",
     };
-    let copy = row.copy.map_or_else(|| "-".to_owned(), |status| status.to_string());
-    let is_online = row.copy == Some(CopyStatus::Online);
+    let copy = match row.copy {
+        None => "-".to_owned(),
+        Some(_) if !is_up && row.online == Some(true) => "UNREACHABLE".to_owned(),
+        Some(status) => status.to_string(),
+    };
+    let is_online = is_up && row.copy == Some(CopyStatus::Online);
     let cells = [
         Cell::from(if selected { ">" } else { "" }),
         Cell::from(row.name.clone()),
         Cell::from(row.process.label()).style(Style::new().fg(color)),
         Cell::from(server),
-        Cell::from(if row.owns { "X" } else { "" }),
+        Cell::from(if row.owns && is_up && has_owner { "X" } else { "" }),
         Cell::from(copy).style(if is_online {
             Style::new()
         } else {
             Style::new().fg(Color::Yellow)
         }),
         Cell::from(row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string())),
-        Cell::from(if row.has_writer { "<- writer" } else { "" }),
+        Cell::from(if row.has_writer && is_up { "<- writer" } else { "" }),
     ];
     let style = if selected { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() };
     Row::new(cells).style(style)

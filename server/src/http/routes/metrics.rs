@@ -2,6 +2,7 @@
 //! node reports its own side.
 
 mod backup;
+mod conditions;
 mod peers;
 mod storage;
 
@@ -30,6 +31,7 @@ pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> 
     let configuration = app.handle.configuration();
     let mut metrics = Metrics::new();
     node_metrics(&mut metrics, &view, &app.client_metrics);
+    conditions::condition_metrics(&mut metrics, &view.conditions);
     peers::peer_metrics(&mut metrics, configuration.as_deref(), &stats);
     storage::storage_metrics(&mut metrics, &usage);
     if let Some(backup) = &view.backup {

@@ -82,49 +82,12 @@ fn shard_row(view: &StatusView, shard: &ShardRow) -> Row {
     Row { lead, cells: view.servers.iter().map(|server| cell(&server.name)).collect() }
 }
 
-/// The problems found in the cluster statistics.
-pub(super) fn problems(view: &StatusView) -> Vec<String> {
-    let gathered = &view.gathered;
-    let mut problems: Vec<String> = Vec::new();
-    for shard in gathered.shards.iter().flatten() {
-        let name = format!("{}/{}", shard.database, shard.shard);
-        if let Some(why) = &shard.why {
-            problems.push(match shard.writes {
-                WriteAvailability::Unknown => {
-                    format!("WRITES: cannot determine whether {name} is writable: {why}.")
-                }
-                WriteAvailability::NoInserts => format!("INSERTS: {name} rejects inserts: {why}."),
-                WriteAvailability::Yes | WriteAvailability::No => {
-                    format!("WRITES: {name} is not writable: {why}.")
-                }
-            });
-        }
-        if !shard.awaited.is_empty() {
-            let servers = shard.awaited.join(", ");
-            problems.push(format!(
-                "AWAITED: {name} is placed on servers that have not joined: {servers}."
-            ));
-        }
-    }
-    for pair in gathered.latency.iter().flatten() {
-        let late = pair.measured.filter(|m| m.waiting_us >= 1_000_000);
-        if let Some(LatencyView { waiting_us, behind, .. }) = late {
-            problems.push(format!(
-                "BEHIND: {} has not acknowledged {behind} entries from {}; the oldest is {} s old.",
-                pair.to,
-                pair.from,
-                waiting_us / 1_000_000
-            ));
-        }
-    }
-    let silent =
-        gathered.unanswered.iter().map(|entry| format!("{} ({})", entry.server, entry.why));
-    let silent: Vec<String> = silent.collect();
-    if !silent.is_empty() {
-        let silent = silent.join(", ");
-        problems.push(format!("NO ANSWER: {silent}. Their values are shown as `?`."));
-    }
-    problems
+/// Names the servers whose statistics are missing, if any.
+pub(super) fn unanswered(view: &StatusView) -> Option<String> {
+    let silent = view.gathered.unanswered.iter();
+    let silent = Vec::from_iter(silent.map(|entry| format!("{} ({})", entry.server, entry.why)));
+    (!silent.is_empty())
+        .then(|| format!("NO ANSWER: {}. Their values are shown as `?`.", silent.join(", ")))
 }
 
 /// Renders a server-by-server matrix, calling `cell` for each pair of different servers.

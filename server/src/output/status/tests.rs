@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use quorate_core::{Counters, NoQuorum};
+use quorate_core::node::{Cause, Condition, ShardName, Subject};
+use quorate_core::{Counters, NoQuorum, State};
 
 use super::*;
 use crate::api::cluster_stats::ClusterStats;
-use crate::api::copy_status::Progress;
-use crate::api::view::{ExpectView, QuorumView};
+use crate::api::view::QuorumView;
 
 const PIPE: Screen = Screen { width: None, colors: false };
 
@@ -48,6 +48,7 @@ pub(super) fn view() -> StatusView {
         ],
         databases: vec![],
         quorum: QuorumView { voters: 3, needed: 2, tie_breaker_counts: false, joint: false },
+        conditions: vec![],
         no_quorum: None,
         needed_by: vec![],
         refused: vec![],
@@ -55,7 +56,6 @@ pub(super) fn view() -> StatusView {
         bootstrap_blocker: None,
         join_refused: None,
         join_advice: None,
-        data_dir: None,
         split_with: vec![],
         clashes: vec![],
         expect: None,
@@ -91,86 +91,42 @@ fn lost_quorum_lists_missing_servers() {
         voters: 3,
         advice: None,
     };
-    let text = render(&StatusView { no_quorum: Some(no_quorum), ..view() }, true, PIPE);
+    let cause = Cause::NoQuorum { details: no_quorum.clone() };
+    let conditions = vec![Condition { subject: Subject::Cluster, cause }.report()];
+    let text = render(&StatusView { conditions, no_quorum: Some(no_quorum), ..view() }, true, PIPE);
     assert!(text.contains("NoQuorum: 2 of 3 voters are missing: db2, db3"), "{text}");
     assert!(text.contains("quorum 2 of 3, LOST"), "{text}");
 }
 
 #[test]
-fn every_problem_is_reported() {
-    let view = StatusView {
-        damaged: true,
-        needed_by: vec!["demo/main".into()],
-        refused: vec![SocketAddr::from(([10, 0, 0, 9], 2434))],
-        join_refused: Some("the name 'db1' is taken".into()),
-        split_with: vec![format!("{:032x}", 0xabcd_u128 << 112)],
-        expect: Some(ExpectView { missing: 1, expected: 4 }),
-        warnings: vec!["PASSWORD: the default".into()],
-        ..view()
-    };
-    let text = render(&view, true, PIPE);
-    for word in [
-        "DAMAGED",
-        "REMOVED",
-        "for demo/main,",
-        "10.0.0.9:2434",
-        "JOIN REFUSED",
-        "SPLIT: cluster abcd0000",
-        "1 of the 4",
-        "PASSWORD",
-    ] {
-        assert!(text.contains(word), "{word} is missing in\n{text}");
-    }
-}
-
-#[test]
-fn incomplete_copy_shows_reason_or_progress() {
-    let copy = CopyStatusView {
-        database: "demo".to_owned(),
-        shard: "main".to_owned(),
-        server: "db2".to_owned(),
-        status: "SYNCHRONIZING".to_owned(),
-        lsn: 7,
-        state: "receiving".to_owned(),
-        lacks: None,
-        progress: Some(Progress {
-            donor: "db3".to_owned(),
-            done: 50 << 20,
-            total: 200 << 20,
-            rate: 10 << 20,
+fn many_similar_conditions_are_summarized_and_hide_no_other() {
+    let name = |number| ShardName { database: format!("d{number}"), shard: "main".to_owned() };
+    let unserved = (0..1000).map(|number| Condition {
+        subject: Subject::Shard(name(number)),
+        cause: Cause::ShardUnserved { servers: vec!["db3".to_owned()] },
+    });
+    let (done, total, rate) = (50 << 20, 200 << 20, 10 << 20);
+    let syncing = Condition {
+        subject: Subject::Copy(name(7), "db2".to_owned()),
+        cause: Cause::CopySyncing {
+            donor: "db1".into(),
+            done,
+            total,
+            rate,
             seconds_left: Some(15),
-            kept: 0,
-        }),
-        generation: None,
-        order: None,
+        },
     };
-    let why = "the database file is missing".to_owned();
-    let lacking = CopyStatusView {
-        server: "db3".to_owned(),
-        state: "lacking".to_owned(),
-        lacks: Some(why),
-        progress: None,
-        ..copy.clone()
-    };
-    let text = render(&StatusView { copies: vec![copy, lacking], ..view() }, true, PIPE);
-    let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let syncing = "COPY: demo/main on db2 is syncing from db3: 50.00 MiB of 200.00 MiB at 10.00 \
-        MiB/s, 15 s left.";
-    assert!(flat.contains(syncing), "{text}");
-    let lacks = "COPY: demo/main on db3 needs a full sync: the database file is missing.";
-    assert!(flat.contains(lacks), "{text}");
-}
-
-#[test]
-fn unserved_shard_is_reported_with_advice() {
-    let lost = UnservedShard {
-        database: "demo".into(),
-        shard: "usa".into(),
-        why: "all servers with a copy are down: db3. Start one of them".into(),
-    };
-    let text = render(&StatusView { unserved: vec![lost], ..view() }, true, PIPE);
-    assert!(
-        text.contains("! UNSERVED: demo/usa: all servers with a copy are down: db3."),
-        "{text}"
+    let conditions = unserved.chain([syncing]).map(|condition| condition.report()).collect();
+    let warnings = vec!["PASSWORD: the default".to_owned()];
+    let lines = all_problems(&StatusView { conditions, warnings, ..view() });
+    assert_eq!(lines[0], "UNSERVED: d0/main: all servers with a copy are down: db3. Start db3.");
+    assert_eq!(
+        lines[SIMILAR_SHOWN..],
+        [
+            "UNSERVED: 995 more like this; `quorate status --json` lists all.",
+            "COPY: d7/main on db2 is syncing from db1: 50.00 MiB of 200.00 MiB at 10.00 MiB/s, 15 s \
+             left. Keep both servers running until it has finished.",
+            "PASSWORD: the default",
+        ]
     );
 }

@@ -23,9 +23,6 @@ pub(super) fn peer_metrics(
 fn owned(metrics: &mut Metrics, stats: &NodeStats) {
     let owned = "Number of shards that this node owns.";
     metrics.family("shards_owned", owned, vec![(vec![], stats.owned.len())]);
-    let refused = stats.owned.iter().filter(|owned| owned.write_error.is_some()).count();
-    let help = "Number of owned shards that currently reject writes or inserts.";
-    metrics.family("shards_refusing_writes", help, vec![(vec![], refused)]);
 }
 
 fn replication(metrics: &mut Metrics, stats: &NodeStats, name: &dyn Fn(NodeId) -> String) {

@@ -73,9 +73,6 @@ index  no inserts  2/3  1/3   X    b    off
 
 X owner   o copy   b backing up   - not available   off set offline   ? server not responding   % full sync progress   W, R write and read quorum
 
-! AWAY: db3. Still counted towards the quorum; use `quorate server remove NAME` if gone permanently.
-! WRITES: shop/west is not writable: no owner, because 2 of its 3 masters are missing: db3, db4.
-! AWAITED: shop/index is placed on servers that have not joined: db9.
 ! NO ANSWER: db4 (no answer in time). Their values are shown as `?`.";
     assert_eq!(rendered(&view, None), expected);
 }
@@ -134,9 +131,6 @@ db2                \\       -/5000+
 db3                           \\
 db4         ?      ?          ?         \\
 
-! AWAY: db3. Still counted towards the quorum; use `quorate server remove NAME` if gone permanently.
-! BEHIND: db3 has not acknowledged 7 entries from db1; the oldest is 61 s old.
-! BEHIND: db3 has not acknowledged 1 entries from db2; the oldest is 5 s old.
 ! NO ANSWER: db4 (no answer in time). Their values are shown as `?`.";
     assert_eq!(rendered(&view, None), expected);
 }
@@ -193,7 +187,6 @@ db3          ?      ?       \\
 KIND     SENT  BYTES  RECEIVED  BYTES
 entries  1.2M   9.8G    1.2M     1.0k
 
-! AWAY: db2. Still counted towards the quorum; use `quorate server remove NAME` if gone permanently.
 ! NO ANSWER: db3 (no answer in time). Their values are shown as `?`.";
     assert_eq!(text, expected);
 }

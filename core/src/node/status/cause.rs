@@ -1,0 +1,168 @@
+//! The table of all causes of a condition.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::condition::Blocked::{Inserts, LinearizableReads, Readiness, Reads, Writes};
+use super::condition::ConditionKind as Kind;
+use super::condition::Severity::{Critical, Info, Warning};
+use crate::configuration::Rejection;
+use crate::ids::{ClusterId, LogId};
+use crate::node::{NoQuorum, RecoveryAdvice, State, StuckShard};
+
+/// Declares each cause together with its kind, so that [`Cause::KINDS`] is always complete.
+macro_rules! causes {
+    ($($(#[$doc:meta])* $name:ident $({ $($field:ident: $type:ty),* })? => $kind:expr;)*) => {
+        /// What is wrong, with the facts that the message needs. Servers are identified by name.
+        #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+        #[allow(missing_docs, reason = "each variant describes its fields")]
+        pub enum Cause {
+            $($(#[$doc])* $name $({ $($field: $type),* })?,)*
+        }
+
+        impl Cause {
+            /// The kinds of all causes. Conditions of equal severity are listed in this order.
+            pub const KINDS: &[Kind] = &[$($kind),*];
+
+            /// The code, severity and effect.
+            #[must_use]
+            pub fn kind(&self) -> Kind {
+                match self {
+                    $(Self::$name { .. } => const { $kind },)*
+                }
+            }
+        }
+    };
+}
+
+causes! {
+    // The cluster and its servers.
+
+    /// Server: part of its `logs` is unreadable, so it does not vote in them. It `may_rejoin` under
+    /// a new identity if every log has a quorum without it.
+    LogDamaged { logs: Vec<LogId>, may_rejoin: bool }
+        => Kind::new(Critical, "log_damaged", "DAMAGED").blocking(&[Readiness]);
+    /// Server: an operator removed it, but the logs in `needed_by` still need its vote.
+    Removed { needed_by: Vec<String> }
+        => Kind::new(Warning, "removed", "REMOVED").blocking(&[Readiness]).unshared();
+    /// Cluster: the configuration log has no leader.
+    NoQuorum { details: NoQuorum }
+        => Kind::new(Critical, "no_quorum", "NoQuorum").blocking(&[Writes]).unshared();
+    /// Server: it cannot join, because the cluster that it found has no quorum.
+    JoinWithoutQuorum { advice: RecoveryAdvice }
+        => Kind::new(Critical, "join_without_quorum", "NoQuorum").unshared();
+    /// Cluster: the `other` cluster of the group, seen by the server `seen_by`, cannot be merged.
+    Split { other: ClusterId, obstacle: Option<Rejection>, seen_by: String }
+        => Kind::new(Critical, "split", "SPLIT");
+    /// Server: the cluster rejects its request to join.
+    JoinRefused { reason: Rejection }
+        => Kind::new(Critical, "join_refused", "JOIN REFUSED").blocking(&[Readiness]).unshared();
+    /// Server: it is starting or stopping.
+    NotMember { state: State }
+        => Kind::new(Info, "not_member", "NOT A MEMBER").blocking(&[Readiness]).delayed().unshared();
+    /// Server: its configuration predates its start or its return.
+    ConfigurationBehind
+        => Kind::new(Info, "configuration_behind", "RETURNING").blocking(&[Readiness]).delayed();
+    /// Server: it is alone, and may be about to replace its databases with another cluster's.
+    MergePending
+        => Kind::new(Info, "merge_pending", "JOINING").blocking(&[Readiness]).unshared();
+    /// Cluster: `missing` of the `expected` initial servers have never joined.
+    ServersExpected { missing: u32, expected: u32 }
+        => Kind::new(Warning, "servers_expected", "EXPECT").blocking(&[Readiness]).unshared();
+    /// Server: one of its discovery sources does not work.
+    DiscoveryFailing { problem: String, blocks_bootstrap: bool }
+        => Kind::new(Warning, "discovery_failing", "DISCOVERY");
+    /// Server: its handshakes with `peers` failed recently.
+    HandshakeRefused { peers: Vec<SocketAddr> }
+        => Kind::new(Warning, "handshake_refused", "REFUSED");
+    /// Server: it is recorded as online, but the server `from` cannot reach it.
+    ServerUnreachable { from: String }
+        => Kind::new(Warning, "server_unreachable", "NO CONTACT").delayed();
+    /// Server: it is recorded as down. It `is_removable` if no log needs it for a quorum.
+    ServerAway { is_removable: bool }
+        => Kind::new(Warning, "server_away", "AWAY").unshared();
+    /// Server: it has left entries from `owner` unacknowledged for `seconds`.
+    FollowerBehind { owner: String, entries: u64, seconds: u64 }
+        => Kind::new(Warning, "follower_behind", "BEHIND");
+
+    // Shards.
+
+    /// Shard: no reachable copy can apply its log.
+    ShardStuck { details: StuckShard }
+        => Kind::new(Critical, "shard_stuck", "STUCK").blocking(&[Writes, Reads]).unshared();
+    /// Shard: all `servers` with a copy are down.
+    ShardUnserved { servers: Vec<String> }
+        => Kind::new(Critical, "shard_unserved", "UNSERVED").blocking(&[Writes, Reads]).unshared();
+    /// Shard: it cannot elect an owner, because too many of its voters are missing.
+    ShardNoQuorum { voters: MissingVoters }
+        => Kind::new(Critical, "shard_no_quorum", "WRITES").blocking(&[Writes, LinearizableReads]);
+    /// Shard: no reachable copy is complete and open. The servers in `unreachable` may have one.
+    ShardNoUsableCopy { unreachable: Vec<String> }
+        => Kind::new(Critical, "shard_no_usable_copy", "UNSERVED")
+            .blocking(&[Writes, Reads]).delayed().unshared();
+    /// Shard: the server `seen_by` reaches a quorum of its `voters`, but knows no owner.
+    ShardNoOwner { seen_by: String, voters: Vec<String> }
+        => Kind::new(Critical, "shard_no_owner", "WRITES")
+            .blocking(&[Writes, LinearizableReads]).delayed();
+    /// Shard: a write needs `needed` of its `voters`, and the `owner` cannot reach the `missing`.
+    WriteQuorumUnmet { owner: String, needed: usize, voters: usize, missing: Vec<String> }
+        => Kind::new(Critical, "write_quorum_unmet", "WRITES").blocking(&[Writes]);
+    /// Shard: the copy of its `owner` cannot be written, because of `fault`.
+    OwnerCopyFailing { owner: String, fault: String }
+        => Kind::new(Critical, "owner_copy_failing", "WRITES").blocking(&[Writes]);
+    /// Shard: its `owner` has not finished taking it over or handing it on.
+    OwnerNotReady { owner: String, reason: String }
+        => Kind::new(Critical, "owner_not_ready", "WRITES").blocking(&[Writes]).delayed();
+    /// Shard: it is being created or imported, and has no complete copy yet.
+    ShardStarting
+        => Kind::new(Info, "shard_starting", "UNSERVED").blocking(&[Writes, Reads]).unshared();
+    /// Shard: it is sealed, because its database is moving to another cluster.
+    ShardMoving
+        => Kind::new(Warning, "shard_moving", "WRITES").blocking(&[Writes]);
+    /// Shard: its static `owner` is unreachable.
+    StaticOwnerAway { owner: String }
+        => Kind::new(Critical, "static_owner_away", "INSERTS").blocking(&[Inserts]);
+    /// Shard: it is placed on `servers` that have not joined.
+    ServersAwaited { servers: Vec<String> }
+        => Kind::new(Info, "servers_awaited", "AWAITED").unshared();
+
+    // Copies.
+
+    /// Copy: it cannot catch up from the log, and no transfer is in progress.
+    CopyNeedsSync { reason: String }
+        => Kind::new(Warning, "copy_needs_sync", "COPY").unshared();
+    /// Copy: it has received `done` of `total` bytes from `donor`, at `rate` bytes per second.
+    CopySyncing { donor: String, done: u64, total: u64, rate: u64, seconds_left: Option<u64> }
+        => Kind::new(Info, "copy_syncing", "COPY").unshared();
+    /// Copy: it is behind another server's, and the shard is healthy enough for it to catch up.
+    CopyCatchingUp
+        => Kind::new(Info, "copy_catching_up", "COPY").blocking(&[Readiness]).delayed();
+
+    // Continuous backup.
+
+    /// Shard: its backup reports `error`.
+    BackupFailing { error: String }
+        => Kind::new(Warning, "backup_failing", "BACKUP FAILING").unshared();
+    /// Server: other servers back up continuously, but it does not.
+    BackupOff
+        => Kind::new(Warning, "backup_off", "BACKUP OFF");
+}
+
+/// The voters that a shard lacks for a quorum.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MissingVoters {
+    /// The number of all voters.
+    pub total: usize,
+    /// Servers that cannot be reached.
+    pub unreachable: Vec<String>,
+    /// Servers that do not vote, because their log is damaged.
+    pub damaged: Vec<String>,
+    /// The number of voters that are no longer servers of the cluster.
+    pub departed: usize,
+    /// Whether the return of the unreachable servers would restore the quorum.
+    pub may_return: bool,
+    /// The server to recover if they do not return, and the short id of the cluster. `None` if this
+    /// node cannot tell, or if the advice for the whole cluster applies.
+    pub recovery: Option<(String, String)>,
+}

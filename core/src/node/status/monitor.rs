@@ -1,0 +1,174 @@
+//! Assembles the list of conditions from this node's checks and those of its peers.
+//!
+//! The checks are pure functions of the node's state, and run whenever the list is requested. They
+//! also run with every keepalive, to time the conditions that must persist and to tell the other
+//! servers about changes. Requests never pay for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::cause::Cause;
+use super::condition::{Condition, Subject};
+use crate::ids::{LinkId, LogId, NodeId};
+use crate::node::context::{Context, View, context, view};
+use crate::node::{Node, Output};
+use crate::time::Time;
+use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
+
+/// Identifies a condition while its details change.
+type Key = (&'static str, Subject);
+
+fn key(condition: &Condition) -> Key {
+    (condition.kind().code, condition.subject.clone())
+}
+
+/// The age of this node's delayed conditions, and the conditions exchanged with peers.
+#[derive(Default, Debug)]
+pub(crate) struct Monitor {
+    since: BTreeMap<Key, Time>,
+    /// The conditions that peers should know.
+    shared: Vec<Condition>,
+    /// The links that were sent a list, and whether that list is still current.
+    sent: BTreeMap<LinkId, bool>,
+    /// The last list received on each link. It ends with the link, so it cannot outlive its sender.
+    received: BTreeMap<LinkId, Vec<Condition>>,
+}
+
+impl Monitor {
+    fn is_listed(&self, cx: &View, condition: &Condition) -> bool {
+        let has_persisted =
+            |since: &Time| cx.now.since(*since) >= cx.config.timings.election_max * 2;
+        !condition.kind().is_delayed || self.since.get(&key(condition)).is_some_and(has_persisted)
+    }
+
+    /// Records the current result of the checks, and sends it to the servers that lack it.
+    fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
+        let delayed = own.iter().filter(|condition| condition.kind().is_delayed).map(key);
+        let since = |key: Key| (key.clone(), self.since.get(&key).copied().unwrap_or(cx.now));
+        self.since = delayed.map(since).collect();
+        own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
+        keep_most_urgent(&mut own, CONDITIONS_BYTES_MAX);
+        if own != self.shared {
+            self.shared = own;
+            self.sent.values_mut().for_each(|is_current| *is_current = false);
+        }
+        let (links, mut packet) = (cx.links, None);
+        self.sent.retain(|link, _| links.all.contains_key(link));
+        self.received.retain(|link, _| links.all.contains_key(link));
+        for link in links.matching(|link| link.usable() && cx.is_server(link.peer)) {
+            // A new link starts with an empty list.
+            if !self.sent.get(&link).copied().unwrap_or(self.shared.is_empty()) {
+                let encode =
+                    || wire::encode_packet(&Packet::Conditions(self.shared.clone())).into();
+                let bytes: &Bytes = packet.get_or_insert_with(encode);
+                cx.out.push_back(Output::Packet { link, bytes: bytes.clone() });
+                self.sent.insert(link, true);
+            }
+        }
+    }
+
+    pub(crate) fn on_conditions(&mut self, link: LinkId, conditions: Vec<Condition>) {
+        self.received.insert(link, conditions);
+    }
+
+    /// The conditions that `peer` has reported.
+    pub(crate) fn of_peer(&self, cx: &View, peer: NodeId) -> &[Condition] {
+        cx.links.usable(peer).and_then(|link| self.received.get(&link)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether `peer` has reported that it does not vote in `log`.
+    pub(super) fn abstains(&self, cx: &View, peer: NodeId, log: LogId) -> bool {
+        // Damage is the most urgent condition, so it comes first.
+        self.of_peer(cx, peer).first().is_some_and(|condition| {
+            matches!(&condition.cause, Cause::LogDamaged { logs, .. } if logs.contains(&log))
+        })
+    }
+}
+
+fn sort_by_urgency(conditions: &mut [Condition]) {
+    conditions.sort_by_cached_key(|condition| {
+        let kind = condition.kind();
+        let rank = Cause::KINDS.iter().position(|other| other.code == kind.code);
+        (kind.severity, rank, condition.subject.clone())
+    });
+}
+
+/// Sorts the conditions, and drops the least urgent until the rest encode to at most `bytes_max`.
+fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
+    sort_by_urgency(conditions);
+    let mut bytes = 0;
+    conditions.retain(|condition| {
+        bytes += postcard::to_allocvec(condition).map_or(bytes_max, |encoded| encoded.len());
+        bytes <= bytes_max
+    });
+}
+
+impl Node {
+    /// Everything that is wrong with this node, its cluster and the servers that it can reach, most
+    /// urgent first. Empty if all is well.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<Condition> {
+        let mut all = self.own_conditions();
+        all.retain(|condition| self.monitor.is_listed(view!(self), condition));
+        self.add_peer_conditions(&mut all);
+        // That a copy is catching up adds nothing to a condition that says why.
+        let explained = all.iter().filter(|condition| condition.cause != Cause::CopyCatchingUp);
+        let explained: BTreeSet<Subject> = explained.map(|c| c.subject.clone()).collect();
+        all.retain(|c| c.cause != Cause::CopyCatchingUp || !explained.contains(&c.subject));
+        sort_by_urgency(&mut all);
+        all
+    }
+
+    /// The result of this node's checks, including conditions that have only just begun.
+    pub(super) fn own_conditions(&self) -> Vec<Condition> {
+        let mut found = Vec::new();
+        self.check_shards(&mut found);
+        self.check_servers(&mut found);
+        found
+    }
+
+    /// Adds what the reachable servers report, unless `all` already has it.
+    pub(super) fn add_peer_conditions(&self, all: &mut Vec<Condition>) {
+        let (cx, Some(config)) = (view!(self), &self.cluster_config) else { return };
+        for peer in config.servers.keys().filter(|peer| self.detector.is_reachable(cx, **peer)) {
+            let reported = self.monitor.of_peer(cx, *peer);
+            if reported.is_empty() {
+                continue;
+            }
+            let known: BTreeSet<Key> = all.iter().map(key).collect();
+            let is_credible = |condition: &Condition| {
+                let Some(name) = condition.subject.shard() else { return true };
+                let Some(shard) = config.shard(&name.database, &name.shard) else { return false };
+                // A member of the log knows its owner. Any other server may be the one cut off.
+                condition.subject.server().is_some()
+                    || condition.kind().blocks.is_empty()
+                    || self.replica_of(shard).is_none_or(|raft| raft.leader() == Some(*peer))
+            };
+            let news = reported.iter().filter(|c| is_credible(c) && !known.contains(&key(c)));
+            all.extend(news.cloned());
+        }
+    }
+
+    /// Runs the checks, and tells the other servers what has changed.
+    pub(crate) fn watch_conditions(&mut self) {
+        let own = self.own_conditions();
+        self.monitor.update(context!(self), own);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_that_is_too_long_keeps_its_most_urgent_conditions() {
+        let on = |name: &str, cause| Condition { subject: Subject::Server(name.to_owned()), cause };
+        let damaged = on("z", Cause::LogDamaged { logs: vec![LogId(1)], may_rejoin: true });
+        let mut conditions = vec![on("a", Cause::BackupOff); 1000];
+        conditions.push(damaged.clone());
+        keep_most_urgent(&mut conditions, 100);
+        assert_eq!(conditions[0], damaged);
+        assert!((90..=102).contains(&wire::encode_packet(&Packet::Conditions(conditions)).len()));
+    }
+}

@@ -1,0 +1,197 @@
+//! Finds the conditions of this node, of the other servers and of the cluster.
+
+use std::collections::BTreeMap;
+
+use super::advice;
+use super::cause::Cause;
+use super::condition::{Condition, ShardName, Subject};
+use crate::configuration::{Configuration, ServerStatus};
+use crate::ids::{LogId, NodeId};
+use crate::node::context::view;
+use crate::node::lifecycle::discovery;
+use crate::node::{BootstrapBlocker, Node, SeedSource, SeedSourceKind, SeedSourceState, State};
+use crate::raft::{Latency, Quorum, Raft};
+
+const MICROS_PER_SECOND: u64 = 1_000_000;
+
+impl Node {
+    /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
+    pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
+        let mut own = Vec::new();
+        self.check_logs(&mut own);
+        self.check_membership(&mut own);
+        self.check_discovery(&mut own);
+        if self.config.backup.is_none() && self.backups.reports().next().is_some() {
+            own.push(Cause::BackupOff);
+        }
+        let subject = || Subject::Server(self.server_name());
+        found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
+        self.check_cluster(found);
+        if let Some(config) = &self.cluster_config {
+            self.check_peers(config, found);
+            self.check_followers(config, found);
+        }
+    }
+
+    /// The name by which the other servers know this node.
+    pub(super) fn server_name(&self) -> String {
+        let listed = self.cluster_config.as_ref().and_then(|c| c.servers.get(&self.id()));
+        listed.map_or_else(|| view!(self).name(), |server| server.name.clone())
+    }
+
+    /// Whether `node` is reachable and votes in `log`, as far as this node knows.
+    pub(super) fn can_vote(&self, node: NodeId, log: LogId, raft: &Raft) -> bool {
+        let cx = view!(self);
+        match node == self.id() {
+            true => !raft.abstains(),
+            false => self.detector.is_reachable(cx, node) && !self.monitor.abstains(cx, node, log),
+        }
+    }
+
+    fn check_logs(&self, own: &mut Vec<Cause>) {
+        let damaged = self.logs().filter(|(_, raft)| raft.abstains());
+        let logs: Vec<LogId> = damaged.map(|(log, _)| log).collect();
+        if !logs.is_empty() {
+            let may_rejoin = self.logs().all(|(log, raft)| {
+                let votes = |node| node != self.id() && self.can_vote(node, log, raft);
+                raft.leader().is_some_and(|leader| leader != self.id()) && raft.abstains()
+                    || Quorum::of(raft.membership()).is_met(votes)
+            });
+            own.push(Cause::LogDamaged { logs, may_rejoin });
+        }
+    }
+
+    fn check_membership(&self, own: &mut Vec<Cause>) {
+        if self.state != State::Member {
+            let advice = advice::join_advice(view!(self), &self.joining);
+            let refusal = self.joining.refused.clone().filter(|_| advice.is_none());
+            own.extend(advice.map(|advice| Cause::JoinWithoutQuorum { advice }));
+            own.push(match refusal {
+                Some(reason) => Cause::JoinRefused { reason },
+                None => Cause::NotMember { state: self.state },
+            });
+            return;
+        }
+        if self.was_expelled() {
+            let name = |log: LogId| match view!(self).listed_shard(log) {
+                Some(shard) => ShardName::from(shard).to_string(),
+                None => "the configuration".to_owned(),
+            };
+            own.push(Cause::Removed {
+                needed_by: self.needed_by().into_iter().map(name).collect(),
+            });
+            return;
+        }
+        let is_current = |config: &&Configuration| {
+            config.servers.get(&self.id()).is_some_and(|entry| {
+                entry.status == ServerStatus::Online
+                    && entry.incarnation == Some(self.identity.incarnation())
+            })
+        };
+        match self.cluster_config.as_deref().filter(is_current) {
+            None => own.push(Cause::ConfigurationBehind),
+            Some(config) if self.may_archive_databases(config) => own.push(Cause::MergePending),
+            Some(_) => {}
+        }
+    }
+
+    /// Whether this single server has just started and may yet give way to another cluster.
+    fn may_archive_databases(&self, config: &Configuration) -> bool {
+        let is_unresolved = |source: &SeedSource| {
+            source.kind == SeedSourceKind::Join && source.state == SeedSourceState::Pending
+        };
+        let has_join_target = self.config.seed_sources.iter().any(is_unresolved)
+            || self.config.join.targets.iter().any(|addr| *addr != self.config.addresses.node);
+        self.config.join.auto_archive
+            && config.never_had_other_members()
+            && !config.databases.is_empty()
+            && self.merge.resolver.may_merge_at_startup(self.now, has_join_target)
+    }
+
+    fn check_discovery(&self, own: &mut Vec<Cause>) {
+        let blocker = discovery::bootstrap_blocker(view!(self), &self.dialer);
+        let failing = self.config.seed_sources.iter().filter_map(|source| match &source.state {
+            SeedSourceState::Ok { .. } => None,
+            SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
+            SeedSourceState::Failed { error } => Some(format!("{}: {error}", source.name)),
+        });
+        let unreachable = (blocker == Some(BootstrapBlocker::SeedsUnreachable)).then(|| {
+            "none of the listed nodes is reachable; check their ports and the firewall, or list \
+             this node too if it is the first of a new cluster"
+                .to_owned()
+        });
+        let blocks_bootstrap = blocker.is_some();
+        let problems = failing.chain(unreachable);
+        own.extend(problems.map(|problem| Cause::DiscoveryFailing { problem, blocks_bootstrap }));
+        let peers = self.dialer.refused(self.now);
+        if !peers.is_empty() {
+            own.push(Cause::HandshakeRefused { peers });
+        }
+    }
+
+    fn check_cluster(&self, found: &mut Vec<Condition>) {
+        let mut add = |cause| found.push(Condition { subject: Subject::Cluster, cause });
+        if let Some(details) = self.no_quorum() {
+            add(Cause::NoQuorum { details });
+        }
+        for (other, obstacle) in &self.merge.split_with {
+            let (other, obstacle) = (*other, obstacle.clone());
+            add(Cause::Split { other, obstacle, seen_by: self.server_name() });
+        }
+        if let Some((missing @ 1.., expected)) = self.expected_servers() {
+            add(Cause::ServersExpected { missing, expected });
+        }
+    }
+
+    /// Until `--expect` is met: the number of servers that are missing, and the number expected.
+    pub(super) fn expected_servers(&self) -> Option<(u32, u32)> {
+        let config = self.cluster_config.as_ref().filter(|config| !config.expect_met)?;
+        let present = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
+        Some((config.defaults.expect.saturating_sub(present), config.defaults.expect))
+    }
+
+    fn check_peers(&self, config: &Configuration, found: &mut Vec<Condition>) {
+        // A removal needs a coordinator, and would make a shard's loss of quorum permanent.
+        let lacks_servers = |condition: &Condition| {
+            matches!(
+                condition.cause,
+                Cause::ShardNoQuorum { .. }
+                    | Cause::ShardUnserved { .. }
+                    | Cause::ShardNoUsableCopy { .. }
+                    | Cause::ShardStuck { .. }
+            )
+        };
+        let has_coordinator = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let is_removable = has_coordinator && !found.iter().any(lacks_servers);
+        for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
+            let cause = match (server.status, self.detector.is_reachable(view!(self), *node)) {
+                (ServerStatus::Online, true) => continue,
+                (ServerStatus::Online, false) => {
+                    Cause::ServerUnreachable { from: self.server_name() }
+                }
+                (ServerStatus::Away, is_back) => {
+                    Cause::ServerAway { is_removable: is_removable && !is_back }
+                }
+            };
+            found.push(Condition { subject: Subject::Server(server.name.clone()), cause });
+        }
+    }
+
+    /// Finds the reachable servers that are slow to acknowledge this node's entries.
+    fn check_followers(&self, config: &Configuration, found: &mut Vec<Condition>) {
+        let mut late: BTreeMap<NodeId, Latency> = BTreeMap::new();
+        let awake = self.shards.awake_shards();
+        for (node, latency) in awake.flat_map(|(_, shard)| shard.log().followers(self.now)) {
+            if latency.waiting_us >= MICROS_PER_SECOND {
+                let total = late.entry(node).or_default();
+                *total = total.combine(latency);
+            }
+        }
+        late.retain(|node, _| self.detector.is_reachable(view!(self), *node));
+        for (node, Latency { behind, waiting_us, .. }) in late {
+            let (owner, seconds) = (self.server_name(), waiting_us / MICROS_PER_SECOND);
+            let cause = Cause::FollowerBehind { owner, entries: behind, seconds };
+            found.push(Condition { subject: Subject::Server(config.name_of(node)), cause });
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Finds the conditions of shards and their copies.
+
+use std::collections::BTreeSet;
+
+use super::cause::{Cause, MissingVoters};
+use super::condition::{Condition, Subject};
+use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
+use crate::ids::NodeId;
+use crate::node::Node;
+use crate::node::context::view;
+use crate::raft::{Quorum, Raft};
+use crate::shard::{Shard, ShardError};
+use crate::transfer::{CopyReport, CopyState};
+
+impl Node {
+    /// Adds the conditions of all shards in the configuration.
+    pub(super) fn check_shards(&self, found: &mut Vec<Condition>) {
+        let Some(config) = &self.cluster_config else { return };
+        let is_reachable = |node: &NodeId| self.detector.is_reachable(view!(self), *node);
+        let reachable = config.servers.keys().copied().filter(is_reachable).collect();
+        for shard in config.shards() {
+            ShardCheck { node: self, shard, reachable: &reachable }.run(found);
+        }
+        for (log, report) in self.backups.reports() {
+            if let Some(error) = report.error.clone()
+                && let Some(shard) = view!(self).listed_shard(log)
+            {
+                let cause = Cause::BackupFailing { error };
+                found.push(Condition { subject: Subject::Shard(shard.into()), cause });
+            }
+        }
+    }
+
+    /// The local replica of the shard's log, if it is a member and so hears from the leader.
+    pub(super) fn replica_of(&self, shard: ShardRef<'_>) -> Option<&Raft> {
+        let (raft, me) = (self.shard(shard.shard.log)?.log(), self.id());
+        (shard.shard.copies.contains_key(&me) && raft.membership().contains(me)).then_some(raft)
+    }
+}
+
+/// The checks of one shard.
+struct ShardCheck<'a> {
+    node: &'a Node,
+    shard: ShardRef<'a>,
+    /// The servers of the configuration that this node can reach.
+    reachable: &'a BTreeSet<NodeId>,
+}
+
+impl ShardCheck<'_> {
+    fn run(&self, found: &mut Vec<Condition>) {
+        let shard = self.shard;
+        let mut add =
+            |cause| found.push(Condition { subject: Subject::Shard(shard.into()), cause });
+        if let Some(details) = self.node.stuck_shard(shard.shard.log) {
+            add(Cause::ShardStuck { details });
+        } else if let Some(cause) = self.unserved() {
+            add(cause);
+        } else {
+            [self.ownership(), self.no_usable_copy()].into_iter().flatten().for_each(&mut add);
+        }
+        let servers: Vec<String> = shard.missing_servers().map(str::to_owned).collect();
+        if !servers.is_empty() {
+            add(Cause::ServersAwaited { servers });
+        }
+        let on = |node, cause| Condition {
+            subject: Subject::Copy(shard.into(), shard.config.name_of(node)),
+            cause,
+        };
+        for node in shard.shard.copies.keys().filter(|node| self.reachable.contains(node)) {
+            found.extend(self.incomplete_copy(*node).map(|cause| on(*node, cause)));
+        }
+        if self.is_catching_up() {
+            found.push(on(self.node.id(), Cause::CopyCatchingUp));
+        }
+    }
+
+    fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        let mut names = Vec::from_iter(nodes.into_iter().map(|n| self.shard.config.name_of(n)));
+        names.sort();
+        names
+    }
+
+    fn local(&self) -> Option<&Shard> {
+        self.node.shard(self.shard.shard.log)
+    }
+
+    fn report(&self, node: NodeId) -> Option<CopyReport> {
+        let Node { copies, shards, .. } = self.node;
+        copies.report_of(view!(self.node), shards, self.shard.shard.log, node)
+    }
+
+    /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
+    fn has_usable_copy(&self, node: NodeId) -> bool {
+        self.shard.shard.copies.get(&node) == Some(&CopyStatus::Online)
+            && self.report(node).is_none_or(|report| report.state == CopyState::Healthy)
+    }
+
+    fn unserved(&self) -> Option<Cause> {
+        let all_down = self.shard.holders().all(|node| !self.reachable.contains(&node));
+        (all_down && self.shard.holders().next().is_some())
+            .then(|| Cause::ShardUnserved { servers: self.names(self.shard.holders()) })
+    }
+
+    fn no_usable_copy(&self) -> Option<Cause> {
+        if self.shard.holders().any(|n| self.reachable.contains(&n) && self.has_usable_copy(n)) {
+            return None;
+        }
+        if self.shard.shard.bootstrap.is_some() && self.shard.holders().next().is_none() {
+            return Some(Cause::ShardStarting);
+        }
+        let placed = self.shard.shard.copies.keys().copied();
+        let unreachable = self.names(placed.filter(|node| !self.reachable.contains(node)));
+        Some(Cause::ShardNoUsableCopy { unreachable })
+    }
+
+    /// Why the shard has no owner, or why this node refuses writes as its owner.
+    fn ownership(&self) -> Option<Cause> {
+        if let Some(local) = self.local().filter(|local| local.log().is_leader()) {
+            return self.refusal(local);
+        }
+        let (node, log) = (self.node, self.shard.shard.log);
+        let Some(raft) = node.replica_of(self.shard) else { return self.estimated_quorum_loss() };
+        if raft.leader().is_some_and(|leader| node.detector.is_reachable(view!(node), leader)) {
+            return None;
+        }
+        let (quorum, voters) = (Quorum::of(raft.membership()), raft.membership().voters());
+        let can_vote = |voter| node.can_vote(voter, log, raft);
+        if quorum.is_met(can_vote) {
+            return Some(Cause::ShardNoOwner {
+                seen_by: node.server_name(),
+                voters: self.names(voters),
+            });
+        }
+        let is_server = |voter: &NodeId| self.shard.config.servers.contains_key(voter);
+        let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
+        let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
+        // Recovery is a last resort, and is advised only by a node that is not itself cut off.
+        let has_coordinator = node.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let survivor = self.reachable.iter().filter(|_| has_coordinator).filter_map(|server| {
+            let applied = self.report(*server)?.applied;
+            Some((voters.contains(server) && can_vote(*server), applied, *server))
+        });
+        let (config, survivor) = (self.shard.config, survivor.max());
+        let voters = MissingVoters {
+            total: voters.len(),
+            unreachable: self.names(missing().filter(is_unreachable)),
+            damaged: self.names(missing().filter(|voter| self.reachable.contains(voter))),
+            departed: missing().filter(|voter| !is_server(voter)).count(),
+            may_return: quorum.is_met(|voter| can_vote(voter) || is_unreachable(&voter)),
+            recovery: survivor.map(|(.., node)| (config.name_of(node), config.cluster.short())),
+        };
+        Some(Cause::ShardNoQuorum { voters })
+    }
+
+    /// The loss of quorum as seen from outside the log. Its members report the other cases.
+    fn estimated_quorum_loss(&self) -> Option<Cause> {
+        if self.has_quorum(|node| self.reachable.contains(&node)) {
+            return None;
+        }
+        let missing = self.expected_voters().filter(|node| !self.reachable.contains(node));
+        let voters = MissingVoters {
+            total: self.expected_voters().count(),
+            unreachable: self.names(missing),
+            damaged: Vec::new(),
+            departed: 0,
+            may_return: true,
+            recovery: None,
+        };
+        Some(Cause::ShardNoQuorum { voters })
+    }
+
+    /// Why the leader `local` refuses writes, if it does.
+    fn refusal(&self, local: &Shard) -> Option<Cause> {
+        let (error, owner) = (local.write_rejection()?, self.node.server_name());
+        Some(match (error, local.broken().or(local.write_fault())) {
+            _ if local.is_seal_requested() => Cause::ShardMoving,
+            // A new leader has not heard from all reachable voters yet.
+            (ShardError::NoQuorum { missing, needed, voters }, _)
+                if local.log().is_established_leader() =>
+            {
+                Cause::WriteQuorumUnmet { owner, needed, voters, missing: self.names(missing) }
+            }
+            (ShardError::OwnerAway { owner }, _) => Cause::StaticOwnerAway { owner },
+            // A caretaker is about to hand the shard to its static owner.
+            (ShardError::NotOwner { .. }, _) => return None,
+            (_, Some(fault)) => Cause::OwnerCopyFailing { owner, fault: fault.to_string() },
+            (ShardError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
+            (error, None) => Cause::OwnerNotReady { owner, reason: error.to_string() },
+        })
+    }
+
+    fn incomplete_copy(&self, node: NodeId) -> Option<Cause> {
+        let abstains = || match node == self.node.id() {
+            true => self.local().is_some_and(|local| local.log().abstains()),
+            false => self.node.monitor.abstains(view!(self.node), node, self.shard.shard.log),
+        };
+        match self.report(node)?.state {
+            CopyState::Healthy | CopyState::Opening => None,
+            CopyState::NeedsSnapshot(reason) => {
+                (!abstains()).then_some(Cause::CopyNeedsSync { reason })
+            }
+            CopyState::Receiving(progress) => Some(Cause::CopySyncing {
+                donor: self.shard.config.name_of(progress.donor),
+                done: progress.done,
+                total: progress.total,
+                rate: progress.rate,
+                seconds_left: progress.seconds_left(),
+            }),
+        }
+    }
+
+    /// Whether the local copy is behind, and the shard is healthy enough for it to catch up.
+    fn is_catching_up(&self) -> bool {
+        let (shard, me) = (self.shard, self.node.id());
+        match shard.shard.copies.get(&me) {
+            None | Some(CopyStatus::Offline) => return false,
+            Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => return false,
+            Some(_) => {}
+        }
+        if self.has_usable_copy(me) && self.local().is_some_and(Shard::has_caught_up) {
+            return false;
+        }
+        // Judge by the configuration: right after a start, some links may still be missing.
+        let is_up = |node: NodeId| {
+            shard.config.servers.get(&node).is_some_and(|s| s.status == ServerStatus::Online)
+        };
+        self.has_quorum(is_up) && shard.holders().any(|n| n != me && self.has_usable_copy(n))
+    }
+
+    fn has_quorum(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
+        match self.node.replica_of(self.shard) {
+            Some(raft) => Quorum::of(raft.membership()).is_met(is_up),
+            // Half is enough with the tie-breaker, which only members of the log know.
+            None => {
+                let up = self.expected_voters().filter(|node| is_up(*node));
+                up.count() * 2 >= self.expected_voters().count()
+            }
+        }
+    }
+
+    /// Estimates the voters from the configuration: the masters, except those that are up and have
+    /// not received a copy.
+    fn expected_voters(&self) -> impl Iterator<Item = NodeId> {
+        let votes = |(node, server): &(NodeId, &Server)| {
+            server.status == ServerStatus::Away
+                || self.shard.shard.copies.get(node) != Some(&CopyStatus::NotAvailable)
+        };
+        self.shard.masters().filter(votes).map(|(node, _)| node)
+    }
+}

@@ -1,0 +1,303 @@
+//! The message and the next step of each condition.
+
+use super::cause::{Cause, MissingVoters};
+use super::condition::Subject;
+use crate::node::{NoQuorum, State};
+
+/// The maximum number of peer addresses in a message.
+const ADDRESSES_NAMED: usize = 8;
+
+/// What is wrong and what to do, each without a final period.
+pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
+    let unwritable = |why: String| format!("{subject} is not writable: {why}");
+    match cause {
+        Cause::LogDamaged { may_rejoin, .. } => (
+            format!("part of the log of {subject} is unreadable, so it does not vote"),
+            match may_rejoin {
+                true => format!(
+                    "Restart {subject} with `quorate start --new-identity` to copy everything from \
+                     the other servers"
+                ),
+                false => "Keep its data directory, because the other servers have no quorum \
+                          without it. Start those that are down; if that is not enough, `quorate \
+                          recover` keeps the readable data (see `quorate recover --help`)"
+                    .to_owned(),
+            },
+        ),
+        Cause::Removed { needed_by } => (
+            match needed_by.is_empty() {
+                true => format!("an operator removed {subject} from the cluster"),
+                false => format!(
+                    "an operator removed {subject} from the cluster, but it keeps voting for {}, \
+                     which would otherwise lose quorum",
+                    needed_by.join(", ")
+                ),
+            },
+            "Start any servers that are down; it stops by itself when it is no longer needed".into(),
+        ),
+        Cause::NoQuorum { details } => (
+            format!("{}. Nothing can be changed", NoQuorum { advice: None, ..details.clone() }),
+            match (&details.advice, details.missing.is_empty()) {
+                (Some(advice), _) => advice.to_string(),
+                (None, true) => "If this persists, check the network between the voters and the \
+                                 latency of their disks"
+                    .to_owned(),
+                (None, false) => {
+                    format!("Check the network between this node and {}", details.missing.join(", "))
+                }
+            },
+        ),
+        Cause::JoinWithoutQuorum { advice } => {
+            (format!("{subject} cannot join a cluster without a quorum"), advice.to_string())
+        }
+        Cause::Split { other, obstacle, seen_by } => {
+            let other = other.short();
+            let why = obstacle.as_ref().map(ToString::to_string);
+            let why = why.as_deref().unwrap_or("both have several servers and hold databases");
+            (
+                format!(
+                    "cluster {other} has the same group name but was not merged automatically: \
+                     {why}. Both keep serving"
+                ),
+                format!(
+                    "To dissolve this cluster, archiving its conflicting databases and importing \
+                     the rest, run `quorate merge --into {other} --data DIR` on {seen_by}. To keep \
+                     this cluster's databases instead, see `quorate status` on the other cluster"
+                ),
+            )
+        }
+        Cause::JoinRefused { reason } => (
+            format!("the cluster does not admit {subject}: {reason}"),
+            "Correct that; the node keeps trying".to_owned(),
+        ),
+        Cause::NotMember { state } => {
+            let (what, next_step) = match state {
+                State::Discovering | State::Founding | State::Joining => (
+                    "has not joined a cluster yet",
+                    "If this persists, check that it can reach the other servers",
+                ),
+                State::Returning | State::Member => (
+                    "has restarted and is waiting for another member to accept it back",
+                    "If this persists, start the other servers and check that it can reach them",
+                ),
+                State::Leaving | State::Left => ("is shutting down", "Wait until it has stopped"),
+            };
+            (format!("{subject} {what}"), next_step.to_owned())
+        }
+        Cause::ConfigurationBehind => (
+            format!("{subject} is catching up with the cluster configuration"),
+            "If this persists, check that it can reach the coordinator".to_owned(),
+        ),
+        Cause::MergePending => (
+            format!("{subject} is joining another cluster, which may replace its databases"),
+            "Wait; this ends within seconds if no other cluster responds".to_owned(),
+        ),
+        Cause::ServersExpected { missing, expected } => (
+            format!("{missing} of the {expected} expected servers have never joined"),
+            "Start them; no database can be created until they have joined".to_owned(),
+        ),
+        Cause::DiscoveryFailing { problem, blocks_bootstrap } => (
+            format!("on {subject}, {problem}"),
+            match blocks_bootstrap {
+                true => "Correct that; the node keeps trying and will not bootstrap a cluster \
+                         meanwhile",
+                false => "Correct that; the node keeps trying, and cluster membership is not \
+                          affected",
+            }
+            .to_owned(),
+        ),
+        Cause::HandshakeRefused { peers } => {
+            let mut named = Vec::from_iter(peers.iter().take(ADDRESSES_NAMED).map(|a| a.to_string()));
+            if peers.len() > ADDRESSES_NAMED {
+                named.push(format!("and {} more", peers.len() - ADDRESSES_NAMED));
+            }
+            (
+                format!(
+                    "the group, the password or the encryption settings of {subject} differ from \
+                     those of {}",
+                    named.join(", ")
+                ),
+                "Make them equal; the nodes keep trying".to_owned(),
+            )
+        }
+        Cause::ServerUnreachable { from } => (
+            format!("{subject} is unreachable from {from}"),
+            format!("Start {subject} if it is down, or check the network between the two"),
+        ),
+        Cause::ServerAway { is_removable } => (
+            format!("{subject} is down, and still counts towards the quorum"),
+            match is_removable {
+                true => format!(
+                    "Start it, or run `quorate server remove {subject}` if it is gone permanently"
+                ),
+                false => "Start it".to_owned(),
+            },
+        ),
+        Cause::FollowerBehind { owner, entries, seconds } => (
+            format!(
+                "{subject} has not acknowledged {entries} entries from {owner}; the oldest is \
+                 {seconds} s old"
+            ),
+            format!("Check the disk of {subject} and its link to {owner}"),
+        ),
+        Cause::ShardStuck { details } => (
+            details.to_string(),
+            "See \"Recover from an entry that cannot be applied\" in the backup guide".to_owned(),
+        ),
+        Cause::ShardUnserved { servers } => (
+            format!("{subject}: all servers with a copy are down: {}", servers.join(", ")),
+            format!("Start {}", servers.join(", ")),
+        ),
+        Cause::ShardNoQuorum { voters } => {
+            (unwritable(missing_voters(voters)), quorum_recovery(voters))
+        }
+        Cause::ShardNoUsableCopy { unreachable } => (
+            format!("{subject}: no reachable copy is complete and open"),
+            match unreachable.is_empty() {
+                false => format!("Start {}, which may have one", unreachable.join(", ")),
+                true => "Correct the faults that are listed for its copies. If no copy is left, \
+                         drop and re-add the shard with `quorate db config`, then `quorate \
+                         restore` a backup"
+                    .to_owned(),
+            },
+        ),
+        Cause::ShardNoOwner { seen_by, voters } => (
+            unwritable(format!("{seen_by} reaches a quorum of its voters, but no owner")),
+            format!("Check the network between {}, and the latency of their disks", voters.join(", ")),
+        ),
+        Cause::WriteQuorumUnmet { owner, needed, voters, missing } => {
+            let missing = missing.join(", ");
+            (
+                unwritable(format!(
+                    "{needed} of its {voters} voting copies are required; missing: {missing}"
+                )),
+                format!("Start {missing}, or check the network between there and {owner}"),
+            )
+        }
+        Cause::OwnerCopyFailing { owner, fault } => (
+            unwritable(format!("the copy of its owner {owner} is failing: {fault}")),
+            format!(
+                "Check the disk of {owner}, and start any servers that are down so that one can \
+                 take over"
+            ),
+        ),
+        Cause::OwnerNotReady { owner, reason } => (
+            unwritable(format!("its owner {owner} is not ready: {reason}")),
+            format!("If this persists, check the disks of {owner} and of the other voters"),
+        ),
+        Cause::ShardStarting => (
+            format!("{subject} is being created or imported"),
+            "If this persists, start the servers that it is placed on, and check their logs".into(),
+        ),
+        Cause::ShardMoving => (
+            unwritable("the database is being moved to another cluster".to_owned()),
+            "Wait for the merge to finish, and keep the other cluster running".to_owned(),
+        ),
+        Cause::StaticOwnerAway { owner } => (
+            format!(
+                "{subject} rejects inserts: its static owner '{owner}' is unreachable; reads, \
+                 updates and deletes still work"
+            ),
+            format!("Start {owner}, or run `quorate server set-owner {subject} --none`"),
+        ),
+        Cause::ServersAwaited { servers } => (
+            format!("{subject} is placed on servers that have not joined: {}", servers.join(", ")),
+            "Start them, or change the placement with `quorate db config`".to_owned(),
+        ),
+        Cause::CopyNeedsSync { reason } => (
+            format!("{subject} needs a full sync: {reason}"),
+            "It starts as soon as a donor is available; if this persists, check that server's disk \
+             and start any servers that are down"
+                .to_owned(),
+        ),
+        Cause::CopySyncing { donor, done, total, rate, seconds_left } => (
+            match total {
+                0 => format!("{subject} is waiting for {donor} to prepare a snapshot"),
+                _ => format!(
+                    "{subject} is syncing from {donor}: {} of {} at {}/s{}",
+                    bytes(*done),
+                    bytes(*total),
+                    bytes(*rate),
+                    seconds_left.map(|left| format!(", {left} s left")).unwrap_or_default()
+                ),
+            },
+            "Keep both servers running until it has finished".to_owned(),
+        ),
+        Cause::CopyCatchingUp => (
+            format!("{subject} is catching up"),
+            "Wait for it before you stop another server".to_owned(),
+        ),
+        Cause::BackupFailing { error } => (
+            format!("the backup of {subject} is failing: {error}"),
+            "Check the backup store; writes continue, and the owner keeps trying. If the owner's \
+             copy is corrupt and no other server has an intact one, run `quorate restore`"
+                .to_owned(),
+        ),
+        Cause::BackupOff => (
+            format!(
+                "other servers back up continuously, but shards are not backed up while {subject} \
+                 owns them"
+            ),
+            format!("Start {subject} with the same --backup-to"),
+        ),
+    }
+}
+
+/// The server whose data directory `--data DIR` stands for in the next step.
+pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a str> {
+    match cause {
+        Cause::NoQuorum { details } => details.advice.as_ref()?.run_on(),
+        Cause::JoinWithoutQuorum { advice } => advice.run_on(),
+        Cause::Split { seen_by, .. } => Some(seen_by),
+        Cause::ShardNoQuorum { voters } => voters.recovery.as_ref().map(|(server, _)| &**server),
+        _ => subject.server(),
+    }
+}
+
+fn missing_voters(voters: &MissingVoters) -> String {
+    let MissingVoters { total, unreachable, damaged, departed, .. } = voters;
+    let list = |label, names: &[String]| {
+        (!names.is_empty()).then(|| format!("{label}: {}", names.join(", ")))
+    };
+    let reasons = [
+        list("unreachable", unreachable),
+        list("log damaged", damaged),
+        (*departed > 0).then(|| format!("removed or replaced: {departed}")),
+    ];
+    format!(
+        "no owner, because it has no quorum without {} of its {total} voters ({})",
+        unreachable.len() + damaged.len() + departed,
+        Vec::from_iter(reasons.into_iter().flatten()).join("; ")
+    )
+}
+
+fn quorum_recovery(voters: &MissingVoters) -> String {
+    let start = format!("Start {}, or repair the network", voters.unreachable.join(", "));
+    let recover = |(server, cluster): &(String, String)| {
+        format!(
+            "stop all servers, run `quorate recover --unsafe --data DIR --confirm {cluster}` on \
+             {server} only, and start it again; then start the others once with `--new-identity`. \
+             Only the data on {server} is kept in service, so back up other shards first"
+        )
+    };
+    match (voters.may_return, voters.recovery.as_ref().map(recover)) {
+        (true, None) => start,
+        (true, Some(recover)) => format!("{start}. If their data is permanently lost, {recover}"),
+        (false, Some(recover)) => format!("It cannot elect one by itself: {recover}"),
+        (false, None) => "It cannot elect one by itself: start all servers that are down, and see \
+                          `quorate recover --help`"
+            .to_owned(),
+    }
+}
+
+/// A size in binary units, such as `1.50 MiB`.
+pub(super) fn bytes(count: u64) -> String {
+    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match count.checked_ilog2().map(|bits| bits / 10) {
+        None | Some(0) => format!("{count} B"),
+        Some(power) => {
+            let size = count as f64 / (1_u64 << (10 * power)) as f64;
+            format!("{size:.2} {}", UNITS[power as usize - 1])
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! The list of conditions, and how it spreads between servers.
+
+use super::*;
+
+fn codes(world: &World, at: usize) -> Vec<&'static str> {
+    world.node(at).conditions().iter().map(|condition| condition.kind().code).collect()
+}
+
+#[track_caller]
+fn await_condition(world: &mut World, at: usize, code: &str) -> ConditionReport {
+    let found = world.until(SECOND * 10, |w| codes(w, at).contains(&code));
+    assert!(found, "no {code} in {:?}", world.node(at).conditions());
+    let mut reports = world.node(at).conditions().into_iter().map(|c| c.report());
+    reports.find(|report| report.code == code).unwrap()
+}
+
+fn healthy(count: usize, settings: &Settings) -> World {
+    let mut world = with_database(count, &Defaults::default(), settings);
+    world.run(SECOND * 3);
+    assert!((0..count).all(|at| codes(&world, at).is_empty()), "{world:?}");
+    world
+}
+
+#[test]
+fn every_code_is_documented_with_its_title_and_severity() {
+    let guide = include_str!("../../../../docs/operations/monitoring.md");
+    for ConditionKind { code, title, severity, .. } in Cause::KINDS {
+        let row = format!("| `{code}` | `{title}` | {severity} |");
+        assert_eq!(guide.matches(&row).count(), 1, "monitoring.md needs one row {row}");
+    }
+    let codes = BTreeSet::from_iter(Cause::KINDS.iter().map(|kind| kind.code));
+    assert_eq!(codes.len(), Cause::KINDS.len(), "codes are unique");
+}
+
+#[test]
+fn a_condition_of_the_owner_appears_and_clears_on_a_server_without_a_copy() {
+    let settings = Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) };
+    let mut world = healthy(4, &settings);
+    world.kill(1);
+    for at in [0, 2, 3] {
+        let report = await_condition(&mut world, at, "write_quorum_unmet");
+        assert!(report.message.ends_with("are required; missing: n1"), "{report}");
+    }
+    world.start(1);
+    world.wait(SECOND * 10, |w| (0..4).all(|at| codes(w, at).is_empty()));
+}
+
+#[test]
+fn a_follower_that_is_cut_off_from_the_owner_does_not_hold_back_the_others() {
+    let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
+    world.partition(&[0], &[2]);
+    await_condition(&mut world, 2, "shard_no_owner");
+    world.run(SECOND * 2);
+    assert_eq!(codes(&world, 1), ["server_unreachable"; 2]);
+    assert_eq!(world.node(1).readiness(ReadyFor::Write, Some("demo")), Ok(()));
+}
+
+#[test]
+fn removing_a_server_is_advised_only_while_that_is_possible() {
+    let mut world = healthy(3, &Settings::default());
+    world.kill(2);
+    let next_step = await_condition(&mut world, 0, "server_away").next_step;
+    assert!(next_step.contains("quorate server remove n2"), "{next_step}");
+    world.kill(1);
+    await_condition(&mut world, 0, "no_quorum");
+    assert_eq!(await_condition(&mut world, 0, "server_away").next_step, "Start it");
+}
+
+#[test]
+fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
+    let mut world = healthy(5, &places(&["n0", "n1", "n2"]));
+    for at in [1, 2] {
+        world.kill(at);
+        world[at].archive_directory(crate::Recovered::fresh(NodeId((at as u128 + 10) << 96)));
+    }
+    world.run(SECOND * 8);
+    [1, 2].into_iter().for_each(|at| world.start(at));
+    world.run(SECOND * 15);
+    for at in 0..5 {
+        let report = await_condition(&mut world, at, "shard_no_quorum");
+        assert!(report.next_step.contains("quorate recover --unsafe"), "n{at}: {report}");
+        assert_eq!(report.run_on.as_deref(), Some("n0"), "n{at}: {report}");
+    }
+}
