@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::ClientLimits;
 use super::layout::Layout;
 use crate::engine::{Position, Rows, Transaction};
 use crate::ids::{LogId, NodeId};
@@ -62,6 +63,8 @@ pub struct ClientConfig {
     /// A transaction can be replayed after a failover while its statements and their arguments take
     /// at most this many bytes.
     pub replay_bytes_max: usize,
+    /// Limits on the client's own tables.
+    pub limits: ClientLimits,
 }
 
 impl ClientConfig {
@@ -79,6 +82,7 @@ impl ClientConfig {
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_secs(1),
             replay_bytes_max: 4 * 1024 * 1024,
+            limits: ClientLimits::default(),
         }
     }
 

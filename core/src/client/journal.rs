@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
 
-use super::api::{ClientError, ClientResult, Request, RequestKind, TicketId};
+use super::api::{ClientConfig, ClientError, ClientResult, Request, RequestKind, TicketId};
+use super::limits::ClientLimits;
 use super::requests::ShardKey;
 use super::session::SessionKey;
 use crate::engine::{Rows, SqlError, Transaction};
@@ -15,11 +16,6 @@ use crate::shard::{ConsistencyToken, ShardError, TransactionId};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
 use crate::spool::comparable;
 use crate::time::Time;
-
-/// The most journals of one client.
-const JOURNALS_MAX: usize = 1024;
-/// All journals together may be this many times as large as the limit for one.
-const TOTAL_BYTES_FACTOR: usize = 16;
 
 /// Identifies an open transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -164,9 +160,16 @@ impl Journals {
     }
 
     /// Starts an empty journal.
-    pub(super) fn open(&mut self, now: Time, handle: Handle, shard: ShardKey, origin: Origin) {
+    pub(super) fn open(
+        &mut self,
+        now: Time,
+        handle: Handle,
+        shard: ShardKey,
+        origin: Origin,
+        limits: &ClientLimits,
+    ) {
         self.remove(handle);
-        if self.open.len() >= JOURNALS_MAX
+        if self.open.len() >= limits.journals_max
             && let Some(oldest) = self.least_recently_used(|_| true)
         {
             self.remove(oldest);
@@ -183,13 +186,14 @@ impl Journals {
         self.open.insert(handle, journal);
     }
 
-    /// Appends a step, unless that makes the journal larger than `bytes_max`.
+    /// Appends a step, unless that makes the journal too large.
     pub(super) fn append(
         &mut self,
         handle: Handle,
         step: (Transaction, ResultHash),
-        bytes_max: usize,
+        config: &ClientConfig,
     ) {
+        let bytes_max = config.replay_bytes_max;
         let bytes = step.0.bytes() + size_of_val(&step);
         let Some(journal) = self.open.get_mut(&handle) else { return };
         let Ok(steps) = &mut journal.steps else { return };
@@ -199,7 +203,7 @@ impl Journals {
         steps.push(step);
         journal.bytes += bytes;
         self.bytes += bytes;
-        while self.bytes > bytes_max.saturating_mul(TOTAL_BYTES_FACTOR)
+        while self.bytes > bytes_max.saturating_mul(config.limits.journal_bytes_factor)
             && let Some(oldest) = self.least_recently_used(|journal| journal.bytes > 0)
         {
             self.discard_steps(oldest, "the statements of all open transactions are too large");

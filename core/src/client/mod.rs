@@ -25,6 +25,7 @@ mod api;
 mod in_flight;
 mod journal;
 mod layout;
+mod limits;
 mod replay;
 mod requests;
 mod serve;
@@ -50,10 +51,8 @@ pub use api::{
     ReadConsistency, Request, RequestKind, Strategy, TicketId, ToClient, ToServer,
 };
 pub use layout::{Layout, LayoutServer, LayoutShard};
-pub use serve::{
-    AccessLevel, DuplicateRequestId, IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, Service, ServiceAction,
-    TIMEOUT_MAX, greeting,
-};
+pub use limits::{ClientLimits, ServiceLimits};
+pub use serve::{AccessLevel, DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
 
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

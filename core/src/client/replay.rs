@@ -38,9 +38,6 @@ use crate::marks::sometimes;
 use crate::shard::{ConsistencyToken, ShardError, TransactionId};
 use crate::snapshot_read::SnapshotRequest;
 
-/// How often a transaction is replayed for one request.
-const REPLAYS_MAX: u32 = 5;
-
 const DIFFERENT_RESULTS: &str = "its statements now give different results";
 const REPLACED: &str = "its database was restored or dropped, or its session expired";
 const OVERLAPPING: &str = "its requests overlapped or were canceled";
@@ -180,7 +177,13 @@ impl Client {
                 retry.retry_at = Some(self.now + self.config.backoff_min);
                 return Continuation::Send(Box::new(retry));
             }
-            self.replays.journals.open(self.now, handle, shard, Origin::Session(session));
+            self.replays.journals.open(
+                self.now,
+                handle,
+                shard,
+                Origin::Session(session),
+                &self.config.limits,
+            );
         } else if done.request.snapshot_request() == Some(SnapshotRequest::Open) {
             self.open_snapshot_journal(done.request, response);
         }
@@ -211,8 +214,8 @@ impl Client {
         let origin =
             Origin::Position(ConsistencyToken { database: shard.database, log: shard.log, at });
         let (handle, journals) = (Handle::Snapshot(id), &mut self.replays.journals);
-        journals.open(self.now, handle, request.shard_key(), origin);
-        journals.append(handle, (request.transaction, hash), self.config.replay_bytes_max);
+        journals.open(self.now, handle, request.shard_key(), origin, &self.config.limits);
+        journals.append(handle, (request.transaction, hash), &self.config);
     }
 
     /// Updates the journal with a result that the application receives.
@@ -227,7 +230,7 @@ impl Client {
                 // Without a hash, the step did not run.
                 if let Some(hash) = journal.steps().ok().and_then(|_| ResultHash::of(result)) {
                     let step = (request.transaction, hash);
-                    journals.append(call.handle, step, self.config.replay_bytes_max);
+                    journals.append(call.handle, step, &self.config);
                 }
             }
             _ => self.end_journal(call.handle),
@@ -260,8 +263,8 @@ impl Client {
             Replay { request, cause: cause.to_owned(), stage: Stage::Rollback, candidate };
         call.replays += 1;
         let obstacle = journal.steps().err();
-        if let Some(why) =
-            obstacle.or((call.replays > REPLAYS_MAX).then_some("it failed too often"))
+        if let Some(why) = obstacle
+            .or((call.replays > self.config.limits.replays_max).then_some("it failed too often"))
         {
             return Err(self.fail_replay(&replay, why));
         }

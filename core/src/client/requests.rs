@@ -25,8 +25,6 @@ use crate::shard::{
 };
 use crate::time::Time;
 
-/// Positions of dropped databases are forgotten only when more than this many shards are tracked.
-const SEEN_PRUNE_THRESHOLD: usize = 64;
 /// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
 /// continue without a failed dynamic server.
 const NO_QUORUM_GRACE: Duration = Duration::from_secs(8);
@@ -342,7 +340,7 @@ impl Client {
             self.lose_transaction(ticket, "its session expired before the commit");
             return None;
         }
-        if let Some((id, sequence)) = session.next_sequence(is_commit) {
+        if let Some((id, sequence)) = session.next_sequence(is_commit, &self.config.limits) {
             pending.sequence = Some((id, sequence));
             return session.idempotency_key(id, sequence);
         }
@@ -545,7 +543,7 @@ impl Client {
     /// while they are few, because they expose a lagging server that still serves reads from a
     /// dropped database.
     pub(super) fn should_prune_seen(&self) -> bool {
-        self.requests.seen.len() > SEEN_PRUNE_THRESHOLD
+        self.requests.seen.len() > self.config.limits.seen_prune_threshold
     }
 
     /// Forgets the positions of databases that are in `before` but not in the current layout. A
@@ -795,7 +793,12 @@ impl Client {
                 self.servers.track_abandoned(connection, (wire_id, sent.deadline));
             }
             if pending.request.kind == RequestKind::Begin {
-                self.requests.track_orphan(wire_id, connection, &shard);
+                self.requests.track_orphan(
+                    wire_id,
+                    connection,
+                    &shard,
+                    self.config.limits.orphans_max,
+                );
             }
         } else {
             // Nothing drains the queue while no server is available, so it would grow without
@@ -807,7 +810,7 @@ impl Client {
         if let Some((id, sequence)) = pending.sequence {
             session.completed(id, sequence);
         }
-        let next = session.take_runnable(self.now);
+        let next = session.take_runnable(self.now, &self.config.limits);
         if next.is_empty() {
             self.requests.remove_idle_session(&shard);
         }

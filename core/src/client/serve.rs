@@ -7,7 +7,7 @@
 //!
 //! * Each request gets exactly one response, with its own ID.
 //! * No request exceeds the client's [`AccessLevel`].
-//! * Requests in flight stay within [`IN_FLIGHT_MAX`] and [`IN_FLIGHT_BYTES_MAX`].
+//! * Requests in flight stay within the [`ServiceLimits`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,12 @@ use thiserror::Error;
 
 use super::api::{ToClient, ToServer};
 use super::layout::{Layout, LayoutServer, LayoutShard};
+use super::limits::ServiceLimits;
 use crate::budget::TINY_BYTES_MAX;
 use crate::configuration::{Configuration, ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId, Term};
 use crate::node::SqlRequest;
 use crate::shard::{Reply, ShardError, ShardId, SqlKind};
-
-/// Maximum number of requests in flight per connection. Further requests get [`ShardError::Busy`].
-pub const IN_FLIGHT_MAX: usize = 4096;
-
-/// Maximum total size of the requests in flight per connection. A request that exceeds it gets
-/// [`ShardError::Busy`], unless it is the only one, or is tiny and
-/// [essential](SqlKind::is_essential).
-pub const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -76,9 +69,16 @@ pub struct Service {
     /// Size in bytes of each request in flight, by ID.
     in_flight: BTreeMap<u64, usize>,
     bytes: usize,
+    limits: ServiceLimits,
 }
 
 impl Service {
+    /// The state of a new connection.
+    #[must_use]
+    pub fn new(limits: ServiceLimits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
     /// Handles a message from the client.
     ///
     /// # Errors
@@ -104,9 +104,10 @@ impl Service {
         }
         let bytes = transaction.bytes();
         let is_exempt = bytes <= TINY_BYTES_MAX && kind.is_essential(&transaction);
-        let over_byte_limit =
-            !is_exempt && !self.in_flight.is_empty() && self.bytes + bytes > IN_FLIGHT_BYTES_MAX;
-        if over_byte_limit || self.in_flight.len() >= IN_FLIGHT_MAX {
+        let over_byte_limit = !is_exempt
+            && !self.in_flight.is_empty()
+            && self.bytes + bytes > self.limits.in_flight_bytes_max;
+        if over_byte_limit || self.in_flight.len() >= self.limits.in_flight_max {
             let reply = Reply::Failed(ShardError::Busy);
             return Ok(ServiceAction::Send(ToClient::Reply { id, reply, shard: None }));
         }

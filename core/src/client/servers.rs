@@ -13,8 +13,6 @@ use crate::shard::ShardId;
 use crate::time::Time;
 use crate::transfer::CopyReport;
 
-/// Maximum number of concurrent connection attempts.
-const DIALING_MAX: usize = 3;
 /// Maximum number of times that the interval between probes of a degraded server doubles.
 const PROBE_BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
@@ -238,7 +236,11 @@ impl Client {
         let connected = self.has_healthy_connection();
         let dialing = self.servers.connections.values().filter(|c| c.node.is_none()).count();
         // Attempts are staggered, and the first server to respond is used.
-        let wanted = if connected { dial_all && dialing == 0 } else { dialing < DIALING_MAX };
+        let wanted = if connected {
+            dial_all && dialing == 0
+        } else {
+            dialing < self.config.limits.dials_max
+        };
         let backing_off = self.refused.is_some() && now < self.servers.redial_at;
         if backing_off || !wanted || (now < self.servers.next_dial && dialing > 0) {
             return;

@@ -4,12 +4,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::api::TicketId;
+use super::limits::ClientLimits;
 use crate::shard::{IdempotencyKey, SessionId, ShardId, ShardLimits};
 use crate::time::Time;
-
-/// Maximum number of unacknowledged sequence numbers per session. Servers cache a bounded number of
-/// results.
-pub(super) const UNACKNOWLEDGED_MAX: usize = 256;
 
 /// A session that has been unused for this long may have been evicted from a full table.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(10);
@@ -98,9 +95,13 @@ impl Session {
     /// A commit (`is_commit`) ignores the limit, because the outstanding writes wait for its
     /// transaction and would deadlock. Servers cache four times the limit, which leaves enough
     /// headroom.
-    pub(super) fn next_sequence(&mut self, is_commit: bool) -> Option<(SessionKey, u64)> {
+    pub(super) fn next_sequence(
+        &mut self,
+        is_commit: bool,
+        limits: &ClientLimits,
+    ) -> Option<(SessionKey, u64)> {
         let session = self.open?;
-        if self.free_slots() == 0 && !is_commit {
+        if self.free_slots(limits) == 0 && !is_commit {
             return None;
         }
         self.last_sequence += 1;
@@ -108,18 +109,18 @@ impl Session {
     }
 
     /// How many more sequence numbers can be allocated.
-    fn free_slots(&self) -> usize {
+    fn free_slots(&self, limits: &ClientLimits) -> usize {
         let unanswered =
             usize::try_from(self.last_sequence - self.acknowledged).unwrap_or(usize::MAX);
-        UNACKNOWLEDGED_MAX.saturating_sub(unanswered)
+        limits.unacknowledged_max.saturating_sub(unanswered)
     }
 
     /// Dequeues the waiters that can proceed: one per free sequence number, or all if the session
     /// is closed and may be reopened now. Waking more would only requeue them; waking fewer could
     /// strand some.
-    pub(super) fn take_runnable(&mut self, now: Time) -> Vec<TicketId> {
+    pub(super) fn take_runnable(&mut self, now: Time, limits: &ClientLimits) -> Vec<TicketId> {
         let count = match self.open {
-            Some(_) => self.free_slots(),
+            Some(_) => self.free_slots(limits),
             None if self.opening || now < self.not_before => 0,
             None => self.waiting.len(),
         };

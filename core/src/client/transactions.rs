@@ -19,8 +19,6 @@ use crate::marks::sometimes;
 use crate::shard::{Consistency, Reply, ShardError, SqlKind};
 use crate::snapshot_read::SnapshotRequest;
 
-/// Maximum number of abandoned `Begin` requests to track. The owner times out any others.
-const ORPHANS_MAX: usize = 64;
 /// Server-side timeout of a rollback, in milliseconds.
 const ROLLBACK_TIMEOUT_MS: u32 = 2_000;
 
@@ -44,9 +42,10 @@ impl Requests {
         wire_id: u64,
         connection: ConnectionId,
         shard: &ShardKey,
+        orphans_max: usize,
     ) {
         self.orphans.insert(wire_id, (connection, shard.clone()));
-        if self.orphans.len() > ORPHANS_MAX {
+        if self.orphans.len() > orphans_max {
             self.orphans.pop_first();
         }
     }

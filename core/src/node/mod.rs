@@ -488,7 +488,14 @@ impl Node {
         let Some(message) = self.shards.receive_if_idle(log, from, message) else { return };
         if let Some(shard) = self.shards.touch(log).filter(|_| !self.spare_disk.refuses(&message)) {
             shard.receive(self.now, from, message);
-        } else if !(self.expects_log(log) && self.shards.early.hold(log, from, message)) {
+        } else if !(self.expects_log(log)
+            && self.shards.early.hold(
+                log,
+                from,
+                message,
+                self.config.node_limits.early_messages_max,
+            ))
+        {
             self.counters.messages_dropped += 1;
         }
     }

@@ -18,9 +18,6 @@ use super::{
 use crate::marks::sometimes;
 use crate::time::Time;
 
-/// Maximum number of unacknowledged append messages per member when entries come from disk.
-const FETCHED_IN_FLIGHT_MAX: usize = 8;
-
 /// A durable entry cannot be read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("log entry {index} cannot be read from disk")]
@@ -208,7 +205,7 @@ impl Raft {
         let to = self.log.window_start();
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&member) else { return };
-        if self.fetches.has_read_for(reader) || progress.in_flight >= FETCHED_IN_FLIGHT_MAX {
+        if self.fetches.has_read_for(reader) || progress.in_flight >= limits.fetched_in_flight_max {
             return;
         }
         let last = progress.next.0.saturating_add(limits.append_count_max as u64);

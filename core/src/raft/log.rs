@@ -25,12 +25,9 @@ pub(super) struct Log {
     /// Memberships by the index at which they took effect, oldest first. The first is the
     /// snapshot's.
     memberships: Vec<(Index, Membership)>,
-    /// Compacted memberships, oldest first; at most [`PAST_MAX`].
+    /// Compacted memberships, oldest first.
     past: VecDeque<(Index, Membership)>,
 }
-
-/// Number of compacted memberships to remember.
-const PAST_MAX: usize = 16;
 
 impl Log {
     /// Builds a log from its snapshot, the metadata of entries that stay on disk, and the remaining
@@ -213,8 +210,9 @@ impl Log {
         assert!(!self.memberships.is_empty(), "the snapshot's membership must survive truncation");
     }
 
-    /// Replaces the entries up to the snapshot's index with the snapshot.
-    pub(super) fn compact(&mut self, snapshot: Snapshot) {
+    /// Replaces the entries up to the snapshot's index with the snapshot, and remembers at most
+    /// `past_max` compacted memberships.
+    pub(super) fn compact(&mut self, snapshot: Snapshot, past_max: usize) {
         assert!(snapshot.index > self.snapshot.index);
         while let Some(entry) = self.window.front().filter(|e| e.index <= snapshot.index) {
             self.window_bytes -= size_of_entry(entry);
@@ -234,7 +232,7 @@ impl Log {
                 self.past.push_back((at, membership));
             }
         }
-        while self.past.len() > PAST_MAX {
+        while self.past.len() > past_max {
             self.past.pop_front();
         }
         self.memberships.insert(0, (snapshot.index, snapshot.membership.clone()));

@@ -76,11 +76,6 @@ pub const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 const APPEND_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of entries in one append message.
 const APPEND_COUNT_MAX: usize = 1024;
-/// Maximum number of uncommitted entries on a leader.
-const UNCOMMITTED_MAX: u64 = 16 * 1024;
-/// A leader rejects proposals while this many batches are being persisted. On a follower, the
-/// backlog is bounded by the leader's send window.
-const BATCHES_MAX: usize = 256;
 /// How long a shard's leader delays announcing a new commit index, so that the next entry can carry
 /// it. Client responses do not wait for followers to apply, and a separate round trip per commit
 /// would cost as much as replicating the entry.
@@ -97,6 +92,17 @@ pub struct Limits {
     pub append_bytes_max: usize,
     /// Maximum number of unacknowledged append messages per member; at least 1.
     pub in_flight_max: usize,
+    /// The same when the entries come from disk; at least 1.
+    pub fetched_in_flight_max: usize,
+    /// Maximum number of uncommitted entries on a leader.
+    pub uncommitted_max: u64,
+    /// A leader rejects proposals while this many batches are being persisted. On a follower, the
+    /// backlog is bounded by the leader's send window.
+    pub batches_max: usize,
+    /// Maximum number of pending reads.
+    pub reads_max: usize,
+    /// Number of compacted memberships to remember.
+    pub past_memberships_max: usize,
     /// Number of entries applied since the last snapshot at which the caller takes a new one.
     pub entries_before_snapshot: u64,
     /// How many entries stay in memory with [`SnapshotData::External`]. Otherwise all do.
@@ -109,6 +115,11 @@ impl Default for Limits {
             append_count_max: APPEND_COUNT_MAX,
             append_bytes_max: APPEND_BYTES_MAX,
             in_flight_max: IN_FLIGHT_MAX,
+            fetched_in_flight_max: 8,
+            uncommitted_max: 16 * 1024,
+            batches_max: 256,
+            reads_max: 4096,
+            past_memberships_max: 16,
             entries_before_snapshot: 256,
             window: Window::default(),
         }
@@ -298,6 +309,7 @@ impl Raft {
         let term = hard_state.term.max(log.last_term());
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
         let mut raft = Self {
+            outbox: Outbox::new(settings.limits.in_flight_max),
             settings,
             rng,
             log,
@@ -318,7 +330,6 @@ impl Raft {
             election_deadline: now,
             abstains: damaged,
             campaigns: 0,
-            outbox: Outbox::new(),
             #[cfg(quorate_faults)]
             config_tie_breaker: None,
             local_log_count: 1,
@@ -463,7 +474,9 @@ impl Raft {
             return Err(ProposeError::TooLarge);
         }
         let uncommitted = self.log.last_index().0 - self.commit.0;
-        let backlogged = uncommitted >= UNCOMMITTED_MAX || self.outbox.in_flight() >= BATCHES_MAX;
+        let limits = &self.settings.limits;
+        let backlogged =
+            uncommitted >= limits.uncommitted_max || self.outbox.in_flight() >= limits.batches_max;
         if self.is_leader() && backlogged {
             return Err(ProposeError::Busy);
         }
@@ -610,7 +623,7 @@ impl Raft {
         let term = self.log.term_at(index).unwrap_or(Term::ZERO);
         let membership = self.log.membership_at(index).clone();
         let snapshot = Snapshot { index, term, membership, data };
-        self.log.compact(snapshot.clone());
+        self.log.compact(snapshot.clone(), self.settings.limits.past_memberships_max);
         self.fetches.log_changed();
         let log = self.settings.log;
         self.outbox.write_log(StorageOp::Snapshot { log, snapshot, reset: false });

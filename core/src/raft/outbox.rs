@@ -29,10 +29,6 @@ pub struct Ticket {
     pub term: Term,
 }
 
-/// Once this many messages are held back, duplicates are merged. Below that every response is kept,
-/// because the leader counts responses against its send window.
-pub(super) const HELD_DEDUP_THRESHOLD: usize = 2 * super::IN_FLIGHT_MAX;
-
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
 struct PendingBatch {
@@ -61,12 +57,15 @@ pub(super) struct Outbox {
     log_batch: u64,
     pending_batches: VecDeque<PendingBatch>,
     held: VecDeque<HeldMessage>,
+    /// Once this many messages are held back, duplicates are merged. Below that every response is
+    /// kept, because the leader counts responses against its send window.
+    dedup_threshold: usize,
     ready: VecDeque<(NodeId, Message)>,
 }
 
 impl Outbox {
-    pub(super) fn new() -> Self {
-        Self { next_batch: 1, ..Self::default() }
+    pub(super) fn new(in_flight_max: usize) -> Self {
+        Self { next_batch: 1, dedup_threshold: 2 * in_flight_max, ..Self::default() }
     }
 
     /// Queues a hard state write. If `blocks_messages`, the term or vote has changed and later
@@ -137,7 +136,7 @@ impl Outbox {
     }
 
     /// Finds a held message that `message` can replace: one for the same peer and batch that is
-    /// also a heartbeat reply, or that is identical once [`HELD_DEDUP_THRESHOLD`] are held. This
+    /// also a heartbeat reply, or that is identical once `dedup_threshold` are held. This
     /// bounds memory when a disk hangs while heartbeats, retransmissions and elections continue.
     fn find_replaceable(
         &mut self,
@@ -147,7 +146,7 @@ impl Outbox {
     ) -> Option<&mut Message> {
         let is_heartbeat_reply =
             |message: &Message| matches!(message.body, Body::HeartbeatReply { .. });
-        let dedup = self.held.len() >= HELD_DEDUP_THRESHOLD;
+        let dedup = self.held.len() >= self.dedup_threshold;
         let replaceable = |held: &&mut HeldMessage| {
             let duplicate = dedup && held.message == *message;
             (duplicate || is_heartbeat_reply(&held.message) && is_heartbeat_reply(message))

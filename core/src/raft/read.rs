@@ -7,9 +7,6 @@ use thiserror::Error;
 
 use super::{Index, Quorum, Raft, RoleState};
 
-/// Maximum number of pending reads.
-const READS_MAX: usize = 4096;
-
 /// Why a read index request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ReadError {
@@ -47,7 +44,7 @@ impl Raft {
         if !established {
             return Err(ReadError::NoOwnEntry);
         }
-        if leading.reads.waiting.len() >= READS_MAX {
+        if leading.reads.waiting.len() >= self.settings.limits.reads_max {
             return Err(ReadError::Busy);
         }
         leading.reads.waiting.push_back((token, commit, leading.round + 1));

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::types::{
-    HashResult, IdempotencyKey, SESSION_BYTES_MAX, SessionId, ShardId, TransactionId, Upload,
-    VerifyMark, WriteKind,
+    HashResult, IdempotencyKey, SessionId, ShardId, TransactionId, Upload, VerifyMark, WriteKind,
 };
 use crate::configuration::QuorumRule;
 use crate::engine::{
@@ -574,16 +573,22 @@ pub struct ShardLimits {
     pub entry_bytes_max: usize,
     /// Bytes of effects per chunk of a run; at least 1.
     pub run_chunk_bytes: usize,
+    /// Maximum number of chunks that the owner holds in memory before they are committed.
+    pub run_chunks_in_flight_max: u64,
     /// Maximum bytes of effects in one transaction.
     pub transaction_bytes_max: u64,
     /// Maximum number of entries in one apply call.
     pub apply_max: usize,
     /// Maximum bytes of effects in one apply call. A larger entry is applied on its own.
     pub apply_bytes_max: usize,
+    /// A follower stops delaying its apply call once this many committed entries are waiting.
+    pub delayed_entries_max: u64,
     /// Maximum number of engine calls in flight, excluding queries.
     pub calls_max: usize,
     /// Maximum number of queries in flight.
     pub queries_max: usize,
+    /// Maximum number of read snapshots of one copy.
+    pub snapshots_max: usize,
     /// Sync the copy once this many applied entries are not yet durable in it.
     pub sync_after: u64,
     /// Sync the copy once this many bytes of effects are not yet durable in it.
@@ -603,6 +608,20 @@ pub struct ShardLimits {
     pub session_time_to_live: Duration,
     /// Maximum bytes of cached responses per session.
     pub session_bytes_max: usize,
+    /// Maximum number of cached responses per session.
+    pub session_responses_max: usize,
+    /// Maximum bytes of cached responses across all sessions.
+    pub all_sessions_bytes_max: usize,
+    /// Maximum bytes of responses in one entry, which must also fit the batch's effects.
+    pub entry_response_bytes_max: usize,
+    /// Maximum number of queued requests per interactive transaction.
+    pub queued_steps_max: usize,
+    /// How many ended transactions are remembered, with their outcome.
+    pub ended_transactions_max: usize,
+    /// Maximum number of demoted transactions. Each may hold one of the copy's snapshots.
+    pub demoted_max: usize,
+    /// Approximate size limit of a deferred transaction's recorded statements and results, in bytes.
+    pub read_set_bytes_max: usize,
     /// How long the statements of one request may run.
     pub statement_timeout: Duration,
     /// How long an interactive transaction or a read snapshot may stay open.
@@ -624,6 +643,9 @@ pub struct ShardLimits {
     pub full_sync_threshold: u64,
     /// Chunk size of a full sync in bytes, at most [`crate::transfer::ChunkLayout::CHUNK_MAX`].
     pub chunk_bytes: u32,
+    /// Maximum number of chunks of a full sync that are requested or being written at a time; from
+    /// 1 to 32, which is all that a donor serves.
+    pub transfer_window_max: usize,
     /// Rate limit for one full sync in bytes per second. `None` means unlimited.
     pub copy_rate_max: Option<u64>,
 }
@@ -636,11 +658,14 @@ impl Default for ShardLimits {
             batch_time: Duration::from_millis(50),
             entry_bytes_max: SqlLimits::default().effect_bytes,
             run_chunk_bytes: 256 * 1024,
+            run_chunks_in_flight_max: 16,
             transaction_bytes_max: 64_000_000_000,
             apply_max: 256,
             apply_bytes_max: 4 * 1024 * 1024,
+            delayed_entries_max: 64,
             calls_max: 4,
             queries_max: 64,
+            snapshots_max: 128,
             sync_after: 1024,
             sync_after_bytes: 16 << 20,
             retain_bytes: 64 << 20,
@@ -649,7 +674,14 @@ impl Default for ShardLimits {
             holds_max: 64,
             sessions_max: 65_536,
             session_time_to_live: Duration::from_secs(600),
-            session_bytes_max: SESSION_BYTES_MAX,
+            session_bytes_max: 64 * 1024,
+            session_responses_max: 1024,
+            all_sessions_bytes_max: 64 * 1024 * 1024,
+            entry_response_bytes_max: 512 * 1024,
+            queued_steps_max: 16,
+            ended_transactions_max: 64,
+            demoted_max: 64,
+            read_set_bytes_max: 256 * 1024,
             statement_timeout: Duration::from_secs(3600),
             interactive_timeout: Duration::from_secs(3600),
             interactive_idle_timeout: Duration::from_secs(5),
@@ -659,6 +691,7 @@ impl Default for ShardLimits {
             grace_period: Duration::from_millis(500),
             full_sync_threshold: 1_000,
             chunk_bytes: 256 * 1024,
+            transfer_window_max: 32,
             copy_rate_max: None,
         }
     }

@@ -21,8 +21,6 @@ use crate::time::Time;
 /// How long a follower may delay committed entries in order to apply several in one SQLite
 /// transaction. Writers do not wait for this, and a waiting read ends the delay.
 const APPLY_DELAY_MAX: Duration = Duration::from_millis(5);
-/// A follower stops delaying once this many committed entries are waiting.
-const DELAYED_ENTRIES_MAX: u64 = 64;
 
 /// An engine call in flight.
 #[derive(Debug)]
@@ -307,7 +305,8 @@ impl Shard {
     /// Whether to delay committed entries for batching. Never on the leader, or while a read waits.
     fn should_delay_apply(&self) -> bool {
         let pending = self.apply_state.next <= self.raft.commit();
-        let many = self.apply_state.next.0 + DELAYED_ENTRIES_MAX <= self.raft.commit().0;
+        let many =
+            self.apply_state.next.0 + self.limits.delayed_entries_max <= self.raft.commit().0;
         let early = self.now < self.apply_state.last_submit + APPLY_DELAY_MAX;
         pending && !many && early && !self.raft.is_leader() && !self.reads.has_pending()
     }

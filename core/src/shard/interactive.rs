@@ -36,11 +36,6 @@ use crate::faults::{self, Fault};
 use crate::interruption;
 use crate::time::Time;
 
-/// Maximum number of queued requests per interactive transaction.
-const WAITING_MAX: usize = 16;
-/// How many ended transactions are remembered, with their outcome.
-const ENDED_MAX: usize = 64;
-
 /// The next statements of an interactive transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct TransactionStep {
@@ -145,10 +140,10 @@ pub(super) struct TransactionHistory {
 }
 
 impl TransactionHistory {
-    fn record(&mut self, transaction_id: TransactionId, ended: TransactionEnd) {
+    fn record(&mut self, transaction_id: TransactionId, ended: TransactionEnd, ended_max: usize) {
         self.ended.retain(|(known, _)| *known != transaction_id);
         self.ended.push_back((transaction_id, ended));
-        if self.ended.len() > ENDED_MAX {
+        if self.ended.len() > ended_max {
             self.ended.pop_front();
         }
     }
@@ -187,7 +182,7 @@ impl Shard {
         } else if let Some(open) =
             self.writer.interactive.as_mut().filter(|o| o.id == step.transaction_id)
         {
-            if open.waiting.len() < WAITING_MAX {
+            if open.waiting.len() < self.limits.queued_steps_max {
                 open.waiting.push_back(QueuedRequest::Step(step));
             } else {
                 self.fail(step.id, ShardError::Busy);
@@ -254,7 +249,7 @@ impl Shard {
         if open.id != transaction_id {
             let time = self.log_time();
             self.finish_ended(write, transaction_id, time);
-        } else if open.waiting.len() < WAITING_MAX {
+        } else if open.waiting.len() < self.limits.queued_steps_max {
             open.waiting.push_back(QueuedRequest::Finish(write));
         } else {
             self.fail(write.id, ShardError::Busy);
@@ -417,7 +412,7 @@ impl Shard {
         let Some(open) = self.writer.interactive.take() else { return };
         let (writes, term) = (vec![write], self.raft.term());
         self.submit(PendingEngineCall::Execute { writes, term, time }, EngineCallKind::Finish);
-        self.writer.history.record(open.id, TransactionEnd::Finishing);
+        self.record_end(open.id, TransactionEnd::Finishing);
         self.drain_queued_requests(open);
     }
 
@@ -429,7 +424,7 @@ impl Shard {
                     Ok(_) => TransactionEnd::Finished(at),
                     Err(error) => TransactionEnd::Lost(format!("the commit failed: {error}")),
                 };
-                self.writer.history.record(transaction_id, ended);
+                self.record_end(transaction_id, ended);
             }
         }
     }
@@ -442,7 +437,7 @@ impl Shard {
                 true => interruption::OWNER_CHANGED_AT_COMMIT,
                 false => "it could not be appended to the shard's log",
             };
-            self.writer.history.record(transaction_id, TransactionEnd::Lost(reason.to_owned()));
+            self.record_end(transaction_id, TransactionEnd::Lost(reason.to_owned()));
         }
     }
 
@@ -512,10 +507,14 @@ impl Shard {
         }
     }
 
+    fn record_end(&mut self, id: TransactionId, ended: TransactionEnd) {
+        self.writer.history.record(id, ended, self.limits.ended_transactions_max);
+    }
+
     /// Drops the open transaction, if any. The engine has rolled it back or is about to.
     pub(super) fn forget_interactive(&mut self, reason: &str) {
         let Some(mut open) = self.writer.interactive.take() else { return };
-        self.writer.history.record(open.id, TransactionEnd::Lost(reason.to_owned()));
+        self.record_end(open.id, TransactionEnd::Lost(reason.to_owned()));
         match open.running.take() {
             Some(RunningCall::Begin(write)) if self.now >= write.deadline => {
                 self.fail(write.id, ShardError::TimedOut);

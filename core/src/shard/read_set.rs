@@ -5,9 +5,6 @@ use crate::snapshot_read::SnapshotKey;
 use crate::spool::comparable;
 use crate::time::Time;
 
-/// Approximate size limit of one transaction's recorded statements and results, in bytes.
-const RECORD_BYTES_MAX: usize = 256 * 1024;
-
 /// First keywords of the statements that write, even if they happen to change nothing.
 const WRITES: [&str; 10] = [
     "alter", "analyze", "create", "delete", "drop", "insert", "reindex", "replace", "update",
@@ -91,11 +88,12 @@ impl ReadSet {
         statements: Transaction,
         rows: &[Rows],
         error: Option<&SqlError>,
+        bytes_max: usize,
     ) -> bool {
         let message_bytes = error.map_or(0, |error| error.message.len());
         let bytes =
             size_of::<RecordedStep>() + statements.bytes() + result_bytes(rows) + message_bytes;
-        if self.bytes + bytes > RECORD_BYTES_MAX {
+        if self.bytes + bytes > bytes_max {
             self.is_incomplete = true;
             return StepKind::of(&statements) == StepKind::Query;
         }

@@ -234,7 +234,8 @@ impl Shard {
     }
 
     fn start_query(&mut self, Read { id, transaction, snapshot, .. }: Read) {
-        let key = snapshot.map(|access| self.reads.snapshots.start_query(self.now, id, access));
+        let (snapshots, open_max) = (&mut self.reads.snapshots, self.limits.snapshots_max);
+        let key = snapshot.map(|access| snapshots.start_query(self.now, id, access, open_max));
         let call = match key {
             None => EngineCallKind::Query(id, transaction),
             Some(Ok(key)) => EngineCallKind::QuerySnapshot(id, key, transaction),

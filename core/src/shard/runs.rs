@@ -25,8 +25,6 @@ use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
 
-/// Maximum number of chunks that the owner holds in memory before they are committed.
-const CHUNKS_IN_FLIGHT_MAX: u64 = 16;
 /// The disk space that a follower needs, as a multiple of the effects: they are written to its log,
 /// its WAL and its database file.
 const FOLLOWER_DISK_FACTOR: u64 = 3;
@@ -193,7 +191,7 @@ impl Shard {
     pub(super) fn drive_runs(&mut self) {
         let Some(run) = &mut self.runs.outgoing else { return self.close_abandoned_run() };
         let uncommitted = |raft: &crate::raft::Raft| raft.last_index().0 - raft.commit().0;
-        while uncommitted(&self.raft) < CHUNKS_IN_FLIGHT_MAX
+        while uncommitted(&self.raft) < self.limits.run_chunks_in_flight_max
             && let Some(bytes) = run.ready.front()
         {
             let number = run.proposed.map_or(0, |proposed| proposed.count);

@@ -38,12 +38,6 @@ use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
 
-/// Maximum number of cached responses per session.
-const CACHED_RESPONSES_MAX: usize = 1024;
-/// Limit on the bytes of cached responses across all sessions of a shard.
-const TOTAL_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Limit on the bytes of responses in one entry, which must also fit the batch's effects.
-const ENTRY_BYTES_MAX: usize = 512 * 1024;
 /// The first byte of an encoded error response.
 const ERROR_TAG: u8 = 1;
 /// The format version of a session's metadata record.
@@ -174,7 +168,12 @@ impl SessionTable {
     }
 
     /// Looks up a request at log time `time`.
-    pub(super) fn deduplicate(&self, key: &IdempotencyKey, time: u64) -> DedupResult {
+    pub(super) fn deduplicate(
+        &self,
+        key: &IdempotencyKey,
+        time: u64,
+        limits: &ShardLimits,
+    ) -> DedupResult {
         let session = self.by_key.get(&key.session.key());
         let session = session.filter(|s| s.term == key.session.at.term && time < s.expires_at());
         let Some(session) = session else {
@@ -191,7 +190,7 @@ impl SessionTable {
             return DedupResult::Refused(ShardError::Superseded);
         }
         let unacknowledged = session.responses.range(key.acknowledged.saturating_add(1)..);
-        if unacknowledged.count() >= CACHED_RESPONSES_MAX {
+        if unacknowledged.count() >= limits.session_responses_max {
             return DedupResult::Refused(ShardError::Busy);
         }
         DedupResult::New
@@ -227,8 +226,8 @@ impl SessionTable {
                     let session_bytes = per_session.entry(key).or_insert_with(cached_bytes);
                     let size = response.len();
                     let fits = *session_bytes + size <= limits.session_bytes_max
-                        && entry_bytes + size <= ENTRY_BYTES_MAX
-                        && self.bytes + entry_bytes + size <= TOTAL_BYTES_MAX;
+                        && entry_bytes + size <= limits.entry_response_bytes_max
+                        && self.bytes + entry_bytes + size <= limits.all_sessions_bytes_max;
                     if fits {
                         (*session_bytes, entry_bytes) = (*session_bytes + size, entry_bytes + size);
                     } else {

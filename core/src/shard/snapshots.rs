@@ -14,8 +14,8 @@ use crate::engine::{Position, SqlError, SqlErrorKind};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
-/// The most snapshots of one copy.
-const SNAPSHOTS_PER_COPY: usize = 128;
+/// How many losses are remembered, which affects only the text of an error.
+const LOSSES_MAX: usize = 128;
 /// When the limit is reached, a snapshot that has been idle for this long makes room for a new one.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(15);
 const SQLITE_BUSY: i32 = 5;
@@ -101,17 +101,18 @@ impl Snapshots {
         now: Time,
         request: RequestId,
         access: SnapshotAccess,
+        open_max: usize,
     ) -> Result<SnapshotKey, ShardError> {
         if matches!(access, SnapshotAccess::Open(_))
-            && self.open.len() >= SNAPSHOTS_PER_COPY
+            && self.open.len() >= open_max
             && let Some((used, key)) = self.open.iter().map(|(key, open)| (open.used, *key)).min()
             && now.since(used) >= EVICTABLE_AFTER
         {
             self.lose(key, Loss::Idle(EVICTABLE_AFTER));
         }
         let key = match access {
-            SnapshotAccess::Open(_) if self.open.len() >= SNAPSHOTS_PER_COPY => {
-                return Err(too_many_snapshots(SNAPSHOTS_PER_COPY, "copy"));
+            SnapshotAccess::Open(_) if self.open.len() >= open_max => {
+                return Err(too_many_snapshots(open_max, "copy"));
             }
             SnapshotAccess::Open(id) => {
                 self.open.insert(id.key, Snapshot { at: None, opened: now, used: now });
@@ -163,7 +164,7 @@ impl Snapshots {
     fn lose(&mut self, key: SnapshotKey, loss: Loss) {
         self.close(key);
         self.losses.push_front((key, loss));
-        self.losses.truncate(SNAPSHOTS_PER_COPY);
+        self.losses.truncate(LOSSES_MAX);
     }
 
     /// Ends the snapshots that cannot continue. Returns all that the engine must now release.

@@ -104,9 +104,6 @@ pub enum HashUnavailable {
 /// The result of hashing a copy at a mark.
 pub type HashResult = Result<ContentHash, HashUnavailable>;
 
-/// Default limit on the bytes of cached responses per session.
-pub(super) const SESSION_BYTES_MAX: usize = 64 * 1024;
-
 /// Identifies a session. Unique within one log of one cluster.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,

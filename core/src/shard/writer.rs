@@ -284,7 +284,7 @@ impl Shard {
     /// Returns true if the request has not run yet according to its session. Otherwise answers it.
     pub(super) fn is_new_request(&mut self, write: &Write, time: u64) -> bool {
         let Some(key) = write.kind.idempotency_key() else { return true };
-        match self.sessions.deduplicate(key, time) {
+        match self.sessions.deduplicate(key, time, &self.limits) {
             DedupResult::New => return true,
             DedupResult::Duplicate(at, outcome) => {
                 sometimes!(SessionReplayed);

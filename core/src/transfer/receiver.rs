@@ -10,16 +10,15 @@ use crate::engine::{Fault, Position};
 use crate::ids::{Generation, Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Snapshot;
+use crate::shard::ShardLimits;
 use crate::shard::StageId;
 use crate::time::Time;
 
 /// Initial number of chunks that are requested or being written at a time. Enough to keep both
 /// sides busy without delaying other traffic on the link for long.
 const WINDOW_INITIAL: usize = 12;
-/// Bounds of the adaptive window. The maximum is the donor's limit, and keeps about 8 MiB in
-/// memory.
+/// The adaptive window shrinks no further than this.
 const WINDOW_MIN: usize = 4;
-const WINDOW_MAX: usize = 32;
 /// The window is sized to the number of chunks that arrive in this time. Other traffic on the link
 /// therefore waits about this long, or 1.5 times as long while the window grows.
 const WINDOW_SPAN: Duration = Duration::from_millis(50);
@@ -107,7 +106,7 @@ struct Fetching {
 
 impl Fetching {
     /// Counts an arrived chunk and adapts the window to the arrival rate.
-    fn adapt_window(&mut self, now: Time) {
+    fn adapt_window(&mut self, now: Time, window_max: usize) {
         self.arrived += 1;
         let (elapsed, full) = (now.since(self.since), self.arrived >= self.window);
         if elapsed < WINDOW_SPAN && !full {
@@ -117,8 +116,8 @@ impl Fetching {
         // link is saturated.
         let nanos = elapsed.as_nanos().max(1);
         let in_span = WINDOW_SPAN.as_nanos().saturating_mul(self.arrived as u128) / nanos;
-        let in_span = usize::try_from(in_span).unwrap_or(usize::MAX).min(WINDOW_MAX);
-        self.window = (in_span + in_span / 2).clamp(WINDOW_MIN, WINDOW_MAX);
+        let in_span = usize::try_from(in_span).unwrap_or(usize::MAX).min(window_max);
+        self.window = (in_span + in_span / 2).max(WINDOW_MIN).min(window_max);
         (self.arrived, self.since) = (0, now);
     }
 }
@@ -129,6 +128,7 @@ pub(crate) struct SnapshotReceiver {
     transfer: u64,
     goal: TransferGoal,
     rate_max: Option<u64>,
+    window_max: usize,
     phase: Phase,
     progress: CopyProgress,
     /// The last message from the donor or completed file operation.
@@ -139,11 +139,11 @@ pub(crate) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Starts a transfer from `donor`, limited to `rate_max` bytes per second.
+    /// Starts a transfer from `donor`.
     pub(crate) fn new(
         (transfer, donor): (u64, NodeId),
         goal: TransferGoal,
-        rate_max: Option<u64>,
+        limits: &ShardLimits,
         now: Time,
     ) -> Self {
         let request = ReceiverAction::Send(match goal {
@@ -153,7 +153,8 @@ impl SnapshotReceiver {
         Self {
             transfer,
             goal,
-            rate_max,
+            rate_max: limits.copy_rate_max,
+            window_max: limits.transfer_window_max,
             phase: Phase::Requesting,
             progress: CopyProgress::from(donor),
             last_activity: now,
@@ -301,7 +302,7 @@ impl SnapshotReceiver {
                     writing: BTreeMap::new(),
                     received_bytes: 0,
                     began: now,
-                    window: WINDOW_INITIAL,
+                    window: WINDOW_INITIAL.min(self.window_max),
                     arrived: 0,
                     since: now,
                 });
@@ -362,7 +363,7 @@ impl SnapshotReceiver {
         if !fetching.requested.remove(&chunk) {
             return;
         }
-        fetching.adapt_window(now);
+        fetching.adapt_window(now, self.window_max);
         let (at, len) = fetching.shape.chunk_range(chunk);
         match data {
             ChunkData::Unchanged if fetching.known.get(chunk as usize) == Some(&hash) => {

@@ -9,13 +9,11 @@ use super::{Packet, WireError, decode_exactly, encode_packet};
 
 /// Maximum encoded size of a fragmented message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 500_000_000;
-/// Payload of one fragment, in bytes. Small enough not to delay heartbeats.
-const FRAGMENT_BYTES: usize = 256 * 1024;
 
 /// Splits an encoded [`Packet::Sql`] or [`Packet::SqlReply`] into encoded [`Packet::Fragment`]s.
-pub(crate) fn split(message: Bytes) -> impl Iterator<Item = Bytes> {
-    (0..message.len()).step_by(FRAGMENT_BYTES).map(move |start| {
-        let end = message.len().min(start + FRAGMENT_BYTES);
+pub(crate) fn split(message: Bytes, fragment_bytes: usize) -> impl Iterator<Item = Bytes> {
+    (0..message.len()).step_by(fragment_bytes).map(move |start| {
+        let end = message.len().min(start + fragment_bytes);
         let (last, bytes) = (end == message.len(), message.slice(start..end));
         encode_packet(&Packet::Fragment { last, bytes }).into()
     })
@@ -57,11 +55,11 @@ mod tests {
     #[test]
     fn consecutive_messages_are_reassembled() {
         let mut reassembly = Reassembly::default();
-        for length in FRAGMENT_BYTES * 2 - 20..FRAGMENT_BYTES * 2 {
+        for length in 1980..2000 {
             let rows = Rows { rows: vec![vec![Value::Blob(vec![7; length])]], ..Rows::default() };
             let reply = Reply::Done { at: Position::default(), rows: vec![rows] };
             let sent = Packet::SqlReply { id: 1, reply };
-            let received = split(encode_packet(&sent).into()).filter_map(|fragment| {
+            let received = split(encode_packet(&sent).into(), 1000).filter_map(|fragment| {
                 let Ok(Packet::Fragment { last, bytes }) = decode_packet(&fragment) else {
                     panic!("not a fragment");
                 };

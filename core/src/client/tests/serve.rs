@@ -94,13 +94,13 @@ fn request_id_is_answered_once_and_then_reusable() {
 #[test]
 fn in_flight_count_is_limited() {
     let mut service = Service::default();
-    for id in 0..IN_FLIGHT_MAX as u64 {
+    for id in 0..ServiceLimits::default().in_flight_max as u64 {
         assert!(executes_read(&mut service, id));
     }
     let busy = service.on_message(sql(u64::MAX, READ), AccessLevel::Read);
     let Ok(ServiceAction::Send(ToClient::Reply { reply, .. })) = busy else { panic!("{busy:?}") };
     assert_eq!(reply, Reply::Failed(ShardError::Busy));
-    assert_eq!(service.in_flight_count(), IN_FLIGHT_MAX);
+    assert_eq!(service.in_flight_count(), ServiceLimits::default().in_flight_max);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn in_flight_bytes_are_limited() {
     let large = |id| {
         let mut message = sql(id, READ);
         let ToServer::Sql { transaction, .. } = &mut message else { unreachable!() };
-        let args = vec![Value::Blob(vec![0; IN_FLIGHT_BYTES_MAX * 2 / 3])];
+        let args = vec![Value::Blob(vec![0; ServiceLimits::default().in_flight_bytes_max * 2 / 3])];
         transaction.statements_mut().push(Statement { args, ..Statement::default() });
         message
     };

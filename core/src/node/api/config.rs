@@ -7,7 +7,7 @@ use crate::backup::BackupSettings;
 use crate::budget::MemoryBudget;
 use crate::configuration::{Addresses, Defaults, Registration, Role};
 use crate::ids::ClusterId;
-use crate::node::{LocalAccess, SeedSource};
+use crate::node::{LocalAccess, NodeLimits, SeedSource};
 use crate::protocol::{Protocol, SqliteVersion};
 use crate::raft::Limits;
 use crate::shard::ShardLimits;
@@ -101,6 +101,8 @@ pub struct NodeConfig {
     pub timings: Timings,
     /// Raft limits on replication and log retention.
     pub limits: Limits,
+    /// Limits on the node's own tables and queues.
+    pub node_limits: NodeLimits,
     /// Resource limits for local shard copies. `None` if the adapter has no SQL engine, so the node
     /// holds no copies.
     pub shards: Option<ShardLimits>,
@@ -162,6 +164,7 @@ impl NodeConfig {
             defaults: Defaults::default(),
             timings: Timings::default(),
             limits: Limits::default(),
+            node_limits: NodeLimits::default(),
             shards: None,
             request_memory: MemoryBudget::default(),
             protocol: Protocol::NEWEST,

@@ -24,10 +24,6 @@ use crate::protocol::Protocol;
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo, Request, Response};
 
-const PENDING_MAX: usize = 256;
-/// The maximum number of log entries with waiting requesters on the coordinator.
-const WAITERS_MAX: usize = 4096;
-
 /// A requester waiting for the outcome of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
@@ -168,7 +164,9 @@ impl Node {
                 let not_member = CommandError::NotMember { state: self.state };
                 return Err(no_quorum.map_or(not_member, CommandError::NoQuorum));
             }
-            _ if self.requests.pending.len() >= PENDING_MAX => return Err(CommandError::Busy),
+            _ if self.requests.pending.len() >= self.config.node_limits.commands_max => {
+                return Err(CommandError::Busy);
+            }
             Command::Sync { database, shard, full, force } => {
                 let shards = self.sync_copies(&database, shard.as_deref(), full, force)?;
                 self.reply(id, Reply::Syncing { shards });
@@ -211,7 +209,7 @@ impl Node {
     }
 
     pub(crate) fn submit_shard_request(&mut self, request: Request) {
-        if self.requests.pending.len() < PENDING_MAX {
+        if self.requests.pending.len() < self.config.node_limits.commands_max {
             self.submit_request(request, Purpose::ShardLeaderTask);
         }
     }
@@ -430,7 +428,7 @@ impl Node {
             .or_else(|| reject_too_large(&encoded))
             .or_else(|| reject_quorum_loss(cx, command, after.as_ref()?, is_leaving))
             .map_or(Ok(()), Err)?;
-        if self.requests.waiters.len() >= WAITERS_MAX {
+        if self.requests.waiters.len() >= self.config.node_limits.awaited_entries_max {
             self.respond(waiter, Response::Unknown);
             return Ok(());
         }

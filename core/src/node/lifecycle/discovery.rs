@@ -20,8 +20,6 @@ use crate::time::Time;
 use crate::wire::Announce;
 use crate::{faults, wire};
 
-/// The maximum number of nodes whose announcements are remembered.
-const SIGHTINGS_MAX: usize = 256;
 /// How long an announcement is remembered.
 const SIGHTING_TTL: Duration = Duration::from_secs(3);
 
@@ -78,9 +76,12 @@ impl Discovery {
         self.next_announce = now;
     }
 
-    fn record_sighting(&mut self, now: Time, announce: &Announce, address: SocketAddr) {
+    fn record_sighting(&mut self, cx: &View, announce: &Announce, address: SocketAddr) {
+        let now = cx.now;
         self.sightings.retain(|_, s| now.since(s.last_seen) <= SIGHTING_TTL);
-        if self.sightings.len() >= SIGHTINGS_MAX && !self.sightings.contains_key(&announce.node) {
+        if self.sightings.len() >= cx.config.node_limits.sightings_max
+            && !self.sightings.contains_key(&announce.node)
+        {
             return;
         }
         let cluster = announce.cluster;
@@ -129,7 +130,7 @@ impl Discovery {
             }
             return is_other;
         }
-        self.record_sighting(cx.now, &announce, address);
+        self.record_sighting(cx, &announce, address);
 
         let answer = announce.seeking && !cx.is_seeking();
         let due = self

@@ -7,18 +7,12 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::node::context::{Context, View};
 use crate::node::lifecycle::discovery::Discovery;
-use crate::node::{DialError, Event, Output, State};
+use crate::node::{DialError, Event, NodeLimits, Output, State};
 use crate::time::Time;
 
 /// The maximum number of tracked addresses; the one due longest ago is evicted. Larger than any
 /// seed list, so that no seed is evicted before all were tried.
 const ADDRESSES_MAX: usize = 8192;
-/// The maximum number of concurrent dials to seeds. A seed range may expand to thousands of unused
-/// addresses, each taking seconds to time out.
-const SEED_DIALS_MAX: usize = 256;
-/// The maximum number of concurrent dials to addresses from announcements, which are
-/// unauthenticated.
-const ANNOUNCED_DIALS_MAX: usize = 64;
 /// The maximum backoff, per seed in the list, for an address that never responded. It keeps the
 /// dial rate independent of the list's length.
 const BACKOFF_PER_SEED: Duration = Duration::from_millis(25);
@@ -41,11 +35,11 @@ pub(crate) enum AddressSource {
 
 impl AddressSource {
     /// The maximum number of concurrent dials to addresses from this source.
-    fn dials_max(self) -> usize {
+    fn dials_max(self, limits: &NodeLimits) -> usize {
         match self {
             Self::Member => usize::MAX,
-            Self::Seed => SEED_DIALS_MAX,
-            Self::Announcement => ANNOUNCED_DIALS_MAX,
+            Self::Seed => limits.seed_dials_max,
+            Self::Announcement => limits.announced_dials_max,
         }
     }
 }
@@ -181,7 +175,8 @@ impl Dialer {
         addr: SocketAddr,
         node: Option<NodeId>,
     ) {
-        let has_capacity = self.in_flight.get(&source).is_none_or(|n| *n < source.dials_max());
+        let dials_max = source.dials_max(&cx.config.node_limits);
+        let has_capacity = self.in_flight.get(&source).is_none_or(|n| *n < dials_max);
         if self.due(cx.now, addr).is_some() && has_capacity && self.lacks_link(cx, addr, node) {
             *self.in_flight.entry(source).or_default() += 1;
             let target = self.target(addr);
@@ -246,7 +241,7 @@ impl Dialer {
     pub(crate) fn on_peer_refused(&mut self, cx: &mut Context, from: SocketAddr) {
         cx.counters.refused += 1;
         self.refused_peers.retain(|_, at| cx.now.since(*at) < REFUSAL_TTL);
-        if self.refused_peers.len() < 64 {
+        if self.refused_peers.len() < cx.config.node_limits.refused_peers_max {
             self.refused_peers.insert(from, cx.now);
         }
         cx.emit(Event::Refused { peer: from });

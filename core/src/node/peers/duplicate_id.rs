@@ -22,9 +22,6 @@ use crate::time::Time;
 use crate::wire;
 use crate::wire::{Acknowledged, Hello, Packet, StaleReason};
 
-/// The maximum number of links to processes with this node's id.
-const DUPLICATE_LINKS_MAX: usize = 4;
-
 /// The links to other processes that use this node's id.
 #[derive(Default, Debug)]
 pub(crate) struct DuplicateLinks {
@@ -51,7 +48,9 @@ impl DuplicateLinks {
         if let Some(addr) = dialed {
             dialer.on_duplicate_id(cx.now, addr, cx.config.timings.redial);
         }
-        if !cx.identity.incarnation_durable() || self.opened.len() >= DUPLICATE_LINKS_MAX {
+        if !cx.identity.incarnation_durable()
+            || self.opened.len() >= cx.config.node_limits.duplicate_links_max
+        {
             cx.out.push_back(Output::Close { link });
             return;
         }

@@ -24,13 +24,6 @@ use crate::wire::fragments::Reassembly;
 use crate::wire::{Acknowledged, Hello, Packet, PeerInfo, StaleReason};
 use crate::{faults, wire};
 
-/// The maximum number of links. Further ones are closed.
-const LINKS_MAX: usize = 512;
-/// The maximum number of links per peer: one in each direction, and a replacement for each.
-const LINKS_PER_PEER_MAX: usize = 4;
-/// The maximum number of peers whose incarnations are remembered.
-const PEER_INCARNATIONS_MAX: usize = 1024;
-
 #[derive(Debug)]
 pub(crate) struct Link {
     pub peer: NodeId,
@@ -180,7 +173,9 @@ impl Node {
                 other.peer == peer && other.usable() && stays
             });
         let peer_links = self.links.all.values().filter(|l| l.peer == peer).count();
-        let full = self.links.all.len() >= LINKS_MAX || peer_links >= LINKS_PER_PEER_MAX;
+        let limits = &self.config.node_limits;
+        let full =
+            self.links.all.len() >= limits.links_max || peer_links >= limits.links_per_peer_max;
         if redundant || full {
             self.out.push_back(Output::Close { link });
             return;
@@ -314,7 +309,7 @@ impl Node {
     }
 
     fn persist_incarnation(&mut self, link: LinkId, peer: NodeId, incarnation: Incarnation) {
-        if self.links.peer_incarnations.len() >= PEER_INCARNATIONS_MAX {
+        if self.links.peer_incarnations.len() >= self.config.node_limits.peer_incarnations_max {
             let servers = self.cluster_config.as_ref().map(|c| &c.servers);
             let foreign = |id: &NodeId| servers.is_none_or(|s| !s.contains_key(id));
             let victim = self.links.peer_incarnations.keys().find(|id| foreign(id)).copied();

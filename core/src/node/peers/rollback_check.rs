@@ -15,7 +15,7 @@ use crate::node::context::{View, view};
 use crate::node::shards::registry::ShardRegistry;
 use crate::protocol::Protocol;
 use crate::raft::{AckWatermark, Raft};
-use crate::wire::{LOGS_MAX, Packet, StaleReason};
+use crate::wire::{Packet, StaleReason};
 
 impl Node {
     /// Tells every log that `peer` has restarted from its durable state.
@@ -31,7 +31,7 @@ impl Node {
         let positions =
             self.logs().filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
         let positions: Vec<(LogId, AckWatermark)> = positions.collect();
-        for logs in positions.chunks(LOGS_MAX) {
+        for logs in positions.chunks(self.config.node_limits.packet_logs_max) {
             self.send_packet(link, &Packet::AckWatermarks { cluster, logs: logs.to_vec() });
         }
     }

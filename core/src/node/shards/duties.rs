@@ -88,7 +88,9 @@ impl ShardDuties {
             let report = copies.report_of(cx, cx.shards, log, *node);
             let downgrade =
                 report.as_ref().and_then(|report| downgraded_status(&report.state, *status));
-            let finished = caught_up && copies.rounds.has_finished(cx.now, copy, committed, report);
+            let rounds_max = cx.config.node_limits.catch_up_rounds_max;
+            let finished = caught_up
+                && copies.rounds.has_finished(cx.now, copy, committed, report, rounds_max);
             let finished = finished || faults::active(Fault::OnlineBeforeCaughtUp);
             copies.rounds.start(cx.now, copy, committed, *status);
             if let Some(downgrade) = downgrade {

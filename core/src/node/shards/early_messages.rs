@@ -7,8 +7,6 @@
 use crate::ids::{LogId, NodeId};
 use crate::raft::{Body, Message, Payload};
 
-/// Enough for the election of every shard of the largest database.
-const HELD_MAX: usize = 1024;
 /// The most entries in a held message.
 const ENTRIES_MAX: usize = 1;
 
@@ -18,7 +16,13 @@ pub(crate) struct EarlyMessages(Vec<(LogId, NodeId, Message)>);
 
 impl EarlyMessages {
     /// Returns whether the message was kept.
-    pub(crate) fn hold(&mut self, log: LogId, from: NodeId, message: Message) -> bool {
+    pub(crate) fn hold(
+        &mut self,
+        log: LogId,
+        from: NodeId,
+        message: Message,
+        held_max: usize,
+    ) -> bool {
         let starts_term = match &message.body {
             Body::PreVote { .. } | Body::Vote { .. } => true,
             Body::Append { entries, .. } => {
@@ -27,7 +31,7 @@ impl EarlyMessages {
             }
             _ => false,
         };
-        let is_kept = starts_term && self.0.len() < HELD_MAX;
+        let is_kept = starts_term && self.0.len() < held_max;
         if is_kept {
             self.0.push((log, from, message));
         }

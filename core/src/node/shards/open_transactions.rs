@@ -6,17 +6,14 @@ use std::collections::BTreeMap;
 use crate::shard::{Reply, ShardError, SqlKind, TransactionId};
 use crate::time::Time;
 
-/// The most transactions that are tracked. A client may end its transaction through another node,
-/// or never, so the least recently used entry is evicted.
-const TRACKED_MAX: usize = 256;
-
 /// When each open transaction last received a reply from this node.
 #[derive(Default, Debug)]
 pub(crate) struct OpenTransactions(BTreeMap<TransactionId, Time>);
 
 impl OpenTransactions {
-    /// Records the reply to a local client's request.
-    pub(super) fn record(&mut self, now: Time, kind: SqlKind, reply: &Reply) {
+    /// Records the reply to a local client's request. A client may end its transaction through
+    /// another node, or never, so the least recently used one beyond `tracked_max` is forgotten.
+    pub(super) fn record(&mut self, now: Time, kind: SqlKind, reply: &Reply, tracked_max: usize) {
         match (kind, reply) {
             (SqlKind::Finish(id, _) | SqlKind::Rollback(id), _)
             | (SqlKind::Step(id), Reply::Failed(ShardError::TransactionLost { .. })) => {
@@ -27,7 +24,7 @@ impl OpenTransactions {
             }
             _ => {}
         }
-        if self.0.len() > TRACKED_MAX
+        if self.0.len() > tracked_max
             && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, used)| **used)
         {
             self.0.remove(&oldest);

@@ -19,13 +19,13 @@ use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
 use crate::node::peers::links::push_packet;
 use crate::node::persist::{AfterPersist, LogBatch};
 use crate::node::sync::restore;
-use crate::node::{Event, Node, Output, StopReason};
+use crate::node::{Event, Node, NodeLimits, Output, StopReason};
 use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
 use crate::shard::{Shard, ShardId, ShardPolicy, StaticOwner};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::{Time, WallTime};
 use crate::transfer::CopyState;
-use crate::wire::{LOGS_MAX, Packet, Request};
+use crate::wire::{Packet, Request};
 
 #[derive(Default, Debug)]
 pub(crate) struct ShardRegistry {
@@ -553,7 +553,7 @@ impl Node {
                     // A large message gets its own packet. Flush earlier messages first to preserve
                     // the order.
                     let earlier = coalesced.remove(&link).unwrap_or_default();
-                    send_coalesced(&mut self.out, cluster, link, earlier);
+                    send_coalesced(&mut self.out, &self.config.node_limits, cluster, link, earlier);
                     push_packet(&mut self.out, link, &Packet::Raft { cluster, log, message });
                 } else {
                     coalesced.entry(link).or_default().push((log, message));
@@ -615,7 +615,7 @@ impl Node {
         }
         if let Some(cluster) = cluster {
             for (link, messages) in coalesced {
-                send_coalesced(&mut self.out, cluster, link, messages);
+                send_coalesced(&mut self.out, &self.config.node_limits, cluster, link, messages);
             }
         }
         if let Some(reason) = stop_reason {
@@ -636,12 +636,13 @@ type CoalescedMessages = BTreeMap<LinkId, Vec<(LogId, Message)>>;
 
 fn send_coalesced(
     out: &mut VecDeque<Output>,
+    limits: &NodeLimits,
     cluster: ClusterId,
     link: LinkId,
     mut messages: Vec<(LogId, Message)>,
 ) {
     while !messages.is_empty() {
-        let rest = messages.split_off(messages.len().min(LOGS_MAX));
+        let rest = messages.split_off(messages.len().min(limits.packet_logs_max));
         push_packet(out, link, &Packet::Logs { cluster, messages });
         messages = rest;
     }

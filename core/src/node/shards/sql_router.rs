@@ -38,12 +38,6 @@ use crate::{faults, interruption, wire};
 
 /// The retry interval for a request that found no server to run it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-const PENDING_MAX: usize = 16 * 1024;
-/// How many more requests may be pending if they are [essential](SqlKind::is_essential).
-const ESSENTIAL_RESERVE: usize = 4096;
-
-/// The most read snapshots of all copies on one node. Each holds a SQLite connection.
-const SNAPSHOTS_PER_NODE: usize = 256;
 
 /// How long a read waits for the local copy to reach its required position before it falls back.
 const LOCAL_READ_WAIT: Duration = Duration::from_secs(1);
@@ -290,7 +284,10 @@ impl SqlRouter {
         transaction: &Transaction,
     ) -> Option<Reservation> {
         let is_essential = kind.is_essential(transaction);
-        if self.pending.len() >= PENDING_MAX + usize::from(is_essential) * ESSENTIAL_RESERVE {
+        let limits = &cx.config.node_limits;
+        if self.pending.len()
+            >= limits.sql_requests_max + usize::from(is_essential) * limits.essential_reserve
+        {
             return None;
         }
         let (budget, bytes) = (&cx.config.request_memory, transaction.bytes());
@@ -592,7 +589,8 @@ impl SqlRouter {
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
         if let SqlRequester::Local { .. } = pending.requester {
-            self.transactions.record(cx.now, pending.kind, &reply);
+            let tracked_max = cx.config.node_limits.tracked_transactions_max;
+            self.transactions.record(cx.now, pending.kind, &reply, tracked_max);
         }
         self.send_reply(cx, pending.requester, reply);
     }
@@ -764,17 +762,20 @@ impl SqlRouter {
 /// The message is too large for the peer. Nothing was sent.
 fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), ShardError> {
     let bytes = Bytes::from(wire::encode_packet(packet));
-    let (max, advice) = match cx.links.supports(link, Protocol::FRAGMENTS) {
+    let can_split = cx.links.supports(link, Protocol::FRAGMENTS);
+    let (max, advice) = match can_split {
         true => (MESSAGE_BYTES_MAX, "split it"),
         false => (PACKET_BYTES_MAX, "split it or finish the upgrade"),
     };
     if bytes.len() > max {
         return Err(ShardError::request_too_large(max, advice));
     }
-    if bytes.len() <= PACKET_BYTES_MAX {
+    let limits = &cx.config.node_limits;
+    if bytes.len() <= limits.unfragmented_bytes_max || !can_split {
         cx.out.push_back(Output::Packet { link, bytes });
     } else {
-        cx.out.extend(wire::fragments::split(bytes).map(|bytes| Output::Packet { link, bytes }));
+        let fragments = wire::fragments::split(bytes, limits.fragment_bytes);
+        cx.out.extend(fragments.map(|bytes| Output::Packet { link, bytes }));
     }
     Ok(())
 }
@@ -868,9 +869,10 @@ fn serve_snapshot_request(
     request: SnapshotRequest,
     mut read: Read,
 ) -> Result<(), ShardError> {
+    let snapshots_max = cx.config.node_limits.snapshots_max;
     let counts = cx.shards.all.values().map(|shard| shard.snapshot_count());
-    if request == SnapshotRequest::Open && counts.sum::<usize>() >= SNAPSHOTS_PER_NODE {
-        return Err(too_many_snapshots(SNAPSHOTS_PER_NODE, "node"));
+    if request == SnapshotRequest::Open && counts.sum::<usize>() >= snapshots_max {
+        return Err(too_many_snapshots(snapshots_max, "node"));
     }
     let (now, holder) = (cx.now, cx.id());
     let shard = cx.shards.touch(log).ok_or_else(|| match request {

@@ -10,9 +10,6 @@ use crate::transfer::{CopyReport, CopyState};
 
 /// A copy has caught up if it completes a catch-up round within this time.
 const CATCH_UP_ROUND: Duration = Duration::from_secs(1);
-/// After this many rounds a copy counts as caught up, even if it applies no faster than the leader
-/// writes.
-const ROUNDS_MAX: u32 = 10;
 
 /// One round of catching up: the copy must apply the leader's commit index as of the round's start.
 #[derive(Clone, Copy, Debug)]
@@ -43,13 +40,14 @@ impl CatchUpRounds {
     ///
     /// After a slow round the copy has a new backlog, which it would have to apply first if it
     /// became the owner, so it starts another round (Ongaro's thesis, section 4.2.1). After
-    /// `ROUNDS_MAX` rounds it comes online regardless.
+    /// `rounds_max` rounds it comes online regardless.
     pub(crate) fn has_finished(
         &mut self,
         now: Time,
         (log, node): (LogId, NodeId),
         (term, commit): (Term, Index),
         report: Option<CopyReport>,
+        rounds_max: u32,
     ) -> bool {
         let report = report.filter(|report| report.state == CopyState::Healthy);
         let (Some(round), Some(report)) = (self.rounds.get_mut(&(log, node)), report) else {
@@ -59,7 +57,7 @@ impl CatchUpRounds {
             return false;
         }
         let finished =
-            now.since(round.since) <= CATCH_UP_ROUND || round.previous_rounds >= ROUNDS_MAX;
+            now.since(round.since) <= CATCH_UP_ROUND || round.previous_rounds >= rounds_max;
         if !finished {
             *round = CatchUpRound {
                 term,
@@ -104,8 +102,8 @@ mod tests {
         let applied = |index| Some(CopyReport { applied: Index(index), state: CopyState::Healthy });
         rounds.start(Time::ZERO, copy, commit(10), CopyStatus::Synchronizing);
         let late = Time::ZERO + CATCH_UP_ROUND * 2;
-        assert!(!rounds.has_finished(late, copy, commit(20), applied(10)));
-        assert!(!rounds.has_finished(late, copy, commit(30), applied(19)));
-        assert!(rounds.has_finished(late, copy, commit(30), applied(20)));
+        assert!(!rounds.has_finished(late, copy, commit(20), applied(10), 10));
+        assert!(!rounds.has_finished(late, copy, commit(30), applied(19), 10));
+        assert!(rounds.has_finished(late, copy, commit(30), applied(20), 10));
     }
 }

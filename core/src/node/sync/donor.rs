@@ -11,9 +11,6 @@ use crate::raft::Snapshot;
 use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyRefusal, CopyResult, DonorAction, SnapshotDonor};
 
-/// The maximum number of concurrent snapshot exports.
-const OUTGOING_MAX: usize = 4;
-
 /// The files that peers are fetching from this node.
 #[derive(Default, Debug)]
 pub(crate) struct Exports {
@@ -109,7 +106,7 @@ impl Exports {
             donor.add_receiver(cx.now, to);
             return;
         }
-        if self.outgoing.len() >= OUTGOING_MAX {
+        if self.outgoing.len() >= cx.config.node_limits.outgoing_transfers_max {
             refuse_copy(cx, log, to, CopyRefusal::Busy);
             return;
         }
@@ -226,6 +223,6 @@ mod tests {
         for upload in 1..10 {
             exports.on_message(cx, NodeId(4), LogId(1), &request(upload, upload));
         }
-        assert_eq!(exports.outgoing.len(), OUTGOING_MAX);
+        assert_eq!(exports.outgoing.len(), cx.config.node_limits.outgoing_transfers_max);
     }
 }

@@ -12,7 +12,7 @@ use crate::configuration::{CopyStatus, ShardRef};
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::marks::sometimes;
-use crate::node::context::Context;
+use crate::node::context::{Context, View};
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::sync::resync::ResyncRequests;
 use crate::node::{Event, LocalCopyStatus, Output, SyncMethod};
@@ -31,8 +31,6 @@ const PEER_ARRIVAL_DELAY: Duration = Duration::from_millis(50);
 const REPORT_WAIT: Duration = Duration::from_secs(1);
 /// How long a partly received snapshot is kept while it is unknown whether a delta sync suffices.
 const PARTIAL_FILE_GRACE: Duration = Duration::from_secs(10);
-/// The maximum number of concurrent inbound transfers.
-const INCOMING_MAX: usize = 4;
 /// The delay between servers discarding copies that they found corrupt at the same time.
 const DISCARD_STAGGER: Duration = Duration::from_secs(2);
 const DONOR_BACKOFF: Duration = Duration::from_secs(5);
@@ -132,8 +130,9 @@ impl Receiver {
     }
 
     /// Whether a local limit or backoff prevents starting a transfer from any donor.
-    fn is_transfer_blocked(&self, log: LogId) -> bool {
-        self.incoming.len() >= INCOMING_MAX || self.local_backoffs.contains_key(&log)
+    fn is_transfer_blocked(&self, cx: &View, log: LogId) -> bool {
+        self.incoming.len() >= cx.config.node_limits.incoming_transfers_max
+            || self.local_backoffs.contains_key(&log)
     }
 
     /// Whether the periodic checks have nothing to do for a healthy copy.
@@ -346,7 +345,7 @@ impl Receiver {
         match self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0) {
             Some(true) => self.resyncs.renew(log, now),
             Some(false) => {}
-            None if self.is_transfer_blocked(log) => self.resyncs.renew(log, now),
+            None if self.is_transfer_blocked(cx, log) => self.resyncs.renew(log, now),
             None => {
                 if let Some(reason) = self.resyncs.expiry_reason(log, now) {
                     self.fail_resync(log, &reason);
@@ -394,7 +393,7 @@ impl Receiver {
         min_index: Index,
     ) {
         let (now, log) = (cx.now, shard.shard.log);
-        if self.is_transfer_blocked(log) {
+        if self.is_transfer_blocked(cx, log) {
             return;
         }
         let Some(local) = cx.shards.all.get(&log) else { return };
@@ -412,9 +411,9 @@ impl Receiver {
             return;
         };
         let transfer = cx.rng.next_u64();
-        let rate_max = cx.config.shards.and_then(|limits| limits.copy_rate_max);
+        let limits = cx.config.shards.unwrap_or_default();
         let goal = TransferGoal::Copy { generation, at_least };
-        let machine = SnapshotReceiver::new((transfer, donor), goal, rate_max, now);
+        let machine = SnapshotReceiver::new((transfer, donor), goal, &limits, now);
         self.incoming.insert(log, InboundTransfer { machine, began: now, last_hold: None });
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
         cx.emit(Event::TransferStarted { database, shard, donor, reason });

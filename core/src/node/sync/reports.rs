@@ -11,7 +11,7 @@ use crate::node::{Event, Output};
 use crate::time::Time;
 use crate::transfer::{CopyReport, CopyState};
 use crate::wire;
-use crate::wire::{COPIES_MAX, Packet};
+use crate::wire::Packet;
 
 /// The interval for resending unchanged reports.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -146,8 +146,9 @@ pub(super) fn send_reports(
         return;
     }
     let packet = |chunk: &[_]| Packet::Copies { cluster, copies: chunk.to_vec() };
-    let packets =
-        updates.chunks(COPIES_MAX).map(|chunk| wire::encode_packet(&packet(chunk)).into());
+    let packets = updates
+        .chunks(cx.config.node_limits.packet_logs_max)
+        .map(|chunk| wire::encode_packet(&packet(chunk)).into());
     let packets: Vec<Bytes> = packets.collect();
     for link in links {
         for bytes in &packets {

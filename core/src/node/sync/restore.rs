@@ -319,10 +319,10 @@ impl Restores {
             cx.out.push_back(Output::Copy { log, call });
             None
         } else {
-            let rate_max = cx.config.shards.and_then(|limits| limits.copy_rate_max);
+            let limits = cx.config.shards.unwrap_or_default();
             let goal = TransferGoal::Stage { stage, upload: upload.number };
             let transfer = cx.rng.next_u64();
-            Some(SnapshotReceiver::new((transfer, upload.node), goal, rate_max, cx.now))
+            Some(SnapshotReceiver::new((transfer, upload.node), goal, &limits, cx.now))
         };
         self.staging.insert(log, StagingTransfer { stage, leader, machine, last_hold: cx.now });
         self.drain_staging(cx, log);

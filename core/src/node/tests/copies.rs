@@ -568,7 +568,7 @@ fn partly_received_snapshot_survives_a_restart() {
 fn fully_received_snapshot_no_longer_needs_its_donor() {
     let now = Time::from_millis(1000);
     let goal = TransferGoal::Copy { generation: Generation(2), at_least: Index(1) };
-    let mut receiver = SnapshotReceiver::new((1, NodeId(7)), goal, None, now);
+    let mut receiver = SnapshotReceiver::new((1, NodeId(7)), goal, &ShardLimits::default(), now);
     let base = Box::new(Snapshot { index: Index(3), ..Default::default() });
     let shape = ChunkLayout { bytes: 64, chunk: 64 };
     receiver.on_message(now, CopyMessage::Offer { transfer: 1, base, shape });
@@ -715,7 +715,7 @@ fn new_server_replays_the_log_if_no_donor_can_export() {
 fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
     reaches!(DonorTimedOut);
     let goal = || TransferGoal::Copy { generation: Generation(2), at_least: Index(5) };
-    let start = |now| SnapshotReceiver::new((1, NodeId(7)), goal(), None, now);
+    let start = |now| SnapshotReceiver::new((1, NodeId(7)), goal(), &ShardLimits::default(), now);
     let second = |n: u64| Time::from_millis(n * 1000);
     // The donor never responds.
     let mut silent = start(second(0));

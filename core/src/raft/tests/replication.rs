@@ -67,13 +67,13 @@ fn leader_with_a_stalled_disk_limits_proposals() {
     for voters in [&[A][..], &[A, B, C][..]] {
         let mut net = Net::with_leader(voters, &[]);
         let accepted = (0..1000).take_while(|n| net.propose(A, &format!("{n}")).is_ok()).count();
-        assert_eq!(net.raft(A).outbox.in_flight(), BATCHES_MAX);
-        assert_eq!(accepted, BATCHES_MAX);
+        assert_eq!(net.raft(A).outbox.in_flight(), Limits::default().batches_max);
+        assert_eq!(accepted, Limits::default().batches_max);
         assert_eq!(net.propose(A, "more"), Err(ProposeError::Busy));
         assert!(net.persist(A));
         assert!(net.propose(A, "one for one").is_ok());
         net.run_until_idle();
-        assert_eq!(net.texts(A).len(), BATCHES_MAX + 1);
+        assert_eq!(net.texts(A).len(), Limits::default().batches_max + 1);
     }
 }
 

@@ -41,7 +41,7 @@ fn held_acks_are_deduplicated_when_a_disk_hangs() {
     net.run_stalling(120_000, &[B]);
     assert!(net.unwritten(B) > 0);
     let held = net.raft(B).outbox.held().count();
-    assert!(held <= outbox::HELD_DEDUP_THRESHOLD + 5, "{held} messages are held");
+    assert!(held <= 2 * IN_FLIGHT_MAX + 5, "{held} messages are held");
 }
 
 #[test]

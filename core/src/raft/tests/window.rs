@@ -337,7 +337,7 @@ fn membership_before_known_history_is_the_oldest_known() {
     for (index, payload) in [(58, Payload::Membership(sole(C))), (59, Payload::Empty)] {
         log.push(Entry { index: Index(index), term: Term(1), payload });
     }
-    log.compact(base(59, C));
+    log.compact(base(59, C), Limits::default().past_memberships_max);
     assert_eq!(*log.membership_at(Index(59)), sole(C));
     assert_eq!(*log.membership_at(Index(57)), sole(A));
     // Before the start of the log, as after a snapshot transfer, the current membership must not be

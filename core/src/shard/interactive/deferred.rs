@@ -30,8 +30,6 @@ use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
 const MARKER: &str = "BEGIN DEFERRED";
-/// The most demoted transactions per shard. Each may hold one of the copy's snapshots.
-const DEMOTED_MAX: usize = 64;
 /// How long a demotion waits for its snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long after a deferred transaction has read and then written, others are expected to.
@@ -99,7 +97,7 @@ impl Shard {
         else {
             return;
         };
-        if changed || !reads.record(statements, rows, error) {
+        if changed || !reads.record(statements, rows, error, self.limits.read_set_bytes_max) {
             self.keep_lock();
         }
     }
@@ -142,7 +140,7 @@ impl Shard {
     pub(super) fn demotion_due(&self) -> Option<Time> {
         let (open, demoted) = (self.writer.interactive.as_ref()?, &self.writer.demoted);
         let reads = open.reads.as_ref()?;
-        if !open.is_idle() || !self.has_waiters() || demoted.open.len() >= DEMOTED_MAX {
+        if !open.is_idle() || !self.has_waiters() || demoted.open.len() >= self.limits.demoted_max {
             return None;
         }
         let expects_write =
@@ -266,7 +264,7 @@ impl Shard {
     /// Rolls back a demoted transaction, if it exists.
     pub(super) fn end_demoted(&mut self, id: TransactionId, reason: &str) {
         if let Some(open) = self.writer.demoted.open.remove(&id) {
-            self.writer.history.record(id, TransactionEnd::Lost(reason.to_owned()));
+            self.record_end(id, TransactionEnd::Lost(reason.to_owned()));
             self.release_snapshot(open.reads.snapshot);
         }
     }
@@ -322,7 +320,7 @@ impl Shard {
             }
         };
         sometimes!(DemotedTransactionRead);
-        open.reads.record(step.transaction, &rows, error.as_ref());
+        open.reads.record(step.transaction, &rows, error.as_ref(), self.limits.read_set_bytes_max);
         self.reply(step.id, Reply::Stepped { rows, error });
     }
 
@@ -334,7 +332,7 @@ impl Shard {
         let Some(open) = self.writer.demoted.open.remove(&id) else { return };
         self.release_snapshot(open.reads.snapshot);
         let at = self.apply_state.position;
-        self.writer.history.record(id, TransactionEnd::Finished(at));
+        self.record_end(id, TransactionEnd::Finished(at));
         self.confirm_leadership_for(WriteBatch::single(at, write, WriteOutcome::Rows(Vec::new())));
     }
 

@@ -74,6 +74,7 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
     let (backup_settings, backup) = args.backup.prepare()?.unzip();
     let node = NodeConfig {
         limits: quorate_core::Limits::default(),
+        node_limits: quorate_core::node::NodeLimits::default(),
         shards: Some(ShardLimits {
             copy_rate_max,
             transaction_bytes_max,
