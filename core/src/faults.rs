@@ -64,6 +64,10 @@ faults! {
     CompactedPastSynced = "compacted-past-synced",
     /// The live copy is archived before the record of its replacement is durable.
     OldCopyArchivedFirst = "old-copy-archived-first",
+    /// A copy that rejects an entry is replaced without a comparison.
+    RejectingCopyReplaced = "rejecting-copy-replaced",
+    /// A copy that has applied the log outvotes any number of others.
+    AppliedCopyAlwaysWins = "applied-copy-always-wins",
     /// A follower accepts entries although the preceding entry has a different term.
     DeltaFromDivergedHistory = "delta-from-diverged-history",
     /// A single-server cluster dissolves without sealing the shards to be imported.

@@ -16,6 +16,7 @@ pub(crate) const OWNER_DISCONNECTED: &str =
 pub(crate) const OWNER_SILENT: &str = "the server that holds the transaction did not respond";
 pub(crate) const SERVER_DISCONNECTED: &str =
     "the connection to the server was lost while a statement was running";
+pub(crate) const COPY_FAILED: &str = "the copy on which the transaction ran has failed";
 pub(crate) const HOLDER_UNREACHABLE: &str =
     "the server that holds its read snapshot is unreachable";
 pub(crate) const HOLDER_REMOVED: &str = "the copy that held its read snapshot was removed";
@@ -31,6 +32,7 @@ pub(crate) fn is_failover(reason: &str) -> bool {
         OWNER_DISCONNECTED,
         OWNER_SILENT,
         SERVER_DISCONNECTED,
+        COPY_FAILED,
         HOLDER_UNREACHABLE,
         HOLDER_REMOVED,
         SNAPSHOT_UNKNOWN,

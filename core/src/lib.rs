@@ -90,7 +90,8 @@ pub use protocol::{Protocol, SqliteVersion};
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{
-    HardState, Identity, Recovered, RecoveredLog, StorageOp, UnloadedEntries, Window,
+    CopyTrust, HardState, Identity, Recovered, RecoveredLog, Standing, StorageOp, UnloadedEntries,
+    Window,
 };
 pub use time::{Time, WallTime};
 

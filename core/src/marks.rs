@@ -100,6 +100,12 @@ marks! {
     BelowQuorum = "committed-below-quorum",
     /// A copy belongs to another shard or has diverged from the log.
     CopyDiverged = "copy-diverged",
+    /// A comparison finds that copies differ, and that no majority has applied the log.
+    CopyDisputed = "copy-disputed",
+    /// A comparison decides that a copy must be replaced.
+    CopyOutvoted = "copy-outvoted",
+    /// A request that met a damaged copy is retried.
+    RetriedAtIntactCopy = "retried-at-an-intact-copy",
     /// A request to retain the log for a snapshot transfer is refused.
     RetentionRefused = "retention-refused",
     /// A received snapshot no longer matches the log when it is about to be installed.

@@ -141,7 +141,7 @@ pub fn recover_unsafe(
             let Some((copy, generation)) = copies.get(log).zip(stored.copy) else { continue };
             ops.extend([
                 StorageOp::DropLog { log: *log },
-                StorageOp::Copy { log: *log, generation },
+                StorageOp::Copy { log: *log, generation, trust: stored.trust },
                 reset_to_copy(*log, *copy, survivor, &configuration),
             ]);
             let entries = readable_suffix(stored, *copy);

@@ -54,6 +54,9 @@ pub struct OwnedShard {
     pub log: LogId,
     /// The owner's term.
     pub term: Term,
+    /// Seconds since the owner's copy was last scrubbed, unless it has not been since its node
+    /// started.
+    pub scrubbed_seconds: Option<u64>,
 }
 
 /// Traffic between two nodes, as counted by one of them since its process started.

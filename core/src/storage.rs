@@ -70,6 +70,28 @@ pub struct HardState {
     pub commit: Index,
 }
 
+/// What comparisons have established about a copy.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct CopyTrust {
+    /// The server from whose file this copy descends, until a comparison has confirmed it. The two
+    /// share one vote.
+    pub donor: Option<NodeId>,
+    /// Whether the copy may be used.
+    pub standing: Standing,
+}
+
+/// Whether a copy may be used.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub enum Standing {
+    /// No other copy is known to contradict it.
+    #[default]
+    Sound,
+    /// It may be wrong, and must be neither used nor replaced.
+    Disputed,
+    /// It is wrong, and must be replaced.
+    Outvoted,
+}
+
 /// One change to the persistent state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum StorageOp {
@@ -120,6 +142,8 @@ pub enum StorageOp {
         log: LogId,
         /// The copy's directory.
         generation: Generation,
+        /// What comparisons have established about it.
+        trust: CopyTrust,
     },
     /// Deletes a log and all of its state.
     DropLog {
@@ -157,6 +181,8 @@ pub struct RecoveredLog {
     pub entries: Vec<Entry>,
     /// The live copy; `None` if none was ever completed or the log has no copy.
     pub copy: Option<Generation>,
+    /// What comparisons have established about the live copy.
+    pub trust: CopyTrust,
     /// Whether durable entries are known or suspected to be corrupt, as shown by a checksum failure
     /// that is not a torn final write. The node must then abstain, because it may have acknowledged
     /// the lost entries.
@@ -206,6 +232,12 @@ impl Window {
 }
 
 impl RecoveredLog {
+    /// The live copy and what is known about it.
+    #[must_use]
+    pub fn copy_record(&self) -> Option<(Generation, CopyTrust)> {
+        self.copy.map(|generation| (generation, self.trust))
+    }
+
     /// The index and term of the last entry, or of the snapshot if there are no entries.
     #[must_use]
     pub fn end(&self) -> (Index, Term) {
@@ -319,8 +351,9 @@ impl Recovered {
                 stored.entries.retain(|e| !*reset && e.index > snapshot.index);
                 stored.snapshot = snapshot.clone();
             }
-            StorageOp::Copy { log, generation } => {
-                self.logs.entry(*log).or_default().copy = Some(*generation);
+            StorageOp::Copy { log, generation, trust } => {
+                let stored = self.logs.entry(*log).or_default();
+                (stored.copy, stored.trust) = (Some(*generation), *trust);
             }
             StorageOp::DropLog { log } => _ = self.logs.remove(log),
         }

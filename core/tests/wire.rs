@@ -7,7 +7,9 @@ use proptest::prelude::*;
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
 use quorate_core::engine::Transaction;
 use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, Snapshot};
-use quorate_core::shard::{HashUnavailable, Reply, ShardError, SqlKind, VerifyMark};
+use quorate_core::shard::{
+    Ballot, HashUnavailable, Reply, ShardError, SqlKind, Verdict, VerifyMark, VerifyStep,
+};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::*;
@@ -61,8 +63,8 @@ fn stats() -> NodeStats {
     };
     NodeStats {
         owned: vec![
-            OwnedShard { log: LogId(1), term: Term(9) },
-            OwnedShard { log: LogId(2), term: Term(9) },
+            OwnedShard { log: LogId(1), term: Term(9), scrubbed_seconds: None },
+            OwnedShard { log: LogId(2), term: Term(9), scrubbed_seconds: Some(5) },
         ],
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
@@ -119,8 +121,12 @@ fn other_samples() -> Vec<Packet> {
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },
         Packet::SqlReply { id, reply: Reply::Failed(error) },
-        Packet::Verify { log, mark, timeout_ms: 5 },
-        Packet::Verified { log, mark, hashed: Err(HashUnavailable::Busy) },
+        Packet::Verify { log, mark, step: VerifyStep::End(Verdict::Majority) },
+        Packet::Verified {
+            log,
+            mark,
+            ballot: Ballot { hashed: Err(HashUnavailable::Busy), donor: None },
+        },
         Packet::RelayedConfig(Box::new(config())),
         Packet::AckWatermarks { cluster, logs: vec![(log, AckWatermark::default())] },
         Packet::LocalPeers(Default::default()),

@@ -576,6 +576,9 @@ components:
               lsn: { type: [integer, "null"] }
               hash: { $ref: "#/components/schemas/OptionalString" }
               verdict: { type: string }
+              agrees_with: { type: array, items: { type: string }, description: The other servers with the same content. }
+              outvoted: { type: boolean, description: The copy is being archived and replaced. }
+              disputed: { type: boolean, description: The copy is out of use because no majority decides. }
     User:
       type: object
       required: [user, role, password, tokens]

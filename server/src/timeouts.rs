@@ -58,6 +58,11 @@ pub(crate) struct NodeTimeouts {
     #[arg(long, env = "QUORATE_IDLE_LOCK_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
     idle_lock_timeout: Option<Duration>,
+    /// How often each copy is checked and compared with the others in the background
+    /// [default: 86400]
+    #[arg(long, env = "QUORATE_SCRUB_INTERVAL", value_name = "SECONDS", value_parser = seconds,
+        help_heading = HEADING)]
+    scrub_interval: Option<Duration>,
 }
 
 impl NodeTimeouts {
@@ -70,6 +75,7 @@ impl NodeTimeouts {
             interactive_idle_timeout: self
                 .idle_lock_timeout
                 .unwrap_or(defaults.interactive_idle_timeout),
+            scrub_interval: self.scrub_interval.unwrap_or(defaults.scrub_interval),
             abandoned_timeout: self.client.idle_transaction(),
             ..defaults
         }

@@ -214,6 +214,10 @@ counts! {
     CommitsLost = "commits-lost",
     /// The file of a copy was corrupted.
     CopiesCorrupted = "copies-corrupted",
+    /// One page of a copy was damaged.
+    PagesDamaged = "pages-damaged",
+    /// One value of a copy was changed without failing a checksum.
+    ValuesDamaged = "values-damaged",
     /// The file of a copy was replaced by that of another shard.
     CopiesMisplaced = "copies-misplaced",
     /// Log entries were corrupted on a disk.
@@ -286,6 +290,10 @@ impl Counts {
 
     pub(crate) fn add_many(&mut self, count: Count, times: u64) {
         self.0[count as usize] += times;
+    }
+
+    pub(crate) fn get(&self, count: Count) -> u64 {
+        self.0[count as usize]
     }
 
     /// All counter values by name.

@@ -169,6 +169,7 @@ fn retry_decision(error: &ShardError, is_quorum_lost: bool, behind: bool) -> Ret
         ShardError::NoQuorum { .. }
         | ShardError::NotOwner { .. }
         | ShardError::Unavailable(_)
+        | ShardError::CopyUnusable(_)
         | ShardError::OutcomeUnknown
         | ShardError::TimedOut => RetryDecision::RetryElsewhere,
         ShardError::Busy | ShardError::SessionExpired => RetryDecision::RetryLater,

@@ -389,6 +389,9 @@ pub enum Fault {
         /// A description of the conflict.
         reason: String,
     },
+    /// A comparison has shown that the content is wrong. Never returned by an engine.
+    #[error("the copy differs from the majority of the copies")]
+    Outvoted,
     /// The file belongs to a different shard.
     #[error("the database file belongs to a different shard: {0}")]
     Foreign(String),
@@ -410,14 +413,6 @@ pub enum Fault {
     },
 }
 
-impl Fault {
-    /// Whether `message` is the text of a [`Fault::Conflict`] or [`Fault::Unreadable`]. Peers
-    /// report faults as text, so this prefix is part of the protocol.
-    pub(crate) fn describes_entry(message: &str) -> bool {
-        message.starts_with("the effects of entry ")
-    }
-}
-
 /// A hash of everything in a copy that SQL can observe: schema, rows, rowids and sequences. It is
 /// equal on all copies at the same position, whether they executed or applied the entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -429,7 +424,7 @@ pub struct ContentHash {
 }
 
 /// How fast a copy is checked and hashed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Pace {
     /// Throttled, so that clients do not notice. For periodic scrubs.
     Background,

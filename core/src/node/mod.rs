@@ -44,7 +44,7 @@ pub use self::control::config_log::decode_command;
 pub use self::lifecycle::conflict::MergeError;
 pub use self::peers::local_peers::{LocalAccess, LocalPeers};
 pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
-pub use self::shards::stuck::StuckShard;
+pub use self::shards::stuck::{StuckCopy, StuckShard};
 pub use self::status::advice::RecoveryAdvice;
 pub use self::status::cause::{Cause, MissingVoters};
 pub use self::status::condition::{
@@ -445,13 +445,11 @@ impl Node {
             Packet::SqlReply { id, reply } => {
                 self.sql.on_peer_reply(sql_context!(self), link, id, reply)
             }
-            Packet::Verify { log, mark, timeout_ms } => {
-                let timeout = Duration::from_millis(timeout_ms.into());
-                self.sql.verify.on_verify(context!(self), (link, peer), log, mark, timeout);
+            Packet::Verify { log, mark, step } => {
+                self.sql.verify.on_verify(context!(self), (link, peer), (log, mark), step);
             }
-            Packet::Verified { log, mark, hashed } => {
-                let done = self.sql.verify.on_hash(peer, Some(link), (log, mark), hashed);
-                self.sql.complete(sql_context!(self), done);
+            Packet::Verified { log, mark, ballot } => {
+                self.sql.verify.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
             }
             Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
             Packet::BarrierReached { id } => {

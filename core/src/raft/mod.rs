@@ -48,7 +48,7 @@ use thiserror::Error;
 
 use crate::faults::{self, Fault};
 use crate::ids::{Generation, LogId};
-use crate::storage::{HardState, RecoveredLog, StorageOp, Window};
+use crate::storage::{CopyTrust, HardState, RecoveredLog, StorageOp, Window};
 use crate::time::Time;
 use log::Log;
 use outbox::{DurabilityBarrier, Outbox};
@@ -296,7 +296,7 @@ impl Raft {
         rng: ChaCha8Rng,
         now: Time,
     ) -> Self {
-        let RecoveredLog { hard_state, snapshot, on_disk, entries, copy: _, damaged } = recovered;
+        let RecoveredLog { hard_state, snapshot, on_disk, entries, damaged, .. } = recovered;
         let restored = (snapshot.index > Index::ZERO).then(|| snapshot.clone());
         let applied = snapshot.index;
         let in_memory: usize = entries.iter().map(size_of_entry).sum();
@@ -544,7 +544,7 @@ impl Raft {
     ///
     /// # Panics
     /// If the log is compacted beyond `base`, which would leave a gap.
-    pub fn install_copy(&mut self, generation: Generation, base: Snapshot) {
+    pub fn install_copy(&mut self, (generation, trust): (Generation, CopyTrust), base: Snapshot) {
         let compacted = self.log.snapshot().index;
         assert!(base.index >= compacted, "the log is compacted beyond the copy's position");
         if base.term > self.term {
@@ -554,7 +554,7 @@ impl Raft {
         }
         // Record the copy first. If only that survives a crash, the log is reconciled with it on
         // startup, whereas a log that starts after its copy's position could not be applied.
-        self.record_copy(generation);
+        self.record_copy(generation, trust);
         let index = base.index;
         if self.log.term_at(index) == Some(base.term) {
             self.commit_to(index);
@@ -580,9 +580,9 @@ impl Raft {
 
     /// Records `generation`, which must be complete and durable, as the only copy to open from now
     /// on.
-    pub fn record_copy(&mut self, generation: Generation) {
+    pub fn record_copy(&mut self, generation: Generation, trust: CopyTrust) {
         let log = self.settings.log;
-        self.outbox.write_log(StorageOp::Copy { log, generation });
+        self.outbox.write_log(StorageOp::Copy { log, generation, trust });
     }
 
     /// Takes the next committed entry to apply. Each is returned once, in order.

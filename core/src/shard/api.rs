@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::types::{
-    HashResult, IdempotencyKey, SessionId, ShardId, TransactionId, Upload, VerifyMark, WriteKind,
+    HashResult, IdempotencyKey, SessionId, ShardId, TransactionId, Upload, Verdict, VerifyMark,
+    WriteKind,
 };
 use crate::configuration::QuorumRule;
 use crate::engine::{
@@ -243,6 +244,8 @@ pub struct CopyHash {
     pub node: NodeId,
     /// The hash, or the reason why it is unavailable.
     pub hashed: HashResult,
+    /// What the comparison has established about the copy.
+    pub verdict: Verdict,
 }
 
 /// Why a request failed, or why its outcome is unknown.
@@ -360,6 +363,10 @@ pub enum ShardError {
         /// Why it ended.
         reason: String,
     },
+    /// Not run: the copy that got the request is damaged or may be wrong. The node that received
+    /// the request tries another copy, and reports [`ShardError::Unavailable`] if there is none.
+    #[error("shard is unavailable: {0}")]
+    CopyUnusable(String),
 }
 
 impl Reply {
@@ -429,6 +436,7 @@ impl ShardError {
             | Self::StaleToken { .. }
             | Self::TokenOfAnotherHistory { .. }
             | Self::Unavailable(_)
+            | Self::CopyUnusable(_)
             | Self::Restoring
             | Self::NotStaged(_)
             | Self::SessionExpired => false,
@@ -648,6 +656,10 @@ pub struct ShardLimits {
     pub transfer_window_max: usize,
     /// Rate limit for one full sync in bytes per second. `None` means unlimited.
     pub copy_rate_max: Option<u64>,
+    /// The time from one scrub of a copy to the next.
+    pub scrub_interval: Duration,
+    /// Maximum number of urgent comparisons that a node leads at a time. Background ones run singly.
+    pub comparisons_max: usize,
 }
 
 impl Default for ShardLimits {
@@ -693,6 +705,8 @@ impl Default for ShardLimits {
             chunk_bytes: 256 * 1024,
             transfer_window_max: 32,
             copy_rate_max: None,
+            scrub_interval: Duration::from_secs(86_400),
+            comparisons_max: 8,
         }
     }
 }

@@ -26,6 +26,8 @@ const APPLY_DELAY_MAX: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(super) enum PendingEngineCall {
     Open,
+    /// Opens a copy that has rejected an entry, only to hash it.
+    Inspect,
     /// Runs `writes` in `term` at log time `time`. `writes` is emptied if the requests have been
     /// failed in the meantime.
     Execute {
@@ -173,12 +175,14 @@ impl Shard {
     }
 
     pub(super) fn on_opened(&mut self, position: Position, metadata: &[MetadataRecord]) {
-        if !matches!(self.apply_state.pending_calls.pop_front(), Some(PendingEngineCall::Open)) {
-            unreachable!("engine responses arrive in call order");
+        match self.apply_state.pending_calls.pop_front() {
+            Some(PendingEngineCall::Open) => {}
+            Some(PendingEngineCall::Inspect) => return,
+            _ => unreachable!("engine responses arrive in call order"),
         }
         if self.generation.is_none() {
             self.generation = Some(Generation(1));
-            self.raft.record_copy(Generation(1));
+            self.raft.record_copy(Generation(1), self.trust.record());
         }
         let stored = CopyIdentity::from_records(metadata);
         if let (Some(actual), Some(expected)) = (&stored, &self.identity)
@@ -239,6 +243,8 @@ impl Shard {
         state.next = index.min(self.raft.commit()).next();
         if let Some(term) = self.committed_term(index).filter(|term| *term != position.term) {
             self.mark_diverged(position, term);
+        } else if self.trust.is_outvoted() {
+            self.yield_to_majority();
         }
     }
 
@@ -565,6 +571,7 @@ impl Shard {
             | Fault::Corrupt(_)
             | Fault::Conflict { .. }
             | Fault::Foreign(_)
+            | Fault::Outvoted
             | Fault::Unreadable { .. } => {
                 self.copy = CopyState::Broken(fault);
             }
@@ -581,7 +588,8 @@ impl Shard {
     /// writes that were not appended are requeued.
     pub(super) fn abandon_pending_calls(&mut self) {
         self.apply_state.fetched.clear();
-        self.forget_interactive("the owner had to reopen its copy");
+        self.verify.on_calls_abandoned();
+        self.forget_interactive(crate::interruption::COPY_FAILED);
         for call in std::mem::take(&mut self.apply_state.pending_calls) {
             // A pending commit is already in the log and will be applied from there.
             if let PendingEngineCall::Execute { writes, .. } = call {

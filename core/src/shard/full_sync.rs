@@ -1,10 +1,11 @@
 //! The shard's side of a full sync: serving its copy to peers, and replacing it with a received
 //! one.
 
+use super::trust::DISPUTED_MESSAGE;
 use super::{CopyState, Shard};
 use crate::engine::{Fault, Position};
 use crate::faults;
-use crate::ids::{Generation, Index, Term};
+use crate::ids::{Generation, Index, NodeId, Term};
 use crate::marks::sometimes;
 use crate::raft::Snapshot;
 
@@ -69,6 +70,15 @@ impl Shard {
         }
         match &self.copy {
             CopyState::Swapping(_) | CopyState::Restoring(_) => None,
+            // The entry may be wrong instead of this copy, so a comparison must decide. A copy that
+            // has fallen behind the owner's log cannot take part, and its vote in Raft is needed.
+            CopyState::Broken(_)
+                if self.rejected_entry().is_some()
+                    && self.raft.snapshot_needed().is_none()
+                    && !faults::active(faults::Fault::RejectingCopyReplaced) =>
+            {
+                None
+            }
             CopyState::Broken(_) => {
                 let needed = self.restore.min_replacement_index.max(self.earliest_replay_index());
                 Some(self.raft.snapshot_needed().unwrap_or_default().max(needed))
@@ -96,12 +106,12 @@ impl Shard {
         self.raft.snapshot().index.max(self.restore.last_restored)
     }
 
-    /// The copy's index, if it can be served to peers. `None` if the copy is not open, or the log
-    /// does not yet know that the copy's last entry is committed.
+    /// The copy's index, if it can be served to peers. `None` if the copy is not open or is
+    /// disputed, or the log does not yet know that the copy's last entry is committed.
     #[must_use]
     pub fn servable_index(&self) -> Option<Index> {
         let index = self.apply_state.position.index;
-        (self.is_open() && index <= self.raft.commit()).then_some(index)
+        (self.is_open() && !self.is_disputed() && index <= self.raft.commit()).then_some(index)
     }
 
     /// The term of the last applied entry. `None` if the copy is not open or the log lacks that
@@ -124,18 +134,30 @@ impl Shard {
         Some(Snapshot { index: at.index, term, membership, data: bytes::Bytes::new() })
     }
 
-    /// Installs the complete, durable copy in `generation`, whose content is at `base`. It becomes
-    /// live once the log record that names it is durable.
+    /// Installs the complete, durable copy in `generation`, whose content is at `base` and comes
+    /// from `donor`. It becomes live once the log record that names it is durable.
     ///
     /// Returns false and changes nothing if this node could not replay the log from `base`, or has
     /// committed a different entry there.
-    pub fn install(&mut self, now: crate::Time, generation: Generation, base: Snapshot) -> bool {
+    pub fn install(
+        &mut self,
+        now: crate::Time,
+        generation: Generation,
+        base: Snapshot,
+        donor: NodeId,
+    ) -> bool {
         self.now = now;
         // A restore is already installing its file as the same generation.
-        !matches!(self.copy, CopyState::Restoring(_)) && self.begin_swap(generation, base)
+        !matches!(self.copy, CopyState::Restoring(_))
+            && self.begin_swap(generation, base, Some(donor))
     }
 
-    pub(super) fn begin_swap(&mut self, generation: Generation, base: Snapshot) -> bool {
+    pub(super) fn begin_swap(
+        &mut self,
+        generation: Generation,
+        base: Snapshot,
+        donor: Option<NodeId>,
+    ) -> bool {
         let at = Position { index: base.index, term: base.term };
         let committed: Option<Term> =
             (at.index <= self.raft.commit()).then(|| self.raft.term_at(at.index)).flatten();
@@ -148,6 +170,8 @@ impl Shard {
         self.backoff.restart_backoff(self.now);
         self.clear_corruption();
         self.recovery.reset();
+        self.trust.on_replacement(donor);
+        self.verify.on_replacement();
         self.apply_state.epoch += 1;
         self.abandon_pending_calls();
         self.copy = CopyState::Swapping(PendingSwap { generation, recorded_by: None });
@@ -155,7 +179,7 @@ impl Shard {
         if self.apply_state.synced.index > at.index {
             self.apply_state.synced = at;
         }
-        self.raft.install_copy(generation, base);
+        self.raft.install_copy((generation, self.trust.record()), base);
         if faults::active(faults::Fault::OldCopyArchivedFirst) {
             self.activate_generation(generation);
         }
@@ -195,6 +219,7 @@ impl Shard {
         match (&self.copy, self.raft.snapshot_needed()) {
             (CopyState::Broken(fault), _) => Some(fault.to_string()),
             (_, Some(index)) => Some(format!("the owner's log is compacted up to entry {index}")),
+            _ if self.is_disputed() => Some(DISPUTED_MESSAGE.to_owned()),
             _ => match self.write_fault() {
                 Some(fault) => Some(format!("writes to the copy are failing: {fault}")),
                 None => self.backoff.persistent_io_fault(self.now).map(ToString::to_string),

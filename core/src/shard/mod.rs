@@ -43,6 +43,7 @@ mod snapshots;
 mod stall_detector;
 #[cfg(test)]
 mod tests;
+mod trust;
 mod types;
 mod verify;
 mod writer;
@@ -65,8 +66,9 @@ pub use runs::DiskSpace;
 pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
 pub use types::{
-    ExecutedRequest, HashResult, HashUnavailable, IdempotencyKey, SessionId, SessionRecords,
-    ShardId, StageId, TransactionId, Upload, VerifyMark, WriteKind,
+    Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, IdempotencyKey,
+    Obstacle, SessionId, SessionRecords, ShardId, StageId, TransactionId, TrustReport, Upload,
+    Verdict, VerifyMark, VerifyStep, WriteKind,
 };
 
 use crate::engine::{Fault, Position};
@@ -75,7 +77,7 @@ use crate::raft::{
     Body, ChangeError, Entry, LogRead, MembershipChange, Message, Raft, ReadId, Ticket,
     UnreadableEntry,
 };
-use crate::storage::StorageOp;
+use crate::storage::{CopyTrust, StorageOp};
 use crate::time::Time;
 
 /// How often pending requests are checked for expired deadlines.
@@ -127,6 +129,7 @@ pub struct Shard {
     recovery: recovery::Recovery,
     runs: runs::Runs,
     sessions: session::SessionTable,
+    trust: trust::Trust,
     verify: verify::Verification,
     calls: VecDeque<EngineCall>,
     replies: VecDeque<(RequestId, Reply)>,
@@ -153,17 +156,18 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Creates the shard from its Raft replica and the stored `generation` of its copy. If the copy
+    /// Creates the shard from its Raft replica and the stored record of its `copy`. If the copy
     /// has an identity record, it must match `identity`. The call to open the engine is queued
     /// immediately.
     #[must_use]
     pub fn new(
         raft: Raft,
-        (generation, identity): (Option<Generation>, Option<CopyIdentity>),
+        (copy, identity): (Option<(Generation, CopyTrust)>, Option<CopyIdentity>),
         limits: ShardLimits,
         now: Time,
     ) -> Self {
         let retention = compaction::LogRetention::new(&raft, now);
+        let (generation, trust) = copy.unzip();
         let mut shard = Self {
             raft,
             limits,
@@ -185,6 +189,7 @@ impl Shard {
             recovery: recovery::Recovery::default(),
             runs: runs::Runs::default(),
             sessions: session::SessionTable::default(),
+            trust: trust::Trust::new(trust, now, limits.scrub_interval),
             verify: verify::Verification::default(),
             calls: VecDeque::new(),
             replies: VecDeque::new(),
@@ -429,7 +434,7 @@ impl Shard {
                 }
                 self.on_queried(id, result);
             }
-            EngineResponse::Hashed(mark, result) => self.verify.on_hashed(epoch, mark, result),
+            EngineResponse::Hashed(mark, result) => self.on_hashed(epoch, mark, result),
             _ if epoch != self.apply_state.epoch => {}
             EngineResponse::Active { writer, queries } => self.on_active(writer, queries),
             EngineResponse::Opened(position, metadata) => self.on_opened(position, &metadata),

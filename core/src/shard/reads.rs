@@ -234,6 +234,9 @@ impl Shard {
     }
 
     fn start_query(&mut self, Read { id, transaction, snapshot, .. }: Read) {
+        if let Some(error) = self.dispute_error() {
+            return self.fail(id, error);
+        }
         let (snapshots, open_max) = (&mut self.reads.snapshots, self.limits.snapshots_max);
         let key = snapshot.map(|access| snapshots.start_query(self.now, id, access, open_max));
         let call = match key {
@@ -293,6 +296,9 @@ impl Shard {
             }
             Ok((at, Ok(rows))) => Reply::Done { at, rows },
             Ok((_, Err(error))) => Reply::Failed(ShardError::Sql(error)),
+            Err(fault @ EngineFault::Corrupt(_)) => {
+                Reply::Failed(ShardError::CopyUnusable(fault.to_string()))
+            }
             Err(fault) => Reply::Failed(ShardError::Unavailable(fault.to_string())),
         };
         let reply = self.reads.snapshots.finish_query(self.now, id, position, reply);

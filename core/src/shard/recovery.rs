@@ -1,8 +1,8 @@
 //! Recovery of a copy that cannot apply its log.
 //!
 //! A failed entry is never skipped automatically. The copy stops immediately before it, so a backup
-//! contains every earlier write. Normally a snapshot from another server then replaces the copy.
-//! If all copies have failed, the only way forward is an operator's restore. The result of a
+//! contains every earlier write. A snapshot replaces the copy if a comparison outvotes it.
+//! If there is no such majority, the only way forward is an operator's restore. The result of a
 //! restore entry does not depend on earlier entries, so a broken copy searches the committed log
 //! for one and resumes there.
 //!
@@ -91,6 +91,14 @@ impl Shard {
         self.restore.min_replacement_index > self.raft.last_index()
     }
 
+    /// The committed entry that the engine has refused to apply, until the copy is outvoted.
+    pub(super) fn rejected_entry(&self) -> Option<Index> {
+        let (Fault::Conflict { at, .. } | Fault::Unreadable { at, .. }) = self.broken()? else {
+            return None;
+        };
+        self.recovery.failed_entry.filter(|failed| *failed == at.index)
+    }
+
     /// The number of committed entries with writes from the failed entry onwards. `None` if no
     /// entry has failed or the count is incomplete.
     #[must_use]
@@ -151,6 +159,9 @@ impl Shard {
                     self.recovery.write_entries += 1;
                 }
                 Some(EntryContent::Commit(..)) => self.recovery.write_entries += 1,
+                Some(EntryContent::Mark(mark)) if self.rejected_entry().is_some() => {
+                    self.on_mark_after_rejection(mark);
+                }
                 _ => {}
             }
             self.recovery.scanned = index;

@@ -150,6 +150,12 @@ impl Shard {
         if let Some(fault) = self.broken().or(self.write_fault()) {
             return unavailable(&fault.to_string());
         }
+        if self.is_disputed() {
+            return unavailable(super::trust::DISPUTED_MESSAGE);
+        }
+        if self.holds_writes() {
+            return unavailable("a copy has rejected an entry, and the copies are being compared");
+        }
         if self.raft.is_transferring() {
             return unavailable("ownership is being transferred to another server");
         }

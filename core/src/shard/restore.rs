@@ -196,7 +196,8 @@ impl Shard {
         match result {
             Ok(()) => {
                 let base = self.snapshot_at(install.at);
-                let swapped = base.is_some_and(|base| self.begin_swap(install.generation, base));
+                let swapped =
+                    base.is_some_and(|base| self.begin_swap(install.generation, base, None));
                 if swapped {
                     self.restore.installing = Some((stage, install.at.index));
                 } else {

@@ -145,6 +145,9 @@ impl Snapshots {
             (Some(SnapshotAccess::Open(id)), _) => self.close(id.key),
             (Some(SnapshotAccess::Existing(key)), _) => match self.touch(now, key) {
                 Ok(pinned) if pinned == at => {}
+                Ok(_) if matches!(reply, Reply::Failed(ShardError::CopyUnusable(_))) => {
+                    self.close(key)
+                }
                 Ok(_) => {
                     self.lose(key, Loss::Released);
                     return Reply::Failed(Loss::Released.into());

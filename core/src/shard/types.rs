@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::configuration::ShardRef;
-use crate::engine::{ContentHash, Outcome, Position};
+use crate::engine::{ContentHash, Outcome, Pace, Position};
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 
 /// Identifies a shard across all clusters. Never reused.
@@ -99,10 +99,99 @@ pub enum HashUnavailable {
     /// The copy cannot be read.
     #[error("{0}")]
     Failed(String),
+    /// The copy is empty or is about to be replaced, so it has no vote.
+    #[error("{0}")]
+    NoContent(String),
+    /// The copy has failed its own checks, so it has no vote.
+    #[error("{0}")]
+    Damaged(String),
+    /// The copy has passed its own checks, but an entry before the mark conflicts with it.
+    #[error("the copy cannot apply entry {entry}")]
+    Rejected {
+        /// The index of that entry.
+        entry: Index,
+        /// The hash of the content before it, unless hashing failed.
+        before: Option<ContentHash>,
+    },
 }
 
 /// The result of hashing a copy at a mark.
 pub type HashResult = Result<ContentHash, HashUnavailable>;
+
+/// A copy's answer in a comparison.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Ballot {
+    /// The copy's hash at the mark, or why there is none.
+    pub hashed: HashResult,
+    /// See [`crate::CopyTrust::donor`].
+    pub donor: Option<NodeId>,
+}
+
+/// What a comparison has established about one copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Verdict {
+    /// It belongs to a majority of at least two equal copies, which settles any dispute.
+    Majority,
+    /// No copy contradicts it, and it equals an independent copy or there is no other copy.
+    Confirmed,
+    /// Nothing, because too few copies answered.
+    Unconfirmed,
+    /// Copies differ and none has a majority, or the majority has rejected a committed entry.
+    Disputed,
+    /// It differs from the majority, or has failed its own checks while another copy passed.
+    Outvoted,
+}
+
+/// A leader's message to a copy about a comparison.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VerifyStep {
+    /// The mark will appear in the log. Gets at most one [`Ballot`] in response.
+    Begin {
+        /// How fast to read the copy.
+        pace: Pace,
+        /// How long the leader waits for the ballot, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// The comparison is over.
+    End(Verdict),
+}
+
+/// What a copy tells its peers about its integrity.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TrustReport {
+    /// See [`crate::CopyTrust::donor`].
+    pub donor: Option<NodeId>,
+    /// Why the copy is out of use although its file can be read.
+    pub obstacle: Option<Obstacle>,
+    /// Why the copy asks the leader for a comparison, if it does.
+    pub wants: Option<ComparisonCause>,
+}
+
+/// Why a copy is out of use although its file can be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// The entry at this index conflicts with the copy, which waits for a comparison.
+    Rejected(Index),
+    /// The log does not continue from the copy's position.
+    Log,
+    /// See [`Verdict::Disputed`].
+    Disputed,
+    /// See [`Verdict::Outvoted`].
+    Outvoted,
+}
+
+/// Why a copy asks for a comparison.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ComparisonCause {
+    /// A backup snapshot or an operator's full sync waits for one.
+    Requested,
+    /// The copy has rejected an entry, has failed its own checks or is disputed.
+    Suspect,
+    /// The scrub interval has passed.
+    ScrubDue,
+    /// The copy was fetched and has not been confirmed.
+    Unconfirmed,
+}
 
 /// Identifies a session. Unique within one log of one cluster.
 #[derive(

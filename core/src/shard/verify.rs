@@ -1,120 +1,134 @@
-//! Hashes the copy at a verification mark in the log, so that all copies can be compared at one
-//! position.
+//! A copy's part in a comparison: it checks and hashes itself at a mark in the log, so that all
+//! copies are compared at one position, and then acts on the verdict.
 //!
-//! A mark is an entry without content. The node that runs the comparison first tells each copy to
-//! expect it. When a copy reaches an expected mark, it hashes its content at that point,
-//! concurrently with later writes. Unexpected marks are skipped, since log replay encounters many
-//! old ones.
+//! A mark is an entry without content. The leader first tells each copy to expect it. Unexpected
+//! marks are skipped, since log replay encounters many old ones. A copy takes part in one
+//! comparison at a time, and a later one supersedes it.
+//!
+//! A copy that has rejected an entry never reaches the mark. It votes with its content before that
+//! entry once its search for a restore entry passes the mark, which proves that no restore has made
+//! the rejection obsolete.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use super::types::{HashResult, HashUnavailable, VerifyMark};
-use super::{CopyState, EngineCallKind, Shard, ShardError, entry};
+use super::apply::PendingEngineCall;
+use super::types::{Ballot, HashResult, HashUnavailable, Verdict, VerifyMark};
+use super::{EngineCallKind, Shard, ShardError, entry};
 use crate::engine::{ContentHash, Fault, Pace};
 use crate::raft::ProposeError;
 use crate::time::Time;
 
-/// Maximum number of marks that a copy expects at a time.
-const EXPECTED_MAX: usize = 16;
 /// Maximum number of hash calls in flight. Prevents them from piling up behind a stalled engine.
 const HASH_CALLS_MAX: usize = 8;
 
-/// The verification marks that this copy expects.
+/// The comparison in which this copy takes part.
 #[derive(Debug, Default)]
 pub(super) struct Verification {
-    expected: BTreeMap<VerifyMark, ExpectedMark>,
+    current: Option<Participation>,
     done: VecDeque<(VerifyMark, HashResult)>,
     /// An epoch and the number of its hash calls in flight.
     in_flight: (u64, usize),
 }
 
-#[derive(Debug)]
-struct ExpectedMark {
+#[derive(Clone, Copy, Debug)]
+struct Participation {
+    mark: VerifyMark,
+    pace: Pace,
+    since: Time,
     until: Time,
-    /// The epoch in which the hash call was issued, if it was.
-    call_epoch: Option<u64>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    /// The copy has not reached the mark yet.
+    Waiting,
+    /// The hash call was issued in this epoch.
+    Hashing(u64),
+    /// The copy has answered, and waits for the verdict.
+    Answered {
+        /// Whether the answer was the result of checking the content.
+        checked: bool,
+    },
 }
 
 impl Verification {
+    /// Whether a comparison has begun and its verdict has not arrived.
     pub(super) fn has_pending(&self) -> bool {
-        !self.expected.is_empty()
+        self.current.is_some()
     }
 
-    fn end(&mut self, mark: VerifyMark, hashed: HashResult) {
-        if self.expected.remove(&mark).is_some() {
-            self.done.push_back((mark, hashed));
+    fn stage_at(&self, mark: VerifyMark) -> Option<Stage> {
+        self.current.filter(|current| current.mark == mark).map(|current| current.stage)
+    }
+
+    /// Answers the current comparison, unless that has been done.
+    fn answer(&mut self, hashed: HashResult) {
+        let is_open =
+            |current: &&mut Participation| !matches!(current.stage, Stage::Answered { .. });
+        let Some(current) = self.current.as_mut().filter(is_open) else { return };
+        let checked = matches!(
+            hashed,
+            Ok(_) | Err(HashUnavailable::Damaged(_) | HashUnavailable::Rejected { .. })
+        );
+        current.stage = Stage::Answered { checked };
+        self.done.push_back((current.mark, hashed));
+    }
+
+    /// Gives up on a hash call in flight, which the engine may never run.
+    pub(super) fn on_calls_abandoned(&mut self) {
+        if self.current.is_some_and(|current| matches!(current.stage, Stage::Hashing(_))) {
+            self.answer(Err(HashUnavailable::Failed("the copy had to be reopened".to_owned())));
         }
     }
 
-    pub(super) fn on_hashed(
-        &mut self,
-        epoch: u64,
-        mark: VerifyMark,
-        result: Result<ContentHash, Fault>,
-    ) {
-        if self.in_flight.0 == epoch {
-            self.in_flight.1 = self.in_flight.1.saturating_sub(1);
-        }
-        let hashed = result.map_err(|fault| HashUnavailable::Failed(fault.to_string()));
-        self.end(mark, hashed);
-    }
-
-    /// Registers a mark. `broken` is the reason why the copy is unusable, if it is.
-    fn expect(&mut self, mark: VerifyMark, until: Time, broken: Option<String>) {
-        if let Some(reason) = broken {
-            self.done.push_back((mark, Err(HashUnavailable::Failed(reason))));
-        } else if self.expected.len() >= EXPECTED_MAX {
-            self.done.push_back((mark, Err(HashUnavailable::Busy)));
-        } else {
-            self.expected.insert(mark, ExpectedMark { until, call_epoch: None });
+    /// Leaves the current comparison because its result would describe a copy that is being
+    /// replaced. A mark that has not been reached applies to the new copy instead.
+    pub(super) fn on_replacement(&mut self) {
+        if self.current.is_some_and(|current| current.stage != Stage::Waiting) {
+            self.answer(Err(HashUnavailable::NoContent("the copy is being replaced".to_owned())));
+            self.current = None;
         }
     }
 
-    /// Returns whether the engine should compute the hash at `mark`.
-    fn begin_hash(&mut self, mark: VerifyMark, epoch: u64) -> bool {
+    /// Returns the pace at which the engine should hash the copy at `mark`, if it should.
+    fn begin_hash(&mut self, mark: VerifyMark, epoch: u64) -> Option<Pace> {
         if self.in_flight.0 != epoch {
             self.in_flight = (epoch, 0);
         }
-        let Some(expected) = self.expected.get_mut(&mark) else { return false };
-        if expected.call_epoch.is_some() {
-            // The mark is inside a run of chunks that is being replayed.
-            return false;
-        }
+        // A mark inside a run of chunks is reached again when the run is replayed.
+        self.stage_at(mark).filter(|stage| *stage == Stage::Waiting)?;
         if self.in_flight.1 >= HASH_CALLS_MAX {
-            self.end(mark, Err(HashUnavailable::Busy));
-            return false;
+            self.answer(Err(HashUnavailable::Busy));
+            return None;
         }
-        expected.call_epoch = Some(epoch);
         self.in_flight.1 += 1;
-        true
+        let current = self.current.as_mut()?;
+        current.stage = Stage::Hashing(epoch);
+        Some(current.pace)
     }
 
-    /// Fails the marks that cannot be reached. `open_epoch` is `None` unless the copy is open.
-    fn expire(&mut self, now: Time, broken: Option<String>, open_epoch: Option<u64>) {
-        let ended = |expected: &ExpectedMark| {
-            if let Some(reason) = &broken {
-                Some(HashUnavailable::Failed(reason.clone()))
-            } else if expected.call_epoch.is_some() && expected.call_epoch != open_epoch {
-                let reason = "the copy had to be reopened".to_owned();
-                Some(HashUnavailable::Failed(reason))
-            } else {
-                (now >= expected.until).then_some(HashUnavailable::TimedOut)
-            }
-        };
-        let marks = self.expected.iter();
-        let ended: Vec<_> =
-            marks.filter_map(|(mark, state)| Some((*mark, ended(state)?))).collect();
-        ended.into_iter().for_each(|(mark, reason)| self.end(mark, Err(reason)));
+    /// Counts a completed hash call, and returns whether its result is still wanted.
+    fn end_hash(&mut self, mark: VerifyMark, epoch: u64) -> bool {
+        if self.in_flight.0 == epoch {
+            self.in_flight.1 = self.in_flight.1.saturating_sub(1);
+        }
+        self.stage_at(mark) == Some(Stage::Hashing(epoch))
     }
 }
 
 impl Shard {
-    /// Requests the content hash at `mark`, with the deadline `until`. [`Shard::next_hash`] returns
-    /// the result exactly once.
-    pub fn expect_mark(&mut self, now: Time, mark: VerifyMark, until: Time) {
+    /// Joins the comparison at `mark`, which ends at `until`. [`Shard::next_ballot`] returns this
+    /// copy's answer, at most once.
+    pub fn expect_mark(&mut self, now: Time, mark: VerifyMark, pace: Pace, until: Time) {
         self.now = now;
-        let broken = self.broken().map(Fault::to_string);
-        self.verify.expect(mark, until, broken);
+        if self.verify.current.is_some_and(|current| current.mark >= mark) {
+            return self.verify.done.push_back((mark, Err(HashUnavailable::Busy)));
+        }
+        self.abandon_comparison();
+        let stage = Stage::Waiting;
+        self.verify.current = Some(Participation { mark, pace, since: now, until, stage });
+        self.expire_marks();
         self.drive();
     }
 
@@ -136,40 +150,107 @@ impl Shard {
         }
     }
 
-    /// The next result for an expected mark.
-    pub fn next_hash(&mut self) -> Option<(VerifyMark, HashResult)> {
-        self.verify.done.pop_front()
+    /// The next answer to a comparison.
+    pub fn next_ballot(&mut self) -> Option<(VerifyMark, Ballot)> {
+        let (mark, hashed) = self.verify.done.pop_front()?;
+        Some((mark, Ballot { hashed, donor: self.trust.record().donor }))
+    }
+
+    /// Whether this copy is taking part in a comparison.
+    #[must_use]
+    pub fn is_being_compared(&self) -> bool {
+        self.verify.has_pending()
+    }
+
+    /// Ends the comparison at `mark` with the leader's verdict on this copy.
+    pub fn on_verdict(&mut self, now: Time, mark: VerifyMark, verdict: Verdict) {
+        self.now = now;
+        let Some(ended) = self.verify.current.take_if(|current| current.mark == mark) else {
+            return;
+        };
+        let checked = ended.stage == Stage::Answered { checked: true };
+        self.apply_verdict(ended.since, checked.then_some(verdict));
+        self.drive();
+    }
+
+    /// Reports that the link on which the verdict for `mark` was to arrive has closed.
+    pub fn on_verdict_lost(&mut self, now: Time, mark: VerifyMark) {
+        self.now = now;
+        if self.verify.stage_at(mark).is_some() {
+            self.abandon_comparison();
+        }
+    }
+
+    /// Leaves a comparison whose verdict will not arrive. It may have gone against this copy, so the
+    /// copy asks for another.
+    fn abandon_comparison(&mut self) {
+        self.verify.answer(Err(HashUnavailable::TimedOut));
+        if self.verify.current.take().is_some_and(|c| c.stage == Stage::Answered { checked: true })
+        {
+            self.trust.scrub_at(self.now);
+        }
     }
 
     /// Starts hashing if `mark` is expected. All earlier entries, and no later ones, have been
     /// submitted to the engine.
     pub(super) fn on_mark_entry(&mut self, mark: VerifyMark) {
-        if self.verify.begin_hash(mark, self.apply_state.epoch) {
-            self.call(EngineCallKind::Hash(mark, Pace::Urgent));
+        if let Some(pace) = self.verify.begin_hash(mark, self.apply_state.epoch) {
+            self.call(EngineCallKind::Hash(mark, pace));
         }
     }
 
-    /// Fails expected marks that have timed out or can no longer be hashed.
-    pub(super) fn expire_marks(&mut self) {
-        let broken = self.broken().map(Fault::to_string);
-        let open_epoch = (self.copy == CopyState::Open).then_some(self.apply_state.epoch);
-        self.verify.expire(self.now, broken, open_epoch);
+    /// Hashes a copy that has rejected an entry, if `mark` is expected. The rejection has closed
+    /// the engine, so it is opened for this purpose.
+    pub(super) fn on_mark_after_rejection(&mut self, mark: VerifyMark) {
+        let is_expected = self.verify.stage_at(mark) == Some(Stage::Waiting);
+        let Some(generation) = self.generation.filter(|_| is_expected) else { return };
+        if !self.apply_state.pending_calls.is_empty() {
+            return self.verify.answer(Err(HashUnavailable::Busy));
+        }
+        self.apply_state.epoch += 1;
+        self.submit(PendingEngineCall::Inspect, EngineCallKind::Open { generation, create: false });
+        self.on_mark_entry(mark);
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ids::Term;
+    pub(super) fn on_hashed(
+        &mut self,
+        epoch: u64,
+        mark: VerifyMark,
+        result: Result<ContentHash, Fault>,
+    ) {
+        if !self.verify.end_hash(mark, epoch) {
+            return;
+        }
+        self.trust.record_check(&result);
+        self.verify.answer(match (result, self.rejected_entry()) {
+            (Err(fault @ Fault::Corrupt(_)), _) => Err(HashUnavailable::Damaged(fault.to_string())),
+            (result, Some(entry)) => Err(HashUnavailable::Rejected { entry, before: result.ok() }),
+            (result, None) => result.map_err(|fault| HashUnavailable::Failed(fault.to_string())),
+        });
+    }
 
-    #[test]
-    fn a_hash_in_progress_fails_when_the_engine_is_reopened() {
-        let (mut verify, mark) = (Verification::default(), VerifyMark { term: Term(1), number: 1 });
-        verify.expect(mark, Time(10), None);
-        assert!(verify.begin_hash(mark, 1));
-        verify.expire(Time::ZERO, None, Some(1));
-        assert!(verify.has_pending());
-        verify.expire(Time::ZERO, None, Some(2));
-        assert!(matches!(verify.done.pop_front(), Some((_, Err(HashUnavailable::Failed(_))))));
+    /// Answers for a copy that cannot be hashed, and leaves a comparison that cannot end.
+    pub(super) fn expire_marks(&mut self) {
+        let Some(current) = self.verify.current else { return };
+        if let Some(reason) = self.abstention() {
+            self.verify.answer(Err(reason));
+        } else if current.stage != Stage::Hashing(self.apply_state.epoch) {
+            self.verify.on_calls_abandoned();
+        }
+        if self.now >= current.until || current.mark.term < self.raft.term() {
+            self.abandon_comparison();
+        }
+    }
+
+    /// Why this copy has no vote, if it has none.
+    fn abstention(&self) -> Option<HashUnavailable> {
+        let known_fault = self.broken().or(self.corruption().map(|(_, fault)| fault));
+        if let Some(fault @ Fault::Corrupt(_)) = known_fault {
+            return Some(HashUnavailable::Damaged(fault.to_string()));
+        }
+        let is_obsolete =
+            self.needs_full_sync().is_some() || self.awaits_full_sync || self.raft.abstains();
+        let reason = || self.blocked_reason().unwrap_or_else(|| "the copy is empty".to_owned());
+        is_obsolete.then(|| HashUnavailable::NoContent(reason()))
     }
 }

@@ -138,6 +138,9 @@ impl Shard {
         if self.sealed {
             return self.fail_queued(&self.not_owner());
         }
+        if let Some(error) = self.dispute_error() {
+            return self.fail_queued(&error);
+        }
         let is_unlocked = self.writer.open.is_none()
             && self.writer.interactive.is_none()
             && !self.apply_state.is_executing()
@@ -147,6 +150,7 @@ impl Shard {
         }
         let idle = self.copy == CopyState::Open
             && !self.are_writes_paused(self.now)
+            && !self.trust.holds_writes()
             && !self.restore.is_waiting()
             && is_unlocked
             && !self.is_running_abandoned_call()
@@ -309,7 +313,10 @@ impl Shard {
             self.now.since(since) >= self.limits.grace_period * 2 && !self.raft.is_transferring()
         });
         if given_up {
-            let error = ShardError::Unavailable(reason);
+            let error = match self.broken() {
+                Some(_) => ShardError::CopyUnusable(reason),
+                None => ShardError::Unavailable(reason),
+            };
             self.fail_queued(&error);
             self.reads.take_waiting().into_iter().for_each(|id| self.fail(id, error.clone()));
             if self.apply_state.stalled {

@@ -9,7 +9,7 @@ use crate::configuration::ImportOrigin;
 use crate::engine::{Fault, MetadataRecord, Position};
 use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Snapshot;
-use crate::shard::{StageId, Upload};
+use crate::shard::{StageId, TrustReport, Upload};
 
 /// BLAKE3 hash of an uncompressed chunk.
 pub type ChunkHash = [u8; 32];
@@ -497,4 +497,6 @@ pub struct CopyReport {
     pub applied: Index,
     /// The copy's state.
     pub state: CopyState,
+    /// What is known about the copy's integrity.
+    pub trust: TrustReport,
 }

@@ -25,7 +25,7 @@ use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Te
 use crate::node::{Condition, LocalPeers};
 use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
-use crate::shard::{HashResult, Reply, SqlKind, VerifyMark};
+use crate::shard::{Ballot, Reply, SqlKind, VerifyMark, VerifyStep};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
 
@@ -143,24 +143,23 @@ pub enum Packet {
         /// The result.
         reply: Reply,
     },
-    /// Requests the content hash of the receiver's copy at a verification mark that will appear in
-    /// the shard's log. Gets at most one response.
+    /// Begins or ends a comparison of the copies at a mark in the shard's log.
     Verify {
         /// The shard's log.
         log: LogId,
         /// The verification mark.
         mark: VerifyMark,
-        /// How long the sender waits for the response, in milliseconds.
-        timeout_ms: u32,
+        /// The leader's message.
+        step: VerifyStep,
     },
-    /// The response to a [`Packet::Verify`].
+    /// The response to a [`VerifyStep::Begin`].
     Verified {
         /// The shard's log.
         log: LogId,
         /// The verification mark.
         mark: VerifyMark,
-        /// The hash of the sender's copy at the mark, or why there is none.
-        hashed: HashResult,
+        /// The answer of the sender's copy.
+        ballot: Ballot,
     },
     /// Requests the receiver's statistics. Gets at most one response.
     StatsRequest {

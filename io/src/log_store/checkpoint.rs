@@ -156,7 +156,11 @@ fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
     }
     for (&log, stored) in &state.logs {
         ops.push(StorageOp::HardState { log, state: stored.hard_state });
-        ops.extend(stored.copy.map(|generation| StorageOp::Copy { log, generation }));
+        ops.extend(stored.copy.map(|(generation, trust)| StorageOp::Copy {
+            log,
+            generation,
+            trust,
+        }));
     }
     ops
 }

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
-use quorate_core::{Generation, HardState, Identity, Incarnation, LogId, NodeId, StorageOp, Term};
+use quorate_core::{
+    CopyTrust, Generation, HardState, Identity, Incarnation, LogId, NodeId, StorageOp, Term,
+};
 use serde::{Deserialize, Serialize};
 
 use super::state::Damage;
@@ -87,7 +89,7 @@ pub(super) enum Change {
         reset: bool,
         span: Span,
     },
-    Copy(LogId, Generation),
+    Copy(LogId, Generation, CopyTrust),
     DropLog(LogId),
 }
 
@@ -141,7 +143,7 @@ impl WriteSet {
             | Change::Touch(log)
             | Change::Truncate(log, _)
             | Change::Snapshot { log, .. }
-            | Change::Copy(log, _)
+            | Change::Copy(log, ..)
             | Change::DropLog(log) => {
                 self.logs.insert(*log);
             }
@@ -281,7 +283,7 @@ fn change_of(op: StorageOp, span: Span) -> Change {
         StorageOp::Snapshot { log, snapshot, reset } => {
             Change::Snapshot { log, index: snapshot.index, reset, span }
         }
-        StorageOp::Copy { log, generation } => Change::Copy(log, generation),
+        StorageOp::Copy { log, generation, trust } => Change::Copy(log, generation, trust),
         StorageOp::DropLog { log } => Change::DropLog(log),
     }
 }

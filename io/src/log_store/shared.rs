@@ -84,8 +84,9 @@ impl DurableState {
         }
         entries.reverse();
         let on_disk = self.on_disk(log, snapshot.index, index)?;
-        let (hard_state, copy) = (stored.hard_state, stored.copy);
-        Ok(RecoveredLog { hard_state, snapshot, on_disk, entries, copy, damaged })
+        let (hard_state, (copy, trust)) = (stored.hard_state, stored.copy.unzip());
+        let trust = trust.unwrap_or_default();
+        Ok(RecoveredLog { hard_state, snapshot, on_disk, entries, copy, trust, damaged })
     }
 
     /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::raft::Index;
-use quorate_core::{Generation, HardState, Identity, Incarnation, LogId, NodeId};
+use quorate_core::{CopyTrust, Generation, HardState, Identity, Incarnation, LogId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::entry_index::EntryIndex;
@@ -46,7 +46,7 @@ pub(super) struct LogState {
     pub(super) hard_state: HardState,
     pub(super) snapshot: Option<(Index, ItemLocation)>,
     pub(super) entries: EntryIndex,
-    pub(super) copy: Option<Generation>,
+    pub(super) copy: Option<(Generation, CopyTrust)>,
 }
 
 /// The logs that have lost durable data. A log is repaired only by dropping it.
@@ -148,7 +148,9 @@ impl StoreState {
                 }
                 stored.snapshot = Some((*index, base.location(*span)));
             }
-            Change::Copy(log, generation) => self.log(*log).copy = Some(*generation),
+            Change::Copy(log, generation, trust) => {
+                self.log(*log).copy = Some((*generation, *trust))
+            }
             Change::DropLog(log) => {
                 self.logs.remove(log);
                 self.damage.record_drop(*log);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quorate_core::configuration::{
     Absorption, Configuration, Registration, Rejection, Role, Server, ServerStatus,
 };
+use quorate_core::shard::{CopyHash, Verdict};
 use quorate_core::{Event, LogId, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
@@ -81,6 +82,9 @@ impl EventLogger {
                 %database, %shard, donor = self.name(*donor), bytes, reused_bytes = resumed_bytes, ms,
                 "snapshot transfer completed"
             ),
+            Event::CopiesCompared { database, shard, copies } => {
+                self.log_comparison(database, shard, copies);
+            }
             Event::TransferFailed { database, shard, donor: Some(donor), reason } => warn!(
                 %database, %shard, donor = self.name(*donor), %reason,
                 "snapshot transfer failed; resuming from another donor"
@@ -136,6 +140,29 @@ impl EventLogger {
             State::Member => info!("this node is a cluster member"),
             State::Leaving => info!("handing over leadership before shutdown"),
             State::Left => info!("disconnected from the cluster"),
+        }
+    }
+
+    fn log_comparison(&self, database: &str, shard: &str, copies: &[CopyHash]) {
+        let with = |verdicts: &[Verdict]| {
+            let selected = copies.iter().filter(|copy| verdicts.contains(&copy.verdict));
+            selected.map(|copy| self.name(copy.node)).collect::<Vec<_>>().join(", ")
+        };
+        let entry = copies.iter().find_map(|copy| Some(copy.hashed.as_ref().ok()?.at.index.0));
+        let confirmed = with(&[Verdict::Majority, Verdict::Confirmed]);
+        let (outvoted, disputed) = (with(&[Verdict::Outvoted]), with(&[Verdict::Disputed]));
+        if !disputed.is_empty() {
+            error!(
+                database,
+                shard, entry, disputed, "copies differ without a majority; see `quorate status`"
+            );
+        } else if !outvoted.is_empty() {
+            warn!(
+                database,
+                shard, entry, confirmed, outvoted, "copies differ; replacing the outvoted ones"
+            );
+        } else {
+            info!(database, shard, entry, confirmed, "copies compared");
         }
     }
 

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, ServerStatus, ShardRef};
 use quorate_core::node::{Blocked, Condition, ShardName, Subject};
 use quorate_core::raft::Latency;
-use quorate_core::stats::{NodeStats, PacketCount, StatsUnavailable, Traffic};
+use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, StatsUnavailable, Traffic};
 use quorate_core::wire::PacketKind;
-use quorate_core::{LogId, NodeId, Status, Term};
+use quorate_core::{LogId, NodeId, Status};
 use serde::{Deserialize, Serialize};
 
 use super::copy_status::{CopyStatusView, Progress, copy_status, copy_views};
@@ -53,6 +53,9 @@ pub(crate) struct ShardRow {
     /// The reason, if writes are restricted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) why: Option<String>,
+    /// Seconds since the last scrub. `None` if there was none since the owner's node started.
+    #[serde(default)]
+    pub(crate) scrubbed_seconds: Option<u64>,
     /// Copies that must store a write.
     pub(crate) write_quorum: QuorumView,
     /// Copies that must agree on a read.
@@ -210,7 +213,7 @@ pub(crate) struct ClusterStatsBuilder<'a> {
     status: &'a Status,
     servers: BTreeMap<NodeId, Result<NodeStats, StatsUnavailable>>,
     /// For each shard: the highest term in which a server reports owning it, and that server.
-    owners: BTreeMap<LogId, (Term, NodeId)>,
+    owners: BTreeMap<LogId, (OwnedShard, NodeId)>,
     /// For each shard: the most urgent condition that blocks its writes, or else its inserts.
     obstacles: BTreeMap<&'a ShardName, &'a Condition>,
 }
@@ -222,11 +225,11 @@ impl<'a> ClusterStatsBuilder<'a> {
         servers: Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>,
     ) -> Self {
         let servers: BTreeMap<_, _> = servers.into_iter().collect();
-        let mut owners: BTreeMap<LogId, (Term, NodeId)> = BTreeMap::new();
+        let mut owners: BTreeMap<LogId, (OwnedShard, NodeId)> = BTreeMap::new();
         for (node, stats) in &servers {
             for owned in stats.iter().flat_map(|stats| &stats.owned) {
-                if owners.get(&owned.log).is_none_or(|(term, ..)| *term < owned.term) {
-                    owners.insert(owned.log, (owned.term, *node));
+                if owners.get(&owned.log).is_none_or(|(known, _)| known.term < owned.term) {
+                    owners.insert(owned.log, (owned.clone(), *node));
                 }
             }
         }
@@ -317,9 +320,10 @@ impl<'a> ClusterStatsBuilder<'a> {
             database: shard.database_name.to_owned(),
             shard: shard.name.to_owned(),
             owner: owner.map(|(_, node)| self.name(*node)),
-            term: owner.map(|(term, ..)| term.0),
+            term: owner.map(|(owned, _)| owned.term.0),
             writes,
             why,
+            scrubbed_seconds: owner.and_then(|(owned, _)| owned.scrubbed_seconds),
             write_quorum: quorum(shard.write_quorum()),
             read_quorum: quorum(shard.read_quorum()),
             copies,

@@ -61,6 +61,12 @@ pub(crate) struct CopyView {
     pub(crate) hash: Option<String>,
     /// `equal`, `DIFFERENT`, or `no answer` followed by the reason.
     pub(crate) verdict: String,
+    /// The other servers whose copies have the same content at the same position.
+    pub(crate) agrees_with: Vec<String>,
+    /// Whether the copy is being archived and replaced as a result of this comparison.
+    pub(crate) outvoted: bool,
+    /// Whether the copy is out of use because no majority decides between the copies.
+    pub(crate) disputed: bool,
 }
 
 /// The response to a successful restore.

@@ -75,7 +75,7 @@ pub(crate) fn run(args: &Backup) -> Result<(), Failure> {
         let _ =
             writeln!(io::stdout(), "{database}/{shard} as of entry {lsn}: {bytes} bytes in {file}");
         if may_lack_writes && let Some(stuck) = stuck_shard(&client, database, shard) {
-            eprintln!("warning: {file} lacks the writes committed after entry {lsn}. {stuck}");
+            eprintln!("warning: {file} lacks any writes committed after entry {lsn}. {stuck}");
         } else if may_lack_writes {
             eprintln!(
                 "warning: {file} may lack the newest writes: the node at {} could not confirm \

@@ -17,8 +17,10 @@ Examples:
   quorate verify world --shard client_usa
   quorate verify demo --json --timeout 600  a large database
 
-Each copy hashes its contents at the same entry of the shard's log. The exit code is 11 if a copy
-differs or does not respond. Nothing is repaired.")]
+Each copy checks its pages and indexes, and hashes its contents at the same entry of the shard's
+log. The exit code is 11 if a copy differs, is damaged or does not respond. As in a background
+scrub, a copy that the majority outvotes is archived and replaced; without a majority the shard
+stops.")]
 pub(crate) struct Verify {
     /// DB or DB/SHARD
     database: String,
@@ -57,20 +59,30 @@ pub(crate) fn run(args: &Verify) -> Result<(), Failure> {
     if failed.is_empty() {
         return Ok(());
     }
+    let copies = || comparisons.iter().flat_map(|shard| shard.copies.values());
+    let consequence = if copies().any(|copy| copy.disputed) {
+        "No majority decides, so nothing is replaced; `quorate status` names the choices"
+    } else if copies().any(|copy| copy.outvoted) {
+        "The outvoted copies are being archived and replaced"
+    } else {
+        "Nothing was changed"
+    };
     Err(Failure::VerifyFailed(format!(
-        "verification failed for {}: a copy differs or did not respond. Nothing was repaired",
+        "verification failed for {}: a copy differs, is damaged or did not respond. {consequence}",
         failed.join(", ")
     )))
 }
 
 fn format_comparisons(database: &str, comparisons: &[Comparison]) -> String {
-    let mut table = table(&["SHARD", "SERVER", "ROLE", "STATUS", "LSN", "HASH", "VERDICT"]);
+    let mut table =
+        table(&["SHARD", "SERVER", "ROLE", "STATUS", "LSN", "HASH", "AGREES WITH", "VERDICT"]);
     for shard in comparisons {
         for (server, copy) in &shard.copies {
             let lsn = copy.lsn.map(|lsn| lsn.to_string()).unwrap_or_default();
             let hash: String = copy.hash.as_deref().unwrap_or_default().chars().take(16).collect();
             let name = format!("{database}/{}", shard.shard);
-            table.add_row([&name, server, &copy.role, &copy.status, &lsn, &hash, &copy.verdict]);
+            let (role, status, agrees) = (&copy.role, &copy.status, &copy.agrees_with.join(","));
+            table.add_row([&name, server, role, status, &lsn, &hash, agrees, &copy.verdict]);
         }
     }
     format!("{table}\n")

@@ -15,6 +15,8 @@ pub(crate) struct ShardFiles {
     pub store: MemoryFiles,
     /// Corrupt generations. Opening or reading one fails.
     pub corrupt: BTreeSet<Generation>,
+    /// The corrupt generations that have only one bad page, which most calls do not read.
+    pub partly_readable: BTreeSet<Generation>,
     /// Generations whose file was replaced by a copy of another shard.
     pub misplaced: BTreeSet<Generation>,
     /// Generations archived since the directory was last synced, oldest first.
@@ -76,6 +78,7 @@ impl ShardFiles {
     /// Clears the injected faults of a generation that is being rewritten.
     pub(crate) fn clear_faults(&mut self, generation: Generation) {
         self.corrupt.remove(&generation);
+        self.partly_readable.remove(&generation);
         self.misplaced.remove(&generation);
     }
 
@@ -86,6 +89,7 @@ impl ShardFiles {
         debug_assert!(synced.is_ok(), "syncing an idle in-memory copy cannot fail");
         self.store.generations.insert(generation, other);
         self.corrupt.remove(&generation);
+        self.partly_readable.remove(&generation);
         self.misplaced.insert(generation);
     }
 }

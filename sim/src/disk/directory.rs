@@ -334,6 +334,15 @@ impl Directory {
         self.copy_files.entry(log).or_default()
     }
 
+    /// The file of a shard's live copy.
+    pub(crate) fn live_copy(
+        &self,
+        log: LogId,
+    ) -> Option<&quorate_core::engine::memory::MemoryEngine> {
+        let live = self.durable.logs.get(&log)?.copy?;
+        self.copy_files.get(&log)?.store.generations.get(&live)
+    }
+
     /// Whether the live copy of a shard is intact, or `None` if no live copy was ever recorded.
     pub(crate) fn has_intact_copy(&self, log: LogId) -> Option<bool> {
         let live = self.durable.logs.get(&log)?.copy?;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{Configuration, CopyStatus, Role, ShardRef};
+use quorate_core::node::StuckShard;
 use quorate_core::raft::Membership;
 use quorate_core::shard::Shard;
 use quorate_core::{ClusterId, Index, LogId, NodeId};
@@ -99,6 +100,10 @@ impl ShardCheck<'_> {
             assessment.excuse("shard-voter-refused");
             return;
         }
+        if self.awaits_operator() {
+            assessment.excuse("copies-disputed");
+            return;
+        }
         let leads =
             |member: &&&RunningNode<'_>| self.local(member).is_some_and(|s| s.log().is_leader());
         let leaders: Vec<&&RunningNode<'_>> = self.members.iter().filter(leads).collect();
@@ -133,6 +138,7 @@ impl ShardCheck<'_> {
         for member in self.members {
             self.check_copy(member, log, accepts_writes, assessment);
         }
+        self.check_copies_agree(assessment);
         if assessment.problems.len() > before {
             let listed = self.shard.config.servers.contains_key(&leader.id);
             let known_config = leader.status.configuration.as_ref().map(|config| config.version);
@@ -141,6 +147,47 @@ impl ShardCheck<'_> {
                  configuration version {known_config:?})",
                 self.name, leader.host, leader.id, leader.status.state
             ));
+        }
+    }
+
+    /// The injected flaw of a member's live copy, if it has a copy.
+    fn flaw(&self, member: &RunningNode<'_>) -> Option<Option<u64>> {
+        Some(member.directory.live_copy(self.log())?.flaw.as_ref().map(|flaw| flaw.value))
+    }
+
+    /// Whether injected flaws have left no majority of independent copies that agree and have
+    /// applied the log, and a node says so.
+    fn awaits_operator(&self) -> bool {
+        let voters = self.members.iter().filter_map(|member| self.shadow(member)?.membership());
+        let mut holders: BTreeSet<NodeId> =
+            voters.flat_map(|membership| membership.voters()).collect();
+        holders.extend(self.shard.shard.copies.keys());
+        let is_independent = |member: &&&RunningNode<'_>| {
+            let record = member.directory.durable.logs.get(&self.log());
+            self.has_intact_copy(member)
+                && self.local(member).is_some_and(|s| s.is_open() && s.needs_full_sync().is_none())
+                && record.is_some_and(|record| record.trust.donor.is_none())
+        };
+        let flaws: Vec<_> =
+            self.members.iter().filter(is_independent).map(|m| self.flaw(m)).collect();
+        let count = |flaw| flaws.iter().filter(|other| *other == flaw).count();
+        let has_majority = flaws.iter().any(|flaw| count(flaw) * 2 > holders.len().max(2));
+        let is_reported = |member: &&RunningNode<'_>| {
+            StuckShard::find(&member.status.stuck, self.shard.database_name, self.shard.name)
+                .is_some()
+        };
+        self.world.has_damaged_values() && !has_majority && self.members.iter().any(is_reported)
+    }
+
+    /// Checks that scrubs have left no difference between the copies in use.
+    fn check_copies_agree(&self, assessment: &mut Assessment) {
+        let is_online = |member: &&&RunningNode<'_>| {
+            self.shard.shard.copies.get(&member.id) == Some(&CopyStatus::Online)
+        };
+        let flaws: BTreeSet<_> =
+            self.members.iter().filter(is_online).map(|m| self.flaw(m)).collect();
+        if flaws.len() > 1 {
+            assessment.fail(format!("the copies of {} have different flaws: {flaws:?}", self.name));
         }
     }
 

@@ -247,6 +247,9 @@ pub enum Action {
     /// Corrupts the file of a copy, provided that a quorum of other copies is intact.
     #[serde(rename = "Rot")]
     CorruptCopy { host: usize, which: usize },
+    /// Like [`Action::CorruptCopy`], but only one page fails its checksum or, given a `row`, one
+    /// value changes without failing any.
+    DamageCopy { host: usize, which: usize, row: Option<usize> },
     /// Kills a process and replaces one of its copies, provided that a quorum of other copies is
     /// intact. `other` selects the replacement among the copies of other shards in any cluster.
     #[serde(rename = "Misplace")]
@@ -307,6 +310,7 @@ impl Action {
             | Self::HangEngines { host, .. }
             | Self::PoisonEntry { host }
             | Self::CorruptCopy { host, .. }
+            | Self::DamageCopy { host, .. }
             | Self::MisplaceCopy { host, .. }
             | Self::CorruptLog { host, .. } => Some(*host),
             Self::Partition { .. }

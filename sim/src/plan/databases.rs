@@ -125,7 +125,8 @@ pub struct DatabasePlan {
 
 impl DatabasePlan {
     /// The kinds of engine faults.
-    pub const FAULTS: [&'static str; 4] = ["full", "slow-engine", "hung-engine", "rot"];
+    pub const FAULTS: [&'static str; 6] =
+        ["full", "slow-engine", "hung-engine", "rot", "bad-page", "bad-value"];
     /// The kinds of operator requests.
     pub const REQUESTS: [&'static str; 7] =
         ["create", "drop", "configure", "add-shard", "drop-shard", "set-owner", "set-offline"];
@@ -217,6 +218,12 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
             Duration::from_millis(20),
             defaults.demotion_delay,
         ]),
+        scrub_interval: rng.pick(&[
+            Duration::from_secs(2),
+            Duration::from_secs(8),
+            defaults.scrub_interval,
+        ]),
+        comparisons_max: rng.pick(&[1, defaults.comparisons_max]),
         ..defaults
     };
     let (call_min_us, call_max_us) = rng.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);

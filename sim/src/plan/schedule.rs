@@ -370,6 +370,11 @@ impl<'a> ActionGenerator<'a> {
             "hung-engine" => {
                 Action::HangEngines { host, lasts: self.rng.between(5_000, 40_000) * MS }
             }
+            // Damage that no request meets is found only by a scrub.
+            kind @ ("bad-page" | "bad-value") if databases.limits.scrub_interval.as_secs() < 60 => {
+                let row = (kind == "bad-value").then(|| self.rng.index(8));
+                Action::DamageCopy { host, which: self.rng.index(8), row }
+            }
             _ => Action::CorruptCopy { host, which: self.rng.index(8) },
         }
     }
@@ -407,7 +412,7 @@ mod tests {
         let all: String = (0..200).map(text).collect();
         let kinds = "Partition Pause Crash CrashAt Wipe BackUp Restore Clone FailDisk SlowDisk \
                      Drift Jump SlowLinks Reset Request FillDisk SlowEngines HangEngines \
-                     CorruptCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
+                     CorruptCopy DamageCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
                      SetOffline BackUp( Restore( Sync(";
         for kind in kinds.split(' ') {
             assert!(all.contains(kind), "{kind} is never drawn");

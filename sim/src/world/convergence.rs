@@ -89,6 +89,8 @@ impl World {
             + millis(timings.leave)
             + 20 * millis(timings.election_max)
             + 10 * millis(timings.retry)
+            // An idle copy notices only this often that a scrub is due.
+            + 256 * millis(timings.heartbeat)
             + 40_000;
         total_ms * MS + self.catch_up_time()
     }

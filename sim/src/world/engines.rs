@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use quorate_core::configuration::Configuration;
-use quorate_core::engine::memory::MemoryEngine;
+use quorate_core::engine::memory::{Flaw, MemoryEngine};
 use quorate_core::engine::{Engine as _, Fault, Position, Reader as _, SqlLimits};
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::{Generation, Index, Input, LogId, Term};
@@ -206,8 +206,15 @@ impl World {
             return self.open_copy(host, dir, log, (*generation, *create));
         }
         let open = self.open_generation(host, log);
+        let is_corrupt = self.meets_bad_page(dir, log, open);
         let files = self.disks.get_mut(dir).files(log);
-        let is_corrupt = open.is_some_and(|g| files.corrupt.contains(&g));
+        // A scrub reads every page, and its failure leaves the engine running.
+        if let EngineCallKind::Hash(mark, _) = kind
+            && open.is_some_and(|generation| files.corrupt.contains(&generation))
+        {
+            let fault = Fault::Corrupt("a page fails its checksum".to_owned());
+            return Ok(Ok(EngineResponse::Hashed(*mark, Err(fault))));
+        }
         let Some(at) = open.and_then(|g| files.copy(g)).map(|copy| copy.position()) else {
             let detail = format!("host {host} calls {kind:?} on {log:?} before opening the copy");
             return Err(Violation::new("engine-not-open", detail));
@@ -233,6 +240,7 @@ impl World {
         if let Err(
             fault @ (Fault::Conflict { .. } | Fault::Misuse { .. } | Fault::Unreadable { .. }),
         ) = &answer
+            && !matches!(fault, Fault::Conflict { reason, .. } if reason == Flaw::CONFLICT)
         {
             let detail = format!("host {host} {log:?} {kind:?}: {fault}");
             return Err(Violation::new("copy-rejects-entry", detail));
@@ -278,8 +286,9 @@ impl World {
         log: LogId,
         (generation, create): (Generation, bool),
     ) -> Result<Result<EngineResponse, Fault>, Violation> {
+        let is_corrupt = self.meets_bad_page(dir, log, Some(generation));
         let files = self.disks.get_mut(dir).files(log);
-        if files.corrupt.contains(&generation) && !create {
+        if is_corrupt && !create {
             return Ok(Err(Fault::Corrupt("file is not a database".to_owned())));
         }
         if create {
@@ -287,7 +296,10 @@ impl World {
         }
         let misplaced = files.misplaced.contains(&generation);
         let opened = files.store.open(generation, create);
-        let opened = opened.and_then(|copy| Ok((copy.position(), copy.metadata()?)));
+        let opened = opened.and_then(|copy| {
+            copy.detects_flaws = true;
+            Ok((copy.position(), copy.metadata()?))
+        });
         let (at, metadata) = match opened {
             Ok(opened) => opened,
             // The database was dropped, but this node no longer knows that.
@@ -391,8 +403,8 @@ impl World {
             _ => return Ok(()),
         };
         let fails = self.draw_io_failure();
+        let is_corrupt = self.meets_bad_page(dir, log, open);
         let files = self.disks.get_mut(dir).files(log);
-        let is_corrupt = open.is_some_and(|g| files.corrupt.contains(&g));
         let result = match open.and_then(|g| files.copy(g)) {
             None => Err(Fault::Io("the database is closed".to_owned())),
             Some(_) if is_corrupt => Err(Fault::Corrupt("malformed".to_owned())),
@@ -517,7 +529,7 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         }
         EngineCallKind::Step(statements) => EngineResponse::Stepped(memory.step(statements)?),
         EngineCallKind::Finish => EngineResponse::Executed(memory.finish()?),
-        EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.hash())),
+        EngineCallKind::Hash(mark, _) => EngineResponse::Hashed(*mark, Ok(memory.scrub())),
         EngineCallKind::Commit(at, metadata) => {
             memory.commit(*at, metadata)?;
             EngineResponse::Committed

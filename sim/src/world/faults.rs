@@ -72,6 +72,7 @@ impl World {
             }
             Action::PoisonEntry { host } => self.poison_entry(host),
             Action::CorruptCopy { host, which } => self.corrupt_copy(host, which),
+            Action::DamageCopy { host, which, row } => self.damage_copy(host, which, row),
             Action::MisplaceCopy { host, which, other, down } => {
                 self.misplace_copy(host, (which, other), down)?;
             }
@@ -136,7 +137,11 @@ impl World {
 
     /// Selects a copy on `host`, provided that the other voters with intact copies still form a
     /// quorum. A shard whose copies are all corrupt could never recover.
-    fn expendable_copy(&self, host: usize, which: usize) -> Option<(DirId, LogId, Generation)> {
+    pub(super) fn expendable_copy(
+        &self,
+        host: usize,
+        which: usize,
+    ) -> Option<(DirId, LogId, Generation)> {
         let dir = self.hosts[host].dir?;
         let directory = self.disks.get(dir);
         let live = |(log, stored): (&LogId, &RecoveredLog)| Some((*log, stored.copy?));

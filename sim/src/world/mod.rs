@@ -8,6 +8,7 @@ mod attempts;
 mod backups;
 mod clients;
 mod convergence;
+mod damage;
 mod deadlines;
 mod deliver;
 mod engines;

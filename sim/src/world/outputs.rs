@@ -101,7 +101,12 @@ impl World {
                 let detail = format!("host {host} bootstraps while its discovery provider fails");
                 return Err(Violation::new("bootstrap-without-discovery", detail));
             }
-            Output::Event(event) => self.on_node_event(host, event),
+            Output::Event(event) => {
+                if let Event::TransferStarted { database, shard, .. } = &event {
+                    self.check_full_sync(host, database, shard)?;
+                }
+                self.on_node_event(host, event);
+            }
             Output::SqlProgress { id } if is_failover_request(id) => {
                 self.on_failover_progress(host, id);
             }
@@ -190,7 +195,10 @@ impl World {
                 self.hosts[host].live_generations.remove(log);
                 self.defer(DeferredCheck::LogDropped(*log));
             }
-            if let StorageOp::Copy { log, generation } = op {
+            if let StorageOp::Copy { log, generation, trust } = op {
+                if trust.standing == quorate_core::Standing::Outvoted {
+                    self.check_outvoted(host, dir, *log)?;
+                }
                 self.hosts[host].live_generations.insert(*log, *generation);
             }
             if let StorageOp::Snapshot { log, snapshot, reset } = op {

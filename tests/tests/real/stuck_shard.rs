@@ -60,7 +60,7 @@ fn recover(servers: usize) {
     }
 
     let output = succeed(node, &["backup", "demo", &rescued]);
-    assert!(output.contains("as of entry") && output.contains("lacks the writes"), "{output}");
+    assert!(output.contains("as of entry") && output.contains("lacks any writes"), "{output}");
     let output = succeed(node, &["restore", "demo", &rescued, "--yes"]);
     assert!(output.contains("LOST") && output.contains("(2 with writes)"), "{output}");
     nodes.iter().for_each(|node| assert_eq!(query(node, "demo", IDS), "1,2,30"));

@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 49] = [
+const FAULTS: [&str; 51] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -30,6 +30,8 @@ const FAULTS: [&str; 49] = [
     "replica-counted",
     "compacted-past-synced",
     "old-copy-archived-first",
+    "rejecting-copy-replaced",
+    "applied-copy-always-wins",
     "delta-from-diverged-history",
     "import-unsealed",
     "import-repeated",

@@ -58,7 +58,11 @@ fn copy_reports_follow_the_current_server() {
     let mut world = World::of(3);
     let receiving = |done| {
         let progress = CopyProgress { done, total: 100, ..CopyProgress::from(NodeId(1)) };
-        let report = CopyReport { applied: Index(5), state: CopyState::Receiving(progress) };
+        let report = CopyReport {
+            applied: Index(5),
+            state: CopyState::Receiving(progress),
+            trust: Default::default(),
+        };
         vec![(LOG, NodeId(3), report)]
     };
     let reported = |world: &World| {

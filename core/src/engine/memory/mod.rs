@@ -11,6 +11,7 @@
 //! State is modified in place, with an undo log for the open transaction and for unsynced commits.
 //! The cost of a call therefore depends on the size of its changes, not of the copy.
 
+mod flaw;
 mod interactive;
 mod sql;
 
@@ -24,6 +25,7 @@ use super::{
     SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Value, WriteRights,
 };
 use crate::snapshot_read::SnapshotKey;
+pub use flaw::Flaw;
 use interactive::Interactive;
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
@@ -72,6 +74,11 @@ pub struct MemoryEngine {
     snapshots: BTreeMap<SnapshotKey, MemoryEngine>,
     /// A fault to inject into the next call, other than a query.
     pub fail: Option<Fault>,
+    /// Damage that has been injected into this file, or into the one from which it descends.
+    pub flaw: Option<Flaw>,
+    /// Whether effects conflict with this copy if the owner's flaw differs. Reference models leave
+    /// this unset.
+    pub detects_flaws: bool,
 }
 
 impl MemoryEngine {
@@ -144,7 +151,8 @@ impl MemoryEngine {
     /// Serializes the committed content.
     #[must_use]
     pub fn to_file(&self) -> Vec<u8> {
-        let bytes = postcard::to_allocvec(&(self.at, self.committed_tables(), &self.metadata));
+        let content = (self.at, self.committed_tables(), &self.metadata, &self.flaw);
+        let bytes = postcard::to_allocvec(&content);
         bytes.unwrap_or_else(|e| unreachable!("content always encodes: {e}"))
     }
 
@@ -152,7 +160,7 @@ impl MemoryEngine {
     /// invalid.
     #[must_use]
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
-        let ((at, tables, metadata), rest): ((Position, Tables, Metadata), &[u8]) =
+        let ((at, tables, metadata, flaw), rest): ((Position, Tables, Metadata, _), &[u8]) =
             postcard::take_from_bytes(bytes).ok()?;
         let mut checksum: u128 = 0;
         for (table, rows) in &tables {
@@ -161,7 +169,7 @@ impl MemoryEngine {
                 checksum = checksum.wrapping_add(digest(table, Some((*key, value))));
             }
         }
-        rest.is_empty().then(|| Self { at, tables, metadata, checksum, ..Self::default() })
+        rest.is_empty().then(|| Self { at, tables, metadata, checksum, flaw, ..Self::default() })
     }
 
     /// The committed metadata records.
@@ -252,6 +260,19 @@ impl MemoryEngine {
         ContentHash { at: self.at, hash }
     }
 
+    /// The hash that a comparison gets: [`MemoryEngine::hash`], with any flaw in its second half.
+    #[must_use]
+    pub fn scrub(&self) -> ContentHash {
+        let mut hashed = self.hash();
+        let flaw = self.flaw.as_ref().map_or(0, |flaw| flaw.value);
+        hashed.hash[24..].copy_from_slice(&flaw.to_le_bytes());
+        hashed
+    }
+
+    fn flaw_in(&self, changes: &[Change]) -> Option<u64> {
+        self.flaw.as_ref()?.old_value_in(changes)
+    }
+
     fn take_fault(&mut self) -> Result<(), Fault> {
         let Some(fault) = self.fail.take() else { return Ok(()) };
         self.discard_open();
@@ -268,6 +289,9 @@ impl MemoryEngine {
     /// The result for the open transaction. Effects beyond the size of an entry are spooled.
     fn execute_result(&mut self, outcomes: Vec<Outcome>, limits: &SqlLimits) -> ExecuteResult {
         let mut effects = self.open.as_ref().map_or_else(Bytes::new, encode);
+        if let Some(flaw) = self.open.as_ref().and_then(|changes| self.flaw_in(changes)) {
+            effects = [&effects[..], &flaw.to_le_bytes()].concat().into();
+        }
         let spools = limits.spool_bytes > 0 && effects.len() > limits.effect_bytes;
         self.spool = spools.then(|| effects.split_off(limits.effect_bytes));
         let spooled = self.spool.as_ref().map_or(0, |spool| spool.len() as u64);
@@ -297,7 +321,11 @@ impl MemoryEngine {
         let mut reached = self.at;
         for Effect { at, effects } in entries.iter().filter(|entry| entry.at.index > self.at.index)
         {
-            for change in decode(*at, effects)? {
+            let (changes, owners_flaw) = decode(*at, effects)?;
+            if self.detects_flaws && owners_flaw != self.flaw_in(&changes) {
+                return Err(Fault::Conflict { at: *at, reason: Flaw::CONFLICT.to_owned() });
+            }
+            for change in changes {
                 apply_change(&mut self.tables, *at, &change)?;
                 applied.push(change);
             }
@@ -473,11 +501,14 @@ fn encode(changes: &Vec<Change>) -> Bytes {
     bytes.unwrap_or_else(|e| unreachable!("changes always encode: {e}")).into()
 }
 
-fn decode(at: Position, effects: &Bytes) -> Result<Vec<Change>, Fault> {
+/// Returns the changes, and the owner's flaw if they modify its row.
+fn decode(at: Position, effects: &Bytes) -> Result<(Vec<Change>, Option<u64>), Fault> {
     if effects.is_empty() {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), None));
     }
-    postcard::from_bytes(effects).map_err(|e| Fault::Unreadable { at, reason: e.to_string() })
+    let (changes, rest) = postcard::take_from_bytes(effects)
+        .map_err(|e| Fault::Unreadable { at, reason: e.to_string() })?;
+    Ok((changes, rest.try_into().ok().map(u64::from_le_bytes)))
 }
 
 /// Applies a change from another copy, after checking that its before-image matches.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::node::{LocalPeers, NoQuorum, State};
+use crate::shard::CopyHash;
 use crate::transfer::CopyReport;
 use crate::wire::StaleReason;
 
@@ -71,6 +72,15 @@ pub enum Event {
         donor: Option<NodeId>,
         /// The cause.
         reason: String,
+    },
+    /// A comparison that this node led has ended.
+    CopiesCompared {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+        /// The result for each copy.
+        copies: Vec<CopyHash>,
     },
     /// A handshake failed: group, password or encryption settings differ.
     Refused {

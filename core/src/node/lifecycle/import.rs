@@ -586,7 +586,8 @@ impl Node {
         let snapshot = Snapshot { index, term, membership, data: bytes::Bytes::new() };
         let hard_state = HardState { term, vote: None, commit: Index::ZERO };
         self.persist.push(StorageOp::HardState { log, state: hard_state }, None);
-        self.persist.push(StorageOp::Copy { log, generation: IMPORTED_GENERATION }, None);
+        let (generation, trust) = (IMPORTED_GENERATION, crate::CopyTrust::default());
+        self.persist.push(StorageOp::Copy { log, generation, trust }, None);
         let op = StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true };
         self.persist.push(op, Some(AfterPersist::ShardLogInitialized(log)));
         let copy = Some(IMPORTED_GENERATION);

@@ -447,7 +447,7 @@ impl Node {
 
     fn open_shard(&mut self, log: LogId, recovered: RecoveredLog) {
         let Some(limits) = self.config.shards else { return };
-        let copy = recovered.copy;
+        let copy = recovered.copy_record();
         let raft = self.new_raft(log, recovered);
         let mut shard = Shard::new(raft, (copy, view!(self).copy_identity(log)), limits, self.now);
         if self.has_pending_dissolution() {
@@ -585,7 +585,7 @@ impl Node {
             // Collect all replies first, because handling one may make the shard produce more.
             let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
             let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
-            let hashes: Vec<_> = iter::from_fn(|| shard.next_hash()).collect();
+            let ballots: Vec<_> = iter::from_fn(|| shard.next_ballot()).collect();
             let deadline = shard.next_timeout();
             self.shards.set_due(log, deadline);
             if let Some(index) = restored {
@@ -608,9 +608,8 @@ impl Node {
             if let Some(stage) = used_stage {
                 self.sql.restores.unstage_locally(context!(self), log, stage);
             }
-            for (mark, hashed) in hashes {
-                let done = self.sql.verify.on_local_hash(context!(self), log, mark, hashed);
-                self.sql.complete(sql_context!(self), done);
+            for (mark, ballot) in ballots {
+                self.sql.verify.on_local_ballot(context!(self), (log, mark), ballot);
             }
         }
         if let Some(cluster) = cluster {

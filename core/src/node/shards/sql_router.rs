@@ -16,7 +16,7 @@ use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
-use crate::engine::{Position, SqlLimits, Transaction};
+use crate::engine::{Pace, Position, SqlLimits, Transaction};
 use crate::faults::Fault;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
@@ -33,6 +33,7 @@ use crate::shard::{
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::spool::SpoolRequest;
 use crate::time::Time;
+use crate::transfer::CopyState;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
 use crate::{faults, interruption, wire};
 
@@ -63,6 +64,8 @@ struct PendingSql {
     next: Time,
     /// The owner according to the last redirect.
     owner_hint: Option<NodeId>,
+    /// The servers whose copies have turned out to be unusable.
+    unusable: BTreeSet<NodeId>,
     /// Whether an earlier attempt of this exactly-once write had an unknown outcome.
     maybe_applied: bool,
     /// Since when the shard's quorum has been unreachable.
@@ -266,6 +269,7 @@ impl SqlRouter {
             location: None,
             next: cx.now,
             owner_hint: None,
+            unusable: BTreeSet::new(),
             maybe_applied: false,
             quorum_lost_since: None,
             _memory: memory,
@@ -335,7 +339,9 @@ impl SqlRouter {
             }
             _ => deadline,
         };
-        if forwarded || holder.map_or_else(|| can_run_locally(cx, log, kind), |h| h == cx.id()) {
+        let is_avoided = kind.can_use_any_copy() && pending.unusable.contains(&cx.id());
+        let runs_here = || !is_avoided && can_run_locally(cx, log, kind);
+        if forwarded || holder.map_or_else(runs_here, |h| h == cx.id()) {
             let transaction = pending.transaction.clone();
             self.set_location(id, SqlLocation::Local);
             if let (Some(request), SqlKind::Read(consistency)) = (snapshot, kind) {
@@ -369,7 +375,10 @@ impl SqlRouter {
                     shard.read(now, read);
                 }
                 SqlKind::Compare => {
-                    if let Err(error) = self.verify.compare_copies(cx, id, log, deadline) {
+                    let (reports, request) = (&cx.copies.reports, Some((id, deadline)));
+                    let began =
+                        self.verify.compare_copies(cx, reports, (log, Pace::Urgent), request);
+                    if let Err(error) = began {
                         self.on_shard_reply(cx, id, Reply::Failed(error));
                     }
                 }
@@ -470,6 +479,7 @@ impl SqlRouter {
                     && !link.is_some_and(|link| cx.links.supports(link, Protocol::SNAPSHOT_READS))
             };
             let servers = shard.servers().map(|(node, _)| node);
+            let servers = servers.filter(|node| !pending.unusable.contains(node));
             let serving = servers.filter(|node| is_online(shard, *node) && connected(node));
             return serving.min_by_key(too_old);
         }
@@ -573,8 +583,40 @@ impl SqlRouter {
                 pending.maybe_applied = true;
                 self.retry_later(cx.now, id);
             }
+            Reply::Failed(ShardError::CopyUnusable(reason)) if is_local => {
+                self.try_another_copy(cx, id, reason);
+            }
             reply => self.finish(cx, id, reply),
         }
+    }
+
+    /// Retries a request that met an unusable copy, if another copy may be able to run it. A request
+    /// for the owner waits until the shard has moved.
+    fn try_another_copy(&mut self, cx: &mut SqlContext, id: RequestId, reason: String) {
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        if pending.snapshot_request().and_then(SnapshotRequest::holder).is_some() {
+            return self.fail(cx, id, transaction_lost(interruption::COPY_FAILED));
+        }
+        pending.unusable.extend(match pending.location {
+            Some(SqlLocation::Remote(link)) => cx.links.all.get(&link).map(|link| link.peer),
+            Some(SqlLocation::Local) | None => Some(cx.id()),
+        });
+        // A copy with an obstacle may still win a comparison.
+        let may_serve = |node: NodeId| {
+            cx.copies.report_of(cx, cx.shards, pending.log, node).is_some_and(|report| {
+                report.trust.obstacle.is_some()
+                    || !matches!(report.state, CopyState::NeedsSnapshot(_))
+            })
+        };
+        let mut others =
+            cx.placed_on(pending.log).into_iter().filter(|n| !pending.unusable.contains(n));
+        let has_time = cx.now + RETRY_INTERVAL < pending.deadline;
+        if has_time && others.any(|node| cx.is_connected(node) && may_serve(node)) {
+            sometimes!(RetriedAtIntactCopy);
+            pending.owner_hint = None;
+            return self.retry_later(cx.now, id);
+        }
+        self.fail(cx, id, ShardError::Unavailable(reason));
     }
 
     fn fail(&mut self, cx: &mut Context, id: RequestId, error: ShardError) {
@@ -681,6 +723,7 @@ impl SqlRouter {
 
     /// Fails the requests that were running on the local copy of a dropped shard.
     pub(crate) fn on_shard_dropped(&mut self, cx: &mut Context, log: LogId) {
+        self.verify.forget(log);
         let here = |p: &PendingSql| p.log == log && p.location == Some(SqlLocation::Local);
         for (id, kind) in self.matching(here) {
             let error = match kind {
@@ -727,8 +770,7 @@ impl SqlRouter {
     /// Retries or fails the requests that were forwarded on a closed link. A write may have been
     /// applied.
     pub(crate) fn link_down(&mut self, cx: &mut SqlContext, link: LinkId) {
-        let done = self.verify.link_down(link);
-        self.complete(cx, done);
+        self.verify.link_down(cx, link);
         for (id, kind) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
             match kind {
                 SqlKind::Write | SqlKind::Restore(_) | SqlKind::Finish(_, None) => {

@@ -1,35 +1,49 @@
-//! Detects shards where no reachable copy can apply the log, so that an operator must intervene.
+//! Detects shards that need an operator: no reachable copy can apply the log, or the copies differ
+//! and no majority decides.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::registry::ShardRegistry;
-use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::node::Node;
 use crate::node::context::{View, view};
 use crate::node::sync::Copies;
-use crate::shard::Shard;
+use crate::shard::{Obstacle, Shard};
 use crate::transfer::{CopyReport, CopyState};
 
-/// A shard with a committed entry that no reachable copy can apply.
+/// A shard with no reachable copy that is known to be right and can apply the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StuckShard {
     /// The database name.
     pub database: String,
     /// The shard name.
     pub shard: String,
-    /// The server with the most advanced copy.
+    /// The server with the most advanced copy among those that have stopped before an entry, or
+    /// among all if none has.
     pub server: String,
     /// The last entry applied on that server.
     pub applied: Index,
-    /// Why that server cannot apply the next entry.
+    /// Why that server's copy is out of use.
     pub reason: String,
     /// How many later committed entries contain writes. Known only on that server.
     pub unapplied_write_entries: Option<u64>,
     /// Unreachable servers with a copy, which may still be healthy.
     pub unreachable: Vec<String>,
+    /// The other reachable copies that the operator can choose, because they have applied the log
+    /// but differ from the first.
+    #[serde(default)]
+    pub alternatives: Vec<StuckCopy>,
+}
+
+/// A copy from which a stuck shard can be restored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StuckCopy {
+    /// The server that holds it.
+    pub server: String,
+    /// The last entry that it has applied.
+    pub applied: Index,
 }
 
 impl StuckShard {
@@ -38,47 +52,60 @@ impl StuckShard {
     pub fn find(all: &[Self], database: &str, shard: &str) -> Option<Self> {
         all.iter().find(|stuck| stuck.database == database && stuck.shard == shard).cloned()
     }
+
+    /// What is wrong, without a final period.
+    #[must_use]
+    pub fn problem(&self) -> String {
+        let Self { database, shard, server, applied, reason, .. } = self;
+        let problem = match self.alternatives.is_empty() {
+            true => format!("no reachable copy can continue after entry {applied}"),
+            false => "its copies differ, and none was replaced".to_owned(),
+        };
+        format!("{database}/{shard} is stuck: {problem} ({server}: {reason})")
+    }
+
+    /// What the operator can do, without a final period.
+    #[must_use]
+    pub fn choices(&self) -> String {
+        let Self { database, shard, server, applied, .. } = self;
+        let mut steps = Vec::new();
+        if !self.unreachable.is_empty() {
+            let names = self.unreachable.join(", ");
+            steps.push(format!("First try to bring back {names}: a majority repairs the others"));
+        }
+        steps.push(format!(
+            "To recover, run `quorate backup {database}/{shard} FILE` on {server}, then `quorate \
+             restore {database}/{shard} FILE`; writes after entry {applied} will be lost"
+        ));
+        if !self.alternatives.is_empty() {
+            let names = Vec::from_iter(self.alternatives.iter().map(|copy| copy.server.as_str()));
+            steps.push(format!(
+                "Or take the backup on {}, whose copy has every write but may hold damaged values. \
+                 `quorate verify {database}/{shard}` shows which copies agree",
+                names.join(" or ")
+            ));
+        }
+        steps.join(". ")
+    }
 }
 
 impl fmt::Display for StuckShard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { database, shard, server, applied, reason, .. } = self;
-        write!(
-            f,
-            "{database}/{shard} is stuck: no reachable copy can apply the log after entry \
-             {applied} ({reason}). "
-        )?;
-        if !self.unreachable.is_empty() {
-            let names = self.unreachable.join(", ");
-            write!(f, "First try to bring back {names}: a healthy copy repairs the others. ")?;
-        }
-        write!(
-            f,
-            "To recover, run `quorate backup {database}/{shard} FILE` on {server}, then `quorate \
-             restore {database}/{shard} FILE`; writes after entry {applied} will be lost"
-        )
-    }
-}
-
-/// The reason in a copy's report, if the copy failed on a log entry.
-fn entry_failure(report: &CopyReport) -> Option<&str> {
-    match &report.state {
-        CopyState::NeedsSnapshot(reason) if Fault::describes_entry(reason) => Some(reason),
-        _ => None,
+        write!(f, "{}. {}", self.problem(), self.choices())
     }
 }
 
 impl Node {
-    /// The local copy to read for a backup. A copy that failed on a log entry qualifies only while
+    /// The local copy to read for a backup. A copy that has stopped qualifies only while
     /// the shard is stuck; otherwise another server has a better one.
     #[must_use]
     pub fn backup_source(&self, log: LogId) -> Option<Generation> {
         let local = self.shard(log)?;
-        let intact =
-            matches!(local.broken(), Some(Fault::Conflict { .. } | Fault::Unreadable { .. }));
-        local
-            .generation()
-            .filter(|_| local.is_open() || (intact && self.stuck_shard(log).is_some()))
+        let is_offered = || self.stuck_shard(log).is_some();
+        local.generation().filter(|_| match local.trust_report(self.now).obstacle {
+            Some(_) => is_offered(),
+            None => local.is_open(),
+        })
     }
 
     pub(crate) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
@@ -94,12 +121,10 @@ pub(super) fn stuck_shard(
     log: LogId,
 ) -> Option<StuckShard> {
     // Runs for every request, so rule out healthy shards before searching the configuration.
-    let suspect = match shards
-        .shard(log)
-        .filter(|local| local.broken().is_some() || local.is_online())
-    {
-        Some(local) => local.broken().is_some(),
-        None => copies.reports.reports_for(log).any(|(_, report)| entry_failure(report).is_some()),
+    let is_stopped = |local: &Shard| local.broken().is_some() || local.is_disputed();
+    let suspect = match shards.shard(log).filter(|local| is_stopped(local) || local.is_online()) {
+        Some(local) => is_stopped(local),
+        None => copies.reports.reports_for(log).any(|(_, report)| report.trust.obstacle.is_some()),
     };
     let shard = cx.cluster_config.filter(|_| suspect)?.shard_of(log)?;
     let me = cx.id();
@@ -108,10 +133,13 @@ pub(super) fn stuck_shard(
     let reports =
         reachable.into_iter().map(|node| Some((node, copies.report_of(cx, shards, log, node)?)));
     let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
-    let (node, applied, reason) = reports
-        .iter()
-        .filter_map(|(node, report)| Some((*node, report.applied, entry_failure(report)?)))
-        .max_by_key(|(node, applied, _)| (*applied, *node == me))?;
+    let has_applied_log = |report: &CopyReport| {
+        matches!(report.trust.obstacle, Some(Obstacle::Disputed | Obstacle::Outvoted))
+    };
+    // A copy that has applied an entry which others reject may be the damaged one.
+    let (node, report) = (reports.iter().filter(|(_, report)| report.trust.obstacle.is_some()))
+        .max_by_key(|(node, report)| (!has_applied_log(report), report.applied, *node == me))?;
+    let CopyState::NeedsSnapshot(reason) = &report.state else { return None };
     let may_advance = |(_, report): &(NodeId, CopyReport)| match report.state {
         CopyState::NeedsSnapshot(_) => false,
         // An empty copy may never be deployed, and cannot repair the others.
@@ -121,13 +149,19 @@ pub(super) fn stuck_shard(
     if reports.iter().any(may_advance) {
         return None;
     }
-    let local = shards.shard(log).filter(|_| node == me);
+    let local = shards.shard(log).filter(|_| *node == me);
+    let others = reports.iter().filter(|(other, report)| other != node && has_applied_log(report));
+    let alternatives = others.map(|(other, report)| StuckCopy {
+        server: shard.config.name_of(*other),
+        applied: report.applied,
+    });
     Some(StuckShard {
         database: shard.database_name.to_owned(),
         shard: shard.name.to_owned(),
-        server: shard.config.name_of(node),
-        applied,
-        reason: reason.to_owned(),
+        server: shard.config.name_of(*node),
+        applied: report.applied,
+        reason: reason.clone(),
+        alternatives: alternatives.collect(),
         unapplied_write_entries: local.and_then(Shard::unapplied_write_entries),
         unreachable: unreachable.into_iter().map(|node| shard.config.name_of(node)).collect(),
     })

@@ -88,7 +88,7 @@ causes! {
 
     // Shards.
 
-    /// Shard: no reachable copy can apply its log.
+    /// Shard: no reachable copy can apply its log, or its copies differ without a majority.
     ShardStuck { details: StuckShard }
         => Kind::new(Critical, "shard_stuck", "STUCK").blocking(&[Writes, Reads]).unshared();
     /// Shard: all `servers` with a copy are down.
@@ -114,6 +114,9 @@ causes! {
     /// Shard: its `owner` has not finished taking it over or handing it on.
     OwnerNotReady { owner: String, reason: String }
         => Kind::new(Critical, "owner_not_ready", "WRITES").blocking(&[Writes]).delayed();
+    /// Shard: a copy contradicts that of its `owner`, which runs no writes until a comparison ends.
+    CopiesInDoubt { owner: String }
+        => Kind::new(Critical, "copies_in_doubt", "WRITES").blocking(&[Writes]).delayed();
     /// Shard: it is being created or imported, and has no complete copy yet.
     ShardStarting
         => Kind::new(Info, "shard_starting", "UNSERVED").blocking(&[Writes, Reads]).unshared();
@@ -129,6 +132,12 @@ causes! {
 
     // Copies.
 
+    /// Copy: it has `fault`, but stays in use until an intact copy can replace it.
+    CopyDamaged { fault: String }
+        => Kind::new(Critical, "copy_damaged", "DAMAGED");
+    /// Copy: it is out of use for `reason`, and is kept until a majority decides against it.
+    CopyDisputed { reason: String }
+        => Kind::new(Warning, "copy_disputed", "COPY").unshared();
     /// Copy: it cannot catch up from the log, and no transfer is in progress.
     CopyNeedsSync { reason: String }
         => Kind::new(Warning, "copy_needs_sync", "COPY").unshared();

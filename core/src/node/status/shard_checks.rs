@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::node::Node;
 use crate::node::context::view;
 use crate::raft::{Quorum, Raft};
-use crate::shard::{Shard, ShardError};
+use crate::shard::{Obstacle, Shard, ShardError};
 use crate::transfer::{CopyReport, CopyState};
 
 impl Node {
@@ -68,6 +68,9 @@ impl ShardCheck<'_> {
         };
         for node in shard.shard.copies.keys().filter(|node| self.reachable.contains(node)) {
             found.extend(self.incomplete_copy(*node).map(|cause| on(*node, cause)));
+        }
+        if let Some(fault) = self.local().and_then(Shard::damage) {
+            found.push(on(self.node.id(), Cause::CopyDamaged { fault: fault.to_string() }));
         }
         if self.is_catching_up() {
             found.push(on(self.node.id(), Cause::CopyCatchingUp));
@@ -183,6 +186,7 @@ impl ShardCheck<'_> {
             (ShardError::OwnerAway { owner }, _) => Cause::StaticOwnerAway { owner },
             // A caretaker is about to hand the shard to its static owner.
             (ShardError::NotOwner { .. }, _) => return None,
+            _ if local.holds_writes() || local.is_disputed() => Cause::CopiesInDoubt { owner },
             (_, Some(fault)) => Cause::OwnerCopyFailing { owner, fault: fault.to_string() },
             (ShardError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
             (error, None) => Cause::OwnerNotReady { owner, reason: error.to_string() },
@@ -194,8 +198,14 @@ impl ShardCheck<'_> {
             true => self.local().is_some_and(|local| local.log().abstains()),
             false => self.node.monitor.abstains(view!(self.node), node, self.shard.shard.log),
         };
-        match self.report(node)?.state {
+        let CopyReport { state, trust, .. } = self.report(node)?;
+        match state {
             CopyState::Healthy | CopyState::Opening => None,
+            CopyState::NeedsSnapshot(reason)
+                if matches!(trust.obstacle, Some(Obstacle::Rejected(_) | Obstacle::Disputed)) =>
+            {
+                Some(Cause::CopyDisputed { reason })
+            }
             CopyState::NeedsSnapshot(reason) => {
                 (!abstains()).then_some(Cause::CopyNeedsSync { reason })
             }

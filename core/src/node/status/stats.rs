@@ -156,7 +156,8 @@ impl Node {
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let mut owned = Vec::new();
         for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
-            owned.push(OwnedShard { log, term: shard.log().term() });
+            let scrubbed_seconds = shard.last_scrub().map(|at| now.since(at).as_secs());
+            owned.push(OwnedShard { log, term: shard.log().term(), scrubbed_seconds });
             for (node, latency) in shard.log().followers(now) {
                 let total = followers.entry(node).or_default();
                 *total = total.combine(latency);

@@ -140,10 +140,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             ),
             format!("Check the disk of {subject} and its link to {owner}"),
         ),
-        Cause::ShardStuck { details } => (
-            details.to_string(),
-            "See \"Recover from an entry that cannot be applied\" in the backup guide".to_owned(),
-        ),
+        Cause::ShardStuck { details } => (details.problem(), details.choices()),
         Cause::ShardUnserved { servers } => (
             format!("{subject}: all servers with a copy are down: {}", servers.join(", ")),
             format!("Start {}", servers.join(", ")),
@@ -203,6 +200,23 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::ServersAwaited { servers } => (
             format!("{subject} is placed on servers that have not joined: {}", servers.join(", ")),
             "Start them, or change the placement with `quorate db config`".to_owned(),
+        ),
+        Cause::CopiesInDoubt { owner } => (
+            unwritable(format!("a copy contradicts that of its owner {owner}")),
+            "The copies are being compared, and a majority repairs the others; start any servers \
+             that are down"
+                .to_owned(),
+        ),
+        Cause::CopyDamaged { fault } => (
+            format!("{subject} is damaged: {fault}"),
+            "It is replaced as soon as a server with an intact copy is reachable. If there is none, \
+             restore a backup with `quorate restore`; the damaged file is archived"
+                .to_owned(),
+        ),
+        Cause::CopyDisputed { reason } => (
+            format!("{subject} is out of use: {reason}"),
+            "It is kept unless a majority outvotes it; `quorate verify` shows which copies agree"
+                .to_owned(),
         ),
         Cause::CopyNeedsSync { reason } => (
             format!("{subject} needs a full sync: {reason}"),

@@ -99,7 +99,13 @@ mod tests {
     fn a_slow_round_is_followed_by_another_with_a_newer_commit_index() {
         let (copy, mut rounds) = ((LogId(1), NodeId(2)), CatchUpRounds::default());
         let commit = |index| (Term(1), Index(index));
-        let applied = |index| Some(CopyReport { applied: Index(index), state: CopyState::Healthy });
+        let applied = |index| {
+            Some(CopyReport {
+                applied: Index(index),
+                state: CopyState::Healthy,
+                trust: Default::default(),
+            })
+        };
         rounds.start(Time::ZERO, copy, commit(10), CopyStatus::Synchronizing);
         let late = Time::ZERO + CATCH_UP_ROUND * 2;
         assert!(!rounds.has_finished(late, copy, commit(20), applied(10), 10));

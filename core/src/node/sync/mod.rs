@@ -4,9 +4,11 @@
 mod catch_up;
 mod donor;
 mod receiver;
-mod reports;
+pub(crate) mod reports;
 pub(crate) mod restore;
 pub(crate) mod resync;
+mod scrubs;
+mod tally;
 pub(crate) mod verify;
 
 use std::time::Duration;
@@ -15,6 +17,7 @@ use self::catch_up::CatchUpRounds;
 use self::donor::Exports;
 use self::receiver::Receiver;
 use self::reports::Reports;
+use self::scrubs::Scrubs;
 use super::context::{Context, View, context, view};
 use super::shards::cleanup::DroppedLogs;
 use super::shards::registry::ShardRegistry;
@@ -38,6 +41,7 @@ pub(super) struct Copies {
     pub reports: Reports,
     pub dropped: DroppedLogs,
     pub rounds: CatchUpRounds,
+    scrubs: Scrubs,
 }
 
 impl Copies {
@@ -114,11 +118,12 @@ impl Node {
         self.sql.drive_restores(sql_context!(self));
     }
 
-    /// The periodic work: starts transfers, removes unused files and sends reports.
+    /// The periodic work: starts transfers and comparisons, removes unused files and sends reports.
     fn check_copies(&mut self) {
         let cx = context!(self);
-        let Copies { receiver, reports, .. } = &mut self.copies;
+        let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
         receiver.begin_transfers(cx, reports);
+        scrubs.run(cx, (receiver, reports), &mut self.sql.verify);
         receiver.clean_up_copy_files(cx);
         self.sql.restores.sweep_stages(cx);
         self.broadcast_copy_reports();

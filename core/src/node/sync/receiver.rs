@@ -32,7 +32,9 @@ const REPORT_WAIT: Duration = Duration::from_secs(1);
 /// How long a partly received snapshot is kept while it is unknown whether a delta sync suffices.
 const PARTIAL_FILE_GRACE: Duration = Duration::from_secs(10);
 /// The delay between servers discarding copies that they found corrupt at the same time.
-const DISCARD_STAGGER: Duration = Duration::from_secs(2);
+const DISCARD_STAGGER: Duration = Duration::from_secs(1);
+/// How long an operator's full sync waits for the comparison that precedes it to begin.
+const COMPARISON_WAIT: Duration = Duration::from_secs(3);
 const DONOR_BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff for a donor that refused because it is not ready.
 const DONOR_BUSY_BACKOFF: Duration = Duration::from_millis(500);
@@ -41,6 +43,8 @@ const LOCAL_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct InboundTransfer {
     machine: SnapshotReceiver,
+    /// The server from whose file the donor's copy descends, or the donor itself.
+    origin: NodeId,
     began: Time,
     last_hold: Option<Time>,
 }
@@ -168,7 +172,7 @@ impl Receiver {
             (None, None) if local.is_open() && !local.is_apply_slow(now) => CopyState::Healthy,
             (None, None) => CopyState::Opening,
         };
-        Some(CopyReport { applied: local.applied(), state })
+        Some(CopyReport { applied: local.applied(), state, trust: local.trust_report(now) })
     }
 
     pub(crate) fn local_copy_statuses(
@@ -225,7 +229,8 @@ impl Receiver {
             }
             let replaces = local.generation();
             self.resyncs.request(log, cx.now);
-            cx.shards.wake(log);
+            let now = cx.now;
+            cx.shards.touch(log).into_iter().for_each(|local| local.request_comparison(now));
             return SyncMethod::Full { replaces };
         }
         match applied >= commit {
@@ -345,7 +350,9 @@ impl Receiver {
         match self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0) {
             Some(true) => self.resyncs.renew(log, now),
             Some(false) => {}
-            None if self.is_transfer_blocked(cx, log) => self.resyncs.renew(log, now),
+            None if self.is_transfer_blocked(cx, log) || self.resync_awaits_comparison(cx, log) => {
+                self.resyncs.renew(log, now)
+            }
             None => {
                 if let Some(reason) = self.resyncs.expiry_reason(log, now) {
                     self.fail_resync(log, &reason);
@@ -353,6 +360,18 @@ impl Receiver {
                 }
             }
         }
+    }
+
+    /// Whether an operator's full sync waits for a comparison. It would otherwise replace an intact
+    /// copy by a wrong one that the two intact copies could have outvoted.
+    fn resync_awaits_comparison(&self, cx: &Context, log: LogId) -> bool {
+        let pending = self.resyncs.requested_at(log).zip(cx.shards.shard(log));
+        pending.is_some_and(|(since, local)| {
+            let may_end = local.log().leader().is_some()
+                && (local.is_being_compared() || cx.now.since(since) < COMPARISON_WAIT);
+            let is_compared = local.confirmed_since(since).is_some();
+            may_end && !is_compared && local.is_open() && !self.incoming.contains_key(&log)
+        })
     }
 
     /// Fails a pending resync and schedules the deletion of its partly received data.
@@ -376,8 +395,11 @@ impl Receiver {
                 }
             };
         // A resync does not wait for a copy that fails to open.
-        let ready = local.is_open() || local.is_failing();
-        let forced = self.resyncs.is_pending(shard.shard.log) && ready;
+        let ready = (local.is_open() || local.is_failing())
+            && local.trust_report(cx.now).obstacle.is_none();
+        let log = shard.shard.log;
+        let forced =
+            self.resyncs.is_pending(log) && ready && !self.resync_awaits_comparison(cx, log);
         // A healthy copy is never replaced by one that is behind its durable state: this log may be
         // the last to hold the entries in between, and they may have become unreadable unnoticed.
         let forced = forced.then(|| local.min_replacement_index());
@@ -414,7 +436,8 @@ impl Receiver {
         let limits = cx.config.shards.unwrap_or_default();
         let goal = TransferGoal::Copy { generation, at_least };
         let machine = SnapshotReceiver::new((transfer, donor), goal, &limits, now);
-        self.incoming.insert(log, InboundTransfer { machine, began: now, last_hold: None });
+        let origin = reports.report(log, donor).and_then(|r| r.trust.donor).unwrap_or(donor);
+        self.incoming.insert(log, InboundTransfer { machine, origin, began: now, last_hold: None });
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
         cx.emit(Event::TransferStarted { database, shard, donor, reason });
     }
@@ -551,7 +574,7 @@ impl Receiver {
         let now = cx.now;
         let Some(receiving) = self.incoming.remove(&log) else { return };
         let Some(local) = cx.shards.touch(log) else { return };
-        if !local.install(now, generation, base) {
+        if !local.install(now, generation, base, receiving.origin) {
             // The log advanced past the snapshot. The next attempt reuses the received data.
             self.next = now;
             return;

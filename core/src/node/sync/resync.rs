@@ -37,6 +37,7 @@ pub struct LocalCopyStatus {
 
 #[derive(Debug)]
 struct PendingResync {
+    since: Time,
     deadline: Time,
     /// The error from the last donor tried.
     last_error: Option<String>,
@@ -51,12 +52,19 @@ pub(crate) struct ResyncRequests {
 impl ResyncRequests {
     pub(crate) fn request(&mut self, log: LogId, now: Time) {
         self.failed.remove(&log);
-        self.pending
-            .insert(log, PendingResync { deadline: now + RESYNC_TIMEOUT, last_error: None });
+        self.pending.insert(
+            log,
+            PendingResync { since: now, deadline: now + RESYNC_TIMEOUT, last_error: None },
+        );
     }
 
     pub(crate) fn is_pending(&self, log: LogId) -> bool {
         self.pending.contains_key(&log)
+    }
+
+    /// When the pending request was made.
+    pub(crate) fn requested_at(&self, log: LogId) -> Option<Time> {
+        self.pending.get(&log).map(|resync| resync.since)
     }
 
     /// Forgets the request after it succeeded or its shard was dropped.

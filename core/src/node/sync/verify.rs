@@ -1,37 +1,86 @@
-//! Compares the copies of a shard. The leader appends a marker entry and collects each copy's hash
-//! at that position.
+//! Compares the copies of a shard. The leader appends a mark, collects each copy's ballot at that
+//! position, and tells each copy the verdict.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::reports::Reports;
+use super::tally::tally;
+use crate::engine::Pace;
 use crate::ids::{LinkId, LogId, NodeId};
+use crate::node::Event;
 use crate::node::context::Context;
 use crate::shard::{
-    CopyHash, HashResult, HashUnavailable, Reply, RequestId, ShardError, VerifyMark,
+    Ballot, CopyHash, HashUnavailable, Reply, RequestId, ShardError, VerifyMark, VerifyStep,
 };
 use crate::time::Time;
 use crate::wire::Packet;
 
-/// The maximum number of pending hash requests from peers.
-const PEER_REQUESTS_MAX: usize = 64;
+/// The time limit of a comparison that no operator waits for, until the first copy has been hashed.
+const AUTOMATIC_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+/// The other copies may then take this many times as long as the first one...
+const STRAGGLER_FACTOR: u32 = 10;
+/// ...or this long, whichever is more.
+const STRAGGLER_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-struct ActiveComparison {
-    id: RequestId,
+struct Comparison {
+    mark: VerifyMark,
+    pace: Pace,
+    /// The operator's request, if there is one.
+    request: Option<RequestId>,
+    began: Time,
     deadline: Time,
+    /// The copies that have not answered, with the link on which each was asked.
     waiting: BTreeMap<NodeId, Option<LinkId>>,
-    responses: BTreeMap<NodeId, HashResult>,
+    /// Every copy's ballot. That of a waiting copy says that it timed out.
+    ballots: BTreeMap<NodeId, Ballot>,
+}
+
+impl Comparison {
+    fn record(&mut self, now: Time, node: NodeId, via: Option<LinkId>, ballot: Ballot) {
+        if self.waiting.get(&node) != Some(&via) {
+            return;
+        }
+        let is_hashed = matches!(ballot.hashed, Ok(_) | Err(HashUnavailable::Rejected { .. }));
+        if is_hashed && self.request.is_none() {
+            let wait = STRAGGLER_WAIT.max(now.since(self.began) * STRAGGLER_FACTOR);
+            self.deadline = self.deadline.min(now + wait);
+        }
+        self.waiting.remove(&node);
+        self.ballots.insert(node, ballot);
+        if self.waiting.is_empty() {
+            self.deadline = now;
+        }
+    }
+
+    /// Whether every reachable copy gave an answer that repeating the comparison would not change.
+    fn is_conclusive(&self) -> bool {
+        use HashUnavailable::{Busy, Failed, TimedOut};
+        self.ballots.values().all(|b| !matches!(b.hashed, Err(TimedOut | Busy | Failed(_))))
+    }
 }
 
 /// The result of a request, to be passed back to the SQL router.
 pub(crate) type Completion = (RequestId, Reply);
 
-/// The comparisons that this node leads, and the hash requests from peers.
+/// The comparisons that this node leads, at most one per shard, and those of its peers.
 #[derive(Default, Debug)]
 pub(crate) struct Verifications {
     last_mark: u64,
-    running: BTreeMap<(LogId, VerifyMark), ActiveComparison>,
-    peer_requests: BTreeMap<(LogId, VerifyMark), (LinkId, Time)>,
+    running: BTreeMap<LogId, Comparison>,
+    /// The shards whose last comparison was conclusive.
+    conclusive: BTreeSet<LogId>,
+    /// The latest mark for which a peer wants the local copy's ballot.
+    peer_requests: BTreeMap<LogId, (VerifyMark, LinkId)>,
+}
+
+/// The servers whose copies are compared: those on which the shard is placed, and those that are
+/// still members of its log.
+pub(super) fn participants(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
+    let membership = cx.shards.shard(log).map(|local| local.log().membership());
+    let members = membership.into_iter().flat_map(|membership| membership.voters());
+    members.filter(|node| cx.is_server(*node)).chain(cx.placed_on(log)).collect()
 }
 
 impl Verifications {
@@ -39,179 +88,195 @@ impl Verifications {
         self.running.values().map(|running| running.deadline).min()
     }
 
-    /// Starts comparing the copies of a shard that this node leads. The request gets a reply by its
-    /// deadline.
+    /// The pace of the shard's running comparison.
+    pub(super) fn pace(&self, log: LogId) -> Option<Pace> {
+        self.running.get(&log).map(|running| running.pace)
+    }
+
+    /// The number of running comparisons with this pace.
+    pub(super) fn count(&self, pace: Pace) -> usize {
+        self.running.values().filter(|running| running.pace == pace).count()
+    }
+
+    /// Whether repeating the shard's last comparison would change nothing while the same servers
+    /// are reachable.
+    pub(super) fn was_conclusive(&self, log: LogId) -> bool {
+        self.conclusive.contains(&log)
+    }
+
+    /// Starts comparing the copies of a shard that this node leads, in place of any comparison that
+    /// no operator waits for. A `request` gets a reply by its deadline.
     pub(crate) fn compare_copies(
         &mut self,
         cx: &mut Context,
-        id: RequestId,
-        log: LogId,
-        deadline: Time,
+        reports: &Reports,
+        (log, pace): (LogId, Pace),
+        request: Option<(RequestId, Time)>,
     ) -> Result<(), ShardError> {
-        let (now, me) = (cx.now, cx.id());
-        let nodes = cx.placed_on(log);
-        // Markers are named by term, so only that term's leader may create them.
+        let (now, me, nodes) = (cx.now, cx.id(), participants(cx, log));
+        // Marks are named by term, so only that term's leader may create them.
         if !cx.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
             return Err(ShardError::NotOwner { owner: None });
         }
-        let in_progress = self.running.keys().any(|(key, _)| *key == log);
+        let is_awaited = self.running.get(&log).is_some_and(|running| running.request.is_some());
+        let shard = cx.shards.touch(log).filter(|_| !is_awaited).ok_or(ShardError::Busy)?;
         self.last_mark += 1;
-        let number = self.last_mark;
-        let shard = cx.shards.touch(log).filter(|_| !in_progress).ok_or(ShardError::Busy)?;
-        let mark = VerifyMark { term: shard.log().term(), number };
-        // Append the marker first, so that no peer waits for one that failed. The entry is sent at
+        let mark = VerifyMark { term: shard.log().term(), number: self.last_mark };
+        // Append the mark first, so that no peer waits for one that failed. The entry is sent at
         // the end of this input, after the packets below, so peers already expect it when it
         // arrives.
         shard.propose_mark(now, mark)?;
-        let mut running =
-            ActiveComparison { id, deadline, waiting: BTreeMap::new(), responses: BTreeMap::new() };
-        let remaining = deadline.since(now);
-        // Use a slightly shorter timeout on the copies, so that their responses arrive in time.
-        let remaining = remaining.saturating_sub(remaining / 16);
+        let timeout = request.map_or(AUTOMATIC_TIMEOUT, |(_, deadline)| deadline.since(now));
+        // End slightly early, so that the reply arrives in time.
+        let deadline = now + timeout.saturating_sub(timeout / 16);
+        let (mut waiting, mut ballots) = (BTreeMap::new(), BTreeMap::new());
         if nodes.contains(&me) {
-            shard.expect_mark(now, mark, now + remaining);
-            running.waiting.insert(me, None);
+            shard.expect_mark(now, mark, pace, now + timeout);
         }
-        let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
-        for node in nodes.into_iter().filter(|node| *node != me) {
-            match cx.links.usable(node) {
-                Some(link) => {
-                    cx.send_packet(link, &Packet::Verify { log, mark, timeout_ms });
-                    running.waiting.insert(node, Some(link));
-                }
-                None => {
-                    running.responses.insert(node, Err(HashUnavailable::Unreachable));
-                }
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        for node in nodes {
+            let link = cx.links.usable(node).filter(|_| node != me);
+            if let Some(link) = link {
+                let step = VerifyStep::Begin { pace, timeout_ms };
+                cx.send_packet(link, &Packet::Verify { log, mark, step });
             }
+            let mut hashed = Err(HashUnavailable::Unreachable);
+            if link.is_some() || node == me {
+                waiting.insert(node, link);
+                hashed = Err(HashUnavailable::TimedOut);
+            }
+            let donor = reports.report(log, node).and_then(|report| report.trust.donor);
+            ballots.insert(node, Ballot { hashed, donor });
         }
-        self.running.insert((log, mark), running);
+        let deadline = if waiting.is_empty() { now } else { deadline };
+        let request = request.map(|(id, _)| id);
+        let comparison = Comparison { mark, pace, request, began: now, deadline, waiting, ballots };
+        self.running.insert(log, comparison);
+        self.conclusive.remove(&log);
         Ok(())
     }
 
-    /// Handles the leader's request for the local copy's hash at a marker.
+    /// Handles a leader's message about a comparison.
     pub(crate) fn on_verify(
         &mut self,
         cx: &mut Context,
         (link, peer): (LinkId, NodeId),
-        log: LogId,
-        mark: VerifyMark,
-        timeout: Duration,
+        (log, mark): (LogId, VerifyMark),
+        step: VerifyStep,
     ) {
-        let now = cx.now;
-        let is_server = cx.is_server(peer);
-        let peer_requests = self.peer_requests.len();
-        let local = cx.shards.touch(log).filter(|_| is_server && peer_requests < PEER_REQUESTS_MAX);
-        let Some(shard) = local else {
-            let hashed = Err(HashUnavailable::Busy);
-            return cx.send_packet(link, &Packet::Verified { log, mark, hashed });
-        };
-        shard.expect_mark(now, mark, now + timeout);
-        self.peer_requests.insert((log, mark), (link, now + timeout * 2));
+        let (now, may_lead) = (cx.now, cx.is_server(peer) || cx.shards.votes_in(log, peer));
+        let is_newer = self.peer_requests.get(&log).is_none_or(|(known, _)| *known < mark);
+        match (step, cx.shards.touch(log).filter(|_| may_lead)) {
+            (VerifyStep::Begin { pace, timeout_ms }, Some(shard)) if is_newer => {
+                shard.expect_mark(now, mark, pace, now + Duration::from_millis(timeout_ms.into()));
+                self.peer_requests.insert(log, (mark, link));
+            }
+            (VerifyStep::Begin { .. }, _) => {
+                let ballot = Ballot { hashed: Err(HashUnavailable::Busy), donor: None };
+                cx.send_packet(link, &Packet::Verified { log, mark, ballot });
+            }
+            (VerifyStep::End(verdict), Some(shard)) => {
+                shard.on_verdict(now, mark, verdict);
+                self.peer_requests.extract_if(log..=log, |_, (known, _)| *known == mark).count();
+            }
+            (VerifyStep::End(_), None) => {}
+        }
     }
 
-    /// Delivers the local copy's hash at a marker, or the reason why there is none.
-    pub(crate) fn on_local_hash(
+    /// Delivers the local copy's ballot.
+    pub(crate) fn on_local_ballot(
         &mut self,
         cx: &mut Context,
-        log: LogId,
-        mark: VerifyMark,
-        hashed: HashResult,
-    ) -> Option<Completion> {
-        if let Some((link, _)) = self.peer_requests.remove(&(log, mark)) {
-            if cx.links.all.contains_key(&link) {
-                cx.send_packet(link, &Packet::Verified { log, mark, hashed });
+        (log, mark): (LogId, VerifyMark),
+        ballot: Ballot,
+    ) {
+        match self.peer_requests.get(&log) {
+            Some((known, link)) if *known == mark => {
+                cx.send_packet(*link, &Packet::Verified { log, mark, ballot });
             }
-            return None;
+            _ => self.on_ballot(cx.now, (cx.id(), None), (log, mark), ballot),
         }
-        self.on_hash(cx.id(), None, (log, mark), hashed)
     }
 
-    /// Records the hash of `node`'s copy at a marker. `via` is the link that it arrived on.
-    pub(crate) fn on_hash(
+    /// Records the ballot of `node`, which arrived on the link `via`.
+    pub(crate) fn on_ballot(
         &mut self,
-        node: NodeId,
-        via: Option<LinkId>,
-        key: (LogId, VerifyMark),
-        hashed: HashResult,
-    ) -> Option<Completion> {
-        let running = self.running.get_mut(&key)?;
-        if running.waiting.get(&node) == Some(&via) {
-            running.waiting.remove(&node);
-            running.responses.insert(node, hashed);
+        now: Time,
+        (node, via): (NodeId, Option<LinkId>),
+        (log, mark): (LogId, VerifyMark),
+        ballot: Ballot,
+    ) {
+        if let Some(running) = self.running.get_mut(&log).filter(|running| running.mark == mark) {
+            running.record(now, node, via, ballot);
         }
-        if running.waiting.is_empty() { self.finish_comparison(key) } else { None }
     }
 
-    /// Marks the servers that were queried over a closed link as unreachable.
-    pub(crate) fn link_down(&mut self, link: LinkId) -> Vec<Completion> {
-        self.peer_requests.retain(|_, (key, _)| *key != link);
-        let mut lost = Vec::new();
-        for (key, running) in &self.running {
-            let waiting = running.waiting.iter().filter(|(_, via)| **via == Some(link));
-            lost.extend(waiting.map(|(node, via)| (*node, *via, *key)));
+    /// Gives up on the ballots and verdicts that were to arrive on a closed link.
+    pub(crate) fn link_down(&mut self, cx: &mut Context, link: LinkId) {
+        let now = cx.now;
+        for (log, (mark, _)) in self.peer_requests.extract_if(.., |_, (_, via)| *via == link) {
+            if let Some(shard) = cx.shards.touch(log) {
+                shard.on_verdict_lost(now, mark);
+            }
         }
-        let fail =
-            |(node, via, key)| self.on_hash(node, via, key, Err(HashUnavailable::Unreachable));
-        lost.into_iter().filter_map(fail).collect()
+        for running in self.running.values_mut() {
+            let lost = running.waiting.iter().find(|(_, via)| **via == Some(link));
+            if let Some((&node, &via)) = lost {
+                let donor = running.ballots.get(&node).and_then(|ballot| ballot.donor);
+                let hashed = Err(HashUnavailable::Unreachable);
+                running.record(now, node, via, Ballot { hashed, donor });
+            }
+        }
     }
 
-    /// Finishes comparisons that have timed out. After a loss of leadership the marker may be lost,
-    /// so those requests are redirected to the next owner.
-    pub(crate) fn drive(&mut self, cx: &Context) -> Vec<Completion> {
-        self.peer_requests.retain(|_, (_, deadline)| cx.now < *deadline);
-        let running = self.running.iter();
-        let late: Vec<(LogId, VerifyMark)> = running
-            .filter(|(_, running)| cx.now >= running.deadline)
-            .map(|(key, _)| *key)
-            .collect();
-        let mut done: Vec<_> =
-            late.into_iter().filter_map(|key| self.finish_comparison(key)).collect();
-        let leads = |(log, mark): &(LogId, VerifyMark)| {
-            let log = cx.shards.all.get(log).map(|shard| shard.log());
-            log.is_some_and(|raft| raft.is_leader() && raft.term() == mark.term)
+    /// Forgets a dropped shard. [`Verifications::drive`] ends its comparison.
+    pub(crate) fn forget(&mut self, log: LogId) {
+        self.peer_requests.remove(&log);
+        self.conclusive.remove(&log);
+    }
+
+    /// Ends the comparisons that are complete or have timed out. After a loss of leadership the
+    /// mark may be lost, so the request is redirected to the next owner.
+    pub(crate) fn drive(&mut self, cx: &mut Context) -> Vec<Completion> {
+        let leads = |cx: &Context, log: LogId, mark: VerifyMark| {
+            let raft = cx.shards.shard(log).map(|shard| shard.log());
+            raft.is_some_and(|raft| raft.is_leader() && raft.term() == mark.term)
         };
-        for ((log, _), ActiveComparison { id, .. }) in
-            self.running.extract_if(.., |key, _| !leads(key))
-        {
-            let owner = cx.shards.leader(log).filter(|leader| *leader != cx.id());
-            done.push((id, Reply::Failed(ShardError::NotOwner { owner })));
+        let is_over = |log: &LogId, running: &mut Comparison| {
+            cx.now >= running.deadline || !leads(cx, *log, running.mark)
+        };
+        let ended: Vec<_> = self.running.extract_if(.., is_over).collect();
+        let mut done = Vec::new();
+        for (log, comparison) in ended {
+            let request = comparison.request;
+            let reply = if leads(cx, log, comparison.mark) {
+                self.conclusive.extend(comparison.is_conclusive().then_some(log));
+                Reply::Compared { copies: announce_verdicts(cx, log, comparison) }
+            } else {
+                let owner = cx.shards.leader(log).filter(|leader| *leader != cx.id());
+                Reply::Failed(ShardError::NotOwner { owner })
+            };
+            done.extend(request.map(|id| (id, reply)));
         }
         done
     }
-
-    fn finish_comparison(&mut self, key: (LogId, VerifyMark)) -> Option<Completion> {
-        let ActiveComparison { id, waiting, mut responses, .. } = self.running.remove(&key)?;
-        responses.extend(waiting.into_keys().map(|node| (node, Err(HashUnavailable::TimedOut))));
-        let copies =
-            responses.into_iter().map(|(node, hashed)| CopyHash { node, hashed }).collect();
-        Some((id, Reply::Compared { copies }))
-    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ids::Term;
-
-    #[test]
-    fn a_comparison_completes_when_every_copy_has_answered_or_disconnected() {
-        let (log, mark) = (LogId(1), VerifyMark { term: Term(1), number: 1 });
-        let waiting = BTreeMap::from([2, 3].map(|n| (NodeId(n.into()), Some(LinkId(n)))));
-        let running = ActiveComparison {
-            id: RequestId(7),
-            deadline: Time(1),
-            waiting,
-            responses: BTreeMap::new(),
-        };
-        let mut verify = Verifications::default();
-        verify.running.insert((log, mark), running);
-
-        let refusal = Err(HashUnavailable::Busy);
-        assert_eq!(verify.on_hash(NodeId(2), Some(LinkId(2)), (log, mark), refusal), None);
-        let copies = vec![
-            CopyHash { node: NodeId(2), hashed: Err(HashUnavailable::Busy) },
-            CopyHash { node: NodeId(3), hashed: Err(HashUnavailable::Unreachable) },
-        ];
-        assert_eq!(verify.link_down(LinkId(3)), [(RequestId(7), Reply::Compared { copies })]);
+/// Tells each copy the verdict on it, and returns the results.
+fn announce_verdicts(cx: &mut Context, log: LogId, comparison: Comparison) -> Vec<CopyHash> {
+    let (now, me, Comparison { mark, ballots, .. }) = (cx.now, cx.id(), comparison);
+    let verdicts = tally(&ballots);
+    let mut copies = Vec::new();
+    for ((node, Ballot { hashed, .. }), verdict) in ballots.into_iter().zip(verdicts.into_values())
+    {
+        if node == me {
+            cx.shards.touch(log).into_iter().for_each(|shard| shard.on_verdict(now, mark, verdict));
+        } else if let Some(link) = cx.links.usable(node) {
+            cx.send_packet(link, &Packet::Verify { log, mark, step: VerifyStep::End(verdict) });
+        }
+        copies.push(CopyHash { node, hashed, verdict });
     }
+    let (database, shard) = cx.shards.name_of(log);
+    cx.emit(Event::CopiesCompared { database, shard, copies: copies.clone() });
+    copies
 }

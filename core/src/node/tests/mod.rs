@@ -28,6 +28,7 @@ mod helpers;
 mod idle;
 mod idle_shards;
 mod import;
+mod integrity;
 mod interactive;
 mod leave;
 mod lifecycle;

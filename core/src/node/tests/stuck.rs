@@ -35,7 +35,7 @@ fn start_restore(world: &mut World, log: LogId, file: Vec<u8>) -> CommandId {
     world.submit(0, ("demo", None), SqlKind::Restore(upload), Transaction::default(), SECOND * 120)
 }
 
-fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
+pub(super) fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
     let id = start_restore(world, log, file);
     world.wait(SECOND * 121, |w| w[0].sql_replies.contains_key(&id));
     let reply = &world[0].sql_replies[&id];
@@ -76,8 +76,8 @@ fn copies_stop_just_before_the_failed_entry_until_an_operator_restores() {
 }
 
 #[test]
-fn one_healthy_copy_repairs_the_others_without_loss() {
-    let (mut world, log, _) = replay_with_failure(3, 2);
+fn a_majority_that_applies_the_entry_repairs_the_other_copy_without_loss() {
+    let (mut world, log, _) = replay_with_failure(3, 1);
     assert_recovered(&mut world, log, 10);
 }
 

@@ -63,6 +63,8 @@ pub(super) struct Machine {
     pub corrupt_on_read: BTreeSet<(LogId, Generation)>,
     /// A log entry that this machine's engines cannot apply.
     pub poisoned: Option<crate::Index>,
+    /// A copy with a page that fails its checksum, and that every statement reads.
+    pub bad_page: Option<(LogId, Generation)>,
     /// How long a file operation takes.
     pub file_latency: Duration,
     /// How long a snapshot export takes after its position is fixed.
@@ -169,9 +171,19 @@ impl Machine {
             call.kind,
             EngineCallKind::Execute(..) | EngineCallKind::Commit(..) | EngineCallKind::Apply(..)
         );
+        let has_bad_page = self.bad_page == Some((log, live));
+        let bad_page = Fault::Corrupt("a page fails its checksum".to_owned());
         let answer = engine.and_then(|engine| match &call.kind {
             _ if writes && self.disk_full => Err(Fault::Full("injected fault".to_owned())),
+            EngineCallKind::Query(id, _) if has_bad_page => {
+                Ok(EngineResponse::Queried(*id, Err(bad_page)))
+            }
+            EngineCallKind::Hash(mark, _) if has_bad_page => {
+                Ok(EngineResponse::Hashed(*mark, Err(bad_page)))
+            }
+            _ if writes && has_bad_page => Err(bad_page),
             EngineCallKind::Open { .. } => {
+                engine.detects_flaws = true;
                 Ok(EngineResponse::Opened(engine.position(), engine.metadata()?))
             }
             EngineCallKind::Execute(batch, limits) => {
@@ -213,7 +225,7 @@ impl Machine {
                 engine.step(statements).map(EngineResponse::Stepped)
             }
             EngineCallKind::Finish => engine.finish().map(EngineResponse::Executed),
-            EngineCallKind::Hash(mark, _) => Ok(EngineResponse::Hashed(*mark, Ok(engine.hash()))),
+            EngineCallKind::Hash(mark, _) => Ok(EngineResponse::Hashed(*mark, Ok(engine.scrub()))),
         });
         Some(answer.unwrap_or_else(|fault| {
             self.failed.insert(log, call.epoch);
@@ -318,6 +330,7 @@ impl World {
             unopenable: BTreeSet::new(),
             corrupt_on_read: BTreeSet::new(),
             poisoned: None,
+            bad_page: None,
             file_latency: STEP,
             export_latency: Duration::ZERO,
             crash_after: None,

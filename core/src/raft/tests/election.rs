@@ -297,7 +297,7 @@ fn node_with_a_corrupt_log_abstains() {
     // The node also stays silent when a restore installs a new copy.
     let at = net.raft(C).commit();
     let base = snapshot_at(net.raft(C), at);
-    net.with(C, |raft, _| raft.install_copy(Generation(9), base));
+    net.with(C, |raft, _| raft.install_copy((Generation(9), Default::default()), base));
     while net.persist(C) {}
     assert_eq!(net.wire(C, A), [], "an abstaining node must not acknowledge");
     // Without abstention, b and c could elect a leader.

@@ -45,7 +45,7 @@ fn installed_copy_is_acknowledged_only_once_durable() {
     let mut net = with_lagging_node(C);
     let base = net.raft(A).snapshot().clone();
     net.lose_everything();
-    net.with(C, |raft, _| raft.install_copy(Generation(2), base.clone()));
+    net.with(C, |raft, _| raft.install_copy((Generation(2), Default::default()), base.clone()));
     assert!(net.wire(C, A).is_empty(), "no acknowledgement before the record is durable");
     assert_eq!(net.raft(C).snapshot_needed(), None);
     net.run(3000);
@@ -62,7 +62,7 @@ fn crash_during_install_never_leaves_the_log_ahead_of_the_copy() {
         let mut net = with_lagging_node(C);
         let base = net.raft(A).snapshot().clone();
         net.lose_everything();
-        net.with(C, |raft, _| raft.install_copy(Generation(2), base.clone()));
+        net.with(C, |raft, _| raft.install_copy((Generation(2), Default::default()), base.clone()));
         net.crash(C, survive);
         let disk = net.host(C).disk();
         assert!(disk.copy == Some(Generation(2)) || disk.snapshot.index < base.index, "{disk:?}");
@@ -80,7 +80,7 @@ fn copy_within_the_log_keeps_later_entries() {
     }
     let last = net.raft(C).last_index();
     let base = snapshot_at(net.raft(C), last.previous());
-    net.with(C, |raft, _| raft.install_copy(Generation(5), base));
+    net.with(C, |raft, _| raft.install_copy((Generation(5), Default::default()), base));
     net.run_until_idle();
     assert_eq!(net.raft(C).last_index(), last);
     assert_eq!(net.host(C).disk().entries.last().unwrap().index, last);
@@ -97,7 +97,7 @@ fn copy_from_a_later_term_advances_the_term() {
     net.compact(A);
     let base = net.raft(A).snapshot().clone();
     assert!(net.raft(C).term() < base.term);
-    net.with(C, |raft, _| raft.install_copy(Generation(2), base.clone()));
+    net.with(C, |raft, _| raft.install_copy((Generation(2), Default::default()), base.clone()));
     assert_eq!((net.raft(C).term(), net.raft(C).vote()), (base.term, None));
     while net.persist(C) {}
     assert_eq!(net.host(C).disk().hard_state.term, base.term);

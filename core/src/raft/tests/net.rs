@@ -423,7 +423,7 @@ impl Net {
             return false;
         }
         let base = snapshot_at(raft, index);
-        self.with(node, |raft, _| raft.install_copy(Generation(2), base));
+        self.with(node, |raft, _| raft.install_copy((Generation(2), Default::default()), base));
         true
     }
 

@@ -326,7 +326,7 @@ fn replacement_behind_the_compacted_log_is_rejected() {
 /// Installs a replacement copy at `base`. Returns whether it was accepted.
 fn install_replacement(world: &mut World, node: NodeId, base: Snapshot) -> bool {
     let generation = world.shard(node).next_generation();
-    world.with(node, |shard, now| shard.install(now, generation, base))
+    world.with(node, |shard, now| shard.install(now, generation, base, A))
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
     assert!(reason.contains("the copy is ahead of the log, which ends at entry"), "{reason}");
     let id = world.write(owner, insert(9));
     world.run(100);
-    assert!(matches!(world.error(id), ShardError::Unavailable(_)));
+    assert!(matches!(world.error(id), ShardError::CopyUnusable(_)));
     assert_eq!(world.keys(owner).len(), 4);
 }
 
@@ -342,7 +342,7 @@ fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
     for id in [lost, read] {
         let error = world.error(id);
         let has_reason =
-            matches!(&error, ShardError::Unavailable(reason) if reason.contains("not a database"));
+            matches!(&error, ShardError::CopyUnusable(reason) if reason.contains("not a database"));
         assert!(has_reason, "{error:?}");
     }
 }

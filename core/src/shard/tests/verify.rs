@@ -65,8 +65,13 @@ fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
     world.run(10);
     assert!(world.shard(bad).broken().is_some());
     let mark = world.mark(owner);
-    let Err(HashUnavailable::Failed(reason)) = &world.hashes[&mark][&bad] else { panic!("hashed") };
-    assert!(reason.contains("conflict with this copy"), "{reason}");
+    world.settle();
+    world.run(10);
+    let Err(HashUnavailable::Rejected { before, .. }) = world.hashes[&mark][&bad] else {
+        panic!("{:?}", world.hashes[&mark]);
+    };
+    assert_eq!(before.map(|before| before.hash), Some(hash(bad)));
+    assert_eq!(world.shard(bad).needs_full_sync(), None, "only a verdict replaces it");
 }
 
 #[test]

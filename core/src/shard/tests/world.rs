@@ -163,7 +163,7 @@ impl World {
         let mut seed = [0; 32];
         seed[0] = u8::try_from(node.0).unwrap();
         seed[1] = u8::try_from(host.starts % 251).unwrap();
-        let copy = host.disk.copy;
+        let copy = host.disk.copy_record();
         let recovered = host.disk.clone().within(self.window);
         let raft = Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), now);
         let mut shard = Shard::new(raft, (copy, Some(identity())), limits, now);
@@ -251,7 +251,7 @@ impl World {
         let base = shard.log().snapshot().index;
         let synced = host.engine.synced_at().index;
         assert!(base <= synced, "{node:?}: compacted to {base}, but synced only to {synced}");
-        while let Some((mark, hashed)) = shard.next_hash() {
+        while let Some((mark, Ballot { hashed, .. })) = shard.next_ballot() {
             let results = self.hashes.entry(mark).or_default();
             let before = results.insert(node, hashed);
             assert_eq!(before, None, "{node:?} answers {mark:?} twice");
@@ -370,7 +370,9 @@ impl World {
         let mark = VerifyMark { term, number: self.next_id().0 };
         let until = self.now + Duration::from_secs(5);
         for other in self.running() {
-            self.with(other, |shard, now| shard.expect_mark(now, mark, until));
+            self.with(other, |shard, now| {
+                shard.expect_mark(now, mark, crate::engine::Pace::Urgent, until)
+            });
         }
         // Fails if the node is not the leader.
         let _ = self.with(node, |shard, now| shard.propose_mark(now, mark));
@@ -441,7 +443,7 @@ impl World {
         self.hosts.get_mut(&node).expect("a host").engine = engine;
         self.with(node, |shard, now| {
             let generation = Generation(shard.generation.map_or(1, |g| g.0 + 1));
-            shard.raft.install_copy(generation, base);
+            shard.raft.install_copy((generation, Default::default()), base);
             shard.generation = Some(generation);
             shard.mark_broken(Fault::Missing("the copy is being replaced".to_owned()));
             shard.copy = CopyState::Closed { until: now };

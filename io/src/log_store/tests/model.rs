@@ -123,7 +123,11 @@ impl HistoryStep {
                 let snapshot = Snapshot { index, term: Term(1), data, ..Snapshot::default() };
                 StorageOp::Snapshot { log: LogId(log), snapshot, reset }
             }
-            Self::Copy(log, n) => StorageOp::Copy { log: LogId(log), generation: Generation(n) },
+            Self::Copy(log, n) => {
+                let donor = (n % 2 == 0).then_some(quorate_core::NodeId(n.into()));
+                let trust = quorate_core::CopyTrust { donor, ..Default::default() };
+                StorageOp::Copy { log: LogId(log), generation: Generation(n), trust }
+            }
             Self::DropLog(log) => StorageOp::DropLog { log: LogId(log) },
         }
     }

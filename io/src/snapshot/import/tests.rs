@@ -43,7 +43,7 @@ fn previous_node(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeI
     data.append_offline(&[
         StorageOp::Append { log: OLD, entries: (1..=entries + marks).map(entry).collect() },
         StorageOp::HardState { log: OLD, state },
-        StorageOp::Copy { log: OLD, generation: Generation(4) },
+        StorageOp::Copy { log: OLD, generation: Generation(4), trust: Default::default() },
     ])
     .unwrap();
     let files = CopyFiles::new(dir.path());

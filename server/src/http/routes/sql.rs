@@ -318,7 +318,7 @@ pub(crate) fn classify(error: &BackendError) -> (StatusCode, &'static str, &'sta
         ShardError::NotOwner { .. } => unavailable("no-owner"),
         ShardError::OwnerAway { .. } => unavailable(OWNER_AWAY),
         ShardError::NoQuorum { .. } => unavailable("no-quorum"),
-        ShardError::Unavailable(_) => unavailable("unavailable"),
+        ShardError::Unavailable(_) | ShardError::CopyUnusable(_) => unavailable("unavailable"),
         ShardError::TimedOut => unavailable("timed-out"),
         ShardError::CommittedBelowQuorum { .. } => {
             (StatusCode::GATEWAY_TIMEOUT, "done", "committed-below-quorum")

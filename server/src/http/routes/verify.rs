@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Configuration, MAIN, Role, ShardRef};
 use quorate_core::engine::{ContentHash, Transaction};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{CopyHash, HashResult, Reply, ShardError, SqlKind};
+use quorate_core::shard::{CopyHash, HashUnavailable, Reply, ShardError, SqlKind, Verdict};
 
 use super::sql::{ShardParam, shard_error_response};
 use crate::api::maintenance::{Comparison, CopyView, VerifyBody};
@@ -50,31 +50,36 @@ fn comparison(
     copies: &[CopyHash],
 ) -> Comparison {
     let shard_ref = configuration.and_then(|configuration| configuration.shard(database, &shard));
-    let majority = majority_hash(copies);
-    let equal = copies.iter().all(|copy| copy.hashed.as_ref().ok() == majority);
-    let copies = copies.iter().map(|copy| {
-        let name = configuration.map_or_else(|| copy.node.short(), |c| c.name_of(copy.node));
-        (name, view(shard_ref, copy, majority))
+    let name = |copy: &CopyHash| {
+        configuration.map_or_else(|| copy.node.short(), |config| config.name_of(copy.node))
+    };
+    let views = copies.iter().map(|copy| {
+        let agrees = |other: &&CopyHash| {
+            other.node != copy.node && content(copy).is_some() && other.hashed == copy.hashed
+        };
+        let mut agrees_with: Vec<String> = copies.iter().filter(agrees).map(name).collect();
+        agrees_with.sort();
+        (name(copy), view(shard_ref, copy, agrees_with))
     });
-    Comparison { shard, equal: equal && majority.is_some(), copies: copies.collect() }
+    let is_equal = |copy: &CopyHash| copy.hashed.is_ok() && copy.hashed == copies[0].hashed;
+    let equal = !copies.is_empty() && copies.iter().all(is_equal);
+    Comparison { shard, equal, copies: views.collect() }
 }
 
-/// The hash reported by more than half of the responding copies.
-fn majority_hash(copies: &[CopyHash]) -> Option<&ContentHash> {
-    let hashes: Vec<&ContentHash> = copies.iter().filter_map(|c| c.hashed.as_ref().ok()).collect();
-    let count = |hash: &ContentHash| hashes.iter().filter(|other| ***other == *hash).count();
-    hashes.iter().copied().find(|hash| count(hash) * 2 > hashes.len())
+/// The hash of a copy at the mark, or before the entry that it has rejected.
+fn content(copy: &CopyHash) -> Option<ContentHash> {
+    match copy.hashed {
+        Ok(hash) => Some(hash),
+        Err(HashUnavailable::Rejected { before, .. }) => before,
+        Err(_) => None,
+    }
 }
 
-fn view(
-    shard_ref: Option<ShardRef<'_>>,
-    copy: &CopyHash,
-    majority: Option<&ContentHash>,
-) -> CopyView {
+fn view(shard_ref: Option<ShardRef<'_>>, copy: &CopyHash, agrees_with: Vec<String>) -> CopyView {
     let server = shard_ref.and_then(|shard| shard.config.servers.get(&copy.node));
     let role = shard_ref.zip(server).map(|(shard, server)| shard.database.role_of(server));
     let status = shard_ref.and_then(|shard| shard.shard.copies.get(&copy.node));
-    let hash: &HashResult = &copy.hashed;
+    let hash = content(copy);
     CopyView {
         role: match role {
             Some(Role::Master) => "master",
@@ -83,56 +88,17 @@ fn view(
         }
         .to_owned(),
         status: status.map_or_else(|| "unknown".to_owned(), ToString::to_string),
-        lsn: hash.as_ref().ok().map(|hash| hash.at.index.0),
-        hash: hash.as_ref().ok().map(|hash| hash.hash.iter().map(|b| format!("{b:02x}")).collect()),
-        verdict: match hash {
-            Ok(hash) if Some(hash) == majority => "equal".to_owned(),
-            Ok(_) => "DIFFERENT".to_owned(),
-            Err(reason) => format!("no answer: {reason}"),
+        lsn: hash.map(|hash| hash.at.index.0),
+        hash: hash.map(|hash| hash.hash.iter().map(|byte| format!("{byte:02x}")).collect()),
+        verdict: match (&copy.hashed, copy.verdict) {
+            (Ok(_), Verdict::Disputed | Verdict::Outvoted) => "DIFFERENT".to_owned(),
+            (Ok(_), _) => "equal".to_owned(),
+            (Err(reason @ HashUnavailable::Rejected { .. }), _) => format!("DIFFERENT: {reason}"),
+            (Err(reason @ HashUnavailable::Damaged(_)), _) => format!("DAMAGED: {reason}"),
+            (Err(reason), _) => format!("no answer: {reason}"),
         },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_core::engine::Position;
-    use quorate_core::shard::HashUnavailable;
-    use quorate_core::{Index, NodeId, Term};
-
-    use super::*;
-
-    fn copies(hashes: &[Option<u8>]) -> Vec<CopyHash> {
-        let at = Position { index: Index(9), term: Term(2) };
-        let hashed = |hash: &Option<u8>| match hash {
-            Some(byte) => Ok(ContentHash { at, hash: [*byte; 32] }),
-            None => Err(HashUnavailable::Unreachable),
-        };
-        // Without a configuration, nodes are named by the first digits of their IDs.
-        let nodes = (1..).map(|number| NodeId(number << 120));
-        nodes.zip(hashes).map(|(node, hash)| CopyHash { node, hashed: hashed(hash) }).collect()
-    }
-
-    fn verdicts(hashes: &[Option<u8>]) -> (bool, Vec<String>) {
-        let result = comparison(None, "demo", "main".to_owned(), &copies(hashes));
-        (result.equal, result.copies.into_values().map(|copy| copy.verdict).collect())
-    }
-
-    #[test]
-    fn majority_hash_decides_and_tie_marks_both_different() {
-        let (equal, all) = verdicts(&[Some(1), Some(1), Some(1)]);
-        assert!(equal && all.iter().all(|verdict| verdict == "equal"), "{all:?}");
-        let (equal, outlier) = verdicts(&[Some(1), Some(2), Some(1)]);
-        assert!(!equal);
-        assert_eq!(outlier.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 1);
-        let (equal, tie) = verdicts(&[Some(1), Some(2), None]);
-        assert!(!equal);
-        assert_eq!(tie.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 2);
-        let (equal, missing) = verdicts(&[Some(1), None, Some(1)]);
-        assert!(
-            !equal && missing.iter().any(|v| v == "no answer: the server is unreachable"),
-            "{missing:?}"
-        );
-        assert!(!verdicts(&[None]).0);
-        assert!(!verdicts(&[]).0);
+        agrees_with,
+        outvoted: copy.verdict == Verdict::Outvoted,
+        disputed: copy.verdict == Verdict::Disputed,
     }
 }

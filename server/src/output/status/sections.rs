@@ -52,6 +52,7 @@ pub(super) fn shards(text: &mut String, view: &StatusView, screen: Screen) {
         let lead = vec!["SHARD", "WRITES", "W", "R"];
         let grid = Grid { lead, servers: servers(view), rows };
         let _ = writeln!(text, "{}", grid.render(screen.width, screen.colors));
+        let _ = writeln!(text, "{}", last_scrubs(&shards, screen.width));
         marks.extend(shards.iter().flat_map(|shard| &shard.copies).map(|copy| copy.mark.as_str()));
     }
     let mut legend: Vec<String> = (COPY_LEGEND.iter())
@@ -63,6 +64,24 @@ pub(super) fn shards(text: &mut String, view: &StatusView, screen: Screen) {
     }
     legend.push("W, R write and read quorum".to_owned());
     let _ = writeln!(text, "\n{}", wrapped(&legend, screen.width));
+}
+
+/// Says when each shard of a database was last scrubbed.
+fn last_scrubs(shards: &[&ShardRow], width: Option<usize>) -> String {
+    let age = |shard: &&ShardRow| {
+        let age = match shard.scrubbed_seconds? {
+            seconds @ ..120 => format!("{seconds} s"),
+            seconds @ ..7200 => format!("{} min", seconds / 60),
+            seconds => format!("{} h", seconds / 3600),
+        };
+        Some(format!("{} {age} ago", shard.shard))
+    };
+    let mut ages: Vec<String> = shards.iter().filter_map(age).collect();
+    match ages.first_mut() {
+        Some(first) => first.insert_str(0, "last scrub: "),
+        None => ages.push("last scrub: none since startup".to_owned()),
+    }
+    wrapped(&ages, width)
 }
 
 fn shard_row(view: &StatusView, shard: &ShardRow) -> Row {

@@ -33,6 +33,7 @@ fn shard(name: &str, owner: usize, marks: &[&str]) -> ShardRow {
         term: Some(3),
         writes: WriteAvailability::Yes,
         why: None,
+        scrubbed_seconds: (owner > 0).then_some(150),
         write_quorum: QuorumView { rule: "majority".to_owned(), copies: 2, of: 3 },
         read_quorum: QuorumView { rule: "1".to_owned(), copies: 1, of: 3 },
         copies: copies.collect(),
@@ -70,6 +71,7 @@ SHARD  WRITES      W    R    db1  db2   db3    db4
 main   yes         2/3  1/3   X    o     -      ?
 west   NO          2/3  1/3       42%    -      ?
 index  no inserts  2/3  1/3   X    b    off
+last scrub: main 2 min ago   index 2 min ago
 
 X owner   o copy   b backing up   - not available   off set offline   ? server not responding   % full sync progress   W, R write and read quorum
 

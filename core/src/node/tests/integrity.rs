@@ -1,0 +1,204 @@
+//! Copies that are wrong: comparisons, votes, and requests that meet damage.
+
+use super::*;
+use crate::engine::memory::Flaw;
+use crate::shard::{Reply, Verdict};
+
+fn update(key: i64) -> Transaction {
+    sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, key])
+}
+
+fn live_copy(world: &mut World, at: usize, log: LogId) -> &mut MemoryEngine {
+    let generation = world.generation(at, log).unwrap();
+    world[at].files.get_mut(&log).unwrap().generations.get_mut(&generation).unwrap()
+}
+
+/// Changes a value of row 1 without failing any check of the copy.
+fn damage(world: &mut World, at: usize, log: LogId) {
+    live_copy(world, at, log).flaw = Some(Flaw { table: "t".to_owned(), key: 1, value: 9 });
+}
+
+/// The generation of each copy, and whether it is damaged.
+fn copies(world: &mut World, log: LogId) -> Vec<(u64, bool)> {
+    let servers = 0..world.machines.len();
+    let state =
+        |at| (world.generation(at, log).unwrap().0, live_copy(world, at, log).flaw.is_some());
+    servers.map(state).collect()
+}
+
+/// A shard with rows 0 to 2, and its servers with the owner first.
+fn filled(servers: usize) -> (World, LogId, Vec<usize>) {
+    let (mut world, log) = demo(servers);
+    insert_keys(&mut world, 0, 0..3);
+    world.run(SECOND * 2);
+    let first = owner(&world, log);
+    (world, log, (first..servers).chain(0..first).collect())
+}
+
+fn compare(world: &mut World, at: usize) -> Vec<Verdict> {
+    match world.query(at, "demo", SqlKind::Compare, Transaction::default()) {
+        Reply::Compared { copies } => copies.into_iter().map(|copy| copy.verdict).collect(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[track_caller]
+fn assert_repaired(world: &mut World, log: LogId, replaced: &[usize]) {
+    let servers = world.machines.len();
+    world.run(SECOND * 5);
+    world.wait(SECOND * 30, |w| online_count(w, 0, "demo") == servers);
+    let expected = (0..servers).map(|at| (1 + u64::from(replaced.contains(&at)), false));
+    assert_eq!(copies(world, log), Vec::from_iter(expected));
+    assert_done(&write(world, 0, update(1)));
+    assert_eq!(compare(world, 0), vec![Verdict::Majority; servers]);
+}
+
+#[track_caller]
+fn assert_stuck(world: &mut World, at: usize, log: LogId) -> crate::node::StuckShard {
+    world.run(SECOND * 5);
+    let stuck = world.node(at).stuck_shard(log).expect("the shard is stuck");
+    for kind in [SqlKind::Write, SqlKind::Read(Consistency::Local)] {
+        let expected = Reply::Failed(ShardError::Unavailable(stuck.to_string()));
+        assert_eq!(world.query(at, "demo", kind, select_all()), expected);
+    }
+    stuck
+}
+
+#[test]
+fn a_follower_that_rejects_an_entry_is_outvoted_and_replaced() {
+    reaches!(CopyOutvoted);
+    let (mut world, log, servers) = filled(3);
+    damage(&mut world, servers[1], log);
+    for _ in 0..20 {
+        assert_done(&write(&mut world, servers[0], update(1)));
+        world.run(SECOND / 20);
+    }
+    assert_repaired(&mut world, log, &servers[1..2]);
+}
+
+#[test]
+fn a_scrub_of_an_idle_shard_outvotes_even_the_owner() {
+    let (mut world, log, servers) = filled(3);
+    damage(&mut world, servers[0], log);
+    assert_eq!(world.shard(servers[2], log).last_scrub(), None);
+    // A copy is scrubbed soon after its node has restarted.
+    world.restart(servers[1]);
+    world.wait(SECOND * 60, |w| w.shard(servers[2], log).last_scrub().is_some());
+    assert_repaired(&mut world, log, &servers[..1]);
+}
+
+#[test]
+fn an_outvoted_copy_stays_out_of_use_after_a_restart() {
+    let (mut world, log, servers) = filled(3);
+    let bad = servers[1];
+    damage(&mut world, bad, log);
+    world[bad].file_latency = SECOND * 5;
+    assert!(compare(&mut world, servers[0]).contains(&Verdict::Outvoted));
+    world.run(SECOND);
+    world[bad].file_latency = Duration::ZERO;
+    world.restart(bad);
+    assert_repaired(&mut world, log, &[bad]);
+}
+
+#[test]
+fn an_entry_that_the_majority_rejects_stops_the_shard_until_the_operator_chooses() {
+    reaches!(CopyDisputed);
+    for keeps_owner in [false, true] {
+        let (mut world, log, servers) = filled(3);
+        damage(&mut world, servers[0], log);
+        assert_done(&write(&mut world, servers[0], update(1)));
+        world.run(SECOND * 2);
+        // The owner remembers the dispute even while the others have not rejected the entry again.
+        servers.iter().for_each(|at| world.kill(*at));
+        world.start(servers[0]);
+        world.run(SECOND);
+        assert!(world.shard(servers[0], log).is_disputed());
+        servers[1..].iter().for_each(|at| world.start(*at));
+
+        let stuck = assert_stuck(&mut world, servers[1], log);
+        assert_eq!(stuck.server, format!("n{}", servers[1]));
+        let alternatives: Vec<_> = stuck.alternatives.iter().map(|copy| &copy.server).collect();
+        assert_eq!(alternatives, [&format!("n{}", servers[0])]);
+        let unchanged = (0..3).map(|at| (1, at == servers[0]));
+        assert_eq!(copies(&mut world, log), Vec::from_iter(unchanged));
+
+        let chosen = servers[usize::from(!keeps_owner)];
+        assert_eq!(world.node(chosen).backup_source(log), Some(Generation(1)));
+        let file = live_copy(&mut world, chosen, log).to_file();
+        super::stuck::restore(&mut world, log, file);
+        world.run(SECOND * 3);
+        world.wait(SECOND * 30, |w| online_count(w, 0, "demo") == 3);
+        assert_eq!(copies(&mut world, log), [(2, keeps_owner); 3]);
+        assert_done(&write(&mut world, 0, update(1)));
+    }
+}
+
+#[test]
+fn two_copies_that_differ_wait_for_the_third() {
+    for bad in [0, 1] {
+        let (mut world, log, servers) = filled(3);
+        world.kill(servers[2]);
+        damage(&mut world, servers[bad], log);
+        world.run(SECOND);
+        compare(&mut world, servers[0]);
+        let stuck = assert_stuck(&mut world, servers[0], log);
+        assert_eq!(stuck.unreachable, [format!("n{}", servers[2])]);
+        world.start(servers[2]);
+        assert_repaired(&mut world, log, &[servers[bad]]);
+    }
+}
+
+#[test]
+fn a_copy_fetched_from_a_wrong_one_does_not_outvote_the_intact_one() {
+    let (mut world, log, servers) = filled(3);
+    let (intact, bad, new) = (servers[0], servers[1], servers[2]);
+    damage(&mut world, bad, log);
+    world.kill(new);
+    world.kill(intact);
+    world.start_without_files(new);
+    world.wait(SECOND * 10, |w| w.generation(new, log) == Some(Generation(2)));
+    world.run(SECOND * 3);
+    world.restart(new);
+    world.start(intact);
+    world.run(SECOND * 5);
+    assert_stuck(&mut world, intact, log);
+    assert_eq!(copies(&mut world, log)[intact], (1, false));
+}
+
+#[test]
+fn a_forced_full_sync_does_not_replace_an_intact_copy_by_a_wrong_one() {
+    let (mut world, log, servers) = filled(3);
+    damage(&mut world, servers[1], log);
+    let (database, shard) = ("demo".to_owned(), None);
+    world.call(servers[2], SECOND, Command::Sync { database, shard, full: true, force: true });
+    assert_repaired(&mut world, log, &servers[1..]);
+}
+
+#[test]
+fn a_request_that_meets_a_bad_page_is_answered_from_an_intact_copy() {
+    reaches!(RetriedAtIntactCopy);
+    let kinds = [SqlKind::Read(Consistency::Local), SqlKind::Read(Consistency::Linearizable)];
+    for kind in kinds.into_iter().chain([SqlKind::Write]) {
+        for via in [0, 1] {
+            let (mut world, log, servers) = filled(3);
+            let bad = if kind.can_use_any_copy() { servers[via] } else { servers[0] };
+            world[bad].bad_page = Some((log, Generation(1)));
+            let request = if kind == SqlKind::Write { update(1) } else { select_all() };
+            let id = world.submit(servers[via], ("demo", None), kind, request, SECOND * 10);
+            world.wait(SECOND * 10, |w| w[servers[via]].sql_replies.contains_key(&id));
+            assert_done(&world[servers[via]].sql_replies[&id]);
+            assert_repaired(&mut world, log, &[bad]);
+        }
+    }
+}
+
+#[test]
+fn the_only_copy_reports_its_damage_and_is_kept() {
+    let (mut world, log, _) = filled(1);
+    world[0].bad_page = Some((log, Generation(1)));
+    let reply = world.query(0, "demo", SqlKind::Read(Consistency::Local), select_all());
+    assert!(matches!(reply, Reply::Failed(ShardError::Unavailable(_))), "{reply:?}");
+    assert_eq!(compare(&mut world, 0), [Verdict::Unconfirmed]);
+    world.run(SECOND * 5);
+    assert!(world.shard(0, log).is_open() && world.shard(0, log).damage().is_some());
+}

@@ -1,0 +1,223 @@
+//! What a copy knows about its own integrity, and what it may do as a result.
+//!
+//! * A copy that differs from others without being outvoted is *disputed*. It keeps applying the
+//!   log, so that a later comparison can decide, but it is neither served, donated nor replaced.
+//! * An *outvoted* copy is replaced, but only by one that has applied all of its entries. If the
+//!   others reject one of those, the outvoted file is still there for the operator to choose.
+//! * A fetched copy shares its donor's vote until a comparison confirms it.
+//!
+//! All three survive a restart, because they are stored with the copy's generation.
+
+use std::time::Duration;
+
+use super::types::{ComparisonCause, Obstacle, TrustReport, Verdict};
+use super::{Shard, ShardError};
+use crate::engine::{ContentHash, Fault};
+use crate::ids::NodeId;
+use crate::interruption;
+use crate::marks::sometimes;
+use crate::storage::{CopyTrust, Standing};
+use crate::time::Time;
+
+/// A copy that existed before this process started is scrubbed after at most this time, because its
+/// file may have been changed while the node was stopped.
+const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(30);
+
+pub(super) const DISPUTED_MESSAGE: &str =
+    "the copies of this shard differ, and no majority has applied the log";
+
+/// The integrity of the live copy.
+#[derive(Debug)]
+pub(super) struct Trust {
+    record: CopyTrust,
+    /// What the last scrub found. The copy stays in use until another one is known to be intact.
+    damage: Option<Fault>,
+    /// When the copy was last checked and compared.
+    scrubbed: Option<Time>,
+    next_scrub: Time,
+    /// When a comparison was last requested, until one that began later has ended.
+    requested: Option<Time>,
+    /// When the last comparison began, and whether it confirmed this copy.
+    compared: Option<(Time, bool)>,
+    /// This owner starts no write, because as many copies have rejected an entry as applied it.
+    holds_writes: bool,
+}
+
+impl Trust {
+    /// The state of a copy at startup. `record` is `None` if the copy does not exist yet.
+    pub(super) fn new(record: Option<CopyTrust>, now: Time, scrub_interval: Duration) -> Self {
+        let delay = record.map_or(scrub_interval, |_| scrub_interval.min(FIRST_SCRUB_DELAY));
+        Self {
+            record: record.unwrap_or_default(),
+            damage: None,
+            scrubbed: None,
+            next_scrub: now + delay,
+            requested: None,
+            compared: None,
+            holds_writes: false,
+        }
+    }
+
+    pub(super) fn record(&self) -> CopyTrust {
+        self.record
+    }
+
+    pub(super) fn is_disputed(&self) -> bool {
+        self.record.standing == Standing::Disputed
+    }
+
+    pub(super) fn is_outvoted(&self) -> bool {
+        self.record.standing == Standing::Outvoted
+    }
+
+    pub(super) fn holds_writes(&self) -> bool {
+        self.holds_writes
+    }
+
+    /// Makes a scrub due at `at` or earlier.
+    pub(super) fn scrub_at(&mut self, at: Time) {
+        self.next_scrub = self.next_scrub.min(at);
+    }
+
+    /// Records the result of the copy's own checks.
+    pub(super) fn record_check(&mut self, result: &Result<ContentHash, Fault>) {
+        match result {
+            Ok(_) => self.damage = None,
+            Err(fault @ Fault::Corrupt(_)) => self.damage = Some(fault.clone()),
+            Err(_) => {}
+        }
+    }
+
+    /// Starts over with a new file, which was fetched from `donor` or staged by a restore.
+    pub(super) fn on_replacement(&mut self, donor: Option<NodeId>) {
+        self.record = CopyTrust { donor, standing: Standing::Sound };
+        (self.damage, self.compared) = (None, None);
+    }
+
+    fn wanted_comparison(&self, now: Time, has_rejected: bool) -> Option<ComparisonCause> {
+        let is_suspect = has_rejected || self.is_disputed() || self.damage.is_some();
+        [
+            (self.requested.is_some(), ComparisonCause::Requested),
+            (is_suspect, ComparisonCause::Suspect),
+            (now >= self.next_scrub, ComparisonCause::ScrubDue),
+            (self.record.donor.is_some(), ComparisonCause::Unconfirmed),
+        ]
+        .into_iter()
+        .find_map(|(applies, cause)| applies.then_some(cause))
+    }
+}
+
+impl Shard {
+    /// What peers need to know about this copy's integrity.
+    #[must_use]
+    pub fn trust_report(&self, now: Time) -> TrustReport {
+        let rejected = self.rejected_entry().filter(|_| self.needs_full_sync().is_none());
+        let obstacle = match (rejected, self.broken()) {
+            (Some(entry), _) => Some(Obstacle::Rejected(entry)),
+            (None, Some(Fault::Conflict { .. } | Fault::Unreadable { .. })) => Some(Obstacle::Log),
+            (None, Some(Fault::Outvoted)) => Some(Obstacle::Outvoted),
+            (None, None) if self.is_disputed() => Some(Obstacle::Disputed),
+            (None, _) => None,
+        };
+        let has_content = self.generation.is_some()
+            && self.needs_full_sync().is_none()
+            && !self.awaits_full_sync
+            && !self.raft.abstains();
+        let wants = self.trust.wanted_comparison(now, rejected.is_some()).filter(|_| has_content);
+        TrustReport { donor: self.trust.record.donor, obstacle, wants }
+    }
+
+    /// Whether the copy differs from another one, and no majority has decided between them.
+    #[must_use]
+    pub fn is_disputed(&self) -> bool {
+        self.trust.is_disputed()
+    }
+
+    /// The damage that a read or a scrub has found in a copy that is still in use.
+    #[must_use]
+    pub fn damage(&self) -> Option<&Fault> {
+        let scrubbed = self.trust.damage.as_ref().filter(|_| self.broken().is_none());
+        self.corruption().map(|(_, fault)| fault).or(scrubbed)
+    }
+
+    /// When this process last checked the whole copy and had it compared.
+    #[must_use]
+    pub fn last_scrub(&self) -> Option<Time> {
+        self.trust.scrubbed
+    }
+
+    /// Whether a comparison that began at `since` or later confirmed this copy. `None` if no such
+    /// comparison has ended.
+    #[must_use]
+    pub fn confirmed_since(&self, since: Time) -> Option<bool> {
+        self.trust.compared.filter(|(began, _)| *began >= since).map(|(_, confirmed)| confirmed)
+    }
+
+    /// Asks the leader for a comparison that begins at `since` or later.
+    pub fn request_comparison(&mut self, since: Time) {
+        if self.confirmed_since(since).is_none() {
+            self.trust.requested = self.trust.requested.max(Some(since));
+        }
+    }
+
+    /// Whether this owner starts no write until a comparison has decided which copies are right.
+    #[must_use]
+    pub fn holds_writes(&self) -> bool {
+        self.trust.holds_writes && self.raft.is_leader()
+    }
+
+    /// Makes this owner stop or resume starting writes. See [`Shard::holds_writes`].
+    pub fn hold_writes(&mut self, now: Time, hold: bool) {
+        (self.now, self.trust.holds_writes) = (now, hold);
+        self.drive();
+    }
+
+    /// The error for a request that this copy must not run, because its content may be wrong.
+    pub(super) fn dispute_error(&self) -> Option<ShardError> {
+        self.is_disputed().then(|| ShardError::CopyUnusable(DISPUTED_MESSAGE.to_owned()))
+    }
+
+    /// Acts on the end of the comparison that began at `since`. `verdict` is `None` if this copy
+    /// was not checked.
+    pub(super) fn apply_verdict(&mut self, since: Time, verdict: Option<Verdict>) {
+        let trust = &mut self.trust;
+        trust.requested = trust.requested.filter(|requested| *requested > since);
+        let confirmed = matches!(verdict, Some(Verdict::Majority | Verdict::Confirmed));
+        trust.compared = Some((since, confirmed));
+        let Some(verdict) = verdict else { return };
+        (trust.scrubbed, trust.next_scrub) =
+            (Some(self.now), self.now + self.limits.scrub_interval);
+        let before = trust.record;
+        trust.record = match verdict {
+            // The other copies may have changed since, but this file has not.
+            _ if trust.is_outvoted() => before,
+            Verdict::Majority => CopyTrust::default(),
+            Verdict::Confirmed => CopyTrust { donor: None, ..before },
+            Verdict::Unconfirmed => before,
+            Verdict::Disputed => CopyTrust { standing: Standing::Disputed, ..before },
+            Verdict::Outvoted => CopyTrust { standing: Standing::Outvoted, ..before },
+        };
+        let record = trust.record;
+        let Some(generation) = self.generation.filter(|_| record != before) else { return };
+        self.raft.record_copy(generation, record);
+        match record.standing {
+            Standing::Sound => {}
+            Standing::Disputed => {
+                sometimes!(CopyDisputed);
+                self.abort_interactive(interruption::COPY_FAILED);
+            }
+            Standing::Outvoted => {
+                sometimes!(CopyOutvoted);
+                self.yield_to_majority();
+            }
+        }
+    }
+
+    /// Takes an outvoted copy out of use, so that a full sync replaces it.
+    pub(super) fn yield_to_majority(&mut self) {
+        let needed = self.rejected_entry().unwrap_or(self.apply_state.position.index);
+        self.restore.min_replacement_index = self.restore.min_replacement_index.max(needed);
+        let damage = self.damage().cloned();
+        self.mark_untrusted(damage.unwrap_or(Fault::Outvoted));
+    }
+}
