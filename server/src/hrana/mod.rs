@@ -160,6 +160,9 @@ async fn respond(
     if endpoint == Endpoint::Replica {
         return Ok(replica::refuse(&parts.headers));
     }
+    if let DatabaseSelector::NameDropped { .. } = selector {
+        return Err(name_dropped());
+    }
     let is_probe = endpoint == Endpoint::Probe;
     let method_allowed = match is_probe {
         true => matches!(parts.method, Method::GET | Method::HEAD),
@@ -363,17 +366,11 @@ fn database(
     default: Option<&str>,
     known: &BTreeSet<&str>,
 ) -> Result<String, HranaRejection> {
-    let hint = match &selector {
-        DatabaseSelector::NameDropped => {
-            "; this driver drops the database name unless its URL has a trailing slash: \
-             http://HOST:PORT/db/NAME/"
-        }
-        DatabaseSelector::Named(_) | DatabaseSelector::Default => "",
-    };
     let only = known.first().filter(|_| known.len() == 1);
     let name = match selector {
         DatabaseSelector::Named(name) => Some(name),
-        DatabaseSelector::Default | DatabaseSelector::NameDropped => {
+        DatabaseSelector::NameDropped { .. } => return Err(name_dropped()),
+        DatabaseSelector::Default => {
             default.map(str::to_owned).or_else(|| only.map(|only| (*only).to_owned()))
         }
     };
@@ -385,14 +382,20 @@ fn database(
         }
         None if known.is_empty() => "no database exists yet".to_owned(),
         None => format!(
-            "no database specified, and there are {} databases: use http://HOST:PORT/db/NAME, or \
-             set a default with `quorate start --default-database` or `quorate proxy --to \
-             quorate://HOST/NAME`",
+            "no database specified, and there are {} databases: use http://HOST:PORT/db/NAME/ with \
+             its trailing slash, or set a default with `quorate start --default-database` or \
+             `quorate proxy --to quorate://HOST/NAME`",
             known.len()
         ),
     };
-    let code = StatusCode::NOT_FOUND;
-    Err(HranaRejection::new(code, "UNKNOWN_DATABASE", format!("{problem}{hint}")))
+    Err(HranaRejection::new(StatusCode::NOT_FOUND, "UNKNOWN_DATABASE", problem))
+}
+
+/// The rejection of [`DatabaseSelector::NameDropped`].
+fn name_dropped() -> HranaRejection {
+    let message = "the request names no database, because the driver drops the name unless its \
+                   URL has a trailing slash; no changes were made. Use http://HOST:PORT/db/NAME/";
+    HranaRejection::new(StatusCode::NOT_FOUND, "UNKNOWN_DATABASE", message)
 }
 
 impl From<BodyError> for HranaRejection {
@@ -445,11 +448,13 @@ mod tests {
             resolve(DatabaseSelector::Default, Some("other"), &both),
             Ok("other".to_owned())
         );
-        assert_eq!(resolve(DatabaseSelector::NameDropped, None, &["demo"]), Ok("demo".to_owned()));
+        assert_eq!(resolve(DatabaseSelector::Default, None, &["demo"]), Ok("demo".to_owned()));
+        let dropped = || DatabaseSelector::NameDropped { shadow: None };
         for (selector, default, names, part) in [
             (named("x"), None, both.as_slice(), "database 'x' does not exist"),
             (DatabaseSelector::Default, None, &both, "2 databases"),
-            (DatabaseSelector::NameDropped, None, &both, "trailing slash"),
+            (dropped(), None, &["demo"], "trailing slash"),
+            (dropped(), Some("demo"), &both, "trailing slash"),
             (DatabaseSelector::Default, None, &[], "no database exists"),
             (DatabaseSelector::Default, Some("x"), &both, "database 'x' does not exist"),
         ] {

@@ -35,8 +35,11 @@ pub(super) enum DatabaseSelector {
     /// The path names no database.
     Default,
     /// The driver resolved its path against `http://host/db/NAME` without a trailing slash, which
-    /// dropped the name.
-    NameDropped,
+    /// dropped the name. Such a request is refused, because it could be meant for any database.
+    NameDropped {
+        /// The database for which the HTTP API uses the same path.
+        shadow: Option<String>,
+    },
 }
 
 /// Returns the route of a request, or `None` if it is not a Hrana request.
@@ -75,17 +78,28 @@ fn named_database(segment: &str) -> DatabaseSelector {
 
 fn parse_route(path: &str) -> Option<HranaRoute> {
     let parts = segments(path);
+    if let ["db", version, rest @ ..] = parts.as_slice()
+        && let Some(route) = parse_without_name(version, rest)
+    {
+        return Some(route);
+    }
     let (selector, rest) = match parts.as_slice() {
-        // `/db/info` and `/db/v2` describe the databases of those names.
-        ["db", rest @ ..]
-            if !matches!(endpoint(rest), None | Some(Endpoint::Replica | Endpoint::Probe)) =>
-        {
-            (DatabaseSelector::NameDropped, rest)
-        }
         ["db", name, rest @ ..] => (named_database(name), rest),
         rest => (DatabaseSelector::Default, rest),
     };
     Some(HranaRoute { selector, endpoint: endpoint(rest)? })
+}
+
+/// Matches `/db/VERSION/…`, where a version takes the place of the database name.
+fn parse_without_name(version: &str, rest: &[&str]) -> Option<HranaRoute> {
+    let json_version = version.strip_suffix("-protobuf").unwrap_or(version);
+    if !matches!(json_version, "v1" | "v2" | "v3") {
+        return None;
+    }
+    let endpoint = endpoint(&[&[json_version], rest].concat())?;
+    let is_ambiguous = matches!(endpoint, Endpoint::Probe | Endpoint::Execute);
+    let shadow = is_ambiguous.then(|| version.to_owned());
+    Some(HranaRoute { selector: DatabaseSelector::NameDropped { shadow }, endpoint })
 }
 
 /// A parsed Hrana path.
@@ -97,10 +111,11 @@ pub(crate) struct HranaRoute {
 
 impl HranaRoute {
     /// The database whose HTTP API has the same path, and takes precedence if it exists.
-    pub(crate) fn shadowed_by(&self) -> Option<&'static str> {
-        let is_ambiguous =
-            self.selector == DatabaseSelector::NameDropped && self.endpoint == Endpoint::Execute;
-        is_ambiguous.then_some("v1")
+    pub(crate) fn shadowed_by(&self) -> Option<&str> {
+        match &self.selector {
+            DatabaseSelector::NameDropped { shadow } => shadow.as_deref(),
+            DatabaseSelector::Named(_) | DatabaseSelector::Default => None,
+        }
     }
 }
 
@@ -123,6 +138,7 @@ mod tests {
     #[test]
     fn trailing_and_repeated_slashes_are_ignored() {
         use DatabaseSelector::{Default, NameDropped};
+        let dropped = |shadow: Option<&str>| NameDropped { shadow: shadow.map(str::to_owned) };
         let named = |name: &str| DatabaseSelector::Named(name.to_owned());
         for (path, selector, endpoint) in [
             ("/db/demo/v2/pipeline", named("demo"), Endpoint::Pipeline),
@@ -133,8 +149,11 @@ mod tests {
             ("/db/demo/v2", named("demo"), Endpoint::Probe),
             ("/v3/", Default, Endpoint::Probe),
             ("/v2/pipeline", Default, Endpoint::Pipeline),
-            ("/db/v2/pipeline", NameDropped, Endpoint::Pipeline),
-            ("/db/v1/execute", NameDropped, Endpoint::Execute),
+            ("/db/v2/pipeline", dropped(None), Endpoint::Pipeline),
+            ("/db/v3-protobuf/cursor", dropped(None), Endpoint::Cursor),
+            ("/db/v1/execute", dropped(Some("v1")), Endpoint::Execute),
+            ("/db/v2", dropped(Some("v2")), Endpoint::Probe),
+            ("/db/v2/v3", named("v2"), Endpoint::Probe),
             ("/db/v2/v2/pipeline", named("v2"), Endpoint::Pipeline),
         ] {
             assert_eq!(parse_route(path), Some(HranaRoute { selector, endpoint }), "{path}");
@@ -144,7 +163,7 @@ mod tests {
     #[test]
     fn other_paths_do_not_match() {
         let other_routes =
-            ["/", "", "/db", "/db/demo", "/db/v2", "/db/demo/query", "/db/demo/execute", "/status"];
+            ["/", "", "/db", "/db/demo", "/db/info", "/db/v2/query", "/db/v2/execute", "/status"];
         let unknown_endpoints = ["/v4", "/v2/cursor", "/v1/pipeline", "/v3-protobuf"];
         let extra_segments = ["/v2/pipeline/x", "/demo/v2/pipeline", "/db/a/b/v2/pipeline"];
         for path in [&other_routes[..], &unknown_endpoints, &extra_segments].concat() {

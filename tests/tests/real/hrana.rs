@@ -175,7 +175,6 @@ fn urls_with_extra_slashes_or_no_database_are_routed_correctly() {
         "//db//demo//v2//pipeline//",
         "/v2/pipeline",
         "//v3/pipeline",
-        "/db/v2/pipeline",
     ] {
         let (code, response) = cluster.post(node, path, &body);
         assert!(code == 200 && first_value(&response, 0) == "7", "{path}: {code} {response}");

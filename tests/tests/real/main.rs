@@ -25,6 +25,7 @@ mod deployment;
 mod differential;
 mod discovery;
 mod disks;
+mod driver_urls;
 mod dumps;
 mod examples;
 mod expected_size;
