@@ -365,6 +365,7 @@ impl SqliteEngine {
         let meta = Meta { at, foreign_keys: self.executor.foreign_keys };
         write_meta(&self.executor.conn, &meta)
             .and_then(|()| write_records(&self.executor.conn, records))
+            .and_then(|()| self.executor.publish_statistics())
             .and_then(|()| self.executor.run_internal(COMMIT))
             .map_err(|error| self.commit_fault(error))?;
         self.meta = meta;

@@ -51,6 +51,7 @@ mod partitions;
 mod playground;
 mod prometheus;
 mod proxy;
+mod query_plans;
 mod readiness;
 mod readme;
 mod rejoin;

@@ -46,6 +46,8 @@ pub(crate) struct StatementInfo {
     pub(crate) selects: bool,
     /// It writes to `sqlite_sequence` directly.
     pub(crate) writes_sequences: bool,
+    /// It writes to a statistics table directly.
+    pub(crate) writes_statistics: bool,
     /// It changes the schema.
     pub(crate) changes_schema: bool,
     /// It creates this table.
@@ -268,6 +270,7 @@ fn authorize(
 fn record_row_change(table: &str, info: &mut StatementInfo) -> Result<(), String> {
     info.writes |= !is_schema_table(table);
     info.writes_sequences |= table.eq_ignore_ascii_case("sqlite_sequence");
+    info.writes_statistics |= STATISTICS.iter().any(|name| table.eq_ignore_ascii_case(name));
     reject_reserved(table)
 }
 

@@ -16,6 +16,7 @@ use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::preupdate::ObservedConnection;
 use crate::sqlite::files::open::{self, ConnectionRole};
 use crate::sqlite::replicate::capture::{Capture, CaptureMode};
+use crate::sqlite::replicate::catalog::{BUMP_VERSION, RELOAD};
 use crate::sqlite::replicate::sequences::Sequences;
 use crate::sqlite::vacuum::VacuumState;
 
@@ -35,6 +36,8 @@ pub(crate) struct Executor {
     pub(crate) stale: bool,
     /// Whether the open batch has changed the schema.
     pub(crate) schema_changed: bool,
+    /// Whether the open batch, or else the previous one, may have changed the statistics tables.
+    pub(crate) statistics_changed: bool,
     /// Whether the last statement failed and SQLite kept its earlier changes (`OR FAIL`).
     pub(crate) failed_with_changes: bool,
     /// Full-text indexes whose merging made an interactive transaction too large.
@@ -72,6 +75,7 @@ impl Executor {
             has_virtual_tables: false,
             stale: true,
             schema_changed: false,
+            statistics_changed: false,
             failed_with_changes: false,
             to_merge: Vec::new(),
             memory_limit: 0,
@@ -114,6 +118,22 @@ impl Executor {
         self.statements.clear(&self.conn);
         self.capture().forget_tables();
         self.stale = true;
+    }
+
+    /// Makes other connections load the statistics that the open batch has changed. SQLite loads
+    /// them only with the schema, and `ANALYZE` does not count as a schema change.
+    pub(crate) fn publish_statistics(&self) -> rusqlite::Result<()> {
+        if self.statistics_changed { self.conn.execute_batch(BUMP_VERSION) } else { Ok(()) }
+    }
+
+    /// Loads the committed statistics, because SQLite notices neither a direct write to them nor
+    /// the rollback of an `ANALYZE`. Call between batches.
+    pub(crate) fn reload_statistics(&mut self) -> rusqlite::Result<()> {
+        if std::mem::take(&mut self.statistics_changed) {
+            self.forget_schema();
+            self.conn.execute_batch(RELOAD)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn detect_virtual_tables(&mut self) -> rusqlite::Result<()> {

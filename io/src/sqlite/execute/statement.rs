@@ -85,7 +85,11 @@ impl StatementCache {
         if let Some(info) = self.infos.get(sql) {
             self.authorizer.reset();
             let statement = conn.prepare_cached(sql).map_err(|error| self.map_error(&error))?;
-            return Ok((statement, Arc::clone(info)));
+            if statement.is_explain() == 0 {
+                return Ok((statement, Arc::clone(info)));
+            }
+            // SQLite checks the schema version when a statement runs, which EXPLAIN never does.
+            statement.discard();
         }
         check_sql(sql, limits)?;
         if self.infos.len() >= CACHED_MAX || self.oversized || INTERNAL_STATEMENTS.contains(&sql) {

@@ -174,6 +174,7 @@ impl Executor {
     }
 
     pub(crate) fn begin(&mut self) -> Result<(), Fault> {
+        self.reload_statistics().map_err(fault)?;
         self.run_internal(BEGIN_IMMEDIATE).map_err(fault)?;
         (self.temp, self.ignored_checks) = (TempSchema::default(), false);
         if self.stale {
@@ -412,6 +413,7 @@ impl Executor {
         flags.inserts |= info.inserts;
         flags.sequences |= info.writes_sequences;
         flags.writes |= info.writes;
+        self.statistics_changed |= info.analyzes || info.writes_statistics;
         if let Some((name, value)) = &info.pragma {
             drop(prepared);
             let (name, value) = (name.clone(), value.clone());

@@ -12,7 +12,7 @@ use quorate_core::engine::{Effect, Fault, MetadataRecord, Position, SqlErrorKind
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error};
 
-use super::catalog::RELOAD;
+use super::catalog::{BUMP_VERSION, RELOAD};
 use super::effects::{DecodeError, Decoder, DecoderState, RowKey, Segment, Statistics, TRUNCATED};
 use super::spool::Spool;
 use super::tables::{TableError, TableInfo, quoted};
@@ -47,6 +47,8 @@ pub(crate) struct Applier {
     tables: HashMap<Box<str>, Arc<TargetTable>>,
     /// Cached result of [`CHILDREN_OF_GENERATED_KEYS`].
     children_of_generated_keys: Option<Vec<String>>,
+    /// Whether the open transaction has changed the statistics tables.
+    statistics_changed: bool,
 }
 
 /// How the checksums of STORED generated values are handled while one entry is applied.
@@ -167,7 +169,12 @@ pub(crate) struct ApplySummary {
 
 impl Applier {
     pub(crate) fn new(conn: Connection) -> Self {
-        Self { conn, tables: HashMap::new(), children_of_generated_keys: None }
+        Self {
+            conn,
+            tables: HashMap::new(),
+            children_of_generated_keys: None,
+            statistics_changed: false,
+        }
     }
 
     /// Interrupts and rolls back any apply once `closing` is set. The entries remain in the log.
@@ -293,7 +300,11 @@ impl Applier {
     }
 
     /// Commits the open transaction together with `meta` and `records`.
-    pub(crate) fn commit(&self, meta: &Meta, records: &[MetadataRecord]) -> Result<(), Fault> {
+    pub(crate) fn commit(&mut self, meta: &Meta, records: &[MetadataRecord]) -> Result<(), Fault> {
+        if std::mem::take(&mut self.statistics_changed) {
+            // Other connections load the statistics only with the schema.
+            self.conn.execute_batch(BUMP_VERSION).map_err(fault)?;
+        }
         write_meta(&self.conn, meta)
             .and_then(|()| write_records(&self.conn, records))
             .and_then(|()| run(&self.conn, COMMIT))
@@ -374,6 +385,7 @@ impl Applier {
             used = bytes.len() - decoder.rest().len();
             match segment {
                 Segment::Table { name, columns, key_columns } => {
+                    self.statistics_changed |= STATISTICS.contains(&name);
                     targets.push(self.target(name, columns, key_columns)?);
                 }
                 Segment::Insert { table, rowid, values } => {
@@ -508,6 +520,7 @@ impl Applier {
 
     fn apply_statistics(&mut self, tables: &[Statistics<'_>]) -> Result<(), ApplyError> {
         self.forget_schema();
+        self.statistics_changed = true;
         // Creates the statistics tables if they are missing. The rows it inserts are deleted below.
         self.conn.execute_batch("ANALYZE _quorate_meta")?;
         for Statistics { table, rows } in tables {

@@ -12,7 +12,7 @@ pub(crate) const RELOAD: &str = "PRAGMA writable_schema = RESET";
 
 /// Makes other connections reload the schema. `PRAGMA schema_version` can only set an absolute
 /// value, and the current value differs between copies.
-pub(super) const BUMP_VERSION: &str =
+pub(crate) const BUMP_VERSION: &str =
     "CREATE VIEW _quorate_alter AS SELECT 1; DROP VIEW _quorate_alter";
 
 /// The schema before or after an `ALTER TABLE`.
