@@ -8,16 +8,12 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, ShardError, SqlKind};
-use quorate_core::spool::split_hint;
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, SqlResponse, Stopped};
-use quorate_io::sqlite::lexer::{Token, Tokens};
+use quorate_io::sqlite::SqlSummary;
 use tracing::warn;
 
 use crate::hrana;
-
-/// The slow-query log shows at most this many bytes of a request's SQL.
-const LOGGED_SQL_BYTES_MAX: usize = 1000;
 
 type Label<V> = [(&'static str, V); 1];
 
@@ -46,7 +42,9 @@ impl RequestStats {
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<SqlResponse, Stopped> {
         let (kind, start) = (kind_label(&request.kind), Instant::now());
-        let summary = self.slow_after.map(|_| (request.database.clone(), sql_prefix(&request)));
+        let summary = self
+            .slow_after
+            .map(|_| (request.database.clone(), SqlSummary::of(&request.transaction)));
         let response = node.sql_with_progress(request, on_progress).await?;
         let elapsed = start.elapsed();
         self.seconds.get_or_create(&[("kind", kind)]).observe(elapsed.as_secs_f64());
@@ -59,7 +57,7 @@ impl RequestStats {
         };
         if let Some((database, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after) {
             self.slow.inc();
-            let (ms, sql) = (elapsed.as_millis(), redact(&sql));
+            let (ms, sql) = (elapsed.as_millis(), sql.redacted());
             warn!(?database, kind, ms, error = code, ?sql, "slow query");
         }
         if let Some(code) = code {
@@ -85,66 +83,5 @@ fn kind_label(kind: &SqlKind) -> &'static str {
         SqlKind::Finish(..) => "commit",
         SqlKind::Rollback(_) => "rollback",
         _ => "other",
-    }
-}
-
-/// The start of the request's SQL. Parameter values are never copied.
-fn sql_prefix(request: &SqlRequest) -> Vec<String> {
-    let mut remaining = LOGGED_SQL_BYTES_MAX;
-    let texts =
-        request.transaction.statements().iter().map(|statement| split_hint(&statement.sql).1);
-    let prefixes = texts.filter(|sql| !is_marker(sql)).map_while(|sql| {
-        let prefix = (remaining > 0).then(|| &sql[..sql.floor_char_boundary(remaining)])?;
-        remaining = remaining.saturating_sub(sql.len() + 1);
-        Some(prefix.to_owned())
-    });
-    prefixes.collect()
-}
-
-/// Whether Quorate added this statement to carry the state of a stream.
-fn is_marker(sql: &str) -> bool {
-    sql.starts_with("QUORATE_") || sql.ends_with("/* quorate: connection state */")
-}
-
-/// Joins statements, replaces their literals with `?` and removes their comments.
-fn redact(statements: &[String]) -> String {
-    let mut text = String::new();
-    for statement in statements {
-        if !text.is_empty() {
-            text.push_str("; ");
-        }
-        for token in Tokens(statement.trim()) {
-            match token {
-                Token::Space if text.ends_with(' ') => {}
-                Token::Space => text.push(' '),
-                Token::Semicolon => text.push(';'),
-                Token::Other(symbol) => text.push(symbol),
-                Token::Quoted(name) if !name.starts_with('\'') => text.push_str(name),
-                Token::Word(word) if !word.starts_with(|c: char| c.is_ascii_digit()) => {
-                    text.push_str(word);
-                }
-                // The lexer splits a string at each escaped quote.
-                Token::Quoted(_) | Token::Word(_) if text.ends_with('?') => {}
-                Token::Quoted(_) | Token::Word(_) => text.push('?'),
-            }
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn literals_and_comments_are_removed_even_from_truncated_text() {
-        let statements = [
-            "UPDATE \"t 1\"\n  SET a = 'it''s', b = x'00ff' /* user=ada */ WHERE c2 = 4111 + :n",
-            "SELECT 'cut off in the mid",
-        ];
-        assert_eq!(
-            redact(&statements.map(str::to_owned)),
-            "UPDATE \"t 1\" SET a = ?, b = x? WHERE c2 = ? + :n; SELECT ?"
-        );
     }
 }

@@ -403,6 +403,16 @@ pub enum Fault {
         /// The decoding error.
         reason: String,
     },
+    /// A reader was ended so that the WAL could be truncated. The copy is unaffected.
+    #[error(
+        "the read was ended because it kept the database's write-ahead log from being reused, and \
+         other writes grew that to its limit ({} MB)",
+        .wal_bytes / 1_000_000
+    )]
+    ReaderEnded {
+        /// The size of the WAL at that time.
+        wal_bytes: u64,
+    },
     /// The call is invalid in the current transaction state, which is a bug in the caller.
     #[error("internal error: engine call {call} is not allowed while {state}")]
     Misuse {

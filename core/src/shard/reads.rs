@@ -8,7 +8,7 @@ use super::{
     Consistency, CopyState, EngineCallKind, Read, Reply, RequestId, Shard, ShardError, ShardLimits,
     SnapshotAccess,
 };
-use crate::engine::{Fault as EngineFault, Outcome, Position};
+use crate::engine::{Fault as EngineFault, Outcome, Position, SqlError, SqlErrorKind};
 use crate::faults::{self, Fault};
 use crate::ids::Index;
 use crate::snapshot_read::SnapshotKey;
@@ -298,6 +298,17 @@ impl Shard {
             Ok((_, Err(error))) => Reply::Failed(ShardError::Sql(error)),
             Err(fault @ EngineFault::Corrupt(_)) => {
                 Reply::Failed(ShardError::CopyUnusable(fault.to_string()))
+            }
+            // Not `Unavailable`, on which clients would repeat the read at every other copy.
+            Err(fault @ EngineFault::ReaderEnded { .. }) => {
+                let message =
+                    format!("{fault}. Read in shorter steps, or when there are fewer writes");
+                Reply::Failed(if self.reads.snapshots.is_running(id) {
+                    ShardError::TransactionLost { reason: message }
+                } else {
+                    let kind = SqlErrorKind::Timeout;
+                    ShardError::Sql(SqlError { kind, code: 0, message, statement: 0 })
+                })
             }
             Err(fault) => Reply::Failed(ShardError::Unavailable(fault.to_string())),
         };

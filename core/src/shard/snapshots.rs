@@ -124,6 +124,11 @@ impl Snapshots {
         Ok(key)
     }
 
+    /// Whether `request` is a query of a snapshot that the engine has not answered yet.
+    pub(super) fn is_running(&self, request: RequestId) -> bool {
+        self.running.contains_key(&request)
+    }
+
     /// Validates the reply to a query that read position `at` (`None` if the engine failed).
     /// Replies to queries outside snapshots are returned unchanged.
     pub(super) fn finish_query(
@@ -143,6 +148,10 @@ impl Snapshots {
                 id.append_to(rows);
             }
             (Some(SnapshotAccess::Open(id)), _) => self.close(id.key),
+            (
+                Some(SnapshotAccess::Existing(key)),
+                Reply::Failed(ShardError::TransactionLost { .. }),
+            ) => self.lose(key, Loss::Released),
             (Some(SnapshotAccess::Existing(key)), _) => match self.touch(now, key) {
                 Ok(pinned) if pinned == at => {}
                 Ok(_) if matches!(reply, Reply::Failed(ShardError::CopyUnusable(_))) => {

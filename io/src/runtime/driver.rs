@@ -371,12 +371,17 @@ impl Driver {
                 }
                 Output::Engine { log, call } => {
                     self.commit_timer.on_call(log, &call.kind);
+                    let opens = matches!(call.kind, shard::EngineCallKind::Open { .. });
                     match self.engines.call(log, call) {
                         Dispatch::Queued => {}
                         Dispatch::Job(job) => wakeups.jobs.push(job),
                         Dispatch::Response((log, epoch, answer)) => {
                             self.inputs.push_back(Input::Engine { log, epoch, answer });
                         }
+                    }
+                    let config = self.node.configuration().filter(|_| opens);
+                    if let Some(shard) = config.and_then(|config| config.shard_of(log)) {
+                        self.engines.name_copy(log, shard.database_name);
                     }
                 }
                 Output::ReadLog { log, read } => self.entry_reader.request_read(log, read),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::SqlLimits;
@@ -66,6 +66,8 @@ struct CopyEntry {
 /// The part of a copy that its jobs share.
 struct CopyEngine {
     log: LogId,
+    /// The name of the database, for log lines.
+    database: OnceLock<String>,
     shared: Arc<Shared>,
     closing: Arc<AtomicBool>,
     queue: Mutex<WriterQueue>,
@@ -206,6 +208,13 @@ impl Engines {
         job.into()
     }
 
+    /// Records the database to which a copy belongs.
+    pub(super) fn name_copy(&self, log: LogId, database: &str) {
+        if let Some(copy) = self.copies.get(&log) {
+            copy.engine.database.get_or_init(|| database.to_owned());
+        }
+    }
+
     /// Returns the jobs that close the files of idle copies. Call about once a second.
     pub(super) fn suspend_idle(&mut self, now: Instant) -> Vec<Job> {
         let copies = &mut self.copies;
@@ -266,11 +275,12 @@ impl CopyEntry {
         let (_closed, closed) = mpsc::channel();
         let engine = CopyEngine {
             log,
+            database: OnceLock::new(),
             shared: Arc::clone(shared),
             queue: Mutex::default(),
             writer: Mutex::new(writer),
             worker,
-            readers: Readers::new(log, spooler.clone(), Arc::clone(&closing)),
+            readers: Readers::new(spooler.clone(), Arc::clone(&closing)),
             closing,
             has_pending_vacuum: AtomicBool::default(),
             is_suspended: AtomicBool::default(),
@@ -338,6 +348,12 @@ impl CopyEngine {
         while let Some(job) = next() {
             if let Some((epoch, response)) = self.run_write(job) {
                 (self.shared.respond)((self.log, epoch, response));
+                // This follows the response, because reads may be waiting for that.
+                let database = self.database.get().map_or("", String::as_str);
+                let failed = lock(&self.writer).enforce_wal_limit(epoch, database);
+                if let Some(failed) = failed {
+                    (self.shared.respond)((self.log, epoch, failed));
+                }
             }
         }
     }
@@ -373,11 +389,7 @@ impl CopyEngine {
                 if let EngineCallKind::Open { .. } = kind {
                     self.readers.begin_epoch(epoch);
                 }
-                let response = writer.call(epoch, kind);
-                if matches!(response, EngineResponse::Synced(_)) && writer.is_wal_oversized() {
-                    self.readers.wal_too_large.store(true, Ordering::SeqCst);
-                }
-                Some((epoch, response))
+                Some((epoch, writer.call(epoch, kind)))
             }
         };
         self.has_pending_vacuum.store(writer.vacuum_delay().is_some(), Ordering::SeqCst);

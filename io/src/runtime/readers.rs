@@ -6,34 +6,31 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::LogId;
 use quorate_core::engine::{
     Fault, Outcome, Position, Reader as _, SqlError, SqlErrorKind, SqlLimits, Transaction,
 };
 use quorate_core::shard::RequestId;
 use quorate_core::snapshot_read::SnapshotKey;
-use tracing::warn;
 
 use super::activity::Worker;
 use super::pool::MONITOR_INTERVAL;
 use crate::lock;
 use crate::spool::Spooler;
-use crate::sqlite::{SqliteReader, check_copy_integrity, panic_to_fault, truncate_wal};
+use crate::sqlite::{
+    ReadPurpose, SqlSummary, SqliteReader, WalPin, check_copy_integrity, panic_to_fault,
+};
 
 /// The pool runs this many queries on one copy concurrently, or one per core if that is more.
 const CONCURRENT_QUERIES: usize = 4;
+/// A query that has run for this long no longer counts as one of them, so that it blocks no others.
+const LONG_QUERY: Duration = Duration::from_millis(50);
 /// Another consumer starts when this many queries per consumer are waiting and a core may be free.
 const BACKLOG_PER_CONSUMER: usize = 4;
-/// Backoff after a failed attempt to truncate the WAL.
-const TRUNCATE_BACKOFF: Duration = Duration::from_secs(60);
 /// Time limit of the integrity check that runs when a query reports corruption.
 const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 60_000;
-/// How long WAL truncation waits for running queries.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(11);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A query to run.
 pub(super) struct Query {
@@ -58,7 +55,16 @@ pub(super) struct SnapshotSlot(Arc<Mutex<Option<OpenReader>>>);
 struct OpenReader {
     /// The epoch in which it was opened. A later epoch may use a different file.
     epoch: u64,
-    reader: Box<SqliteReader>,
+    /// `None` if it held an idle snapshot when `pin` was ended.
+    reader: Option<Box<SqliteReader>>,
+    pin: WalPin,
+}
+
+/// A query that SQLite is executing.
+struct RunningQuery {
+    id: RequestId,
+    started: Instant,
+    worker: Worker,
 }
 
 #[derive(Default)]
@@ -81,7 +87,6 @@ pub(super) struct QueueNeeds {
 
 /// The readers of one copy.
 pub(super) struct Readers {
-    log: LogId,
     spooler: Spooler,
     /// Set when the copy is closing, which interrupts running queries.
     closing: Arc<AtomicBool>,
@@ -89,28 +94,20 @@ pub(super) struct Readers {
     /// Connections that are not in use. Only those of `epoch` are returned here.
     idle: Mutex<Vec<OpenReader>>,
     epoch: AtomicU64,
-    /// Set when the WAL has grown too large. No query starts until truncation has been attempted.
-    pub(super) wal_too_large: AtomicBool,
-    /// When truncation last failed. The lock also serializes truncation attempts.
-    last_failed_truncate: Mutex<Option<Instant>>,
     /// The number of running queries.
     running: AtomicUsize,
-    /// The thread and connection of each query that SQLite is executing.
-    workers: Mutex<Vec<(RequestId, Worker)>>,
+    workers: Mutex<Vec<RunningQuery>>,
     snapshots: Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>,
 }
 
 impl Readers {
-    pub(super) fn new(log: LogId, spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
         Self {
-            log,
             spooler,
             closing,
             queue: Mutex::default(),
             idle: Mutex::default(),
             epoch: AtomicU64::default(),
-            wal_too_large: AtomicBool::default(),
-            last_failed_truncate: Mutex::default(),
             running: AtomicUsize::default(),
             workers: Mutex::default(),
             snapshots: Mutex::default(),
@@ -132,10 +129,12 @@ impl Readers {
 
     /// Asks for another consumer if a query has waited too long.
     pub(super) fn check_queue(&self) -> QueueNeeds {
+        let is_long = |query: &&RunningQuery| query.started.elapsed() >= LONG_QUERY;
+        let long_queries = lock(&self.workers).iter().filter(is_long).count();
         let mut queue = lock(&self.queue);
         let is_late = |query: &Query| query.queued_at.elapsed() >= MONITOR_INTERVAL;
         let consumer = queue.queries.front().is_some_and(is_late)
-            && queue.consumers < crate::cores().max(CONCURRENT_QUERIES);
+            && queue.consumers < crate::cores().max(CONCURRENT_QUERIES) + long_queries;
         queue.consumers += usize::from(consumer);
         queue.is_watched = !queue.queries.is_empty();
         QueueNeeds { consumer, check: queue.is_watched }
@@ -151,13 +150,16 @@ impl Readers {
     /// The queries that have done work since the last call.
     pub(super) fn active_queries(&self) -> Vec<RequestId> {
         let mut workers = lock(&self.workers);
-        workers.iter_mut().filter_map(|(id, worker)| worker.is_active().then_some(*id)).collect()
+        workers
+            .iter_mut()
+            .filter_map(|query| query.worker.is_active().then_some(query.id))
+            .collect()
     }
 
     /// Makes a query time out, if it is running.
     pub(super) fn interrupt(&self, id: RequestId) {
-        if let Some((_, worker)) = lock(&self.workers).iter().find(|(running, _)| *running == id) {
-            worker.interrupt();
+        if let Some(query) = lock(&self.workers).iter().find(|query| query.id == id) {
+            query.worker.interrupt();
         }
     }
 
@@ -192,42 +194,9 @@ impl Readers {
         is_idle
     }
 
-    /// Waits for running queries to finish and truncates the WAL. New queries block in the
-    /// meantime.
-    fn truncate_wal_when_idle(&self, path: &Path) {
-        let mut last_failure = lock(&self.last_failed_truncate);
-        if !self.wal_too_large.load(Ordering::SeqCst) {
-            return;
-        }
-        let start = Instant::now();
-        // Back off after a failure, because a hash or a backup may hold a long read transaction.
-        if last_failure.is_none_or(|last| start.duration_since(last) >= TRUNCATE_BACKOFF) {
-            while self.running.load(Ordering::SeqCst) > 0 && start.elapsed() < DRAIN_TIMEOUT {
-                std::thread::sleep(DRAIN_POLL_INTERVAL);
-            }
-            // Overlapping snapshots would otherwise let the WAL grow without bound.
-            let slots: Vec<SnapshotSlot> = lock(&self.snapshots).values().cloned().collect();
-            for slot in slots {
-                *lock(&slot.0) = None;
-            }
-            let truncated = truncate_wal(path).unwrap_or_else(|fault| {
-                warn!(log = self.log.0, %fault, "cannot truncate the WAL");
-                false
-            });
-            *last_failure = (!truncated).then(Instant::now);
-        }
-        // If the WAL is still too large, the next sync sets the flag again.
-        self.wal_too_large.store(false, Ordering::SeqCst);
-    }
-
     /// Runs a query on an idle connection, or on a new one.
     pub(super) fn run(&self, query: &Query) -> Result<(Position, Outcome), Fault> {
         self.running.fetch_add(1, Ordering::SeqCst);
-        while self.wal_too_large.load(Ordering::SeqCst) {
-            self.running.fetch_sub(1, Ordering::SeqCst);
-            self.truncate_wal_when_idle(&query.path);
-            self.running.fetch_add(1, Ordering::SeqCst);
-        }
         let result = if let Some(slot) = &query.snapshot {
             self.run_on(&mut lock(&slot.0), query)
         } else {
@@ -241,6 +210,28 @@ impl Readers {
         result
     }
 
+    /// Opens a connection for `query`.
+    fn open(&self, query: &Query) -> Result<OpenReader, Fault> {
+        let mut reader = Box::new(SqliteReader::open(&query.path)?);
+        reader.interrupt_on(Arc::clone(&self.closing));
+        reader.spool_to(self.spooler.clone());
+        if query.snapshot.is_some() {
+            reader.hold_snapshot();
+        }
+        let interrupt = reader.interrupt_handle();
+        let slot = query.snapshot.as_ref().map(|slot| Arc::downgrade(&slot.0));
+        let pin = WalPin::new(&query.path, move || {
+            interrupt.interrupt();
+            // An idle snapshot has no thread that would notice.
+            if let Some(slot) = slot.as_ref().and_then(Weak::upgrade)
+                && let Ok(Some(idle)) = slot.try_lock().as_deref_mut()
+            {
+                idle.reader = None;
+            }
+        });
+        Ok(OpenReader { epoch: query.epoch, reader: Some(reader), pin })
+    }
+
     /// Reuses `connection` if it is current, and leaves a connection there unless it failed.
     fn run_on(
         &self,
@@ -248,29 +239,28 @@ impl Readers {
         query: &Query,
     ) -> Result<(Position, Outcome), Fault> {
         let &Query { epoch, id, time_ms, .. } = query;
-        let mut reader = match connection.take().filter(|cached| cached.epoch == epoch) {
-            Some(cached) => cached.reader,
-            None => {
-                let mut reader = Box::new(SqliteReader::open(&query.path)?);
-                reader.interrupt_on(Arc::clone(&self.closing));
-                reader.spool_to(self.spooler.clone());
-                reader
-            }
-        };
-        if query.snapshot.is_some() {
-            reader.hold_snapshot();
-        }
+        let cached = connection.take().filter(|cached| cached.epoch == epoch);
+        let mut open = cached.map_or_else(|| self.open(query), Ok)?;
+        open.pin.check()?;
+        let Some(reader) = &mut open.reader else { unreachable!("only an ended pin is released") };
+        open.pin.begin(ReadPurpose::Client(SqlSummary::of(&query.transaction)));
         let limits = SqlLimits { time_ms, ..SqlLimits::default() };
-        lock(&self.workers).push((id, Worker::current(Some(reader.watch()))));
+        let worker = Worker::current(Some(reader.watch()));
+        lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });
         let result = panic_to_fault(|| reader.query(&query.transaction, &limits));
-        lock(&self.workers).retain(|(running, _)| *running != id);
+        lock(&self.workers).retain(|query| query.id != id);
+        if query.snapshot.is_none() {
+            open.pin.finish();
+        }
+        open.pin.check()?;
         if let Err(Fault::Corrupt(cause)) = &result {
             // A full-text index also reports corruption when it cannot prepare an internal
             // statement.
+            drop(open);
             return verify_reported_corruption(&query.path, &self.closing, cause);
         }
         let result = result?;
-        *connection = Some(OpenReader { epoch, reader });
+        *connection = Some(open);
         Ok(result)
     }
 }

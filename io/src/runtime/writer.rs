@@ -19,7 +19,10 @@ use super::activity::Worker;
 use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
-use crate::sqlite::{HashTask, SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault};
+use crate::sqlite::{
+    EndedReader, HashTask, ReadPurpose, SqliteEngine, catch_panic, check_copy_integrity,
+    panic_to_fault,
+};
 
 /// When disk space for the logs runs low, the owner reports a write fault for this long so that
 /// another server can take over the shard. After that it rejects writes and keeps serving
@@ -115,8 +118,24 @@ impl Writer {
         self.suspended_at
     }
 
-    pub(super) fn is_wal_oversized(&self) -> bool {
-        self.engine.as_ref().is_some_and(|engine| engine.is_wal_oversized())
+    /// Truncates the WAL if it has exceeded its limit, and logs the readers of `database` that had
+    /// to be ended for that. Returns a response only if the engine fails.
+    pub(super) fn enforce_wal_limit(
+        &mut self,
+        epoch: u64,
+        database: &str,
+    ) -> Option<EngineResponse> {
+        let (engine, log) = (self.engine.as_mut()?, self.log.0);
+        let mut on_end = |EndedReader { purpose, age, wal_bytes }| {
+            let (task, sql) = match purpose {
+                ReadPurpose::Client(sql) => (None, Some(sql.redacted())),
+                ReadPurpose::Task(name) => (Some(name), None),
+            };
+            let ms = age.as_millis();
+            warn!(?database, log, ms, wal_bytes, task, sql, "ended a reader that pinned the WAL");
+        };
+        let enforced = panic_to_fault(|| engine.enforce_wal_limit(&mut on_end));
+        enforced.err().map(|fault| self.fail(epoch, fault))
     }
 
     /// The time until a pending vacuum is due, if there is one.

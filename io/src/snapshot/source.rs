@@ -146,7 +146,10 @@ impl SnapshotSource {
                 if in_wal < self.wal_bytes {
                     self.wal_bytes = 0;
                 }
-                if in_wal - self.wal_bytes <= self.wal_growth_max {
+                // On a small disk the copy would be released before the WAL has grown that much.
+                let is_urgent =
+                    pinned.is_urgent() && disk_space::check(shard_dir, pinned.bytes()).is_ok();
+                if in_wal - self.wal_bytes <= self.wal_growth_max && !is_urgent {
                     return Ok(false);
                 }
                 match eviction {

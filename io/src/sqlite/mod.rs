@@ -68,6 +68,7 @@ mod ffi;
 mod files;
 pub mod lexer;
 mod replicate;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod vacuum;
@@ -110,12 +111,13 @@ pub(crate) use files::open::check_copy_pages;
 pub use files::open::check_file_pages;
 pub(crate) use files::open::{checkpoint_all, io_fault};
 pub use files::pinned::PinnedFile;
+pub(crate) use files::pins::{EndedReader, ReadPurpose, WalPin};
 pub use files::snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};
 pub use files::sync::Syncer;
-pub(crate) use files::sync::truncate_wal;
 pub(crate) use files::temp::ensure as ensure_temp_dir;
 pub(crate) use files::user_rows::user_content;
 pub use files::view::{HashTask, ReadView};
+pub use summary::SqlSummary;
 
 /// Opens a connection that bypasses the engine. The allocator is installed first, because that is
 /// impossible once SQLite is in use, and later tests in the process would fail.
@@ -282,10 +284,20 @@ impl SqliteEngine {
         self.fail_on_fault(result)
     }
 
-    /// Whether the WAL is so large that new reads should wait until it is truncated.
-    #[must_use]
-    pub fn is_wal_oversized(&self) -> bool {
-        self.syncer.is_wal_oversized()
+    /// Truncates the WAL if it has exceeded its limit, and passes each reader that had to be ended
+    /// for that to `on_end`. Does nothing while a transaction is open. May block for seconds.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Engine::sync`].
+    pub(crate) fn enforce_wal_limit(
+        &mut self,
+        on_end: &mut dyn FnMut(EndedReader),
+    ) -> Result<(), Fault> {
+        if self.state != EngineState::Idle {
+            return Ok(());
+        }
+        let result = self.syncer.enforce_wal_limit(on_end);
+        self.fail_on_fault(result)
     }
 
     /// Opens a view of the committed state, which can be hashed concurrently with writes.

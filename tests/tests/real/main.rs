@@ -40,6 +40,7 @@ mod large_results;
 mod large_transactions;
 mod lifecycle;
 mod local_failover;
+mod long_reads;
 mod membership_flags;
 mod merge;
 mod modules;

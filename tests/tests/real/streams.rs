@@ -66,14 +66,19 @@ impl Cluster {
     }
 }
 
-struct Stream<'c> {
+pub(super) struct Stream<'c> {
     lab: &'c Lab,
     token: &'c str,
     address: String,
     baton: Value,
 }
 
-impl Stream<'_> {
+impl<'c> Stream<'c> {
+    /// A new stream on the database `demo` at `node`.
+    pub(super) fn at(lab: &'c Lab, node: &Node, token: &'c str) -> Self {
+        Self { lab, token, address: node.http().expect("an HTTP port"), baton: Value::Null }
+    }
+
     /// Sends one request. Errors have the form `CODE: message`.
     fn send(&mut self, request: &Value) -> Result<Value, String> {
         let body = json!({ "baton": self.baton, "requests": [request] }).to_string();
@@ -96,7 +101,7 @@ impl Stream<'_> {
     }
 
     /// Runs a statement and returns all its values, separated by spaces.
-    fn run(&mut self, sql: &str) -> Result<String, String> {
+    pub(super) fn run(&mut self, sql: &str) -> Result<String, String> {
         let response = self.send(&json!({ "type": "execute", "stmt": { "sql": sql } }))?;
         let rows = response["result"]["rows"].as_array().expect("rows");
         let values = rows.iter().flat_map(|row| row.as_array().expect("a row"));

@@ -1,7 +1,6 @@
 //! Tests of the engine threads: recovery from panics, concurrent reads and WAL truncation.
 
 use bytes::Bytes;
-use quorate_core::Index;
 use quorate_core::engine::{Effect, Fault, Outcome};
 use quorate_core::shard::RequestId;
 use tempfile::TempDir;
@@ -164,35 +163,6 @@ fn queries_never_read_a_previous_generation() {
     }
 }
 
-#[test]
-fn oversized_wal_is_truncated_between_queries() {
-    let mut fixture = Fixture::new();
-    let grow = "INSERT INTO t VALUES(randomblob(1000000))";
-    fixture.run(&["CREATE TABLE t(a)", grow, grow]);
-    let wal = fixture.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
-    let length = || wal.metadata().unwrap().len();
-    assert!(length() > 2_000_000);
-
-    let long = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 3000000)
-        SELECT count(*), (SELECT count(*) FROM t) FROM n";
-    fixture.send_query(1, long);
-    fixture.send_query(2, long);
-    std::thread::sleep(Duration::from_millis(30));
-    fixture.engines.copies[&LOG].engine.readers.wal_too_large.store(true, Ordering::Relaxed);
-    for id in 3..6 {
-        fixture.send_query(id, "SELECT count(*) FROM t");
-    }
-    for _ in 1..6 {
-        let response = fixture.responses.blocking_recv();
-        assert!(
-            matches!(response, Some((.., EngineResponse::Queried(_, Ok((_, Ok(_))))))),
-            "{response:?}"
-        );
-    }
-    assert_eq!(length(), 0);
-    assert!(fixture.run(&[grow])[0].is_ok());
-}
-
 /// SQLite's full-text search reports corruption when it cannot prepare one of its internal
 /// statements.
 #[test]
@@ -217,27 +187,6 @@ fn false_corruption_report_fails_only_the_statement() {
     let EngineResponse::Stepped(stepped) = response else { panic!("{response:?}") };
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");
     assert!(fixture.run(&["INSERT INTO t VALUES(3)"])[0].is_ok());
-}
-
-#[test]
-fn snapshots_are_released_when_the_wal_is_too_large() {
-    let mut fixture = Fixture::new();
-    let read_position = |fixture: &mut Fixture| {
-        let transaction = transaction(&["SELECT * FROM t"]);
-        let key = quorate_core::snapshot_read::SnapshotKey(1);
-        match fixture.call(EngineCallKind::QuerySnapshot(RequestId(1), key, transaction)) {
-            EngineResponse::Queried(_, Ok((at, Ok(_)))) => at.index,
-            other => panic!("{other:?}"),
-        }
-    };
-    fixture.run(&["CREATE TABLE t(a)"]);
-    assert_eq!(read_position(&mut fixture), Index(1));
-    fixture.run(&["INSERT INTO t VALUES(1)"]);
-    assert_eq!(read_position(&mut fixture), Index(1));
-    fixture.engines.copies[&LOG].engine.readers.wal_too_large.store(true, Ordering::SeqCst);
-    assert_eq!(read_position(&mut fixture), Index(2));
-    let wal = fixture.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
-    assert_eq!(wal.metadata().unwrap().len(), 0);
 }
 
 #[test]

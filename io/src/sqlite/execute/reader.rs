@@ -8,8 +8,8 @@ use quorate_core::engine::{
     ConnectionState, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits,
     Transaction,
 };
-use rusqlite::Connection;
 use rusqlite::config::DbConfig;
+use rusqlite::{Connection, InterruptHandle};
 
 use super::authorizer::Authorizer;
 use super::counters::Counters;
@@ -24,6 +24,7 @@ use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
 };
+use crate::sqlite::files::pins::WalPin;
 use crate::sqlite::lexer::Tokens;
 use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::catalog::RELOAD;
@@ -41,8 +42,10 @@ pub(crate) fn check_copy_integrity(
     let reader = SqliteReader::open(path)?;
     reader.interrupt_on(Arc::clone(closing));
     reader.watch.begin(time_ms);
-    open::check_integrity(&reader.conn)?;
-    read_meta(&reader.conn).map(|meta| meta.at).map_err(fault)
+    let pin = WalPin::for_task(path, &reader.conn, "integrity check");
+    let checked =
+        open::check_integrity(&reader.conn).and_then(|()| read_meta(&reader.conn).map_err(fault));
+    pin.check().and(checked).map(|meta| meta.at)
 }
 
 /// Whether `sql` names an integrity check, as a pragma or as a table-valued function.
@@ -103,6 +106,11 @@ impl SqliteReader {
     /// Interrupts running statements once `closing` is set.
     pub fn interrupt_on(&self, closing: Arc<AtomicBool>) {
         self.watch.interrupt_on(closing);
+    }
+
+    /// Returns a handle with which another thread interrupts the running statement.
+    pub(crate) fn interrupt_handle(&self) -> InterruptHandle {
+        self.conn.get_interrupt_handle()
     }
 
     /// The limits of the running statement.

@@ -18,6 +18,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
+use super::pins::WalPin;
 use crate::sqlite::errors::fault;
 use crate::sqlite::execute::extensions;
 use crate::sqlite::ffi::{functions, memory};
@@ -349,7 +350,9 @@ pub(crate) fn check_copy_pages(
     const STEPS_PER_CALL: i32 = 1000;
     let mut conn = connect(path, ConnectionRole::Reader)?;
     conn.progress_handler(STEPS_PER_CALL, Some(move || !should_continue())).map_err(fault)?;
-    check_pages(&conn)
+    let pin = WalPin::for_task(path, &conn, "page check");
+    let checked = check_pages(&conn);
+    pin.check().and(checked)
 }
 
 /// Checks the structure of all pages of a database file that is not in use, such as a backup.

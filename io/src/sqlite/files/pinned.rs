@@ -11,6 +11,7 @@
 //! committed after the transaction began.
 
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_core::engine::{Fault, Position};
@@ -18,6 +19,8 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Error, ErrorCode};
 
 use super::open::{self, BEGIN, ConnectionRole, ROLLBACK, read_meta, run};
+use super::pins::{ReadPurpose, WalPin};
+use crate::lock;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -26,10 +29,12 @@ const ATTEMPTS: u32 = 200;
 /// The pause between attempts.
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// A copy's database file, frozen at one position. The WAL grows with all writes in the meantime.
+/// A copy's database file, frozen at one position. The WAL grows with all writes in the meantime;
+/// at its limit the file is released, and reads fail.
 pub struct PinnedFile {
-    /// Holds the read transaction that freezes the file.
-    conn: Connection,
+    /// Holds the read transaction that freezes the file, until `pin` is ended.
+    conn: Arc<Mutex<Option<Connection>>>,
+    pin: WalPin,
     /// Runs checkpoints and inspects the WAL.
     checkpointer: Connection,
     at: Position,
@@ -55,7 +60,11 @@ impl PinnedFile {
             let at = at.map_err(fault)?.at;
             if checkpoint_fully(&checkpointer)? {
                 let (pages, page_bytes) = pages(&conn).map_err(fault)?;
-                return Ok(Some(Self { conn, checkpointer, at, pages, page_bytes }));
+                let conn = Arc::new(Mutex::new(Some(conn)));
+                let held = Arc::clone(&conn);
+                let pin = WalPin::new(path, move || drop(held.try_lock().map(|mut it| it.take())));
+                pin.begin(ReadPurpose::Task("transfer or backup"));
+                return Ok(Some(Self { conn, pin, checkpointer, at, pages, page_bytes }));
             }
             run(&conn, ROLLBACK).map_err(fault)?;
             std::thread::sleep(PAUSE);
@@ -78,19 +87,29 @@ impl PinnedFile {
     /// Fills `into` from the file at offset `offset`.
     ///
     /// # Errors
-    /// The read fails or goes past the end of the file.
+    /// The read fails or goes past the end of the file, or the file was released.
     pub fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
-        file::read(&self.conn, offset, into).map_err(|code| {
+        let conn = lock(&self.conn);
+        self.pin.check()?;
+        let Some(conn) = conn.as_ref() else { unreachable!("only an ended pin is released") };
+        file::read(conn, offset, into).map_err(|code| {
             let error = rusqlite::ffi::Error::new(code);
             fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {offset}"))))
         })
     }
 
+    /// Whether the WAL is halfway to the size at which the file is released.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        self.pin.is_urgent()
+    }
+
     /// The size of the WAL's content, which can rarely be restarted while the file is frozen.
     ///
     /// # Errors
-    /// SQLite cannot report the size.
+    /// SQLite cannot report the size, or the file was released.
     pub fn wal_bytes(&self) -> Result<u64, Fault> {
+        self.pin.check()?;
         let (frames, _) = file::wal_frames(&self.checkpointer).map_err(fault)?;
         Ok(u64::from(frames) * u64::from(self.page_bytes))
     }

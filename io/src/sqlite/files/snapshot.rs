@@ -9,6 +9,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
 use super::open::{self, BEGIN, ConnectionRole, io_fault, read_meta, run, sync_directory};
+use super::pins::WalPin;
 use crate::sqlite::errors::fault;
 
 /// Pages copied per step.
@@ -75,6 +76,7 @@ fn copy(
     // backup.
     run(&source, BEGIN).map_err(fault)?;
     let at = read_meta(&source).map_err(fault)?.at;
+    let pin = WalPin::for_task(from, &source, "file copy");
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut target = Connection::open_with_flags(to, flags).map_err(fault)?;
     // No journal is needed: the file is not valid until it is complete and synced.
@@ -83,7 +85,8 @@ fn copy(
     let backup = Backup::new(&source, &mut target).map_err(fault)?;
     let pages = |count| u64::try_from(count).unwrap_or(0);
     loop {
-        let step = backup.step(STEP_PAGES).map_err(fault)?;
+        let step = backup.step(STEP_PAGES).map_err(fault);
+        let step = pin.check().and(step)?;
         let status = backup.progress();
         let (total, remaining) = (pages(status.pagecount), pages(status.remaining));
         let proceed = progress(SnapshotProgress { done: total.saturating_sub(remaining), total });

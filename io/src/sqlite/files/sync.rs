@@ -22,14 +22,17 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_core::engine::{Fault, Position};
 use rusqlite::Connection;
 
 use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, with_suffix};
-use super::temp::data_space_shortage;
+use super::pins::{EndedReader, WalPins};
+use super::temp::{data_space_shortage, data_spare_bytes};
+use super::wal_limit::WalContext;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -44,30 +47,17 @@ const REMAINDER_PAGES: i64 = 64;
 /// A larger WAL is truncated when no write transaction is open. The WAL grows under continuous
 /// reads, because it can restart only when no reader uses its frames.
 pub(crate) const WAL_BYTES_MAX: u64 = 64 << 20;
-/// Above this size new reads wait until the WAL is truncated, because overlapping long queries
-/// would otherwise never allow it.
-const WAL_BYTES_CRITICAL: u64 = 4 * WAL_BYTES_MAX;
 
 /// A checkpoint may grow the database file by this much however little disk space is left.
 const UNCHECKED_GROWTH_BYTES: u64 = 16 << 20;
 
-/// How long a truncation waits for readers while it blocks writes. Longer readers, such as snapshot
-/// transfers, limit the WAL's growth themselves or end.
+/// How long one attempt to truncate the WAL waits for readers while it blocks writes.
 const READER_WAIT: Duration = Duration::from_millis(100);
-
-/// Truncates the WAL of the copy at `path` while no query is running, blocking its writer only
-/// briefly. Returns false if another reader prevented that.
-///
-/// # Errors
-/// The checkpoint failed. The WAL is unchanged.
-pub(crate) fn truncate_wal(path: &Path) -> Result<bool, Fault> {
-    let mut syncer = Syncer::open(path)?;
-    // Do most of the work without blocking the writer.
-    syncer.checkpoint("PASSIVE")?;
-    file::sync(&syncer.conn).map_err(fault)?;
-    syncer.checkpoint("TRUNCATE")?;
-    Ok(syncer.wal_bytes() == 0)
-}
+/// When the WAL has exceeded its limit, readers are ended at this age. Younger ones are awaited.
+const READER_AGE_MAX: Duration = Duration::from_secs(2);
+/// How long writes pause for that at most. Up to three generations of readers are in the way: those
+/// of earlier commits, those that share their read marks, and those that precede the checkpoint.
+const PAUSE_MAX: Duration = READER_AGE_MAX.saturating_mul(3).saturating_add(Duration::from_secs(1));
 
 /// Makes a copy durable. May run on a different thread than the engine.
 pub struct Syncer {
@@ -77,6 +67,7 @@ pub struct Syncer {
     /// Kept open because the kernel reports a writeback error once to each descriptor that was open
     /// at the time, and other connections sync the WAL too.
     wal_file: File,
+    pins: Arc<WalPins>,
     directory_synced: bool,
     /// The size of the WAL when the current transaction began.
     wal_bytes_before: u64,
@@ -108,6 +99,7 @@ impl Syncer {
             path: path.to_owned(),
             wal,
             wal_file,
+            pins: WalPins::of(path),
             directory_synced: false,
             wal_bytes_before: 0,
             background: None,
@@ -215,9 +207,41 @@ impl Syncer {
         Ok(false)
     }
 
-    /// Whether the WAL is so large that readers must have been blocking its truncation.
-    pub(crate) fn is_wal_oversized(&self) -> bool {
-        self.wal_bytes() > WAL_BYTES_CRITICAL
+    /// Truncates the WAL if it has exceeded its limit. Call while the writer has no open
+    /// transaction.
+    ///
+    /// Only the writer pauses. Once the WAL is fully checkpointed, new readers use the database
+    /// file alone and are not in the way, so even overlapping readers cannot prevent this.
+    ///
+    /// # Errors
+    /// A [`Fault`], as for [`Syncer::sync`].
+    pub(crate) fn enforce_wal_limit(
+        &mut self,
+        on_end: &mut dyn FnMut(EndedReader),
+    ) -> Result<(), Fault> {
+        let (start, bytes) = (Instant::now(), self.wal_bytes());
+        let context = || WalContext {
+            spare_bytes: data_spare_bytes(),
+            task_bytes: self.path.metadata().ok().filter(|_| self.pins.has_task()).map(|f| f.len()),
+        };
+        let is_exceeded = self.pins.limit().is_exceeded(start, bytes, context);
+        if !is_exceeded || !self.has_space_to_checkpoint()? {
+            return Ok(());
+        }
+        // An attempt also fails because of a reader that has just finished, so there are several.
+        let mut attempts_without_readers = 0;
+        while self.wal_bytes() > 0 && start.elapsed() < PAUSE_MAX && attempts_without_readers < 3 {
+            let is_pinned = self.pins.end_readers(READER_AGE_MAX, bytes, on_end);
+            attempts_without_readers = if is_pinned { 0 } else { attempts_without_readers + 1 };
+            let attempt = Instant::now();
+            self.checkpoint("TRUNCATE")?;
+            if self.wal_bytes() > 0 {
+                // SQLite does not wait for another connection's checkpoint.
+                std::thread::sleep(READER_WAIT.saturating_sub(attempt.elapsed()));
+            }
+        }
+        self.pins.limit().record_attempt(self.wal_bytes() == 0);
+        Ok(())
     }
 
     /// Truncates the WAL of an idle copy. It would otherwise occupy disk space and be rewritten on

@@ -46,6 +46,11 @@ fn create_fallback_dir(dir: PathBuf) -> PathBuf {
     dir
 }
 
+/// The free bytes in the data directory beyond the reserve for the node's logs, if known.
+pub(super) fn data_spare_bytes() -> Option<u64> {
+    DIRECTORIES.get()?.1.spare_bytes()
+}
+
 /// Returns a reason if writing `bytes` to the data directory would use the space reserved for the
 /// node's logs.
 pub(crate) fn data_space_shortage(bytes: u64) -> Option<String> {

@@ -9,15 +9,17 @@ use quorate_core::engine::{ContentHash, Fault};
 use rusqlite::Connection;
 
 use super::open::{self, BEGIN, ConnectionRole, read_meta, run};
+use super::pins::WalPin;
 use crate::sqlite::errors::{fault, panic_to_fault};
 use crate::sqlite::replicate::hash;
 
 /// The number of SQLite VM instructions between checks for cancellation.
 const STEPS: i32 = 10_000;
 
-/// An open read transaction on a copy. The WAL grows while it exists.
+/// An open read transaction on a copy. The WAL grows while it exists, up to its limit.
 pub struct ReadView {
     conn: Connection,
+    pin: WalPin,
     stop: Arc<AtomicBool>,
 }
 
@@ -35,7 +37,8 @@ impl ReadView {
             // The first read fixes the transaction's snapshot.
             .and_then(|()| read_meta(&conn))
             .map_err(fault)?;
-        Ok(Self { conn, stop })
+        let pin = WalPin::for_task(path, &conn, "verification");
+        Ok(Self { conn, pin, stop })
     }
 
     /// Hashes the view's content.
@@ -43,7 +46,8 @@ impl ReadView {
     /// # Errors
     /// A [`Fault`].
     pub fn content_hash(&self) -> Result<ContentHash, Fault> {
-        hash::hash_in_transaction(&self.conn)
+        let hash = hash::hash_in_transaction(&self.conn);
+        self.pin.check().and(hash)
     }
 }
 

@@ -25,6 +25,7 @@ mod schema;
 mod transactions;
 mod vacuum;
 mod visible_schema;
+mod wal_limit;
 
 use bytes::Bytes;
 use quorate_core::engine::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};

@@ -1,0 +1,82 @@
+//! Describes a request's SQL in a log line, without its values.
+
+use quorate_core::engine::Transaction;
+use quorate_core::spool::split_hint;
+
+use super::lexer::{Token, Tokens};
+
+/// A summary has at most this many bytes of SQL.
+const SQL_BYTES_MAX: usize = 1000;
+
+/// The start of a request's SQL. Parameter values are never copied.
+#[derive(Clone, Debug)]
+pub struct SqlSummary(Vec<String>);
+
+impl SqlSummary {
+    /// Copies the start of the transaction's statements.
+    #[must_use]
+    pub fn of(transaction: &Transaction) -> Self {
+        let mut remaining = SQL_BYTES_MAX;
+        let texts = transaction.statements().iter().map(|statement| split_hint(&statement.sql).1);
+        let prefixes = texts.filter(|sql| !is_marker(sql)).map_while(|sql| {
+            let prefix = (remaining > 0).then(|| &sql[..sql.floor_char_boundary(remaining)])?;
+            remaining = remaining.saturating_sub(sql.len() + 1);
+            Some(prefix.to_owned())
+        });
+        Self(prefixes.collect())
+    }
+
+    /// The text without literals and comments.
+    #[must_use]
+    pub fn redacted(&self) -> String {
+        redact(&self.0)
+    }
+}
+
+/// Whether Quorate added this statement to carry the state of a stream.
+fn is_marker(sql: &str) -> bool {
+    sql.starts_with("QUORATE_") || sql.ends_with("/* quorate: connection state */")
+}
+
+/// Joins statements, replaces their literals with `?` and removes their comments.
+fn redact(statements: &[String]) -> String {
+    let mut text = String::new();
+    for statement in statements {
+        if !text.is_empty() {
+            text.push_str("; ");
+        }
+        for token in Tokens(statement.trim()) {
+            match token {
+                Token::Space if text.ends_with(' ') => {}
+                Token::Space => text.push(' '),
+                Token::Semicolon => text.push(';'),
+                Token::Other(symbol) => text.push(symbol),
+                Token::Quoted(name) if !name.starts_with('\'') => text.push_str(name),
+                Token::Word(word) if !word.starts_with(|c: char| c.is_ascii_digit()) => {
+                    text.push_str(word);
+                }
+                // The lexer splits a string at each escaped quote.
+                Token::Quoted(_) | Token::Word(_) if text.ends_with('?') => {}
+                Token::Quoted(_) | Token::Word(_) => text.push('?'),
+            }
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn literals_and_comments_are_removed_even_from_truncated_text() {
+        let statements = [
+            "UPDATE \"t 1\"\n  SET a = 'it''s', b = x'00ff' /* user=ada */ WHERE c2 = 4111 + :n",
+            "SELECT 'cut off in the mid",
+        ];
+        assert_eq!(
+            redact(&statements.map(str::to_owned)),
+            "UPDATE \"t 1\" SET a = ?, b = x? WHERE c2 = ? + :n; SELECT ?"
+        );
+    }
+}
