@@ -19,6 +19,8 @@ pub mod log_store;
 pub mod metrics;
 pub mod net;
 #[cfg(feature = "node")]
+mod open_files;
+#[cfg(feature = "node")]
 pub mod runtime;
 #[cfg(feature = "node")]
 pub mod snapshot;

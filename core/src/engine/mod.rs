@@ -371,6 +371,11 @@ pub enum Fault {
     /// The disk is full.
     #[error("no disk space left for the database: {0}")]
     Full(String),
+    /// The process has run out of file descriptors. The file is unharmed.
+    #[error(
+        "too many open files: {0}; retry, or raise the open file limit (LimitNOFILE, ulimit -n)"
+    )]
+    FileLimit(String),
     /// Reading or writing failed.
     #[error("database I/O error: {0}")]
     Io(String),

@@ -564,7 +564,11 @@ impl Shard {
         self.abandon_pending_calls();
         match fault {
             _ if retry => self.copy = CopyState::Closed { until: self.now },
-            Fault::Full(_) | Fault::Io(_) | Fault::ReaderEnded { .. } | Fault::Misuse { .. } => {
+            Fault::Full(_)
+            | Fault::FileLimit(_)
+            | Fault::Io(_)
+            | Fault::ReaderEnded { .. }
+            | Fault::Misuse { .. } => {
                 self.copy = CopyState::Closed { until: self.now + wait };
             }
             Fault::Missing(_)

@@ -206,7 +206,7 @@ impl Shard {
                 }
             }
             // After reopening, the copy reaches the same entry and retries.
-            Err(Fault::Full(_) | Fault::Io(_) | Fault::Misuse { .. }) => {
+            Err(Fault::Full(_) | Fault::FileLimit(_) | Fault::Io(_) | Fault::Misuse { .. }) => {
                 let wait = self.limits.reopen_backoff * 8;
                 self.apply_state.epoch += 1;
                 self.copy = CopyState::Closed { until: now + wait };

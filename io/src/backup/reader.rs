@@ -201,7 +201,7 @@ impl BackupReader {
         match check_file_pages(&file).and_then(|()| SqliteEngine::open(&file)) {
             Ok(engine) if engine.position() == name.at => Ok(engine),
             Ok(_) => Err(damaged(&path, "its content does not match its name")),
-            Err(fault @ (Fault::Full(_) | Fault::Io(_))) => Err(fault.into()),
+            Err(fault @ (Fault::Full(_) | Fault::FileLimit(_) | Fault::Io(_))) => Err(fault.into()),
             Err(fault) => Err(damaged(&path, fault)),
         }
     }
@@ -226,7 +226,9 @@ impl BackupReader {
             let last = point(&replay);
             match segment.map(|segment| replay.feed(&segment, engine)) {
                 Ok(Ok(())) => damage = None,
-                Ok(Err(fault @ (Fault::Full(_) | Fault::Io(_)))) => return Err(fault.into()),
+                Ok(Err(fault @ (Fault::Full(_) | Fault::FileLimit(_) | Fault::Io(_)))) => {
+                    return Err(fault.into());
+                }
                 Ok(Err(fault)) => {
                     let reason = fault.to_string();
                     return Err(BackupError::Incomplete { reason, last, is_behind: false });

@@ -16,18 +16,19 @@ use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervisio
 use quorate_core::{Generation, LogId};
 
 use super::activity::Worker;
+use super::file_budget::{ENGINE_FILES, FileBudget, FileUser};
 use super::pool::{Job, WorkerPool};
 use super::readers::{Query, QueueNeeds, Readers};
 use super::writer::Writer;
-use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
+use crate::{lock, open_files};
 
 /// A copy that is idle for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Only this many of the most recently used copies get [`IDLE_TIMEOUT`]. Each has about a dozen open
-/// files.
-const RECENT_COPIES: usize = 24;
+/// Only this many of the most recently used copies get [`IDLE_TIMEOUT`], and only as many as fit in
+/// a third of the limit on open files.
+const RECENT_COPIES: u64 = 24;
 /// The idle timeout of the other copies, and of those with a pending vacuum.
 const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,6 +38,7 @@ pub(super) type TaggedResponse = (LogId, u64, EngineResponse);
 /// State shared by all copies.
 struct Shared {
     pool: WorkerPool,
+    budget: Arc<FileBudget>,
     respond: Box<dyn Fn(TaggedResponse) + Send + Sync>,
 }
 
@@ -57,7 +59,6 @@ struct CopyEntry {
     engine: Arc<CopyEngine>,
     /// The file of the most recently opened generation.
     path: Arc<Path>,
-    last_used: Instant,
     /// Whether a [`WriterJob::Suspend`] was queued after the last call.
     suspend_requested: bool,
     closed: EngineClosed,
@@ -75,6 +76,7 @@ struct CopyEngine {
     /// The thread of the running writer call.
     worker: Arc<Mutex<Option<Worker>>>,
     readers: Readers,
+    last_used: Mutex<Instant>,
     has_pending_vacuum: AtomicBool,
     /// Whether the last [`WriterJob::Suspend`] has closed all files.
     is_suspended: AtomicBool,
@@ -139,7 +141,7 @@ impl Engines {
     ) -> std::io::Result<Self> {
         let pool = WorkerPool::start()?;
         Ok(Self {
-            shared: Arc::new(Shared { pool, respond: Box::new(respond) }),
+            shared: Arc::new(Shared { pool, budget: Arc::default(), respond: Box::new(respond) }),
             files: CopyFiles::new(dir),
             spooler,
             copies: BTreeMap::new(),
@@ -162,9 +164,10 @@ impl Engines {
         let (shared, files, spooler) = (&self.shared, &self.files, &self.spooler);
         let copy =
             self.copies.entry(log).or_insert_with(|| CopyEntry::new(log, shared, files, spooler));
-        (copy.last_used, copy.suspend_requested) = (Instant::now(), false);
+        copy.suspend_requested = false;
         self.open.insert(log);
-        let (engine, queued_at) = (&copy.engine, copy.last_used);
+        let (engine, queued_at) = (&copy.engine, Instant::now());
+        *lock(&engine.last_used) = queued_at;
         let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
         let query = |id, transaction, snapshot| {
             let path = Arc::clone(&copy.path);
@@ -224,13 +227,13 @@ impl Engines {
             })
         });
         let mut open: Vec<LogId> = self.open.iter().copied().collect();
-        open.sort_by_cached_key(|log| Reverse(copies.get(log).map(|copy| copy.last_used)));
+        open.sort_by_cached_key(|log| Reverse(copies.get(log).map(|copy| copy.engine.last_used())));
+        let recent = RECENT_COPIES.min(open_files::limit() / 3 / ENGINE_FILES);
         let suspend = |(rank, log)| {
             let copy = copies.get_mut(&log)?;
-            let can_wait =
-                rank < RECENT_COPIES && !copy.engine.has_pending_vacuum.load(Ordering::SeqCst);
+            let can_wait = rank < recent && !copy.engine.has_pending_vacuum.load(Ordering::SeqCst);
             let timeout = if can_wait { IDLE_TIMEOUT } else { SHORT_IDLE_TIMEOUT };
-            let is_due = now.duration_since(copy.last_used) >= timeout;
+            let is_due = now.duration_since(copy.engine.last_used()) >= timeout;
             if !is_due || lock(&copy.engine.queue).is_scheduled {
                 return None;
             }
@@ -238,7 +241,7 @@ impl Engines {
             copy.engine.is_suspended.store(false, Ordering::SeqCst);
             copy.engine.submit_write(WriterJob::Suspend)
         };
-        open.into_iter().enumerate().filter_map(suspend).collect()
+        (0..).zip(open).filter_map(suspend).collect()
     }
 
     /// Closes the engine of a copy that this node no longer holds. Running statements are
@@ -270,8 +273,14 @@ impl Drop for Engines {
 impl CopyEntry {
     fn new(log: LogId, shared: &Arc<Shared>, files: &CopyFiles, spooler: &Spooler) -> Self {
         let (closing, worker) = (Arc::<AtomicBool>::default(), Arc::<Mutex<_>>::default());
-        let writer =
-            Writer::new(log, files.clone(), spooler.for_writes(), closing.clone(), worker.clone());
+        let writer = Writer::new(
+            log,
+            files.clone(),
+            shared.budget.clone(),
+            spooler.for_writes(),
+            closing.clone(),
+            worker.clone(),
+        );
         let (_closed, closed) = mpsc::channel();
         let engine = CopyEngine {
             log,
@@ -280,17 +289,19 @@ impl CopyEntry {
             queue: Mutex::default(),
             writer: Mutex::new(writer),
             worker,
-            readers: Readers::new(spooler.clone(), Arc::clone(&closing)),
+            readers: Readers::new(shared.budget.clone(), spooler.clone(), Arc::clone(&closing)),
             closing,
+            last_used: Mutex::new(Instant::now()),
             has_pending_vacuum: AtomicBool::default(),
             is_suspended: AtomicBool::default(),
             suspended_index: AtomicU64::default(),
             _closed,
         };
+        let engine = Arc::new(engine);
+        shared.budget.register(Arc::<CopyEngine>::downgrade(&engine));
         Self {
-            engine: Arc::new(engine),
+            engine,
             path: files.copy(log, Generation::ZERO).into(),
-            last_used: Instant::now(),
             suspend_requested: false,
             closed: EngineClosed(closed),
         }
@@ -392,10 +403,35 @@ impl CopyEngine {
                 Some((epoch, writer.call(epoch, kind)))
             }
         };
+        self.publish_state(&writer);
+        response
+    }
+
+    /// Copies what other threads need to know out of the writer.
+    fn publish_state(&self, writer: &Writer) {
         self.has_pending_vacuum.store(writer.vacuum_delay().is_some(), Ordering::SeqCst);
         let suspended_index = writer.suspended_at().map_or(0, |at| at.index.0);
         self.suspended_index.store(suspended_index, Ordering::SeqCst);
-        response
+    }
+}
+
+impl FileUser for CopyEngine {
+    fn last_used(&self) -> Instant {
+        *lock(&self.last_used)
+    }
+
+    fn close_idle_files(&self) -> bool {
+        let has_readers = self.readers.has_idle();
+        self.readers.close_idle();
+        let is_scheduled = lock(&self.queue).is_scheduled;
+        // The calling thread may hold the lock of a writer, even this one.
+        let writer = (!is_scheduled).then(|| self.writer.try_lock().ok()).flatten();
+        let Some(mut writer) = writer.filter(|writer| writer.is_open_and_idle()) else {
+            return has_readers;
+        };
+        let is_closed = writer.suspend();
+        self.publish_state(&writer);
+        is_closed || has_readers
     }
 }
 

@@ -20,6 +20,7 @@ mod driver;
 mod engines;
 mod event_logger;
 mod event_loop;
+mod file_budget;
 mod handle;
 mod log_reader;
 mod log_throttle;

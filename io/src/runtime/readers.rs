@@ -16,6 +16,7 @@ use quorate_core::shard::RequestId;
 use quorate_core::snapshot_read::SnapshotKey;
 
 use super::activity::Worker;
+use super::file_budget::{FileBudget, READER_FILES};
 use super::pool::MONITOR_INTERVAL;
 use crate::lock;
 use crate::spool::Spooler;
@@ -87,6 +88,7 @@ pub(super) struct QueueNeeds {
 
 /// The readers of one copy.
 pub(super) struct Readers {
+    budget: Arc<FileBudget>,
     spooler: Spooler,
     /// Set when the copy is closing, which interrupts running queries.
     closing: Arc<AtomicBool>,
@@ -101,8 +103,9 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    pub(super) fn new(spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(budget: Arc<FileBudget>, spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
         Self {
+            budget,
             spooler,
             closing,
             queue: Mutex::default(),
@@ -186,6 +189,11 @@ impl Readers {
         self.epoch.load(Ordering::SeqCst)
     }
 
+    /// Whether a connection is open but not in use.
+    pub(super) fn has_idle(&self) -> bool {
+        !lock(&self.idle).is_empty()
+    }
+
     /// Closes the idle connections. Returns whether no query is running.
     pub(super) fn close_idle(&self) -> bool {
         let is_idle = self.running.load(Ordering::SeqCst) == 0;
@@ -212,6 +220,7 @@ impl Readers {
 
     /// Opens a connection for `query`.
     fn open(&self, query: &Query) -> Result<OpenReader, Fault> {
+        let _permit = self.budget.acquire(READER_FILES)?;
         let mut reader = Box::new(SqliteReader::open(&query.path)?);
         reader.interrupt_on(Arc::clone(&self.closing));
         reader.spool_to(self.spooler.clone());

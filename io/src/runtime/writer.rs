@@ -16,6 +16,7 @@ use quorate_core::{Generation, LogId};
 use tracing::warn;
 
 use super::activity::Worker;
+use super::file_budget::{ENGINE_FILES, FileBudget};
 use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
@@ -41,6 +42,7 @@ pub(super) struct Writer {
     /// The thread of the running call.
     worker: Arc<Mutex<Option<Worker>>>,
     files: CopyFiles,
+    budget: Arc<FileBudget>,
     spooler: Spooler,
     log: LogId,
     /// The generation that is open.
@@ -65,6 +67,7 @@ impl Writer {
     pub(super) fn new(
         log: LogId,
         files: CopyFiles,
+        budget: Arc<FileBudget>,
         spooler: Spooler,
         closing: Arc<AtomicBool>,
         worker: Arc<Mutex<Option<Worker>>>,
@@ -72,6 +75,7 @@ impl Writer {
         Self {
             worker,
             files,
+            budget,
             spooler,
             log,
             generation: Generation::ZERO,
@@ -141,6 +145,11 @@ impl Writer {
     /// The time until a pending vacuum is due, if there is one.
     pub(super) fn vacuum_delay(&self) -> Option<Duration> {
         self.engine.as_ref()?.vacuum_delay()
+    }
+
+    /// Whether the engine is open, and could be suspended without further work.
+    pub(super) fn is_open_and_idle(&self) -> bool {
+        self.engine.as_ref().is_some_and(|engine| engine.is_idle())
     }
 
     /// Makes an idle copy durable and closes its files. Returns false if they have to stay open.
@@ -357,6 +366,7 @@ impl Writer {
 
     fn open(&mut self, generation: Generation, create: bool) -> Result<EngineResponse, Fault> {
         (self.engine, self.suspended_at) = (None, None);
+        let _permit = self.budget.acquire(ENGINE_FILES)?;
         let (files, log) = (&self.files, self.log);
         let mut engine = match create {
             true => files.create(log, generation)?,

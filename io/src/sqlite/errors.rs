@@ -6,7 +6,11 @@ use quorate_core::engine::{Fault, Position, SqlError, SqlErrorKind};
 use rusqlite::{Error, ffi};
 
 use super::ffi::temp;
-use super::files::open;
+use crate::open_files;
+
+/// With fewer free descriptors than this, a failure to open a file is put down to their limit.
+/// Others may have been closed since the failure.
+const FEW_FILES: u64 = 16;
 
 /// Why a transaction stopped: an error for the client, or an engine fault.
 #[derive(Debug)]
@@ -112,9 +116,7 @@ fn fault_from_code(code: i32, message: String) -> Fault {
     let text = format!("{message} (SQLite's code {code})");
     match code & 0xff {
         ffi::SQLITE_FULL => Fault::Full(text),
-        ffi::SQLITE_CANTOPEN if open::is_out_of_fds() => {
-            Fault::Full(format!("{text}; {}", open::FD_LIMIT_ADVICE))
-        }
+        ffi::SQLITE_CANTOPEN if open_files::free() < FEW_FILES => Fault::FileLimit(text),
         ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Fault::Corrupt(text),
         _ => Fault::Io(text),
     }

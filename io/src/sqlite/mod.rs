@@ -275,6 +275,11 @@ impl SqliteEngine {
         self.fail_on_fault(truncated).map(|()| self.pending_vacuum.is_none())
     }
 
+    /// Whether no transaction is open and no vacuum is pending.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state == EngineState::Idle && self.pending_vacuum.is_none()
+    }
+
     /// Advances the background checkpoint of a busy copy. Call after each commit.
     ///
     /// # Errors

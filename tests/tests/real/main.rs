@@ -44,6 +44,7 @@ mod long_reads;
 mod membership_flags;
 mod merge;
 mod modules;
+mod open_files;
 mod openapi;
 mod overload;
 mod packaging;

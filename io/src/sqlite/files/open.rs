@@ -427,20 +427,7 @@ pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
     let text = format!("{}: {error}", path.display());
     match error.kind() {
         ErrorKind::StorageFull => Fault::Full(text),
-        _ if is_fd_exhaustion(error) => Fault::Full(format!("{text}; {FD_LIMIT_ADVICE}")),
+        _ if crate::open_files::is_exhaustion(error) => Fault::FileLimit(text),
         _ => Fault::Io(text),
     }
-}
-
-/// Advice for running out of file descriptors, which is transient and does not harm the file.
-pub(crate) const FD_LIMIT_ADVICE: &str = "raise the open file limit (LimitNOFILE, ulimit -n)";
-
-fn is_fd_exhaustion(error: &std::io::Error) -> bool {
-    use rustix::io::Errno;
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
-}
-
-/// Whether the process is currently out of file descriptors.
-pub(crate) fn is_out_of_fds() -> bool {
-    File::open("/dev/null").is_err_and(|error| is_fd_exhaustion(&error))
 }

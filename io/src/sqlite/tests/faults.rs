@@ -328,7 +328,7 @@ fn descriptor_exhaustion_is_a_transient_fault() {
     let fault = |errno: Errno| io_fault(std::path::Path::new("copy.sqlite"), &errno.into());
     for errno in [Errno::MFILE, Errno::NFILE] {
         let fault = fault(errno);
-        assert!(matches!(&fault, Fault::Full(text) if text.contains("LimitNOFILE")), "{fault}");
+        assert!(matches!(fault, Fault::FileLimit(_)), "{fault}");
     }
     assert!(matches!(fault(Errno::NOSPC), Fault::Full(_)));
     assert!(matches!(fault(Errno::IO), Fault::Io(_)));
