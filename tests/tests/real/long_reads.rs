@@ -21,7 +21,9 @@ const MIB: u64 = 1 << 20;
 /// so that the WAL grows much faster than the log.
 fn start(lab: &Lab, count: usize) -> Vec<Node> {
     let nodes = with_database(lab, count);
-    nodes[0].execute("demo", &insert_pages("t (writer, number)", 250)).expect("the rows are inserted");
+    nodes[0]
+        .execute("demo", &insert_pages("t (writer, number)", 250))
+        .expect("the rows are inserted");
     await_rows(&nodes, "demo", COUNT, &json!([[250]]), SETTLE_TIMEOUT);
     nodes
 }
