@@ -56,6 +56,10 @@ marks! {
     EntryUnreadable = "entry-unreadable",
     /// An unreadable entry is reconstructed from the log's metadata.
     EntryRebuilt = "unreadable-entry-rebuilt",
+    /// A follower receives an entry again that was unreadable at its start.
+    EntryRefetched = "lost-entry-refetched",
+    /// A node with a damaged log stops in order to rejoin under a new identity.
+    DamagedNodeRejoins = "damaged-node-rejoins",
     /// An idle owner advances the copies past an unreadable entry, so that a snapshot can cover it.
     UnreadableEntrySkipped = "unreadable-entry-skipped",
     /// A follower needs entries that the leader has compacted, and therefore a snapshot.

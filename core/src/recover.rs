@@ -53,7 +53,7 @@ pub enum RecoverError {
     /// The node never received the cluster configuration.
     #[error("this data directory has no cluster configuration; recover another server instead")]
     NoConfiguration,
-    /// The configuration log is corrupt.
+    /// The configuration log is corrupt, and what is left of it does not describe the shards.
     #[error(
         "the configuration log in this data directory is corrupt; recover another server instead. \
          If there is none, start a new node with an empty directory and use `quorate restore` to \
@@ -80,9 +80,6 @@ pub fn recover_unsafe(
 ) -> Result<Recovery, RecoverError> {
     let from = recovered.identity.cluster.ok_or(RecoverError::NoCluster)?;
     let log = recovered.logs.get(&LogId::CONFIGURATION).ok_or(RecoverError::NoConfiguration)?;
-    if log.damaged {
-        return Err(RecoverError::Damaged);
-    }
     let mut config: Option<Configuration> = if log.snapshot.index > Index::ZERO {
         postcard::from_bytes(&log.snapshot.data).map_err(|_| RecoverError::Damaged)?
     } else {
@@ -99,6 +96,12 @@ pub fn recover_unsafe(
     let survivor = recovered.identity.node;
     if let Some(stored) = &mut config {
         stored.dissolved_into = None;
+    }
+    let is_damaged = recovered.logs.values().any(|log| log.damaged);
+    // A configuration that predates a local shard would give its log's id to another one.
+    let is_known = |id: &LogId| config.as_ref().is_some_and(|config| *id <= config.last_log);
+    if is_damaged && !recovered.logs.keys().all(is_known) {
+        return Err(RecoverError::Damaged);
     }
     let before = config.clone().ok_or(RecoverError::NoConfiguration)?;
     configuration::apply(&mut config, &ConfigCommand::Recover { cluster: into, survivor })?;
@@ -125,7 +128,13 @@ pub fn recover_unsafe(
     // cluster but cannot commit yet. In the opposite order it could commit alone in the old
     // cluster.
     let mut ops = vec![StorageOp::Identity(identity)];
+    let mut last: BTreeMap<LogId, (Index, Term)> =
+        recovered.logs.iter().map(|(id, log)| (*id, surviving_end(id, log))).collect();
     for (log, stored) in &recovered.logs {
+        let restarts = *log != id && (is_damaged || lacks_entries(stored, copies.get(log)));
+        if restarts {
+            ops.push(StorageOp::DropLog { log: *log });
+        }
         let kept = configuration.shard_of(*log);
         let uninitialized = stored.entries.is_empty() && stored.snapshot.index == Index::ZERO;
         let bootstrap = kept.and_then(|shard| shard.shard.bootstrap.as_ref());
@@ -135,19 +144,19 @@ pub fn recover_unsafe(
         if !kept.is_some_and(|shard| shard.shard.copies.contains_key(&survivor)) {
             continue;
         }
-        let (index, term) = if stored.damaged {
+        let (index, term) = if restarts {
             // Restart the corrupt log from the copy, keeping only the readable entries that
             // directly follow.
             let Some((copy, generation)) = copies.get(log).zip(stored.copy) else { continue };
             ops.extend([
-                StorageOp::DropLog { log: *log },
                 StorageOp::Copy { log: *log, generation, trust: stored.trust },
                 reset_to_copy(*log, *copy, survivor, &configuration),
             ]);
             let entries = readable_suffix(stored, *copy);
-            let last = entries.last().map_or((copy.index, copy.term), |e| (e.index, e.term));
+            let end = entries.last().map_or((copy.index, copy.term), |e| (e.index, e.term));
             ops.extend((!entries.is_empty()).then_some(StorageOp::Append { log: *log, entries }));
-            last
+            last.insert(*log, end);
+            end
         } else {
             if let Some(copy) = ahead(log, stored) {
                 ops.push(reset_to_copy(*log, *copy, survivor, &configuration));
@@ -161,13 +170,15 @@ pub fn recover_unsafe(
     ops.push(StorageOp::Snapshot { log: id, snapshot, reset: true });
     let state = HardState { term, vote: None, commit: index };
     ops.push(StorageOp::HardState { log: id, state });
-    let kept = |(id, log): (&LogId, &RecoveredLog)| {
-        let (index, term) = surviving_end(id, log);
-        (*id, index, term)
-    };
-    let last = recovered.logs.iter().map(kept).collect();
+    ops.extend(is_damaged.then_some(StorageOp::AcceptLoss));
+    let last = last.into_iter().map(|(id, (index, term))| (id, index, term)).collect();
     let commit = log.hard_state.commit;
     Ok(Recovery { ops, from, into, last, commit, survivor, before, configuration })
+}
+
+/// Whether an entry that the copy still needs is lost.
+fn lacks_entries(log: &RecoveredLog, copy: Option<&Position>) -> bool {
+    copy.zip(log.lost.last()).is_some_and(|(copy, lost)| *lost > copy.index)
 }
 
 /// The latest membership in a log, whether or not it is committed.
@@ -189,7 +200,8 @@ fn first_new_term(last: Term) -> Term {
 fn readable_suffix(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
     let readable = log.entries.iter().skip_while(|entry| entry.index <= copy.index);
     let consecutive = readable.zip(copy.index.next().0..).take_while(|(e, i)| e.index.0 == *i);
-    consecutive.map(|(entry, _)| entry.clone()).collect()
+    let intact = consecutive.take_while(|(entry, _)| !log.lost.contains(&entry.index));
+    intact.map(|(entry, _)| entry.clone()).collect()
 }
 
 /// Resets a log to the copy's position.

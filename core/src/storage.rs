@@ -5,7 +5,7 @@
 //! layer reports [`crate::Input::Persisted`], and batches complete in order. A crash may preserve
 //! any *prefix* of the outstanding operations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -150,6 +150,17 @@ pub enum StorageOp {
         /// The log.
         log: LogId,
     },
+    /// Stores an entry that was [lost](RecoveredLog::lost) again. The log has an entry with the
+    /// same index and term, and keeps its later entries.
+    Repair {
+        /// The log.
+        log: LogId,
+        /// The entry.
+        entry: Entry,
+    },
+    /// Ends the [damage](RecoveredLog::damaged) of all logs. Only `recover --unsafe` does this,
+    /// after it has rewritten them for a new cluster.
+    AcceptLoss,
 }
 
 impl StorageOp {
@@ -157,12 +168,13 @@ impl StorageOp {
     #[must_use]
     pub fn log(&self) -> Option<LogId> {
         match self {
-            Self::Identity(_) | Self::PeerIncarnation { .. } => None,
+            Self::Identity(_) | Self::PeerIncarnation { .. } | Self::AcceptLoss => None,
             Self::HardState { log, .. }
             | Self::Append { log, .. }
             | Self::Truncate { log, .. }
             | Self::Snapshot { log, .. }
             | Self::Copy { log, .. }
+            | Self::Repair { log, .. }
             | Self::DropLog { log } => Some(*log),
         }
     }
@@ -179,13 +191,15 @@ pub struct RecoveredLog {
     pub on_disk: UnloadedEntries,
     /// The most recent entries, consecutive. Includes at least the last entry, if there is one.
     pub entries: Vec<Entry>,
+    /// The indexes in `entries` whose content is unreadable. Their terms are certain, and their
+    /// payloads are placeholders. They are always data entries of a shard.
+    pub lost: BTreeSet<Index>,
     /// The live copy; `None` if none was ever completed or the log has no copy.
     pub copy: Option<Generation>,
     /// What comparisons have established about the live copy.
     pub trust: CopyTrust,
-    /// Whether durable entries are known or suspected to be corrupt, as shown by a checksum failure
-    /// that is not a torn final write. The node must then abstain, because it may have acknowledged
-    /// the lost entries.
+    /// Whether records of the term, vote, membership or last position may be lost. The node must
+    /// then abstain, because it no longer knows what it has promised.
     pub damaged: bool,
 }
 
@@ -273,6 +287,7 @@ impl RecoveredLog {
         let unloaded = self.entries.len() - kept.count();
         for entry in self.entries.drain(..unloaded) {
             self.on_disk.record(&entry);
+            self.lost.remove(&entry.index);
         }
         self
     }
@@ -356,6 +371,13 @@ impl Recovered {
                 (stored.copy, stored.trust) = (Some(*generation), *trust);
             }
             StorageOp::DropLog { log } => _ = self.logs.remove(log),
+            StorageOp::Repair { log, entry } => {
+                let stored = self.logs.entry(*log).or_default();
+                let same = stored.entries.iter_mut().find(|old| old.index == entry.index);
+                same.into_iter().for_each(|old| *old = entry.clone());
+                stored.lost.remove(&entry.index);
+            }
+            StorageOp::AcceptLoss => self.logs.values_mut().for_each(|log| log.damaged = false),
         }
     }
 }

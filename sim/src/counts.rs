@@ -222,7 +222,7 @@ counts! {
     CopiesMisplaced = "copies-misplaced",
     /// Log entries were corrupted on a disk.
     LogsCorrupted = "logs-corrupted",
-    /// A node with an unreadable log was replaced by a new one.
+    /// A node with a damaged log rejoined under a new identity.
     NodeReplacements = "node-replacements",
     /// A client with an unknown user was refused.
     UnknownUsersRefused = "unknown-users-refused",

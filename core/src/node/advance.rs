@@ -100,6 +100,8 @@ impl Node {
             self.duplicates.close_old(context!(self));
             self.watch_split();
             self.apply_join_options();
+            self.vouch_for_logs();
+            self.rejoin_if_damaged();
             self.follow_dissolutions();
             self.watch_conditions();
         }

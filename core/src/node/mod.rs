@@ -32,7 +32,7 @@ use self::persist::AfterPersist;
 use self::shards::sql_router::sql_context;
 use crate::client::Layout;
 use crate::configuration::Configuration;
-use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, PersistId};
+use crate::ids::{ClusterId, CommandId, Index, LinkId, LogId, NodeId, PersistId};
 use crate::raft::{Message, Raft, RaftSettings, SnapshotData};
 use crate::shard::Shard;
 use crate::storage::{Recovered, RecoveredLog};
@@ -86,6 +86,7 @@ pub struct Node {
     discovery: lifecycle::discovery::Discovery,
     joining: lifecycle::join::JoinState,
     leaving: lifecycle::leave::LeaveState,
+    vouchers: lifecycle::damage::Vouchers,
     coordinator: control::coordinator::CoordinatorState,
     requests: control::requests::Requests,
     merge: lifecycle::merge::MergeState,
@@ -138,6 +139,7 @@ impl Node {
             discovery: lifecycle::discovery::Discovery::default(),
             joining: lifecycle::join::JoinState::default(),
             leaving: lifecycle::leave::LeaveState::default(),
+            vouchers: lifecycle::damage::Vouchers::default(),
             coordinator: control::coordinator::CoordinatorState::default(),
             requests: control::requests::Requests::default(),
             merge: lifecycle::merge::MergeState::new(now, logs.keys().copied().collect()),
@@ -155,10 +157,13 @@ impl Node {
         node.out.push_back(Output::Event(Event::State(node.state)));
         node.persist.push(node.identity.storage_op(), Some(AfterPersist::IncarnationDurable));
         if member {
-            let configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
-            if configuration.damaged {
-                // The shard list may be outdated, and the shards' logs may be truncated too.
-                logs.values_mut().for_each(|log| log.damaged = true);
+            let mut configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
+            // A node abstains in all logs or in none, so that replacing it changes no quorum.
+            if configuration.damaged || logs.values().any(|log| log.damaged) {
+                logs.values_mut().chain([&mut configuration]).for_each(|log| log.damaged = true);
+                // Apply nothing more: a lost record may have overwritten entries that remain.
+                logs.values_mut().for_each(|log| log.hard_state.commit = Index::ZERO);
+                node.out.push_back(Output::Event(Event::Damaged));
             }
             node.shards.recovered = logs;
             node.persist.commit = configuration.hard_state.commit.max(configuration.snapshot.index);
@@ -562,9 +567,6 @@ impl Node {
     }
 
     fn new_raft(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
-        if recovered.damaged {
-            self.out.push_back(Output::Event(Event::Damaged { log }));
-        }
         let timings = &self.config.timings;
         let settings = RaftSettings {
             node: self.id(),

@@ -105,7 +105,7 @@ impl Raft {
         // knowing. A voter removed by an uncommitted entry still campaigns: the others may lack
         // that entry and need its vote, which it would never grant because its log is longer
         // (Ongaro's thesis, section 4.2.2).
-        if self.abstains || !self.may_vote() {
+        if self.abstains || self.first_lost().is_some() || !self.may_vote() {
             sometimes!(self.abstains, VoterAbstains);
             // Forget a leader that has been silent for too long, since it may have been deposed.
             let silent = |heard| now.since(heard) >= self.settings.election_min;
@@ -375,7 +375,8 @@ impl Raft {
 
     pub(super) fn on_timeout_now(&mut self, now: Time, from: NodeId) {
         let me = self.settings.node;
-        if self.leader == Some(from) && self.log.membership().is_voter(me) {
+        let may_lead = self.log.membership().is_voter(me) && self.first_lost().is_none();
+        if self.leader == Some(from) && may_lead {
             self.campaign(now, true);
         }
     }

@@ -4,7 +4,7 @@
 //! Entries before the window exist only on disk. Their terms are kept run-length encoded, so that
 //! every query except for a payload is answered from memory.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
 use crate::faults::{self, Fault};
@@ -22,6 +22,8 @@ pub(super) struct Log {
     window: VecDeque<Entry>,
     /// Size of the window's entries.
     window_bytes: usize,
+    /// The entries in the window whose payloads are placeholders, because they were unreadable.
+    lost: BTreeSet<Index>,
     /// Memberships by the index at which they took effect, oldest first. The first is the
     /// snapshot's.
     memberships: Vec<(Index, Membership)>,
@@ -44,12 +46,45 @@ impl Log {
             }
         };
         runs.retain(|(at, _)| *at <= last);
-        let (window, past) = (VecDeque::new(), VecDeque::new());
-        let mut log = Self { snapshot, runs, last, window, window_bytes: 0, memberships, past };
+        let (window, past, lost) = (VecDeque::new(), VecDeque::new(), BTreeSet::new());
+        let mut log =
+            Self { snapshot, runs, last, window, window_bytes: 0, lost, memberships, past };
         for entry in entries {
             log.push(entry);
         }
         log
+    }
+
+    /// Marks entries in the window as placeholders.
+    pub(super) fn set_lost(&mut self, lost: BTreeSet<Index>) {
+        assert!(lost.iter().all(|index| self.offset(*index).is_some()), "a placeholder is missing");
+        self.lost = lost;
+    }
+
+    /// The first entry whose payload is a placeholder.
+    pub(super) fn first_lost(&self) -> Option<Index> {
+        self.lost.first().copied()
+    }
+
+    /// Replaces the placeholder of `entry`. Returns false if there is none.
+    pub(super) fn repair(&mut self, entry: &Entry) -> bool {
+        let Some(offset) = self.offset(entry.index).filter(|_| self.lost.remove(&entry.index))
+        else {
+            return false;
+        };
+        let placeholder = std::mem::replace(&mut self.window[offset], entry.clone());
+        assert_eq!(placeholder.term, entry.term, "an entry is repaired only by the same entry");
+        self.window_bytes = self.window_bytes - size_of_entry(&placeholder) + size_of_entry(entry);
+        true
+    }
+
+    /// Evicts the placeholders up to `commit`, with the entries before them. They are then like any
+    /// other entry that cannot be read from disk.
+    pub(super) fn evict_lost(&mut self, commit: Index) {
+        if let Some(&last) = self.lost.range(..=commit).next_back() {
+            self.lost = self.lost.split_off(&last.next());
+            self.trim(last, 0, 0);
+        }
     }
 
     pub(super) fn snapshot(&self) -> &Snapshot {
@@ -81,7 +116,7 @@ impl Log {
 
     /// The entry at `index`, if it is in memory.
     pub(super) fn entry(&self, index: Index) -> Option<&Entry> {
-        self.offset(index).and_then(|o| self.window.get(o))
+        self.offset(index).filter(|_| !self.lost.contains(&index)).and_then(|o| self.window.get(o))
     }
 
     /// The term of the entry at `index`; `None` if it is compacted or beyond the end.
@@ -104,6 +139,7 @@ impl Log {
         if from > self.last {
             return Some(Vec::new());
         }
+        assert!(self.lost.is_empty(), "a placeholder must never be sent");
         let offset = self.offset(from)?;
         let mut bytes = 0;
         let mut taken = Vec::new();
@@ -203,6 +239,7 @@ impl Log {
         while self.runs.back().is_some_and(|(at, _)| *at >= from) {
             self.runs.pop_back();
         }
+        self.lost.split_off(&from);
         self.last = self.last.min(from.previous());
         if !faults::active(Fault::MembershipNotReverted) {
             self.memberships.retain(|(at, _)| *at < from);

@@ -32,6 +32,7 @@ mod progress;
 mod quiescence;
 mod quorum;
 mod read;
+mod repair;
 mod replication;
 #[cfg(test)]
 mod tests;
@@ -287,8 +288,8 @@ pub struct Raft {
 impl Raft {
     /// Restores a node from its recovered log.
     ///
-    /// A node with a corrupt log *abstains*: it does not vote, acknowledge or campaign, because it
-    /// may have acknowledged entries that it can no longer read.
+    /// A node with a damaged log *abstains*: it does not vote, acknowledge or campaign, because it
+    /// no longer knows what it has promised.
     #[must_use]
     pub fn new(
         settings: RaftSettings,
@@ -296,16 +297,20 @@ impl Raft {
         rng: ChaCha8Rng,
         now: Time,
     ) -> Self {
-        let RecoveredLog { hard_state, snapshot, on_disk, entries, damaged, .. } = recovered;
+        let RecoveredLog { hard_state, snapshot, on_disk, entries, lost, damaged, .. } = recovered;
         let restored = (snapshot.index > Index::ZERO).then(|| snapshot.clone());
         let applied = snapshot.index;
         let in_memory: usize = entries.iter().map(size_of_entry).sum();
         let appended_bytes = on_disk.bytes + in_memory as u64;
-        let log = Log::new(snapshot, on_disk, entries);
+        let mut log = Log::new(snapshot, on_disk, entries);
         let durable_index = log.last_index();
         // The hard state may be older than the log: its commit index is a lower bound, and the term
         // is at least that of the last entry.
         let commit = hard_state.commit.max(applied).min(log.last_index());
+        let is_external = settings.snapshot_data == SnapshotData::External;
+        assert!(is_external || lost.is_empty(), "only the entries of a shard can be lost");
+        log.set_lost(lost);
+        log.evict_lost(commit);
         let term = hard_state.term.max(log.last_term());
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
         let mut raft = Self {

@@ -51,6 +51,12 @@ impl Raft {
             self.send(from, refused, DurabilityBarrier::HardState);
             return;
         }
+        if let Some(lost) = self.first_lost().filter(|lost| *lost <= prev_index) {
+            let (hint_index, hint_term) = self.log.find_possible_match(lost.previous(), prev_term);
+            let refused = Body::AppendRefused { prev_index, hint_index, hint_term };
+            self.send(from, refused, DurabilityBarrier::HardState);
+            return;
+        }
         let consecutive = entries.iter().zip(prev_index.0 + 1..).all(|(e, i)| e.index.0 == i);
         let last_term = entries.iter().try_fold(prev_term, |t, e| (e.term >= t).then_some(e.term));
         if !consecutive || last_term.is_none_or(|last| last > self.term) {
@@ -61,6 +67,10 @@ impl Raft {
         if let Err(CommittedEntryConflict) = self.append_new(entries) {
             return;
         }
+        assert!(
+            self.first_lost().is_none_or(|lost| lost > matched),
+            "a lost entry is acknowledged"
+        );
         self.commit_to(commit.min(matched));
         self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
     }
@@ -70,6 +80,7 @@ impl Raft {
         let existing =
             entries.iter().take_while(|e| self.log.term_at(e.index) == Some(e.term)).count();
         let new = entries.split_off(existing);
+        self.repair(entries);
         let Some(first) = new.first() else { return Ok(()) };
         if first.index <= self.commit {
             self.committed_conflict.get_or_insert(first.index);
@@ -99,6 +110,7 @@ impl Raft {
     pub(super) fn commit_to(&mut self, index: Index) {
         assert!(index <= self.log.last_index(), "the commit index must be within the log");
         self.commit = self.commit.max(index);
+        self.log.evict_lost(self.commit);
     }
 
     pub(super) fn on_install(&mut self, from: NodeId, snapshot: Snapshot) {

@@ -161,6 +161,10 @@ impl Shard {
         }
         let create = self.generation.is_none();
         let base = self.raft.snapshot().index;
+        if create && self.raft.abstains() {
+            // Creating a copy would overwrite one whose record was lost.
+            return self.mark_broken(Fault::Missing("the damaged log records none".to_owned()));
+        }
         if create && base > Index::ZERO {
             let reason =
                 format!("the log is compacted up to entry {base}, and there is no copy yet");

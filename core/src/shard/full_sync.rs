@@ -17,10 +17,8 @@ pub(super) struct PendingSwap {
     recorded_by: Option<u64>,
 }
 
-/// The status of a copy whose log is partly unreadable.
-const UNREADABLE_LOG_MESSAGE: &str = "its log is partly unreadable: rejoin this server with a new \
-    identity (`quorate start --new-identity`), or recover it if no other server has the database \
-    (`quorate recover --help`)";
+/// The status of a copy whose log is damaged.
+const UNREADABLE_LOG_MESSAGE: &str = "its log is damaged, so the server must rejoin";
 
 impl Shard {
     /// The generation of the live copy, or `None` before the first copy is created.

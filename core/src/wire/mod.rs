@@ -378,6 +378,17 @@ pub struct PeerInfo {
     pub damaged: bool,
     /// Why the receiver's cluster refuses to import the sender's databases.
     pub import_conflict: Option<Rejection>,
+    /// If the receiver is damaged: the logs that can do without it.
+    pub voucher: Voucher,
+}
+
+/// A leader's statement that its logs have a quorum without the receiver.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Voucher {
+    /// The shards that the sender leads with such a quorum, and of which it has a current copy.
+    pub held: BTreeSet<LogId>,
+    /// All shards of the cluster, if the sender leads the configuration log with such a quorum.
+    pub required: Option<BTreeSet<LogId>>,
 }
 
 /// A request to the coordinator.

@@ -9,7 +9,7 @@ use quorate_core::StorageOp;
 
 use super::Options;
 use super::error::StoreError;
-use super::item::{Batch, Checkpoint, RetainedSegment, decode_snapshot};
+use super::item::{Batch, Change, Checkpoint, RetainedSegment};
 use super::shared::DurableState;
 
 /// A checkpoint starts a new frame once the current one reaches this size.
@@ -24,17 +24,18 @@ pub(super) struct CheckpointPlan {
     retained: Vec<RetainedSegment>,
     /// The live entries of the obsolete segments.
     carried: Vec<Batch>,
-    /// The snapshots of all logs.
-    snapshots: Vec<Batch>,
 }
 
 /// Plans a checkpoint, or returns `None` if it would free too little or write more than a quarter
 /// of what it frees.
 ///
-/// A corrupt segment must be removed by the checkpoint. The checkpoint does not repeat the log drop
-/// that repaired the corruption, so a retained corrupt segment would mark the log as corrupt again.
-/// Unrepaired corruption is recorded in the new segment.
-pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<CheckpointPlan> {
+/// A checkpoint removes every corrupt segment, which leaves each record with two intact copies
+/// again. With `repair`, it is planned whatever it costs.
+pub(super) fn plan(
+    shared: &DurableState,
+    options: &Options,
+    repair: bool,
+) -> Option<CheckpointPlan> {
     let live = shared.state.live_bytes();
     let mut candidates: Vec<(bool, u64, u64, u64)> = shared
         .segments
@@ -55,14 +56,10 @@ pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<Checkpoin
     let freed: u64 = candidates.iter().map(|(.., size)| size).sum();
     let carried: u64 = candidates.iter().map(|(_, live, ..)| live).sum();
     let cost = carried + shared.state.metadata_bytes();
-    if freed < options.checkpoint_bytes_min || cost > freed / 4 {
+    if !repair && (freed < options.checkpoint_bytes_min || cost > freed / 4) {
         return None;
     }
-    // On an error, keep all segments until a newer snapshot replaces the unreadable one.
-    let snapshots = snapshots(shared).inspect_err(|error| {
-        tracing::error!(%error, "cannot read a Raft snapshot; log store checkpoint skipped");
-    });
-    let mut plan = CheckpointPlan { snapshots: snapshots.ok()?, ..CheckpointPlan::default() };
+    let mut plan = CheckpointPlan::default();
     for (intact, _, number, _) in candidates {
         match read_live_entries(shared, number) {
             Ok(batches) => {
@@ -81,7 +78,7 @@ pub(super) fn plan(shared: &DurableState, options: &Options) -> Option<Checkpoin
     for (&number, segment) in shared.segments.iter().filter(|(n, _)| !plan.obsolete.contains(n)) {
         plan.retained.push(RetainedSegment { number, salt: segment.salt, end: segment.end });
     }
-    (!plan.obsolete.is_empty()).then_some(plan)
+    (repair || !plan.obsolete.is_empty()).then_some(plan)
 }
 
 /// Reads the live entries of a segment into batches, verifying each checksum.
@@ -91,8 +88,16 @@ fn read_live_entries(shared: &DurableState, segment: u64) -> Result<Vec<Batch>, 
     for (log, stored) in &shared.state.logs {
         for (meta, location) in stored.entries.in_segment(segment) {
             let unreadable = || shared.unreadable_error(*log, meta.index, location);
-            let entry = shared.entry(*log, meta.index, location)?;
-            batch.push_carried(*log, &entry).map_err(|_| unreadable())?;
+            match shared.entry(*log, &meta, location)? {
+                Some(entry) => batch.push_carried(*log, &entry).map_err(|_| unreadable())?,
+                None => {
+                    // An empty location was reported when it was first carried over.
+                    if location.len > 0 {
+                        tracing::error!(error = %unreadable(), "cannot read log entries");
+                    }
+                    batch.push_unreadable(*log, meta);
+                }
+            }
             if batch.bytes.len() >= FRAME_BYTES {
                 batches.push(std::mem::take(&mut batch));
             }
@@ -109,42 +114,18 @@ pub(super) fn write(
     mut write_frame: impl FnMut(&Batch) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let state = &shared.state;
-    let mut batch = Batch::default();
     // Ignore entries after a gap. Otherwise the retained segments could fill the gap with truncated
     // entries.
     let logs = state.logs.iter().map(|(log, stored)| {
-        let base = stored.snapshot.map(|(index, _)| index).unwrap_or_default();
+        let base = stored.snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         (*log, stored.entries.last_contiguous(base))
     });
     let checkpoint = Checkpoint { retained: plan.retained.clone(), logs: logs.collect() };
-    // Cannot exceed the batch limit: it takes a few bytes per segment and log.
-    batch.push_checkpoint(checkpoint).unwrap_or_default();
+    let mut batch = Batch::of(Change::Checkpoint(checkpoint));
+    // Cannot fail, because it has no entries.
     batch.extend(&Batch::encode(&metadata_ops(shared)).unwrap_or_default());
-    for snapshot in &plan.snapshots {
-        batch.extend(snapshot);
-        if batch.bytes.len() >= FRAME_BYTES {
-            write_frame(&std::mem::take(&mut batch))?;
-        }
-    }
     write_frame(&batch)?;
     plan.carried.iter().filter(|batch| !batch.changes.is_empty()).try_for_each(write_frame)
-}
-
-/// Reads back the snapshot of each log that has one.
-fn snapshots(shared: &DurableState) -> Result<Vec<Batch>, StoreError> {
-    let mut batches = Vec::new();
-    for (log, stored) in &shared.state.logs {
-        let Some((index, location)) = stored.snapshot else { continue };
-        let decoded = decode_snapshot(&shared.item(location)?);
-        let decoded =
-            decoded.filter(|(item_log, snapshot)| item_log == log && snapshot.index == index);
-        let (log, snapshot) =
-            decoded.ok_or_else(|| shared.unreadable_error(*log, index, location))?;
-        // Clear `reset`: replaying it here would discard the entries in the retained segments.
-        let op = StorageOp::Snapshot { log, snapshot, reset: false };
-        batches.push(Batch::encode(&[op]).unwrap_or_default());
-    }
-    Ok(batches)
 }
 
 fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
@@ -161,6 +142,9 @@ fn metadata_ops(shared: &DurableState) -> Vec<StorageOp> {
             generation,
             trust,
         }));
+        // Clear `reset`: replaying it here would discard the entries in the retained segments.
+        let snapshot = stored.snapshot.clone();
+        ops.extend(snapshot.map(|snapshot| StorageOp::Snapshot { log, snapshot, reset: false }));
     }
     ops
 }

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use quorate_core::{ClusterId, Identity, NodeId, Recovered, StorageOp, Window};
 
 use super::error::{FORMAT_VERSION, StoreError, check_format};
+use super::finding::CorruptionFinding;
 use super::fs::{FileSystem, RealFs, read_full, write_all};
 use super::item::Batch;
 use super::log::{SegmentedLog, random_u64, read_only as read_log};
-use super::scan::CorruptionFinding;
 use super::{Completion, Options, Reader, Store};
 
 const LOCK: &str = "lock";
@@ -108,7 +108,7 @@ impl DataDir {
     /// # Errors
     /// [`StoreError::Format`], [`StoreError::WrongLog`], [`StoreError::IdentityUnreadable`] or
     /// [`StoreError::Io`]. Corruption that leaves the identity readable is not an error. It is
-    /// reported by [`quorate_core::RecoveredLog::damaged`] and logged.
+    /// logged, and any loss is reported in the [`quorate_core::RecoveredLog`]s.
     pub fn open(
         self,
         options: Options,
@@ -132,7 +132,7 @@ impl DataDir {
         }
         let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
         log.append(&batch)?;
-        log.seal(true)
+        log.sync_seal()
     }
 
     /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
@@ -159,23 +159,23 @@ impl DataDir {
         Ok((self.create_node()?, archive))
     }
 
-    /// Like [`DataDir::new_identity`], for a node whose cluster has dissolved. The new node's
+    /// Like [`DataDir::new_identity`], for a node that replaces itself. The new node's
     /// identity includes `predecessor` from the start, even if this call is interrupted by a crash.
     ///
     /// # Errors
     /// As [`DataDir::new_identity`].
-    pub fn new_identity_after_merge(
+    pub fn new_identity_after(
         &self,
         predecessor: &Predecessor,
     ) -> Result<(NodeId, Option<PathBuf>), StoreError> {
-        write_small(&RealFs, &self.path, PREDECESSOR_FILE, &predecessor.to_text())?;
+        write_small(&RealFs, &self.path, PREDECESSOR_FILE, predecessor.to_text())?;
         let archive = self.archive_contents()?;
         Ok((self.create_node()?, archive))
     }
 
     fn create_node(&self) -> Result<NodeId, StoreError> {
         let (mut log, _) = open_log(Arc::new(RealFs), &self.path, Options::default())?;
-        log.seal(true)?;
+        log.sync_seal()?;
         Ok(super::read_shared(&log.shared()).recovered()?.identity.node)
     }
 }
@@ -284,7 +284,7 @@ pub(super) fn open_log(
         };
     if format.is_none() {
         // FORMAT is written last, so its presence guarantees that the log exists.
-        write_small(&*fs, dir, FORMAT, &format!("{FORMAT_VERSION}\nnode {}\n", log.node()))?;
+        write_small(&*fs, dir, FORMAT, format!("{FORMAT_VERSION}\nnode {}\n", log.node()))?;
     }
     // The record is still needed while the previous node occupies the directory.
     if read_predecessor(&*fs, dir)?.is_some_and(|predecessor| predecessor.node_id != log.node()) {
@@ -400,14 +400,19 @@ fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreE
 }
 
 /// Writes a small file atomically and durably.
-fn write_small(fs: &dyn FileSystem, dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
+pub(super) fn write_small(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    name: &str,
+    content: impl AsRef<[u8]>,
+) -> Result<(), StoreError> {
     let unfinished = dir.join(format!("{name}{TEMP_SUFFIX}"));
     let path = dir.join(name);
     if fs.open(&unfinished, false).is_ok() {
         fs.remove(&unfinished).map_err(StoreError::io("remove", &unfinished))?;
     }
     let file = fs.create(&unfinished).map_err(StoreError::io("create", &unfinished))?;
-    write_all(&*file, text.as_bytes(), 0).map_err(StoreError::io("write", &unfinished))?;
+    write_all(&*file, content.as_ref(), 0).map_err(StoreError::io("write", &unfinished))?;
     file.sync().map_err(StoreError::io("sync", &unfinished))?;
     fs.rename(&unfinished, &path).map_err(StoreError::io("rename", &path))?;
     fs.sync_dir(dir).map_err(StoreError::io("sync", dir))

@@ -1,10 +1,10 @@
 //! A compact in-memory index of where a log's entries are stored: eight bytes per entry, plus a
 //! small overhead per extent.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use quorate_core::Term;
-use quorate_core::raft::Index;
+use quorate_core::raft::{Index, Membership, Payload};
 
 use super::item::EntryMeta;
 use super::state::ItemLocation;
@@ -30,7 +30,8 @@ impl Extent {
 pub(super) struct EntryIndex {
     /// Extents by their first index. They are non-empty and do not overlap.
     extents: BTreeMap<u64, Extent>,
-    memberships: BTreeSet<Index>,
+    /// See [`EntryMeta::restated`].
+    restated: BTreeMap<Index, Payload>,
 }
 
 fn distance(from: u64, to: u64) -> usize {
@@ -39,29 +40,29 @@ fn distance(from: u64, to: u64) -> usize {
 
 impl EntryIndex {
     /// Appends an entry, first removing all entries at or after its index.
-    pub(super) fn append(&mut self, meta: EntryMeta, location: ItemLocation) {
+    pub(super) fn append(&mut self, meta: &EntryMeta, location: ItemLocation) {
         self.truncate(meta.index);
         self.insert(meta, location);
     }
 
     /// Sets the location of one entry without affecting the others.
-    pub(super) fn set(&mut self, meta: EntryMeta, location: ItemLocation) {
+    pub(super) fn set(&mut self, meta: &EntryMeta, location: ItemLocation) {
         let index = meta.index.0;
         self.split_at(index + 1);
         self.split_at(index);
         self.extents.remove(&index);
-        self.memberships.remove(&meta.index);
+        self.restated.remove(&meta.index);
         self.insert(meta, location);
     }
 
     /// Inserts an entry at an unoccupied index.
-    fn insert(&mut self, meta: EntryMeta, location: ItemLocation) {
+    fn insert(&mut self, meta: &EntryMeta, location: ItemLocation) {
         let Ok(offset) = u32::try_from(location.offset) else {
             unreachable!("segments are smaller than 4 GiB")
         };
         let index = meta.index.0;
-        if meta.membership {
-            self.memberships.insert(meta.index);
+        if let Some(payload) = &meta.restated {
+            self.restated.insert(meta.index, (**payload).clone());
         }
         if let Some((first, last)) = self.extents.range_mut(..index).next_back() {
             let follows = *first + last.slots.len() as u64 == index;
@@ -93,14 +94,14 @@ impl EntryIndex {
         }
         self.split_at(from.0);
         self.extents.split_off(&from.0);
-        self.memberships.split_off(&from);
+        self.restated.split_off(&from);
     }
 
     /// Removes the entries up to and including `index`.
     pub(super) fn compact_to(&mut self, index: Index) {
         self.split_at(index.0 + 1);
         self.extents = self.extents.split_off(&(index.0 + 1));
-        self.memberships = self.memberships.split_off(&index.next());
+        self.restated = self.restated.split_off(&index.next());
         if let Some(mut first) = self.extents.first_entry() {
             first.get_mut().slots.shrink_to_fit();
         }
@@ -149,9 +150,20 @@ impl EntryIndex {
         runs
     }
 
-    /// Iterates over the indexes of membership entries.
-    pub(super) fn memberships(&self) -> impl Iterator<Item = Index> + '_ {
-        self.memberships.iter().copied()
+    /// Returns what the manifest records about the entry at `index`.
+    pub(super) fn meta(&self, index: Index) -> Option<EntryMeta> {
+        let (first, extent) = self.extents.range(..=index.0).next_back()?;
+        let restated = self.restated.get(&index).cloned().map(Box::new);
+        let is_stored = distance(*first, index.0) < extent.slots.len();
+        is_stored.then_some(EntryMeta { index, term: extent.term, restated })
+    }
+
+    /// Iterates over the membership entries.
+    pub(super) fn memberships(&self) -> impl Iterator<Item = (Index, &Membership)> {
+        self.restated.iter().filter_map(|(index, payload)| match payload {
+            Payload::Membership(membership) => Some((*index, membership)),
+            _ => None,
+        })
     }
 
     /// Iterates over the segment number and size in bytes of each extent.
@@ -170,8 +182,8 @@ impl EntryIndex {
         extents.flat_map(|(first, extent)| {
             let locations = (0..extent.slots.len()).filter_map(|slot| extent.location(slot));
             (*first..).map(Index).zip(locations).map(|(index, location)| {
-                let membership = self.memberships.contains(&index);
-                (EntryMeta { index, term: extent.term, membership }, location)
+                let restated = self.restated.get(&index).cloned().map(Box::new);
+                (EntryMeta { index, term: extent.term, restated }, location)
             })
         })
     }
@@ -210,6 +222,7 @@ mod tests {
         assert_eq!(entries.last(), model.keys().next_back().copied());
         for index in (0..32).map(Index) {
             assert_eq!(entries.get(index), model.get(&index).map(|(_, location)| *location));
+            assert_eq!(entries.meta(index).as_ref(), model.get(&index).map(|(meta, _)| meta));
             let from: Vec<_> = entries.iter_from(index).map(|(i, _)| i).collect();
             assert_eq!(from, model.range(index..).map(|(i, _)| *i).collect::<Vec<_>>());
             let mut last = index;
@@ -221,12 +234,12 @@ mod tests {
             }
         }
         let memberships: Vec<Index> =
-            model.values().filter(|(m, _)| m.membership).map(|(m, _)| m.index).collect();
-        assert_eq!(entries.memberships().collect::<Vec<_>>(), memberships);
+            model.values().filter(|(m, _)| m.restated.is_some()).map(|(m, _)| m.index).collect();
+        assert_eq!(entries.memberships().map(|(i, _)| i).collect::<Vec<_>>(), memberships);
         for segment in 1..3 {
             let actual: Vec<_> = entries.in_segment(segment).collect();
             let expected: Vec<_> =
-                model.values().filter(|(_, p)| p.segment == segment).copied().collect();
+                model.values().filter(|(_, p)| p.segment == segment).cloned().collect();
             assert_eq!(actual, expected);
             let bytes = entries.bytes_by_segment().filter(|(s, _)| *s == segment);
             let bytes: u64 = bytes.map(|(_, bytes)| bytes).sum();
@@ -247,21 +260,22 @@ mod tests {
             let (mut entries, mut model) = (EntryIndex::default(), Model::new());
             for (n, step) in steps.into_iter().enumerate() {
                 let entry = |i: u64, segment: u64, term: u64| {
-                    let membership = (i + term).is_multiple_of(4);
+                    let membership = || Box::new(Payload::Membership(Membership::default()));
+                    let restated = (i + term).is_multiple_of(4).then(membership);
                     let len = u32::try_from(n).expect("few") + 1;
-                    let meta = EntryMeta { index: Index(i), term: Term(term), membership };
+                    let meta = EntryMeta { index: Index(i), term: Term(term), restated };
                     (meta, ItemLocation { segment, offset: n as u64 * 10, len })
                 };
                 match step {
                     Op::Append(i, s, t) => {
                         let (meta, location) = entry(i, s, t);
-                        entries.append(meta, location);
+                        entries.append(&meta, location);
                         model.split_off(&meta.index);
                         model.insert(meta.index, (meta, location));
                     }
                     Op::Set(i, s, t) => {
                         let (meta, location) = entry(i, s, t);
-                        entries.set(meta, location);
+                        entries.set(&meta, location);
                         model.insert(meta.index, (meta, location));
                     }
                     Op::Truncate(i) => {

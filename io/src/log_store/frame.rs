@@ -5,48 +5,44 @@
 //! follow a corrupt one. Its header records its own position (segment number, the segment's random
 //! salt, and offset), so a stale block or a copy inside user data is never mistaken for a frame.
 //!
+//! After the header come three parts, each with its own checksum: the *payload* with the bodies of
+//! the entries, the *manifest* with everything else, and the *mirror*, which repeats the manifest
+//! of the previous frame. A manifest and its mirror never share a block.
+//!
 //! ```text
-//! segment header (block 0)           frame
+//! segment header (blocks 0 and 1)    frame
 //!   0 magic   "QRTSEG\0\1"             0 magic   "QFR1"
 //!   8 crc32c  of the rest              4 crc32c  of the rest of the header
-//!  12 flags   1 = checkpoint           8 crc32c  of the payload
-//!  16 segment number                  12 payload size
-//!  24 salt                            16 header size
-//!  32 number of the first frame       20 flags   1 seal, 2 continues, 4 identity,
-//!  40 count of initial frames                    8 everything, 16 peers
-//!  48 salt of the previous segment    24 segment number
-//!  56 initial file size               32 offset in the segment
-//!  64 node id, 16 bytes               40 frame number
-//!                                     48 all frames below this number were synced
-//!                                     56 salt of the segment
-//!                                     64 ids of the affected logs, 8 bytes each
+//!  12 flags   1 = checkpoint           8 crc32c and size of the payload
+//!  16 segment number                  16 crc32c and size of the manifest
+//!  24 salt                            24 crc32c and size of the mirror
+//!  32 number of the first frame       32 flags   1 seal, 2 continues
+//!  40 count of initial frames         40 segment number
+//!  48 salt of the previous segment    48 offset in the segment
+//!  56 initial file size               56 frame number
+//!  64 node id, 16 bytes               64 salt of the segment
 //! ```
 //!
 //! All numbers are little-endian.
 
-use quorate_core::{LogId, NodeId};
-
-use super::item::WriteSet;
+use quorate_core::NodeId;
 
 /// The alignment of segment headers and frames.
 pub(super) const BLOCK: u64 = 4096;
 const BLOCK_BYTES: usize = 4096;
+/// The offset of a segment's first frame, which follows the two copies of the header.
+pub(super) const FIRST_FRAME: u64 = 2 * BLOCK;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"QRTSEG\0\x01";
 const SEGMENT_HEADER_BYTES: usize = 80;
 const FRAME_MAGIC: [u8; 4] = *b"QFR1";
-const FRAME_HEADER_BYTES: usize = 64;
-/// A frame that affects more logs than this is flagged as affecting everything.
-const LOG_IDS_MAX: usize = 128;
+const FRAME_HEADER_BYTES: usize = 72;
 
 const FLAG_CHECKPOINT: u32 = 1;
-const FLAG_SEAL: u32 = 1;
-const FLAG_CONTINUES: u32 = 2;
-const FLAG_IDENTITY: u32 = 4;
-const FLAG_EVERYTHING: u32 = 8;
-const FLAG_PEERS: u32 = 16;
+const FLAG_SEAL: u64 = 1;
+const FLAG_CONTINUES: u64 = 2;
 
-/// The header in the first block of a segment.
+/// The header of a segment, which is stored in each of its first two blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SegmentHeader {
     /// The segment's sequence number, which is also its file name.
@@ -78,9 +74,10 @@ impl SegmentHeader {
 
     /// The position of frame `number` at `offset`, written after all earlier frames were synced.
     pub(super) fn position(&self, offset: u64, number: u64) -> FramePosition {
-        FramePosition { segment: self.number, salt: self.salt, offset, number, synced: number }
+        FramePosition { segment: self.number, salt: self.salt, offset, number }
     }
 
+    /// Returns both copies.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(BLOCK_BYTES);
         out.extend_from_slice(&SEGMENT_MAGIC);
@@ -96,7 +93,7 @@ impl SegmentHeader {
         let crc = crc32c::crc32c(&out[12..]);
         out[8..12].copy_from_slice(&crc.to_le_bytes());
         out.resize(BLOCK_BYTES, 0);
-        out
+        out.repeat(2)
     }
 
     /// Returns `None` if the block is not an intact segment header.
@@ -123,146 +120,128 @@ impl SegmentHeader {
 pub(super) enum FrameKind {
     /// A frame that contains batches.
     Data,
-    /// An empty frame, written at the position of the next one, which proves that all earlier
-    /// frames were synced. If `continues` is set, a later segment exists durably.
+    /// A frame with only a mirror, written at the position of the next one. It proves that all
+    /// earlier frames were synced. If `continues` is set, a later segment exists durably.
     Seal { continues: bool },
 }
 
+/// A separately checksummed part of a frame.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Part {
+    /// The offset in the segment.
+    offset: u64,
+    len: u32,
+    crc: u32,
+}
+
+impl Part {
+    /// Returns the part's bytes within `segment` if they are complete and their checksum matches.
+    pub(super) fn read(self, segment: &[u8]) -> Option<&[u8]> {
+        let range = usize::try_from(self.offset).ok()?..usize::try_from(self.end()).ok()?;
+        segment.get(range).filter(|bytes| crc32c::crc32c(bytes) == self.crc)
+    }
+
+    fn end(self) -> u64 {
+        self.offset + u64::from(self.len)
+    }
+}
+
 /// The header of a frame.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct FrameHeader {
     pub(super) kind: FrameKind,
-    pub(super) segment: u64,
-    pub(super) salt: u64,
     /// The frame's offset in the segment in bytes.
     pub(super) offset: u64,
-    /// The frame's sequence number, which continues across segments.
+    /// The frame's sequence number, which continues across segments. All frames with a lower number
+    /// had been synced when this one was written.
     pub(super) number: u64,
-    /// All frames with a lower number had been synced when this one was written.
-    pub(super) synced: u64,
-    /// The state that is affected if this frame is lost.
-    pub(super) write_set: WriteSet,
-    pub(super) payload_crc: u32,
-    pub(super) payload_bytes: u32,
-    /// The size of the header, which is also the offset of the payload within the frame.
-    pub(super) header_bytes: u32,
+    pub(super) payload: Part,
+    pub(super) manifest: Part,
+    pub(super) mirror: Part,
 }
 
 impl FrameHeader {
-    /// The distance to the next frame in bytes.
-    pub(super) fn stride(&self) -> u64 {
-        (u64::from(self.header_bytes) + u64::from(self.payload_bytes)).next_multiple_of(BLOCK)
+    /// The offset of the next frame.
+    pub(super) fn next_offset(&self) -> u64 {
+        self.mirror.end().next_multiple_of(BLOCK)
     }
 
     /// Decodes the frame header at `offset`. Returns `None` if there is no intact header, or if it
     /// belongs to another segment or offset.
     pub(super) fn decode(segment: &SegmentHeader, bytes: &[u8], offset: u64) -> Option<Self> {
-        let frame = bytes.get(usize::try_from(offset).ok()?..)?;
-        let fixed = frame.get(..FRAME_HEADER_BYTES)?;
-        if fixed[..4] != FRAME_MAGIC {
+        let header = bytes.get(usize::try_from(offset).ok()?..)?.get(..FRAME_HEADER_BYTES)?;
+        if header[..4] != FRAME_MAGIC || crc32c::crc32c(&header[8..]) != u32_at(header, 4) {
             return None;
         }
-        let header_bytes = u32_at(fixed, 16);
-        let header = frame.get(..usize::try_from(header_bytes).ok()?)?;
-        let ids_len = header.len().checked_sub(FRAME_HEADER_BYTES)?;
-        if ids_len > LOG_IDS_MAX * 8
-            || ids_len % 8 != 0
-            || crc32c::crc32c(&header[8..]) != u32_at(fixed, 4)
-        {
+        let [flags, segment_number, at, number, salt] =
+            [32, 40, 48, 56, 64].map(|field| u64_at(header, field));
+        if (segment_number, salt, at) != (segment.number, segment.salt, offset) {
             return None;
         }
-        let flags = u32_at(fixed, 20);
-        let logs = header[FRAME_HEADER_BYTES..].chunks_exact(8).map(|c| LogId(u64_at(c, 0)));
-        let decoded = Self {
-            kind: if flags & FLAG_SEAL == 0 {
-                FrameKind::Data
-            } else {
-                FrameKind::Seal { continues: flags & FLAG_CONTINUES != 0 }
-            },
-            segment: u64_at(fixed, 24),
-            salt: u64_at(fixed, 56),
-            offset: u64_at(fixed, 32),
-            number: u64_at(fixed, 40),
-            synced: u64_at(fixed, 48),
-            write_set: WriteSet {
-                identity: flags & FLAG_IDENTITY != 0,
-                everything: flags & FLAG_EVERYTHING != 0,
-                peers: flags & FLAG_PEERS != 0,
-                logs: logs.collect(),
-            },
-            payload_crc: u32_at(fixed, 8),
-            payload_bytes: u32_at(fixed, 12),
-            header_bytes,
+        let part = |offset, field| Part {
+            offset,
+            crc: u32_at(header, field),
+            len: u32_at(header, field + 4),
         };
-        let same_segment = decoded.segment == segment.number && decoded.salt == segment.salt;
-        (same_segment && decoded.offset == offset).then_some(decoded)
-    }
-
-    /// Returns the frame's payload if it is complete and its checksum matches.
-    pub(super) fn payload<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
-        let start = usize::try_from(self.offset + u64::from(self.header_bytes)).ok()?;
-        let end = start.checked_add(usize::try_from(self.payload_bytes).ok()?)?;
-        let payload = bytes.get(start..end)?;
-        (crc32c::crc32c(payload) == self.payload_crc).then_some(payload)
+        let payload = part(payload_offset(offset), 8);
+        let manifest = part(payload.end(), 16);
+        let mirror = part(manifest.end(), 24);
+        let kind = match flags & FLAG_SEAL {
+            0 => FrameKind::Data,
+            _ => FrameKind::Seal { continues: flags & FLAG_CONTINUES != 0 },
+        };
+        Some(Self { kind, offset, number, payload, manifest, mirror })
     }
 }
 
-/// The position and sequence numbers to record in a new frame's header.
+/// The position and sequence number to record in a new frame's header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FramePosition {
     pub(super) segment: u64,
     pub(super) salt: u64,
     pub(super) offset: u64,
     pub(super) number: u64,
-    pub(super) synced: u64,
 }
 
-/// The maximum size in bytes of a frame with a payload of this size.
-pub(super) fn frame_bytes_max(payload: usize) -> u64 {
-    (payload as u64 + (FRAME_HEADER_BYTES + LOG_IDS_MAX * 8) as u64).next_multiple_of(BLOCK)
+/// The offset of the payload of the frame at `frame`, which is known even if its header is lost.
+pub(super) fn payload_offset(frame: u64) -> u64 {
+    frame + FRAME_HEADER_BYTES as u64
 }
 
-/// Replaces the contents of `out` with a frame, padded to whole blocks. Returns the offset of the
-/// payload within it. The payload must be smaller than 4 GiB.
-pub(super) fn encode_frame(
-    out: &mut Vec<u8>,
-    pos: FramePosition,
-    kind: FrameKind,
-    write_set: &WriteSet,
-    payload: &[u8],
-) -> u64 {
-    debug_assert!(pos.offset.is_multiple_of(BLOCK) && pos.synced <= pos.number);
-    let ids_fit = write_set.logs.len() <= LOG_IDS_MAX;
-    let mut flags = match kind {
-        FrameKind::Data => 0,
-        FrameKind::Seal { continues: false } => FLAG_SEAL,
-        FrameKind::Seal { continues: true } => FLAG_SEAL | FLAG_CONTINUES,
-    };
-    flags |= if write_set.identity { FLAG_IDENTITY } else { 0 };
-    flags |= if write_set.everything || !ids_fit { FLAG_EVERYTHING } else { 0 };
-    flags |= if write_set.peers { FLAG_PEERS } else { 0 };
-    let logs = if ids_fit { write_set.logs.len() } else { 0 };
-    let header_bytes = FRAME_HEADER_BYTES + 8 * logs;
+/// The size in bytes of a frame whose parts have this total size.
+pub(super) fn frame_bytes(parts: usize) -> u64 {
+    ((FRAME_HEADER_BYTES + parts) as u64).next_multiple_of(BLOCK)
+}
+
+/// Replaces the contents of `out` with a data frame, padded to whole blocks. `parts` are the
+/// payload, the manifest and the mirror, each smaller than 4 GiB.
+pub(super) fn encode_frame(out: &mut Vec<u8>, pos: FramePosition, parts: [&[u8]; 3]) {
+    encode(out, pos, 0, parts);
+    out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
+}
+
+/// Replaces the contents of `out` with a seal.
+pub(super) fn encode_seal(out: &mut Vec<u8>, pos: FramePosition, continues: bool, mirror: &[u8]) {
+    let flags = FLAG_SEAL | if continues { FLAG_CONTINUES } else { 0 };
+    encode(out, pos, flags, [&[], &[], mirror]);
+}
+
+fn encode(out: &mut Vec<u8>, pos: FramePosition, flags: u64, parts: [&[u8]; 3]) {
+    debug_assert!(pos.offset.is_multiple_of(BLOCK) && pos.offset >= FIRST_FRAME);
     out.clear();
     out.extend_from_slice(&FRAME_MAGIC);
     out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
-    for field in [payload.len(), header_bytes] {
-        out.extend_from_slice(&u32::try_from(field).unwrap_or(u32::MAX).to_le_bytes());
+    for part in parts {
+        out.extend_from_slice(&crc32c::crc32c(part).to_le_bytes());
+        out.extend_from_slice(&u32::try_from(part.len()).unwrap_or(u32::MAX).to_le_bytes());
     }
-    out.extend_from_slice(&flags.to_le_bytes());
-    for field in [pos.segment, pos.offset, pos.number, pos.synced, pos.salt] {
+    for field in [flags, pos.segment, pos.offset, pos.number, pos.salt] {
         out.extend_from_slice(&field.to_le_bytes());
     }
-    for log in write_set.logs.iter().take(logs) {
-        out.extend_from_slice(&log.0.to_le_bytes());
-    }
-    debug_assert_eq!(out.len(), header_bytes);
+    debug_assert_eq!(out.len(), FRAME_HEADER_BYTES);
     let crc = crc32c::crc32c(&out[8..]);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
-    out.extend_from_slice(payload);
-    out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
-    header_bytes as u64
+    parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
 /// The caller must have checked the length of `bytes`.

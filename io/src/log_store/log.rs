@@ -10,24 +10,56 @@ use quorate_core::{Identity, NodeId, Recovered, Window};
 
 use super::checkpoint::CheckpointPlan;
 use super::error::{StoreError, check_format};
-use super::frame::{BLOCK, FrameKind, SegmentHeader, encode_frame, frame_bytes_max};
+use super::finding::CorruptionFinding;
+use super::frame::{
+    FIRST_FRAME, SegmentHeader, encode_frame, encode_seal, frame_bytes, payload_offset,
+};
 use super::fs::FileSystem;
-use super::item::{Batch, WriteSet};
-use super::scan::{CorruptionFinding, ScanResult, UnprovenFrame, scan};
+use super::item::{Batch, Change};
+use super::scan::{ScanResult, Tail, UnprovenFrame, scan};
 use super::segment::Segment;
 use super::shared::DurableState;
 use super::state::{FrameChanges, PayloadLocation, StoreState};
-use super::{Options, checkpoint, segment};
+use super::{Options, checkpoint, identity, segment};
 
 /// Maximum number of quarantined segments kept while corruption is unrepaired. The newest are kept.
 const QUARANTINED_MAX: usize = 32;
 
 /// The segment that is being written.
 struct ActiveSegment {
-    header: SegmentHeader,
     segment: Segment,
-    /// The offset of the next frame.
-    offset: u64,
+    tail: Tail,
+    buffer: Vec<u8>,
+}
+
+impl ActiveSegment {
+    /// The offset that would follow the seal of `batch`.
+    fn end_after(&self, batch: &Batch, manifest: &[u8]) -> u64 {
+        let frame = frame_bytes(batch.bytes.len() + manifest.len() + self.tail.manifest.len());
+        self.tail.offset + frame + frame_bytes(manifest.len())
+    }
+
+    /// Writes the next frame without a sync, and returns the location of its payload.
+    fn write_frame(
+        &mut self,
+        batch: &Batch,
+        manifest: Vec<u8>,
+    ) -> Result<PayloadLocation, StoreError> {
+        let Tail { header, offset, number, manifest: mirror } = &self.tail;
+        let pos = header.position(*offset, *number);
+        encode_frame(&mut self.buffer, pos, [&batch.bytes, &manifest, mirror]);
+        self.segment.write(&self.buffer, pos.offset)?;
+        let (offset, number) = (pos.offset + self.buffer.len() as u64, pos.number + 1);
+        self.tail = Tail { header: *header, offset, number, manifest };
+        Ok(PayloadLocation { segment: pos.segment, offset: payload_offset(pos.offset) })
+    }
+
+    /// Writes a seal after the last frame, without a sync.
+    fn write_seal(&mut self, continues: bool) -> Result<(), StoreError> {
+        let Tail { header, offset, number, manifest } = &self.tail;
+        encode_seal(&mut self.buffer, header.position(*offset, *number), continues, manifest);
+        self.segment.write(&self.buffer, *offset)
+    }
 }
 
 /// The log, open for writing.
@@ -37,21 +69,14 @@ pub(super) struct SegmentedLog {
     options: Options,
     shared: Arc<RwLock<DurableState>>,
     active: ActiveSegment,
-    next_frame: u64,
-    sealed: bool,
     poisoned_by: Option<Arc<StoreError>>,
-    buffer: Vec<u8>,
 }
 
 /// A segment under construction. It is written, synced and renamed before anything depends on it.
 struct NewSegment {
-    segment: Segment,
-    header: SegmentHeader,
-    offset: u64,
-    next_frame: u64,
+    active: ActiveSegment,
     /// The changes and locations of its frames.
     changes: Vec<FrameChanges>,
-    buffer: Vec<u8>,
 }
 
 impl SegmentedLog {
@@ -63,9 +88,7 @@ impl SegmentedLog {
         active: ActiveSegment,
     ) -> Self {
         let (dir, shared) = (dir.to_owned(), Arc::new(RwLock::new(state)));
-        let next_frame = active.header.first_frame + active.header.initial_frames;
-        let (sealed, poisoned_by, buffer) = (true, None, Vec::new());
-        Self { fs, dir, options, shared, active, next_frame, sealed, poisoned_by, buffer }
+        Self { fs, dir, options, shared, active, poisoned_by: None }
     }
 
     /// Creates the log of a new data directory, containing only the identity.
@@ -96,17 +119,20 @@ impl SegmentedLog {
         expected: Option<NodeId>,
         options: Options,
     ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
-        let Some(scanned) = scan(&*fs, dir)? else { return Ok(None) };
-        check_format(dir, expected, Some(scanned.node))?;
+        let Some(mut scanned) = scan(&*fs, dir)? else { return Ok(None) };
+        if scanned.node.is_some() {
+            check_format(dir, expected, scanned.node)?;
+        }
         if let Some((path, offset)) = scanned.newer_release_at {
             return Err(StoreError::NewerRelease { path, offset });
         }
-        check_identity(dir, &scanned)?;
+        let node = recover_identity(&*fs, dir, &mut scanned)?;
+        check_format(dir, expected, Some(node))?;
         // What was just read may exist only in the page cache. Sync the directory entries here; the
         // last frame is made durable by rewriting it below.
         remove_unfinished(&*fs, dir)?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
-        let ScanResult { node, state, findings, segments, mut leftovers, .. } = scanned;
+        let ScanResult { state, findings, segments, mut leftovers, .. } = scanned;
         let ScanResult { next_frame, unproven, tail, unmarked, has_new_damage, .. } = scanned;
         let number = segments.keys().next_back().map_or(1, |last| last + 1);
         let window = options.window;
@@ -115,46 +141,46 @@ impl SegmentedLog {
         // the corrupt part.
         if !has_new_damage {
             // One of them may have been due for quarantine when the process crashed.
-            let is_damaged = shared.state.damage.any();
+            let is_damaged = shared.state.damaged;
             leftovers.iter_mut().for_each(|segment| segment.had_read_errors |= is_damaged);
             remove_segments(&*fs, dir, leftovers);
         }
-        let end = next_frame;
         let mut header = SegmentHeader {
             number,
-            first_frame: next_frame - u64::from(unproven.is_some()),
-            previous_salt: tail.map_or(0, |tail| tail.header.salt),
+            first_frame: next_frame,
+            previous_salt: tail.as_ref().map_or(0, |tail| tail.header.salt),
             ..SegmentHeader::first(node, random_u64()?)
         };
         if let Some(mut last) = shared.segments.last_entry() {
             last.get_mut().end = header.first_frame;
         }
-        let plan = checkpoint::plan(&shared, &options);
+        let repair = has_new_damage && !shared.state.damaged;
+        let plan = checkpoint::plan(&shared, &options, repair);
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*fs, dir, header)?;
         if let Some(plan) = &plan {
             checkpoint::write(&shared, plan, |batch| new_segment.write_frame(batch))?;
         }
         new_segment.write_damage_record(&shared.state)?;
-        if let Some(UnprovenFrame { payload: bytes, changes, write_set, .. }) = unproven {
-            new_segment.write_frame(&Batch { bytes, changes, write_set })?;
+        if let Some(UnprovenFrame { batch, .. }) = unproven {
+            new_segment.write_frame(&batch)?;
         }
         let (active, changes) = new_segment.finish(&*fs, dir, &options)?;
         let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
-        let ends = unmarked.into_iter().chain(tail.map(|tail| (tail, end)));
-        for (tail, end) in ends.filter(|(tail, _)| !obsolete.contains(&tail.header.number)) {
-            mark_continued(&*fs, dir, &tail.header, tail.offset, end)?;
+        let ends = unmarked.into_iter().chain(tail);
+        for tail in ends.filter(|tail| !obsolete.contains(&tail.header.number)) {
+            mark_continued(&*fs, dir, tail)?;
         }
         shared.add_segment(&active.segment, number, &changes);
         // Prune earlier quarantined segments before this start adds new ones.
-        prune_quarantined(&*fs, dir, shared.state.damage.any());
+        prune_quarantined(&*fs, dir, shared.state.damaged);
         remove_segments(&*fs, dir, shared.take_segments(&obsolete));
         Ok(Some((Self::new(fs, dir, options, shared, active), findings)))
     }
 
     /// Returns the node that owns this log.
     pub(super) fn node(&self) -> NodeId {
-        self.active.header.node
+        self.active.tail.header.node
     }
 
     /// Returns the state that other threads read.
@@ -162,7 +188,7 @@ impl SegmentedLog {
         Arc::clone(&self.shared)
     }
 
-    /// Writes `group` as one frame, with one write and one sync. The first error poisons the log,
+    /// Writes `group` as one frame, with one sync, and seals it. The first error poisons the log,
     /// because the contents on disk are unknown after a failed sync.
     pub(super) fn append(&mut self, group: &Batch) -> Result<(), StoreError> {
         if let Some(earlier) = &self.poisoned_by {
@@ -176,72 +202,58 @@ impl SegmentedLog {
         self.poisoned_by.get_or_insert_with(|| Arc::new(reason.clone()));
     }
 
-    /// Writes a seal, which proves that the last frame was synced so that its later corruption is
-    /// detected. Without `sync` this is one write to the page cache. A crash before writeback
-    /// merely leaves the last frame unproven.
-    pub(super) fn seal(&mut self, sync: bool) -> Result<(), StoreError> {
-        if self.poisoned_by.is_some() || (self.sealed && !sync) {
+    /// Makes the last seal durable. Until then, a power failure leaves the last frame unproven.
+    pub(super) fn sync_seal(&mut self) -> Result<(), StoreError> {
+        if self.poisoned_by.is_some() {
             return Ok(());
         }
-        self.try_seal(sync).inspect_err(|error| self.poison(error))
+        self.active.segment.sync().inspect_err(|error| self.poison(error))
     }
 
     fn try_append(&mut self, group: &Batch) -> Result<(), StoreError> {
-        let need = frame_bytes_max(group.bytes.len());
-        if self.active.offset + need > self.options.segment_bytes && self.active.offset > BLOCK {
+        let manifest = group.manifest();
+        if self.active.end_after(group, &manifest) > self.options.segment_bytes
+            && self.active.tail.offset > FIRST_FRAME
+        {
             self.roll()?;
         }
-        let pos = self.active.header.position(self.active.offset, self.next_frame);
-        let header_len =
-            encode_frame(&mut self.buffer, pos, FrameKind::Data, &group.write_set, &group.bytes);
-        let end = pos.offset + self.buffer.len() as u64;
+        let end = self.active.end_after(group, &manifest);
         if end > self.active.segment.size {
-            let size = self.options.allocation(end);
-            self.active.segment.extend(size)?;
+            self.active.segment.extend(self.options.allocation(end))?;
         }
-        self.active.segment.write(&self.buffer, pos.offset)?;
+        let base = self.active.write_frame(group, manifest)?;
         self.active.segment.sync()?;
-        self.active.offset = end;
-        self.next_frame += 1;
-        self.sealed = false;
-        let base = PayloadLocation { segment: pos.segment, offset: pos.offset + header_len };
+        // The seal precedes the completion, so a killed process leaves no acknowledged frame
+        // unproven. It goes only to the page cache.
+        self.active.write_seal(false)?;
+        if let Some(new) = group.identity() {
+            identity::write(&*self.fs, &self.dir, new)?;
+        }
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         group.changes.iter().for_each(|change| shared.state.apply(change, base));
         drop(shared);
-        self.buffer.shrink_to(self.options.group_bytes_max);
-        Ok(())
-    }
-
-    fn try_seal(&mut self, sync: bool) -> Result<(), StoreError> {
-        let pos = self.active.header.position(self.active.offset, self.next_frame);
-        let kind = FrameKind::Seal { continues: false };
-        encode_frame(&mut self.buffer, pos, kind, &WriteSet::default(), &[]);
-        self.active.segment.write(&self.buffer, pos.offset)?;
-        if sync {
-            self.active.segment.sync()?;
-        }
-        self.sealed = true;
+        self.active.buffer.shrink_to(self.options.group_bytes_max);
         Ok(())
     }
 
     /// Starts the next segment, beginning with a checkpoint if one is worthwhile.
     fn roll(&mut self) -> Result<(), StoreError> {
         let mut header = SegmentHeader {
-            number: self.active.header.number + 1,
-            first_frame: self.next_frame,
-            previous_salt: self.active.header.salt,
-            ..SegmentHeader::first(self.active.header.node, random_u64()?)
+            number: self.active.tail.header.number + 1,
+            first_frame: self.active.tail.number,
+            previous_salt: self.active.tail.header.salt,
+            ..SegmentHeader::first(self.active.tail.header.node, random_u64()?)
         };
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(mut last) = shared.segments.last_entry() {
             // Record the segment's final size, which counts towards the space that a checkpoint
             // frees.
             last.get_mut().size = self.active.segment.size;
-            last.get_mut().end = self.next_frame;
+            last.get_mut().end = self.active.tail.number;
         }
         drop(shared);
         let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
-        let plan = checkpoint::plan(&shared, &self.options);
+        let plan = checkpoint::plan(&shared, &self.options, false);
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*self.fs, &self.dir, header)?;
         if let Some(plan) = &plan {
@@ -249,18 +261,15 @@ impl SegmentedLog {
             new_segment.write_damage_record(&shared.state)?;
         }
         drop(shared);
-        self.next_frame = new_segment.next_frame;
         let (next, changes) = new_segment.finish(&*self.fs, &self.dir, &self.options)?;
         let obsolete = plan.map(|plan| plan.obsolete).unwrap_or_default();
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
-        shared.add_segment(&next.segment, next.header.number, &changes);
+        shared.add_segment(&next.segment, next.tail.header.number, &changes);
         let removed = shared.take_segments(&obsolete);
         drop(shared);
         let previous = std::mem::replace(&mut self.active, next);
-        self.sealed = true;
-        if !obsolete.contains(&previous.header.number) {
-            let end = self.active.header.first_frame;
-            mark_continued(&*self.fs, &self.dir, &previous.header, previous.offset, end)?;
+        if !obsolete.contains(&previous.tail.header.number) {
+            mark_continued(&*self.fs, &self.dir, previous.tail)?;
         }
         remove_segments(&*self.fs, &self.dir, removed);
         Ok(())
@@ -274,55 +283,46 @@ impl NewSegment {
         let (salt, end) = (header.salt, 0);
         let segment =
             Segment { path, file, size: 0, salt, end, is_corrupt: false, had_read_errors: false };
-        let next_frame = header.first_frame;
-        let (changes, buffer) = (Vec::new(), Vec::new());
-        Ok(Self { segment, header, offset: BLOCK, next_frame, changes, buffer })
+        let active = ActiveSegment { segment, tail: Tail::start(header), buffer: Vec::new() };
+        Ok(Self { active, changes: Vec::new() })
     }
 
     /// Writes one of the segment's initial frames.
     fn write_frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
-        let pos = self.header.position(self.offset, self.next_frame);
-        let header_len =
-            encode_frame(&mut self.buffer, pos, FrameKind::Data, &batch.write_set, &batch.bytes);
-        self.segment.write(&self.buffer, pos.offset)?;
-        let base = PayloadLocation { segment: pos.segment, offset: pos.offset + header_len };
+        let base = self.active.write_frame(batch, batch.manifest())?;
         self.changes.push((base, batch.changes.clone()));
-        self.offset += self.buffer.len() as u64;
-        self.next_frame += 1;
-        self.header.initial_frames += 1;
+        self.active.tail.header.initial_frames += 1;
         Ok(())
     }
 
-    /// Records known corruption, so that it stays known after the corrupt segments are removed.
+    /// Records that records were lost, so that it stays known after the corrupt segments are
+    /// removed.
     fn write_damage_record(&mut self, state: &StoreState) -> Result<(), StoreError> {
-        if !state.damage.any() {
-            return Ok(());
-        }
-        // Cannot exceed the batch limit: it takes a few bytes per log.
-        let record = Batch::damaged(&state.damage, state.damaged_logs()).unwrap_or_default();
-        self.write_frame(&record)
+        if state.damaged { self.write_frame(&Batch::of(Change::Damaged(true))) } else { Ok(()) }
     }
 
     /// Syncs the segment and renames it to its final name. A crash before that leaves a temporary
     /// file, which the next start removes.
     fn finish(
-        mut self,
+        self,
         fs: &dyn FileSystem,
         dir: &Path,
         options: &Options,
     ) -> Result<(ActiveSegment, Vec<FrameChanges>), StoreError> {
-        self.header.size = options.allocation(self.offset);
-        self.segment.write(&self.header.encode(), 0)?;
-        self.segment.size = self.offset;
-        self.segment.extend(self.header.size)?;
-        self.segment.sync()?;
-        let path = segment::segment_path(dir, self.header.number);
-        fs.rename(&self.segment.path, &path).map_err(StoreError::io("rename", &path))?;
+        let Self { mut active, changes } = self;
+        let tail = &mut active.tail;
+        tail.header.size = options.allocation(tail.offset + frame_bytes(tail.manifest.len()));
+        let header = tail.header;
+        active.segment.write(&header.encode(), 0)?;
+        active.segment.size = tail.offset;
+        active.segment.extend(header.size)?;
+        active.write_seal(false)?;
+        active.segment.sync()?;
+        let path = segment::segment_path(dir, header.number);
+        fs.rename(&active.segment.path, &path).map_err(StoreError::io("rename", &path))?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
-        self.segment.path = path;
-        let active =
-            ActiveSegment { header: self.header, segment: self.segment, offset: self.offset };
-        Ok((active, self.changes))
+        active.segment.path = path;
+        Ok((active, changes))
     }
 }
 
@@ -333,42 +333,44 @@ pub(super) fn read_only(
     window: Window,
 ) -> Result<Option<(Recovered, Vec<CorruptionFinding>, DurableState)>, StoreError> {
     let Some(mut scanned) = scan(fs, dir)? else { return Ok(None) };
-    check_identity(dir, &scanned)?;
+    recover_identity(fs, dir, &mut scanned)?;
     if let Some(frame) = &scanned.unproven {
-        frame.changes.iter().for_each(|change| scanned.state.apply(change, frame.base));
+        frame.batch.changes.iter().for_each(|change| scanned.state.apply(change, frame.base));
     }
     let shared = DurableState { state: scanned.state, segments: scanned.segments, window };
     Ok(Some((shared.recovered()?, scanned.findings, shared)))
 }
 
-/// Fails if the latest identity record may have been lost.
-fn check_identity(dir: &Path, scanned: &ScanResult) -> Result<(), StoreError> {
-    let has_newer_identity =
-        scanned.unproven.as_ref().is_some_and(|frame| frame.write_set.identity);
-    if has_newer_identity
-        || (scanned.state.identity.is_some() && !scanned.state.identity_may_be_stale)
-    {
-        return Ok(());
-    }
-    let reasons: Vec<String> = scanned.findings.iter().map(ToString::to_string).collect();
-    Err(StoreError::IdentityUnreadable { dir: dir.to_owned(), reason: reasons.join("; ") })
-}
-
-/// Writes a seal at the end of a segment, in the position of frame `end`, to record that a later
-/// segment exists. The loss of that segment is then detected.
-fn mark_continued(
+/// Takes the identity from its spare copy if the latest one in the log may have been lost. Returns
+/// the node's id.
+fn recover_identity(
     fs: &dyn FileSystem,
     dir: &Path,
-    header: &SegmentHeader,
-    offset: u64,
-    end: u64,
-) -> Result<(), StoreError> {
-    let segment = segment::open(fs, dir, header.number, true)?;
-    let pos = header.position(offset, end);
-    let mut seal = Vec::new();
-    encode_frame(&mut seal, pos, FrameKind::Seal { continues: true }, &WriteSet::default(), &[]);
-    segment.write(&seal, offset)?;
-    segment.sync()
+    scanned: &mut ScanResult,
+) -> Result<NodeId, StoreError> {
+    let state = &mut scanned.state;
+    let unproven = scanned.unproven.as_ref().and_then(|frame| frame.batch.identity());
+    let latest = unproven.or(state.identity.as_ref().filter(|_| !state.identity_may_be_stale));
+    if let Some(latest) = latest {
+        return Ok(latest.node);
+    }
+    let is_own = |spare: &Identity| scanned.node.is_none_or(|node| node == spare.node);
+    let Some(spare) = identity::read(fs, dir).filter(is_own) else {
+        let reasons: Vec<String> = scanned.findings.iter().map(ToString::to_string).collect();
+        let (dir, reason) = (dir.to_owned(), reasons.join("; "));
+        return Err(StoreError::IdentityUnreadable { dir, reason });
+    };
+    state.damaged = true;
+    Ok(state.identity.insert(spare).node)
+}
+
+/// Seals a segment at `tail`, recording that a later segment exists. The loss of that segment is
+/// then detected.
+fn mark_continued(fs: &dyn FileSystem, dir: &Path, tail: Tail) -> Result<(), StoreError> {
+    let segment = segment::open(fs, dir, tail.header.number, true)?;
+    let mut ended = ActiveSegment { segment, tail, buffer: Vec::new() };
+    ended.write_seal(true)?;
+    ended.segment.sync()
 }
 
 /// Removes segments that a checkpoint has made obsolete. Failures are retried at the next start. A

@@ -11,6 +11,7 @@
 //! <data>/                     mode 0700, created by the first start
 //!   lock                      locked while a node runs; contains its pid
 //!   FORMAT                    format version and node id; written after the log exists
+//!   IDENTITY                  a spare copy of a member's identity
 //!   log/<number>.seg          segments: a header, then frames, in 4 KiB blocks
 //!   log/<number>.seg.unread   an obsolete segment, quarantined because of read errors
 //!   backup/clusters/          archived contents of previous nodes; never deleted
@@ -24,7 +25,7 @@
 //! # Group commit
 //!
 //! Batches queue while a sync is running. When it finishes, the queued batches (up to
-//! [`Options::group_bytes_max`]) become *one frame*, which takes one write and one sync. So **at
+//! [`Options::group_bytes_max`]) become *one frame*, which takes one sync. So **at
 //! most one frame is unsynced at any time, and it is the last one**. Everything below depends on
 //! this invariant.
 //!
@@ -36,20 +37,19 @@
 //!
 //! An unreadable frame is either *torn* or *corrupt*. A torn frame was not yet synced when the
 //! machine stopped. Nothing depends on it, so it is silently discarded. A corrupt frame was once
-//! durable, so acknowledged data may be lost. The logs that it modified are reported as damaged,
-//! and the node stops voting in them. Mistaking corruption for a torn write would lose writes, so
-//! the decision depends on *proof that the frame was synced*, never on its position. Any of these
-//! is a proof:
+//! durable, so the node may have acknowledged it. Mistaking corruption for a torn write would lose
+//! writes, so the decision depends on *proof that the frame was synced*, never on its position. Any
+//! of these is a proof:
 //!
-//! 1. A later frame. Every frame records how many frames were synced when it was written. Recovery
-//!    checks every later block for an intact header with a higher frame number.
+//! 1. A later frame. Recovery checks every later block for an intact header with a higher frame
+//!    number.
 //! 2. A later segment. Its header records its first frame number, and it gets its final name only
 //!    after it and all earlier frames are synced.
 //! 3. The segment's own header, for its *initial frames* (a checkpoint or a rewritten frame). They
 //!    are synced before the segment gets its final name.
-//! 4. A **seal**, which is an empty frame at the position of the next one. It is written without a
-//!    sync after [`Options::seal_after`] of inactivity, and with a sync when the store is closed.
-//!    The next frame overwrites it.
+//! 4. A **seal**, which is an empty frame at the position of the next one. It is written to the
+//!    page cache after each sync and before the completions, and is synced when the store is
+//!    closed. The next frame overwrites it.
 //!
 //! An unreadable frame without proof is treated as torn. One case is undecidable: the last frame is
 //! unreadable, *and* its seal is unreadable too or was not written back before a power failure. The
@@ -58,18 +58,21 @@
 //! Ruling this out would require a second sync for every frame. A frame that has a valid checksum
 //! but cannot be decoded is never treated as torn.
 //!
-//! A frame's header lists the logs that the frame modifies and has its own checksum. If only the
-//! payload is corrupt, only those logs are damaged. If the header is corrupt, all logs are damaged,
-//! including the configuration log and logs created later. **A damaged configuration log means that
-//! any log may be incomplete or missing.** Lost peer incarnations, which cannot be repaired, are
-//! also reported as damage to the configuration log. If the lost frame may have held the identity
-//! and no later identity record exists, opening fails with [`StoreError::IdentityUnreadable`].
+//! # What survives corruption
 //!
-//! Damage is reported at every start until the core drops the affected logs. Each segment that is
-//! started by an open or a checkpoint has a frame that records the known damage, so the corrupt
-//! segments themselves can be reclaimed like any other. The next checkpoint always removes a
-//! corrupt segment, however much of it is live, because the record of the repairing log drop could
-//! otherwise be reclaimed first. Damage records from before the latest checkpoint are ignored.
+//! A frame's **manifest** holds everything except the data of shards' entries: hard states, the
+//! index, term and location of each entry, memberships, snapshots and the configuration log. The
+//! next frame or the seal repeats it, in other blocks and usually within its padding. Segment
+//! headers are stored twice too. So one corrupt block destroys at most the data of some entries,
+//! and recovery still knows exactly what the node has promised. It reports those entries as
+//! [`quorate_core::RecoveredLog::lost`], and writes a checkpoint that replaces the corrupt segment.
+//!
+//! If a manifest is lost together with its mirror, or a segment is missing, it is unknown what was
+//! lost, and **all logs are damaged**, including those created later. That is reported at every
+//! start until [`StorageOp::AcceptLoss`]. Each segment that is started by an open or a checkpoint
+//! records it, so the corrupt segments themselves can be reclaimed. If no later identity record
+//! exists, the identity is read from its spare copy, and without one opening fails with
+//! [`StoreError::IdentityUnreadable`].
 //!
 //! Each frame records its segment's random salt and its own offset, so neither a stale block nor a
 //! copy of the log inside user data is mistaken for a frame. Segments are numbered, each records
@@ -119,12 +122,12 @@
 //!   over or in a retained segment. The live entry is the last one ever written at its index, so it
 //!   is also the last one that recovery reads.
 //! - Only entries are applied from a retained segment. No other operation in it can remove a live
-//!   entry, and corruption in data that the checkpoint restates is harmless.
+//!   entry.
 //!
 //! # Memory use
 //!
-//! The store keeps the metadata and the location of each entry and snapshot in memory, at eight
-//! bytes per entry. At open it loads the whole configuration log and, for each shard's log, the
+//! The store keeps the content of the manifests in memory, which takes eight bytes for each entry
+//! of a shard. At open it loads the whole configuration log and, for each shard's log, the
 //! terms, memberships and newest entries. [`Reader`] reads other entries on demand and verifies
 //! each one's checksum.
 
@@ -132,8 +135,10 @@ mod checkpoint;
 mod directory;
 mod entry_index;
 mod error;
+mod finding;
 mod frame;
 mod fs;
+mod identity;
 mod item;
 mod log;
 mod scan;
@@ -148,7 +153,6 @@ mod tests;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
-use std::time::Duration;
 
 use quorate_core::raft::{Entry, Index};
 use quorate_core::{LogId, NodeId, PersistId, Recovered, StorageOp, Window};
@@ -159,7 +163,7 @@ pub use directory::{
 #[cfg(feature = "node")]
 pub(crate) use directory::{LOG, TEMP, utc_timestamp};
 pub use error::StoreError;
-pub use scan::CorruptionFinding;
+pub use finding::{CorruptionFinding, Loss};
 pub use writer::Completion;
 #[cfg(feature = "node")]
 pub(crate) use writer::StoreWaker;
@@ -187,8 +191,6 @@ pub struct Options {
     /// How much of each shard's log is loaded at open. The configuration log is always loaded
     /// completely.
     pub window: Window,
-    /// The last frame is sealed after this long without a new batch.
-    pub seal_after: Duration,
 }
 
 impl Default for Options {
@@ -200,7 +202,6 @@ impl Default for Options {
             checkpoint_bytes_min: 8 << 20,
             carry_bytes_max: 32 << 20,
             window: Window::default(),
-            seal_after: Duration::from_millis(5),
         }
     }
 }
@@ -364,10 +365,9 @@ impl Reader {
                 let len = usize::try_from(location.len).unwrap_or(usize::MAX).min(rest.len());
                 let (item, remaining) = rest.split_at(len);
                 rest = remaining;
-                match item::decode_entry(item) {
-                    Some((item_log, entry)) if item_log == log && entry.index == *index => {
-                        entries.push(entry)
-                    }
+                let restated = || read_shared(&self.shared).restated(log, *index);
+                match item::decode_entry(item, log, *index).or_else(restated) {
+                    Some(entry) => entries.push(entry),
                     // Return the intact entries that precede it.
                     _ if !entries.is_empty() => return Ok(entries),
                     _ => {

@@ -5,65 +5,46 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_core::{LogId, NodeId};
+use quorate_core::NodeId;
 
 use super::error::StoreError;
-use super::frame::{BLOCK, FrameHeader, FrameKind, SegmentHeader};
+use super::finding::{CorruptionFinding, Loss};
+use super::frame::{BLOCK, FIRST_FRAME, FrameHeader, FrameKind, SegmentHeader, payload_offset};
 use super::fs::FileSystem;
-use super::item::{Change, RetainedSegment, WriteSet, decode_changes};
+use super::item::{Batch, Change, RetainedSegment, decode_changes, decode_entry};
 use super::segment::{self, RetryBudget, Segment, SegmentData};
-use super::state::{Damage, PayloadLocation, StoreState};
-
-/// Describes durable data that is corrupt or missing.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CorruptionFinding {
-    /// The segment file.
-    pub path: PathBuf,
-    /// The offset in bytes.
-    pub offset: u64,
-    /// A description of the problem.
-    pub problem: &'static str,
-    /// The affected logs, or `None` if they cannot be determined.
-    pub logs: Option<Vec<LogId>>,
-}
-
-impl std::fmt::Display for CorruptionFinding {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.problem)?;
-        match &self.logs {
-            Some(logs) if logs.is_empty() => {
-                f.write_str("; affects the node identity or peer incarnations")
-            }
-            None => f.write_str("; all logs may be affected"),
-            Some(logs) => {
-                let logs: Vec<String> = logs.iter().map(|log| log.0.to_string()).collect();
-                write!(f, "; affects log {}", logs.join(", "))
-            }
-        }
-    }
-}
+use super::state::{PayloadLocation, StoreState};
 
 /// The last data frame, if nothing proves that it was synced.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct UnprovenFrame {
-    pub(super) payload: Vec<u8>,
-    pub(super) changes: Vec<Change>,
-    pub(super) write_set: WriteSet,
+    pub(super) batch: Batch,
     pub(super) base: PayloadLocation,
 }
 
-/// The end of the last readable segment.
-#[derive(Clone, Copy, Debug)]
+/// The end of a segment's synced frames, where its seal belongs.
+#[derive(Clone, Debug)]
 pub(super) struct Tail {
     pub(super) header: SegmentHeader,
-    /// The offset that follows its last frame.
+    /// The offset that follows the last frame.
     pub(super) offset: u64,
+    /// The frame number that follows the last frame.
+    pub(super) number: u64,
+    /// The manifest of the last frame, which the next frame or seal mirrors.
+    pub(super) manifest: Vec<u8>,
+}
+
+impl Tail {
+    /// The end of a segment without frames.
+    pub(super) fn start(header: SegmentHeader) -> Self {
+        Self { header, offset: FIRST_FRAME, number: header.first_frame, manifest: Vec::new() }
+    }
 }
 
 /// The result of scanning a log directory.
 pub(super) struct ScanResult {
-    /// The node id in the segment headers.
-    pub(super) node: NodeId,
+    /// The node id in the segment headers, if any is readable.
+    pub(super) node: Option<NodeId>,
     /// The state after applying all frames except the unproven one.
     pub(super) state: StoreState,
     pub(super) findings: Vec<CorruptionFinding>,
@@ -74,15 +55,14 @@ pub(super) struct ScanResult {
     pub(super) segments: BTreeMap<u64, Segment>,
     /// Obsolete segments that a crash left behind.
     pub(super) leftovers: Vec<Segment>,
-    /// The frame number that follows the last frame.
+    /// The frame number that follows the last synced frame.
     pub(super) next_frame: u64,
-    /// The last frame, if it must be rewritten. Its number is `next_frame - 1`.
+    /// The last frame, if it must be rewritten. Its number is `next_frame`.
     pub(super) unproven: Option<UnprovenFrame>,
     /// `None` if the newest segment has no readable header.
     pub(super) tail: Option<Tail>,
-    /// Older segments that lack the seal marking a successor because of a crash, each with its next
-    /// frame number.
-    pub(super) unmarked: Vec<(Tail, u64)>,
+    /// Older segments that lack an intact seal marking a successor.
+    pub(super) unmarked: Vec<Tail>,
     /// The location of the first frame that was presumably written by a newer release.
     pub(super) newer_release_at: Option<(PathBuf, u64)>,
 }
@@ -95,23 +75,14 @@ pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<ScanResult>
     let mut retries = RetryBudget::new(fs);
     for number in numbers {
         let mut segment = segment::open(fs, dir, number, false)?;
-        // Treat a header that does not match its file name as missing.
-        let header = segment.header(&mut retries)?.filter(|header| header.number == number);
+        let header = segment.header(number, &mut retries)?;
         segment.salt = header.map_or(0, |header| header.salt);
         all.insert(number, (segment, header));
     }
-    if all.is_empty() {
-        return Ok(None);
-    }
+    let Some(&oldest) = all.keys().next() else { return Ok(None) };
     let has_checkpoint =
         |(_, header): &(Segment, Option<SegmentHeader>)| header.is_some_and(|h| h.checkpoint);
-    let Some(base) = all.iter().rev().find(|(_, s)| has_checkpoint(s)).map(|(number, _)| *number)
-    else {
-        return Err(StoreError::IdentityUnreadable {
-            dir: dir.to_owned(),
-            reason: "no segment has a readable checkpoint".to_owned(),
-        });
-    };
+    let base = all.iter().rev().find(|(_, s)| has_checkpoint(s)).map_or(oldest, |(n, _)| *n);
     let mut used = all.split_off(&base);
     let (retained, checkpoint) = retained_by(used.get(&base), &mut retries)?;
     for RetainedSegment { number, .. } in &retained {
@@ -132,13 +103,12 @@ fn retained_by(
     let Some((segment, Some(header))) = checkpoint else { return Ok((Vec::new(), None)) };
     let data = segment.read(retries)?;
     let content = LoadedSegment { header: *header, data, end: None, newest: false };
-    let retained = match content.inspect(BLOCK, header.first_frame) {
-        FrameSlot::Frame(_, changes) => changes.into_iter().find_map(|change| match change {
-            Change::Checkpoint(checkpoint) => Some(checkpoint.retained),
-            _ => None,
-        }),
+    let first = content.recover_frame(FIRST_FRAME, header.first_frame);
+    let changes = first.and_then(|frame| decode_changes(frame.manifest));
+    let retained = changes.into_iter().flatten().find_map(|change| match change {
+        Change::Checkpoint(checkpoint) => Some(checkpoint.retained),
         _ => None,
-    };
+    });
     let had_read_errors = !content.data.bad_blocks.is_empty();
     Ok((retained.unwrap_or_default(), had_read_errors.then_some(content.data)))
 }
@@ -162,22 +132,17 @@ struct Scanner<'a> {
     next_frame: u64,
     unproven: Option<UnprovenFrame>,
     tail: Option<Tail>,
-    unmarked: Vec<(Tail, u64)>,
+    unmarked: Vec<Tail>,
     newer_release_at: Option<(PathBuf, u64)>,
 }
 
-/// What was found at a position where a frame is expected.
-enum FrameSlot {
-    Frame(FrameHeader, Vec<Change>),
-    Seal {
-        continues: bool,
-    },
-    /// An intact header with a corrupt payload.
-    BadPayload(FrameHeader),
-    /// A frame with valid checksums that this release cannot decode. A torn write cannot look like
-    /// this.
-    Undecodable(FrameHeader),
-    Nothing,
+/// A data frame whose manifest is known.
+struct RecoveredFrame<'a> {
+    manifest: &'a [u8],
+    /// The frame's header, or `None` if the manifest had to be taken from its mirror.
+    header: Option<FrameHeader>,
+    /// The offset of the next frame.
+    next: u64,
 }
 
 impl<'a> Scanner<'a> {
@@ -216,16 +181,19 @@ impl<'a> Scanner<'a> {
         let mut segments = BTreeMap::new();
         let mut previous: Option<(u64, Option<SegmentHeader>)> = None;
         let first = self.headers.values().flatten().next();
-        let node = first.map_or(NodeId(0), |header| header.node);
+        let node = first.map(|header| header.node);
         for (number, (mut segment, header)) in used {
             if number == self.base {
                 self.check_retained();
+                if header.is_some_and(|header| !header.checkpoint) {
+                    self.record_loss(&segment.path, 0, "no segment has a readable checkpoint");
+                }
             }
             self.check_link(&segment, number, header, previous);
             match header {
                 Some(header) => self.scan_segment(&mut segment, header)?,
                 None => {
-                    self.record_loss(&segment.path, 0, "segment header is unreadable", None);
+                    self.record_loss(&segment.path, 0, "segment header is unreadable");
                     self.tail = None;
                 }
             }
@@ -259,10 +227,10 @@ impl<'a> Scanner<'a> {
         for RetainedSegment { number, salt, .. } in std::mem::take(&mut self.retained) {
             let path = segment::segment_path(self.dir, number);
             match self.headers.get(&number) {
-                None => self.record_loss(&path, 0, "a required segment is missing", None),
+                None => self.record_loss(&path, 0, "a required segment is missing"),
                 Some(Some(header)) if header.salt != salt => {
                     let problem = "segment does not match the one recorded in the checkpoint";
-                    self.record_loss(&path, 0, problem, None);
+                    self.record_loss(&path, 0, problem);
                 }
                 Some(_) => {}
             }
@@ -296,12 +264,12 @@ impl<'a> Scanner<'a> {
             // Retained segments were already checked against the checkpoint.
         } else if prev + 1 != number {
             let path = segment::segment_path(self.dir, prev + 1);
-            self.record_loss(&path, 0, "segment is missing", None);
+            self.record_loss(&path, 0, "segment is missing");
         } else if let (Some(prev), Some(header)) = (prev_header, header)
             && prev.salt != header.previous_salt
         {
             let problem = "segment does not follow the previous segment";
-            self.record_loss(&segment.path, 0, problem, None);
+            self.record_loss(&segment.path, 0, problem);
         }
         if let Some(header) = header {
             self.next_frame = header.first_frame;
@@ -324,161 +292,135 @@ impl<'a> Scanner<'a> {
         let end = self.end_of(header.number);
         let newest = self.headers.keys().next_back() == Some(&header.number);
         let content = LoadedSegment { header, data, end, newest };
-        let mut offset = BLOCK;
-        self.next_frame = header.first_frame;
-        while end.is_none_or(|end| self.next_frame < end) {
-            match self.scan_frame(segment, &content, offset) {
-                Some(next) => offset = next,
-                None => break,
-            }
+        for offset in [0, BLOCK].into_iter().filter(|offset| !content.has_header_at(*offset)) {
+            self.record(&segment.path, offset, "segment header is corrupt", Loss::Nothing);
         }
-        let seal = match content.inspect(offset, self.next_frame) {
-            FrameSlot::Seal { continues } => Some(continues),
-            _ => None,
-        };
+        let mut tail = Tail::start(header);
+        while end.is_none_or(|end| tail.number < end)
+            && let Some(next) = self.scan_frame(segment, &content, &tail)
+        {
+            tail = next;
+        }
+        self.next_frame = tail.number;
+        let seal = content.frame_at(tail.offset, tail.number).filter(|f| f.kind != FrameKind::Data);
         // Only the newest segment needs this check, because the others have a known frame count.
         // Record the loss after applying the frames: an identity among them may not have been the
         // latest.
         if newest && seal.is_none() && length < header.size {
             self.unproven = None;
-            self.record_loss(&segment.path, length, "segment is truncated", None);
+            self.record_loss(&segment.path, length, "segment is truncated");
         }
-        let tail = Tail { header, offset };
-        if end == Some(self.next_frame) && seal != Some(true) {
-            self.unmarked.push((tail, self.next_frame));
+        let is_marked = seal.is_some_and(|seal| {
+            seal.kind == FrameKind::Seal { continues: true }
+                && seal.mirror.read(&content.data.bytes).is_some()
+        });
+        if end == Some(tail.number) && !is_marked {
+            self.unmarked.push(tail.clone());
         }
         self.tail = Some(tail);
         Ok(())
     }
 
-    /// Processes the frame at `offset`. Returns the offset of the next one, or `None` at the end.
+    /// Processes the frame that follows `tail`. Returns the new tail, or `None` at the end.
     fn scan_frame(
         &mut self,
         segment: &Segment,
         content: &LoadedSegment,
-        offset: u64,
-    ) -> Option<u64> {
-        let expected = self.next_frame;
-        let proven = || content.proves_synced(expected, offset + BLOCK);
-        match content.inspect(offset, expected) {
-            FrameSlot::Frame(frame, changes) => {
-                let next = offset + frame.stride();
-                let payload_at = offset + u64::from(frame.header_bytes);
-                let base = PayloadLocation { segment: frame.segment, offset: payload_at };
-                if let [Change::Damaged(recorded)] = &changes[..] {
-                    self.apply_damage_record(segment, base, offset, recorded);
-                } else if frame.segment < self.base {
-                    changes.iter().for_each(|change| self.state.apply_retained(change, base));
-                } else if content.proves_synced(expected, next) {
-                    changes.iter().for_each(|change| self.state.apply(change, base));
-                } else {
-                    let payload = frame.payload(&content.data.bytes).unwrap_or_default().to_vec();
-                    let write_set = frame.write_set;
-                    self.unproven = Some(UnprovenFrame { payload, changes, write_set, base });
-                }
-                self.next_frame += 1;
-                Some(next)
+        tail: &Tail,
+    ) -> Option<Tail> {
+        let Tail { header, offset, number, .. } = *tail;
+        let Some(frame) = content.recover_frame(offset, number) else {
+            return self.scan_gap(segment, content, tail);
+        };
+        let Some(changes) = decode_changes(frame.manifest) else {
+            // A torn write cannot have a valid checksum.
+            self.newer_release_at.get_or_insert_with(|| (segment.path.clone(), offset));
+            self.record_loss(&segment.path, offset, "frame cannot be decoded by this release");
+            return None;
+        };
+        let bytes = &content.data.bytes;
+        let base = PayloadLocation { segment: header.number, offset: payload_offset(offset) };
+        let payload = frame.header.and_then(|header| header.payload.read(bytes));
+        let had_read_error = content.has_read_error(offset, frame.next - offset);
+        if !had_read_error && !content.proves_synced(number, frame.next) {
+            // Without an intact payload, this is a torn write.
+            let batch = Batch { bytes: payload?.to_vec(), changes };
+            self.unproven = Some(UnprovenFrame { batch, base });
+            return None;
+        }
+        let mirror = frame.header.and_then(|header| header.mirror.read(bytes));
+        if payload.is_none() || mirror.is_none() {
+            let problem = match had_read_error {
+                true => "disk read error within a frame",
+                false => "frame checksum mismatch",
+            };
+            self.record(&segment.path, offset, problem, content.loss_in(&changes, base));
+        }
+        if header.number < self.base {
+            // A damage record that still applies was repeated after the checkpoint.
+            changes.iter().for_each(|change| self.state.apply_retained(change, base));
+        } else {
+            if !self.state.damaged && changes.contains(&Change::Damaged(true)) {
+                let (path, problem) =
+                    (segment.path.clone(), "corruption was found earlier in an older segment");
+                self.findings.push(CorruptionFinding {
+                    path,
+                    offset,
+                    problem,
+                    loss: Loss::Records,
+                });
             }
-            FrameSlot::BadPayload(frame)
-                if content.has_read_error(frame.offset, frame.stride()) =>
-            {
-                Some(self.skip_corrupt_frame(segment, &frame, "disk read error within a frame"))
-            }
-            FrameSlot::BadPayload(frame) if proven() => {
-                Some(self.skip_corrupt_frame(segment, &frame, "frame checksum mismatch"))
-            }
-            FrameSlot::Undecodable(frame) => {
-                self.newer_release_at.get_or_insert_with(|| (segment.path.clone(), frame.offset));
-                let problem = "frame is intact but cannot be decoded by this release";
-                Some(self.skip_corrupt_frame(segment, &frame, problem))
-            }
+            changes.iter().for_each(|change| self.state.apply(change, base));
+        }
+        let manifest = frame.manifest.to_vec();
+        Some(Tail { header, offset: frame.next, number: number + 1, manifest })
+    }
+
+    /// Processes a position after `tail` at which no manifest is known. Returns the position of the
+    /// next readable frame, or `None` at the end.
+    fn scan_gap(
+        &mut self,
+        segment: &Segment,
+        content: &LoadedSegment,
+        tail: &Tail,
+    ) -> Option<Tail> {
+        let Tail { header, offset, number, .. } = *tail;
+        let proven = || content.proves_synced(number, offset + BLOCK);
+        let found = content.frame_at(offset, number);
+        let extent = found.map_or(BLOCK, |frame| frame.next_offset() - offset);
+        let problem = match found.map(|frame| frame.kind) {
             // The next segment exists, although its header is unreadable.
-            FrameSlot::Seal { continues: true } if !content.newest && content.end.is_none() => None,
-            FrameSlot::Seal { continues } if !proven() => {
+            Some(FrameKind::Seal { continues: true })
+                if !content.newest && content.end.is_none() =>
+            {
+                return None;
+            }
+            Some(FrameKind::Seal { continues }) if !proven() => {
                 if continues {
-                    let path = segment::segment_path(self.dir, content.header.number + 1);
-                    self.record_loss(&path, 0, "the newest segment is missing", None);
+                    let path = segment::segment_path(self.dir, header.number + 1);
+                    self.record_loss(&path, 0, "the newest segment is missing");
                 }
-                None
+                return None;
             }
             // The block may have held a frame, possibly the last one that was synced.
-            FrameSlot::Nothing if content.has_read_error(offset, BLOCK) => {
-                let problem = "disk read error where a frame may start";
-                self.record_loss(&segment.path, offset, problem, None);
-                let next = content.find_later_frame(offset + BLOCK, expected)?;
-                self.next_frame = next.number;
-                Some(next.offset)
-            }
-            _ if proven() => {
-                self.record_loss(&segment.path, offset, "frame is missing or corrupt", None);
-                let next = content.find_later_frame(offset + BLOCK, expected)?;
-                self.next_frame = next.number;
-                Some(next.offset)
-            }
+            _ if content.has_read_error(offset, extent) => "disk read error where a frame may be",
+            _ if proven() => "frame is missing or corrupt, and so is its mirror",
             // A torn write or the end of the log. Nothing after it was ever synced.
-            _ => None,
-        }
+            _ => return None,
+        };
+        self.record_loss(&segment.path, offset, problem);
+        let next = content.find_later_frame(offset + BLOCK, number)?;
+        Some(Tail { header, offset: next.offset, number: next.number, manifest: Vec::new() })
     }
 
-    /// Records the loss of a frame whose header is intact, and returns the offset of the next
-    /// frame.
-    fn skip_corrupt_frame(
-        &mut self,
-        segment: &Segment,
-        frame: &FrameHeader,
-        problem: &'static str,
-    ) -> u64 {
-        let mut write_set = frame.write_set.clone();
-        let mut is_needed = true;
-        if frame.segment < self.base {
-            // Only the entries of a retained segment matter, and the first frame of a checkpoint
-            // has none.
-            (write_set.identity, write_set.peers) = (false, false);
-            let header = self.headers.get(&frame.segment).copied().flatten();
-            is_needed = !header.is_some_and(|h| h.checkpoint && h.first_frame == frame.number);
-        }
-        if is_needed {
-            self.record_loss(&segment.path, frame.offset, problem, Some(&write_set));
-        }
-        self.next_frame += 1;
-        frame.offset + frame.stride()
+    fn record_loss(&mut self, path: &Path, offset: u64, problem: &'static str) {
+        self.state.record_loss();
+        self.record(path, offset, problem, Loss::Records);
     }
 
-    /// Applies a damage record from an earlier open, and reports it unless the scan has already
-    /// found all of that damage. Records from before the last checkpoint are ignored, because
-    /// unrepaired damage was recorded again after it.
-    fn apply_damage_record(
-        &mut self,
-        segment: &Segment,
-        base: PayloadLocation,
-        offset: u64,
-        recorded: &Damage,
-    ) {
-        if base.segment < self.base {
-            return;
-        }
-        let known_before = self.state.damage.clone();
-        self.state.damage.merge(recorded);
-        if self.state.damage != known_before {
-            let (path, problem) =
-                (segment.path.clone(), "corruption was found earlier in an older segment");
-            let logs = (!recorded.all).then(|| recorded.known_logs().collect());
-            self.findings.push(CorruptionFinding { path, offset, problem, logs });
-        }
-    }
-
-    fn record_loss(
-        &mut self,
-        path: &Path,
-        offset: u64,
-        problem: &'static str,
-        write_set: Option<&WriteSet>,
-    ) {
+    fn record(&mut self, path: &Path, offset: u64, problem: &'static str, loss: Loss) {
         self.corrupt_files.insert(path.to_owned());
-        self.state.record_loss(write_set.unwrap_or(&WriteSet::unknown()));
-        let known = write_set.filter(|write_set| !write_set.everything);
-        let logs = known.map(|write_set| write_set.logs.iter().copied().collect());
-        self.findings.push(CorruptionFinding { path: path.to_owned(), offset, problem, logs });
+        self.findings.push(CorruptionFinding { path: path.to_owned(), offset, problem, loss });
     }
 }
 
@@ -513,22 +455,49 @@ impl LoadedSegment {
         offsets
             .take_while(|offset| *offset < self.data.bytes.len() as u64)
             .filter_map(|offset| FrameHeader::decode(&self.header, &self.data.bytes, offset))
-            .find(|frame| frame.number > number && frame.synced > number)
+            .find(|frame| frame.number > number)
     }
 
-    /// Inspects `offset`, where frame `expected` should be.
-    fn inspect(&self, offset: u64, expected: u64) -> FrameSlot {
+    /// Whether the block at `offset` is an intact copy of the segment's header.
+    fn has_header_at(&self, offset: u64) -> bool {
+        let block = usize::try_from(offset).ok().and_then(|offset| self.data.bytes.get(offset..));
+        block.and_then(SegmentHeader::decode) == Some(self.header)
+    }
+
+    /// Returns the header at `offset`, if it is that of frame `number` or of a seal in its place.
+    fn frame_at(&self, offset: u64, number: u64) -> Option<FrameHeader> {
         let found = FrameHeader::decode(&self.header, &self.data.bytes, offset);
-        let Some(frame) = found.filter(|frame| frame.number == expected) else {
-            return FrameSlot::Nothing;
-        };
-        match (frame.kind, frame.payload(&self.data.bytes)) {
-            (FrameKind::Seal { continues }, _) => FrameSlot::Seal { continues },
-            (FrameKind::Data, None) => FrameSlot::BadPayload(frame),
-            (FrameKind::Data, Some(payload)) => match decode_changes(payload) {
-                Some(changes) => FrameSlot::Frame(frame, changes),
-                None => FrameSlot::Undecodable(frame),
-            },
+        found.filter(|frame| frame.number == number)
+    }
+
+    /// Finds the manifest of data frame `number` at `offset`, in the frame or in its successor.
+    fn recover_frame(&self, offset: u64, number: u64) -> Option<RecoveredFrame<'_>> {
+        let bytes = &self.data.bytes;
+        let header = self.frame_at(offset, number).filter(|frame| frame.kind == FrameKind::Data);
+        if let Some(frame) = header
+            && let Some(manifest) = frame.manifest.read(bytes)
+        {
+            return Some(RecoveredFrame { manifest, header, next: frame.next_offset() });
         }
+        let next = self.find_later_frame(offset + BLOCK, number)?;
+        // A seal that follows a lost frame has nothing to mirror.
+        let manifest = next.mirror.read(bytes).filter(|mirror| !mirror.is_empty())?;
+        let recovered = RecoveredFrame { manifest, header: None, next: next.offset };
+        (next.number == number + 1).then_some(recovered)
+    }
+
+    /// Checks each item of a corrupt frame.
+    fn loss_in(&self, changes: &[Change], base: PayloadLocation) -> Loss {
+        let lost = changes.iter().filter_map(|change| {
+            let (Change::Entry(log, meta, span) | Change::Carried(log, meta, span)) = change else {
+                return None;
+            };
+            let start = usize::try_from(base.location(*span).offset).ok()?;
+            let item = self.data.bytes.get(start..start + usize::try_from(span.len).ok()?);
+            let is_intact = item.and_then(|item| decode_entry(item, *log, meta.index)).is_some();
+            (!is_intact && span.len > 0 && meta.restated.is_none()).then_some((*log, meta.index))
+        });
+        let lost: Vec<_> = lost.collect();
+        if lost.is_empty() { Loss::Nothing } else { Loss::Entries(lost) }
     }
 }

@@ -124,21 +124,22 @@ impl Segment {
             return Err(StoreError::io("read", &self.path)(io::ErrorKind::FileTooLarge.into()));
         }
         let mut bytes = vec![0; usize::try_from(self.size).unwrap_or(usize::MAX)];
-        let Some(read) = self.read_start(&mut bytes, retries)? else {
+        let Some(read) = self.read_retrying(&mut bytes, 0, retries)? else {
             return self.read_by_block(bytes);
         };
         bytes.truncate(read);
         Ok(SegmentData { bytes, bad_blocks: BTreeSet::new() })
     }
 
-    /// Fills `buf` from the start of the file. Returns `None` if EIO persists after the retries.
-    fn read_start(
+    /// Fills `buf` from `offset`. Returns `None` if EIO persists after the retries.
+    fn read_retrying(
         &self,
         buf: &mut [u8],
+        offset: u64,
         retries: &mut RetryBudget<'_>,
     ) -> Result<Option<usize>, StoreError> {
         loop {
-            match read_full(&*self.file, buf, 0) {
+            match read_full(&*self.file, buf, offset) {
                 Err(error) if is_eio(&error) && retries.wait(&self.path) => {}
                 Err(error) if is_eio(&error) => return Ok(None),
                 read => return read.map(Some).map_err(StoreError::io("read", &self.path)),
@@ -163,15 +164,22 @@ impl Segment {
         Ok(SegmentData { bytes, bad_blocks })
     }
 
-    /// Reads the header. Returns `None` if it is corrupt or unreadable.
+    /// Reads the first intact copy of the header of segment `number`, if there is one.
     pub(super) fn header(
         &mut self,
+        number: u64,
         retries: &mut RetryBudget<'_>,
     ) -> Result<Option<SegmentHeader>, StoreError> {
-        let mut block = vec![0; usize::try_from(BLOCK.min(self.size)).unwrap_or(0)];
-        let read = self.read_start(&mut block, retries)?;
-        self.had_read_errors |= read.is_none();
-        Ok(read.and_then(|read| SegmentHeader::decode(&block[..read])))
+        let mut block = vec![0; usize::try_from(BLOCK).unwrap_or(0)];
+        for offset in [0, BLOCK] {
+            let read = self.read_retrying(&mut block, offset, retries)?;
+            self.had_read_errors |= read.is_none();
+            let header = read.and_then(|read| SegmentHeader::decode(&block[..read]));
+            if header.is_some_and(|header| header.number == number) {
+                return Ok(header);
+            }
+        }
+        Ok(None)
     }
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file.

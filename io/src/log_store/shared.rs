@@ -1,14 +1,14 @@
 //! The store's durable state as seen by readers, and reconstruction of the core's recovered state
 //! from it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_core::raft::{Entry, Index, Payload, Snapshot, size_of_entry};
+use quorate_core::raft::{Entry, Index, Payload, size_of_entry};
 use quorate_core::{Identity, LogId, NodeId, Recovered, RecoveredLog, UnloadedEntries, Window};
 
 use super::error::StoreError;
-use super::item::{decode_entry, decode_snapshot};
+use super::item::{EntryMeta, decode_entry};
 use super::segment::Segment;
 use super::state::{FrameChanges, ItemLocation, StoreState};
 
@@ -44,23 +44,17 @@ impl DurableState {
         for log in self.state.logs.keys() {
             logs.insert(*log, self.recovered_log(*log)?);
         }
-        // Also report damaged logs of which nothing is left, and the configuration log, which every
-        // node has.
-        for log in self.state.damage.known_logs().chain([LogId::CONFIGURATION]) {
-            if self.state.damage.affects(log) {
-                logs.entry(log).or_default().damaged = true;
-            }
+        if self.state.damaged {
+            // Every node has a configuration log, even if nothing is left of it.
+            logs.entry(LogId::CONFIGURATION).or_default().damaged = true;
         }
         Ok(Recovered { identity, peer_incarnations: self.state.peer_incarnations.clone(), logs })
     }
 
     fn recovered_log(&self, log: LogId) -> Result<RecoveredLog, StoreError> {
-        let mut damaged = self.state.damage.affects(log);
+        let mut damaged = self.state.damaged;
         let Some(stored) = self.state.logs.get(&log) else { return Ok(RecoveredLog::default()) };
-        let snapshot = match stored.snapshot {
-            Some((_, location)) => self.snapshot(log, location)?,
-            None => Snapshot::default(),
-        };
+        let snapshot = stored.snapshot.clone().unwrap_or_default();
         // The core requires contiguous entries. A gap can only result from corruption.
         let last = stored.entries.last_contiguous(snapshot.index);
         damaged |= stored.entries.last().is_some_and(|stored| stored != last);
@@ -70,42 +64,42 @@ impl DurableState {
         };
         let commit = stored.hard_state.commit;
         let mut entries: Vec<Entry> = Vec::new();
-        let (mut bytes, mut index) = (0, last);
+        let (mut bytes, mut index, mut lost) = (0, last, BTreeSet::new());
         while index > snapshot.index {
-            let Some(location) = stored.entries.get(index) else { break };
-            let entry = self.entry(log, index, location)?;
+            let stored = stored.entries.meta(index).zip(stored.entries.get(index));
+            let Some((meta, location)) = stored else { break };
+            let entry = self.entry(log, &meta, location)?;
+            let is_lost = entry.is_none();
+            let entry = entry.unwrap_or(Entry { index, term: meta.term, payload: Payload::Empty });
             bytes += size_of_entry(&entry);
             let fits = entries.len() < window.entries_max && bytes <= window.bytes_max;
             if !(entries.is_empty() || fits || index > commit) {
                 break;
             }
+            lost.extend(is_lost.then_some(index));
             entries.push(entry);
             index = index.previous();
         }
         entries.reverse();
-        let on_disk = self.on_disk(log, snapshot.index, index)?;
+        let on_disk = self.on_disk(log, snapshot.index, index);
         let (hard_state, (copy, trust)) = (stored.hard_state, stored.copy.unzip());
         let trust = trust.unwrap_or_default();
-        Ok(RecoveredLog { hard_state, snapshot, on_disk, entries, copy, trust, damaged })
+        Ok(RecoveredLog { hard_state, snapshot, on_disk, entries, lost, copy, trust, damaged })
     }
 
     /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.
-    fn on_disk(&self, log: LogId, base: Index, last: Index) -> Result<UnloadedEntries, StoreError> {
+    fn on_disk(&self, log: LogId, base: Index, last: Index) -> UnloadedEntries {
         let mut unloaded = UnloadedEntries::default();
         let Some(stored) = self.state.logs.get(&log).filter(|_| last > base) else {
-            return Ok(unloaded);
+            return unloaded;
         };
         unloaded.runs = stored.entries.runs();
         unloaded.runs.retain(|(first, _)| *first <= last);
-        for index in stored.entries.memberships().filter(|index| *index <= last) {
-            let Some(location) = stored.entries.get(index) else { continue };
-            if let Payload::Membership(membership) = self.entry(log, index, location)?.payload {
-                unloaded.memberships.push((index, membership));
-            }
-        }
+        let memberships = stored.entries.memberships().filter(|(index, _)| *index <= last);
+        unloaded.memberships = memberships.map(|(index, m)| (index, m.clone())).collect();
         let all = stored.entries.iter_from(base.next()).take_while(|(index, _)| *index <= last);
         unloaded.bytes = all.map(|(_, location)| u64::from(location.len)).sum();
-        Ok(unloaded)
+        unloaded
     }
 
     /// Returns the location and segment of each entry in `range`, up to `bytes_max` but at least
@@ -131,32 +125,29 @@ impl DurableState {
         locations
     }
 
-    /// Reads the raw bytes of an item.
-    pub(super) fn item(&self, location: ItemLocation) -> Result<Vec<u8>, StoreError> {
-        match self.segments.get(&location.segment) {
-            Some(segment) => segment.read_at(location.offset, location.len),
-            None => Ok(Vec::new()),
-        }
+    /// Returns an entry that its manifest restates.
+    pub(super) fn restated(&self, log: LogId, index: Index) -> Option<Entry> {
+        let EntryMeta { term, restated, .. } = self.state.logs.get(&log)?.entries.meta(index)?;
+        Some(Entry { index, term, payload: *restated? })
     }
 
+    /// Reads an entry. Returns `None` if it is corrupt, or is on a sector that the recovery scan
+    /// could not read despite its retries.
     pub(super) fn entry(
         &self,
         log: LogId,
-        index: Index,
+        meta: &EntryMeta,
         location: ItemLocation,
-    ) -> Result<Entry, StoreError> {
-        let decoded = decode_entry(&self.item(location)?);
-        let decoded = decoded.filter(|(item_log, entry)| *item_log == log && entry.index == index);
-        decoded.map(|(_, entry)| entry).ok_or_else(|| self.unreadable_error(log, index, location))
-    }
-
-    fn snapshot(&self, log: LogId, location: ItemLocation) -> Result<Snapshot, StoreError> {
-        let decoded =
-            decode_snapshot(&self.item(location)?).filter(|(item_log, _)| *item_log == log);
-        let index = self.state.logs.get(&log).and_then(|l| l.snapshot).map_or(Index::ZERO, |s| s.0);
-        decoded
-            .map(|(_, snapshot)| snapshot)
-            .ok_or_else(|| self.unreadable_error(log, index, location))
+    ) -> Result<Option<Entry>, StoreError> {
+        if meta.restated.is_some() {
+            return Ok(self.restated(log, meta.index));
+        }
+        let Some(segment) = self.segments.get(&location.segment) else { return Ok(None) };
+        match segment.read_at(location.offset, location.len) {
+            Ok(item) => Ok(decode_entry(&item, log, meta.index).filter(|e| e.term == meta.term)),
+            Err(_) if segment.had_read_errors => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     pub(super) fn unreadable_error(

@@ -1,13 +1,12 @@
-//! The store's in-memory state: all metadata, and the locations of entries and snapshots.
+//! The store's in-memory state: all metadata, and the locations of entries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use quorate_core::raft::Index;
+use quorate_core::raft::Snapshot;
 use quorate_core::{CopyTrust, Generation, HardState, Identity, Incarnation, LogId, NodeId};
-use serde::{Deserialize, Serialize};
 
 use super::entry_index::EntryIndex;
-use super::item::{Change, Checkpoint, Span, WriteSet};
+use super::item::{Change, Checkpoint, Span};
 
 /// The location of an item on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,7 +31,7 @@ pub(super) struct PayloadLocation {
 }
 
 impl PayloadLocation {
-    fn location(self, span: Span) -> ItemLocation {
+    pub(super) fn location(self, span: Span) -> ItemLocation {
         ItemLocation { segment: self.segment, offset: self.offset + span.offset, len: span.len }
     }
 }
@@ -44,56 +43,9 @@ pub(super) type FrameChanges = (PayloadLocation, Vec<Change>);
 #[derive(Clone, Default, Debug)]
 pub(super) struct LogState {
     pub(super) hard_state: HardState,
-    pub(super) snapshot: Option<(Index, ItemLocation)>,
+    pub(super) snapshot: Option<Snapshot>,
     pub(super) entries: EntryIndex,
     pub(super) copy: Option<(Generation, CopyTrust)>,
-}
-
-/// The logs that have lost durable data. A log is repaired only by dropping it.
-///
-/// Lost peer incarnations are never repaired and count as damage to the configuration log, because
-/// without them a peer with a restored data directory could go undetected.
-#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Damage {
-    pub(super) all: bool,
-    pub(super) peers: bool,
-    logs: BTreeSet<LogId>,
-    dropped_since: BTreeSet<LogId>,
-}
-
-impl Damage {
-    pub(super) fn affects(&self, log: LogId) -> bool {
-        (self.peers && log == LogId::CONFIGURATION)
-            || self.logs.contains(&log)
-            || (self.all && !self.dropped_since.contains(&log))
-    }
-
-    pub(super) fn any(&self) -> bool {
-        self.all || self.peers || !self.logs.is_empty()
-    }
-
-    /// The logs that are individually known to be damaged.
-    pub(super) fn known_logs(&self) -> impl Iterator<Item = LogId> + '_ {
-        self.logs.iter().copied()
-    }
-
-    /// Adds damage from an earlier record. Newly found damage takes precedence: it may affect logs
-    /// that the record lists as repaired.
-    pub(super) fn merge(&mut self, recorded: &Self) {
-        if recorded.all && !self.all {
-            self.all = true;
-            self.dropped_since.clone_from(&recorded.dropped_since);
-        }
-        self.peers |= recorded.peers;
-        self.logs.extend(recorded.logs.iter().copied());
-    }
-
-    fn record_drop(&mut self, log: LogId) {
-        self.logs.remove(&log);
-        if self.all {
-            self.dropped_since.insert(log);
-        }
-    }
 }
 
 /// The state that results from applying all changes.
@@ -104,7 +56,8 @@ pub(super) struct StoreState {
     pub(super) identity_may_be_stale: bool,
     pub(super) peer_incarnations: BTreeMap<NodeId, Incarnation>,
     pub(super) logs: BTreeMap<LogId, LogState>,
-    pub(super) damage: Damage,
+    /// Whether a manifest was lost together with its mirror. It may have changed any log.
+    pub(super) damaged: bool,
 }
 
 impl StoreState {
@@ -124,37 +77,34 @@ impl StoreState {
                 let stored = self.log(*log);
                 // The log was recreated and the record of that is lost, so discard its earlier
                 // contents.
-                if stored.snapshot.is_some_and(|(index, _)| index >= meta.index) {
+                if stored.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= meta.index) {
                     stored.snapshot = None;
                     stored.entries = EntryIndex::default();
                 }
-                stored.entries.append(*meta, base.location(*span));
+                stored.entries.append(meta, base.location(*span));
             }
             Change::Carried(log, meta, span) => {
-                self.log(*log).entries.set(*meta, base.location(*span));
+                self.log(*log).entries.set(meta, base.location(*span));
             }
             Change::Checkpoint(checkpoint) => self.apply_checkpoint(checkpoint),
-            Change::Damaged(recorded) => self.damage.merge(recorded),
+            Change::Damaged(damaged) => self.damaged = *damaged,
             Change::Touch(log) => {
                 self.log(*log);
             }
             Change::Truncate(log, from) => self.log(*log).entries.truncate(*from),
-            Change::Snapshot { log, index, reset, span } => {
+            Change::Snapshot { log, snapshot, reset } => {
                 let stored = self.log(*log);
                 if *reset {
                     stored.entries = EntryIndex::default();
                 } else {
-                    stored.entries.compact_to(*index);
+                    stored.entries.compact_to(snapshot.index);
                 }
-                stored.snapshot = Some((*index, base.location(*span)));
+                stored.snapshot = Some((**snapshot).clone());
             }
             Change::Copy(log, generation, trust) => {
                 self.log(*log).copy = Some((*generation, *trust))
             }
-            Change::DropLog(log) => {
-                self.logs.remove(log);
-                self.damage.record_drop(*log);
-            }
+            Change::DropLog(log) => _ = self.logs.remove(log),
         }
     }
 
@@ -163,12 +113,8 @@ impl StoreState {
     /// checkpoint restates everything else, including which entries exist. The latest location of
     /// each such entry is in a retained segment or in the checkpoint.
     pub(super) fn apply_retained(&mut self, change: &Change, base: PayloadLocation) {
-        match change {
-            Change::Entry(log, meta, span) | Change::Carried(log, meta, span) => {
-                self.log(*log).entries.set(*meta, base.location(*span));
-            }
-            Change::DropLog(log) => self.damage.record_drop(*log),
-            _ => {}
+        if let Change::Entry(log, meta, span) | Change::Carried(log, meta, span) = change {
+            self.log(*log).entries.set(meta, base.location(*span));
         }
     }
 
@@ -185,35 +131,23 @@ impl StoreState {
         }
     }
 
-    /// Records the loss of durable data that modified `write_set`.
-    pub(super) fn record_loss(&mut self, write_set: &WriteSet) {
-        self.identity_may_be_stale |= write_set.identity;
-        if write_set.everything {
-            self.damage.all = true;
-            self.damage.dropped_since.clear();
-        }
-        self.damage.peers |= write_set.peers;
-        self.damage.logs.extend(write_set.logs.iter().copied());
-    }
-
-    /// Returns the damaged logs that exist or are individually known to be damaged.
-    pub(super) fn damaged_logs(&self) -> BTreeSet<LogId> {
-        let stored = self.logs.keys().copied().filter(|log| self.damage.affects(*log));
-        stored.chain(self.damage.known_logs()).collect()
+    /// Records the loss of a manifest.
+    pub(super) fn record_loss(&mut self) {
+        (self.damaged, self.identity_may_be_stale) = (true, true);
     }
 
     /// Estimates the fixed cost of a checkpoint in bytes: all snapshots plus a small constant for
-    /// each other record.
+    /// each other record, in the manifest and in its mirror.
     pub(super) fn metadata_bytes(&self) -> u64 {
         const RECORD_BYTES: u64 = 64;
         let incarnations =
             self.identity.as_ref().map_or(0, |identity| identity.incarnations.len() as u64);
         let mut sum = RECORD_BYTES * (1 + self.peer_incarnations.len() as u64) + 24 * incarnations;
         for log in self.logs.values() {
-            let snapshot = log.snapshot.map_or(0, |(_, location)| u64::from(location.len));
+            let snapshot = log.snapshot.as_ref().map_or(0, |s| RECORD_BYTES + s.data.len() as u64);
             sum += RECORD_BYTES + snapshot;
         }
-        sum
+        2 * sum
     }
 
     /// Returns the bytes of live entries in each segment that has any.

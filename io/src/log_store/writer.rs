@@ -150,28 +150,18 @@ impl WriterQueue {
         lock(&self.queue)
     }
 
-    /// Waits for batches. Returns `None` if the log has been idle long enough to be sealed, and an
-    /// empty group when closing.
-    fn next_group(&self, sealed: bool, spin_wait: &mut SpinWait) -> Option<Vec<QueuedBatch>> {
+    /// Waits for batches. Returns an empty group when closing.
+    fn next_group(&self, spin_wait: &mut SpinWait) -> Vec<QueuedBatch> {
         let start = Instant::now();
         spin_wait.spin(start, || (!self.lock().batches.is_empty()).then_some(()));
         let mut queue = self.lock();
         while queue.batches.is_empty() && !queue.closing {
-            if sealed {
-                queue = self.work_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
-                continue;
-            }
-            let waited = self.work_available.wait_timeout(queue, self.options.seal_after);
-            let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            queue = guard;
-            if timeout.timed_out() && queue.batches.is_empty() && !queue.closing {
-                return None;
-            }
+            queue = self.work_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
         let group = queue.take_group(&self.options);
         drop(queue);
         spin_wait.finish_wait(start);
-        Some(group)
+        group
     }
 }
 
@@ -186,23 +176,16 @@ impl Drop for ExitGuard<'_> {
 
 fn run(shared: &WriterQueue, mut log: SegmentedLog, mut complete: impl FnMut(Completion)) {
     let _exit_guard = ExitGuard(shared);
-    let mut sealed = true;
     let mut spin_wait = SpinWait::default();
     let mut merged = Batch::default();
     loop {
-        let Some(group) = shared.next_group(sealed, &mut spin_wait) else {
-            // A failure poisons the log and is reported to the next batch.
-            let _ = log.seal(false);
-            sealed = true;
-            continue;
-        };
+        let group = shared.next_group(&mut spin_wait);
         if group.is_empty() {
             break;
         }
         write_group(&mut log, group, &mut merged, &mut complete);
-        sealed = false;
     }
-    if let Err(error) = log.seal(true) {
+    if let Err(error) = log.sync_seal() {
         tracing::error!(%error, "cannot close the log store cleanly");
     }
 }

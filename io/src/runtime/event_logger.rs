@@ -7,7 +7,7 @@ use quorate_core::configuration::{
     Absorption, Configuration, Registration, Rejection, Role, Server, ServerStatus,
 };
 use quorate_core::shard::{CopyHash, Verdict};
-use quorate_core::{Event, LogId, NoQuorum, NodeId, State};
+use quorate_core::{Event, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
@@ -93,20 +93,14 @@ impl EventLogger {
                 %database, %shard, %reason,
                 "cannot write the received snapshot; retrying. Check the data directory's disk"
             ),
-            Event::Damaged { log: LogId::CONFIGURATION } => error!(
-                "DAMAGED: the configuration log is corrupt and this node no longer votes; stop it \
-                 and run `quorate start --new-identity`"
-            ),
-            Event::Damaged { log } => error!(
-                log = log.0,
-                "DAMAGED: a shard's log is corrupt and this node no longer votes for that shard; \
-                 stop it and run `quorate start --new-identity`, or `quorate recover` if no other \
-                 server has the database"
+            Event::Damaged => error!(
+                "DAMAGED: records of the log are lost and this node no longer votes; it rejoins \
+                 under a new identity once the other servers have a quorum in every log"
             ),
             Event::LogUnreadable { log, index } => error!(
                 log = log.0,
                 entry = index.0,
-                "log entry is unreadable; followers that need it will get a snapshot instead. \
+                "log entry is unreadable; a copy or backup that needs it gets a snapshot instead. \
                  Check the disk"
             ),
             Event::Paused { ms } => warn!(

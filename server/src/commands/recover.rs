@@ -30,8 +30,8 @@ Use this only if the cluster has lost its quorum permanently. Run it on ONE stop
 with the most recent logs. Every other node of the old cluster must rejoin with an empty data
 directory (or `start --new-identity`). Writes held only by the lost servers are lost.
 
-It also recovers a server that reports DAMAGED and holds the only copy of a database; the contents
-of that copy are kept.")]
+It also recovers a server that reports DAMAGED, if there is no intact one; the contents of its
+copies are kept.")]
 pub(crate) struct Recover {
     /// Data directory of the stopped node
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
@@ -62,6 +62,7 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
         eprintln!("unreadable: {finding}");
     }
     let into = ClusterId(u128::from_le_bytes(random_bytes().map_err(Failure::refused)?));
+    add_unrecorded_logs(&mut recovered, data);
     let copies = copy_positions(&recovered, data);
     read_past_gaps(&mut recovered, &copies, &reader);
     let recovery = recover_unsafe(&recovered, &copies, into).map_err(Failure::refused)?;
@@ -127,20 +128,26 @@ fn read_past_gaps(
     copies: &BTreeMap<LogId, Position>,
     reader: &log_store::Reader,
 ) {
-    for (log, state) in recovered.logs.iter_mut().filter(|(_, state)| state.damaged) {
+    for (log, state) in &mut recovered.logs {
         let Some(copy) = copies.get(log) else { continue };
-        let mut next = copy.index.next();
-        let from = state.entries.first().map_or(next, |first| first.index.min(next));
-        match reader.read(*log, from..Index(u64::MAX), usize::MAX) {
-            Ok(mut entries) => {
-                entries.retain(|entry| {
-                    let follows = entry.index == next;
-                    next = if follows { next.next() } else { next };
-                    follows || entry.index <= copy.index
-                });
-                state.entries = entries;
-            }
-            Err(error) => eprintln!("unreadable: {error}"),
+        if !state.damaged && state.lost.last().is_none_or(|lost| *lost <= copy.index) {
+            continue;
+        }
+        let next = copy.index.next();
+        let read = reader.read(*log, next..Index(u64::MAX), usize::MAX);
+        let read = read.inspect_err(|error| eprintln!("unreadable: {error}")).unwrap_or_default();
+        let consecutive = read.into_iter().zip(next.0..).take_while(|(e, i)| e.index.0 == *i);
+        state.entries.retain(|entry| entry.index < next);
+        state.entries.extend(consecutive.map(|(entry, _)| entry));
+    }
+}
+
+/// If records were lost, adds the logs of which only a copy's files are left.
+fn add_unrecorded_logs(recovered: &mut Recovered, data: &Path) {
+    if recovered.logs.values().any(|log| log.damaged) {
+        let directories = std::fs::read_dir(data.join("shards")).into_iter().flatten().flatten();
+        for id in directories.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+            recovered.logs.entry(LogId(id)).or_default().damaged = true;
         }
     }
 }

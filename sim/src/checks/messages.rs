@@ -11,7 +11,8 @@ use crate::outcome::{CheckResult, Violation, ensure};
 impl Checks {
     /// Checks a packet that the node on `directory` sends to `to`.
     /// Reports `vote-not-durable`, `voted-twice`, `append-not-durable`, `term-not-durable`,
-    /// `incarnation-not-durable`, `welcome-not-durable` or `cluster-not-durable`.
+    /// `incarnation-not-durable`, `welcome-not-durable`, `cluster-not-durable`,
+    /// `damaged-node-takes-part` or `lost-entry-acknowledged`.
     pub(crate) fn check_packet(
         &mut self,
         directory: &Directory,
@@ -85,6 +86,9 @@ impl Checks {
     ) -> CheckResult {
         let node = directory.node;
         let term = message.term;
+        ensure(!directory.abstains(), "damaged-node-takes-part", || {
+            format!("{node:?} has lost records, but sends {message:?} in {log:?}")
+        })?;
         match &message.body {
             Body::Vote { .. } => check_vote_durable(directory, log, term, node),
             Body::VoteReply { granted: true } => {
@@ -94,7 +98,15 @@ impl Checks {
                     format!("{node:?} votes for both {before:?} and {to:?} in term {term}")
                 })
             }
-            Body::Appended { matched } => check_append_durable(directory, log, term, *matched),
+            Body::Appended { matched } => {
+                let ledger = directory.written_log.cluster.and_then(|c| self.shard(c, log));
+                let commit = ledger.map_or(Index::ZERO, |ledger| ledger.commit());
+                let lost = directory.lost_entries(log).find(|index| *index > commit);
+                ensure(lost.is_none_or(|lost| lost > *matched), "lost-entry-acknowledged", || {
+                    format!("{node:?} acknowledges {matched} of {log:?}, but cannot read {lost:?}")
+                })?;
+                check_append_durable(directory, log, term, *matched)
+            }
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Install { .. } => {
                 check_term_durable(directory, log, term)
             }

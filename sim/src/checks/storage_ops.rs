@@ -72,6 +72,19 @@ impl Checks {
                 }
                 self.check_append(directory, shadow, commit, cluster, entries)
             }
+            StorageOp::Repair { log: log_id, entry } => {
+                let term_at = |index| directory.written(*log_id)?.term_at(index);
+                let previous = term_at(entry.index.previous());
+                match cluster.zip(previous).filter(|_| term_at(entry.index) == Some(entry.term)) {
+                    Some((cluster, previous)) => {
+                        self.ledger_mut(cluster, *log_id).record_entry(previous, entry)
+                    }
+                    None => {
+                        let detail = format!("{:?} does not hold {entry:?}", directory.node);
+                        Err(Violation::new("repaired-with-another-entry", detail))
+                    }
+                }
+            }
             StorageOp::Truncate { log: log_id, from } => {
                 let Some(shadow) = directory.written(*log_id) else { return Ok(()) };
                 check_truncation(directory, shadow, *from, commit.max(shadow.hard.commit))

@@ -33,6 +33,30 @@ impl Checks {
         self.check_acknowledged_commands()
     }
 
+    /// Checks that a damaged node may discard its directory: each of its logs has a quorum without
+    /// it, and without the nodes that were damaged before it. Reports `needed-node-rejoins`.
+    pub(crate) fn check_rejoin(&self, disks: &Disks, directory: &Directory) -> CheckResult {
+        let node = directory.node;
+        let (Some(cluster), Some(since)) = (directory.durable_log.cluster, directory.damaged_since)
+        else {
+            return Err(Violation::new("needed-node-rejoins", format!("{node:?} is not damaged")));
+        };
+        let was_intact = |id: NodeId| {
+            let mut own = disks.iter().filter(|(_, other)| other.node == id);
+            own.any(|(_, other)| other.damaged_since.is_none_or(|at| at > since))
+        };
+        let listed = self.config(cluster).into_iter().flat_map(|config| config.shards());
+        let held = listed.map(|shard| shard.shard.log).filter(|l| directory.written(*l).is_some());
+        let shards = held.filter_map(|log| self.shard(cluster, log));
+        self.config_ledger(cluster).into_iter().chain(shards).try_for_each(|ledger| {
+            let membership = ledger.commit_membership.as_ref();
+            let has_quorum = membership.is_none_or(|voters| is_quorum(voters, &was_intact));
+            ensure(has_quorum, "needed-node-rejoins", || {
+                format!("{node:?} rejoins, but {:?} needs it: {membership:?}", ledger.log)
+            })
+        })
+    }
+
     fn check_directory(&self, directory: &Directory) -> CheckResult {
         let Some(cluster) = directory.durable_log.cluster else { return Ok(()) };
         let shards = directory.durable_shards.values();
@@ -87,7 +111,7 @@ fn check_commit_survives_elections(ledger: &Ledger, disks: &Disks) -> CheckResul
             let durable = directory.durable_log_of(ledger.log);
             // The log with this id may belong to another cluster.
             let member = !is_shard || directory.durable_log.cluster == Some(ledger.cluster);
-            let votes = !directory.abstains_from(ledger.log);
+            let votes = !directory.abstains();
             member && votes && !durable.is_some_and(|log| log.covers(commit, term))
         })
     };

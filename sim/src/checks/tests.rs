@@ -394,6 +394,7 @@ fn info(cluster: ClusterId) -> Packet {
         your_cluster: None,
         released: BTreeSet::new(),
         damaged: false,
+        voucher: Default::default(),
         import_conflict: None,
     })
 }

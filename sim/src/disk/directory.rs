@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_core::raft::{Entry, LogRead, UnreadableEntry};
+use quorate_core::raft::{Entry, LogRead, Payload, UnreadableEntry};
 use quorate_core::{
     Incarnation, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term, Window,
 };
@@ -54,9 +54,12 @@ pub(crate) struct Directory {
     pub copy_files: CopyFiles,
     /// Corrupt entries, which can no longer be read.
     unreadable: BTreeMap<LogId, BTreeSet<Index>>,
-    /// Logs in which a restart has detected corruption. The flag is persistent until the log is
-    /// dropped.
-    damaged: BTreeSet<LogId>,
+    /// The corrupt entries that the last restart found, until they are repaired.
+    lost: BTreeMap<LogId, BTreeSet<Index>>,
+    /// The logs whose records are lost, each with the first entry that is missing.
+    lost_records: BTreeMap<LogId, Index>,
+    /// When a restart first found that records are lost. The node abstains from then on.
+    pub damaged_since: Option<u64>,
     /// The final state of the logs of dropped shards, kept to validate earlier acknowledgements.
     dropped: BTreeMap<LogId, ShadowLog>,
     /// Batches that are submitted but not yet durable, oldest first.
@@ -89,7 +92,9 @@ impl Directory {
             durable_shards: shards,
             copy_files: CopyFiles::default(),
             unreadable: BTreeMap::new(),
-            damaged: BTreeSet::new(),
+            lost: BTreeMap::new(),
+            lost_records: BTreeMap::new(),
+            damaged_since: None,
             dropped: BTreeMap::new(),
             pending: VecDeque::new(),
             votes,
@@ -177,8 +182,14 @@ impl Directory {
     }
 
     /// Corrupts the entry `back` positions before the last, and `more` earlier entries at the same
-    /// spacing, wrapping around. Returns false if the log is empty.
-    pub(crate) fn corrupt_entries(&mut self, log: LogId, back: usize, more: usize) -> bool {
+    /// spacing, wrapping around. With `records`, the log loses everything from the first of them.
+    /// Returns false if that has no effect.
+    pub(crate) fn corrupt_entries(
+        &mut self,
+        log: LogId,
+        (back, more): (usize, usize),
+        records: bool,
+    ) -> bool {
         let Some(stored) = self.durable.logs.get(&log).filter(|stored| !stored.entries.is_empty())
         else {
             return false;
@@ -188,24 +199,40 @@ impl Directory {
             let offset = offset % stored.entries.len();
             stored.entries[stored.entries.len() - 1 - offset].index
         });
-        self.unreadable.entry(log).or_default().extend(entries);
-        true
+        if records {
+            self.lost_records.extend(entries.min().map(|first| (log, first)));
+        } else if log != LogId::CONFIGURATION {
+            // The store keeps the entries of the configuration log with its records.
+            self.unreadable.entry(log).or_default().extend(entries);
+        }
+        records || log != LogId::CONFIGURATION
     }
 
     /// Whether any log is corrupt, detected or not.
     pub(crate) fn has_corrupt_logs(&self) -> bool {
-        !(self.unreadable.is_empty() && self.damaged.is_empty())
+        !(self.unreadable.is_empty() && self.lost_records.is_empty())
     }
 
-    /// Whether the node abstains from voting in this log because it has detected corruption in it
-    /// or in the configuration log.
-    pub(crate) fn abstains_from(&self, log: LogId) -> bool {
-        [log, LogId::CONFIGURATION].iter().any(|log| self.damaged.contains(log))
+    /// Whether the node abstains from voting, because it has found that records are lost.
+    pub(crate) fn abstains(&self) -> bool {
+        self.damaged_since.is_some()
+    }
+
+    /// The entries of `log` that were unreadable at the last restart, and still are.
+    pub(crate) fn lost_entries(&self, log: LogId) -> impl Iterator<Item = Index> + '_ {
+        self.lost.get(&log).into_iter().flatten().copied()
+    }
+
+    /// Whether an entry of `log` after `index` is corrupt.
+    pub(crate) fn is_unreadable_after(&self, log: LogId, index: Index) -> bool {
+        self.unreadable.get(&log).and_then(BTreeSet::last).is_some_and(|last| *last > index)
     }
 
     /// Copies the log corruption of the directory that this one was cloned from.
     pub(crate) fn copy_corruption_from(&mut self, other: &Self) {
-        (self.unreadable, self.damaged) = (other.unreadable.clone(), other.damaged.clone());
+        self.unreadable.clone_from(&other.unreadable);
+        self.lost_records.clone_from(&other.lost_records);
+        self.damaged_since = other.damaged_since;
     }
 
     /// Clears the corruption of entries that an operation overwrites or removes.
@@ -222,12 +249,11 @@ impl Directory {
                 corrupt.retain(|index| !reset && *index > snapshot.index);
             }
             StorageOp::DropLog { .. } => corrupt.clear(),
+            StorageOp::Repair { entry, .. } => _ = corrupt.remove(&entry.index),
             _ => {}
         }
+        self.lost.entry(log).or_default().retain(|index| corrupt.contains(index));
         self.unreadable.retain(|_, corrupt| !corrupt.is_empty());
-        if let StorageOp::DropLog { log } = op {
-            self.damaged.remove(log);
-        }
     }
 
     /// Reads entries of a log, stopping before the first corrupt one.
@@ -246,22 +272,36 @@ impl Directory {
         Ok(entries)
     }
 
-    /// The state that a starting process recovers. Shard logs include only the newest entries, and
-    /// a corrupt log ends before its first corrupt entry.
-    pub(crate) fn recovered(&mut self, window: Window) -> Recovered {
+    /// The state that a process recovers at `now`. Shard logs include only the newest entries.
+    pub(crate) fn recovered(&mut self, window: Window, now: u64) -> Recovered {
         let mut recovered = self.durable.clone();
+        if !self.lost_records.is_empty() {
+            self.damaged_since.get_or_insert(now);
+            recovered.logs.entry(LogId::CONFIGURATION).or_default();
+        }
         for (log, stored) in &mut recovered.logs {
-            if let Some(first) = self.unreadable.get(log).and_then(BTreeSet::first) {
-                stored
-                    .entries
-                    .truncate(stored.entries.partition_point(|entry| entry.index < *first));
-                self.damaged.insert(*log);
+            if let Some(first) = self.lost_records.get(log) {
+                stored.entries.retain(|entry| entry.index < *first);
+                stored.hard_state.vote = None;
             }
-            stored.damaged = self.damaged.contains(log);
+            stored.damaged = self.damaged_since.is_some();
+            if let Some(corrupt) = self.unreadable.get_mut(log) {
+                // The store restates all entries except data, and so repairs them.
+                for entry in &mut stored.entries {
+                    if !matches!(entry.payload, Payload::Data(_)) {
+                        corrupt.remove(&entry.index);
+                    } else if corrupt.contains(&entry.index) {
+                        entry.payload = Payload::Empty;
+                        stored.lost.insert(entry.index);
+                    }
+                }
+            }
+            self.lost.insert(*log, stored.lost.clone());
             if *log != LogId::CONFIGURATION {
                 *stored = std::mem::take(stored).within(window);
             }
         }
+        self.unreadable.retain(|_, corrupt| !corrupt.is_empty());
         recovered
     }
 
@@ -301,7 +341,9 @@ impl Directory {
         self.copy_files = copy.copies;
         self.pending.clear();
         self.unreadable.clear();
-        self.damaged.clear();
+        self.lost.clear();
+        self.lost_records.clear();
+        self.damaged_since = None;
         self.restored = true;
     }
 

@@ -9,15 +9,26 @@ use crate::world::World;
 
 /// Whether the running members can elect a leader of the configuration log.
 pub(super) fn has_quorum(members: &[&RunningNode<'_>]) -> bool {
-    let logs: Vec<(NodeId, &ShadowLog)> =
-        members.iter().map(|m| (m.id, &m.directory.written_log)).collect();
+    let logs: Vec<(NodeId, &ShadowLog)> = members
+        .iter()
+        .filter(|m| !m.directory.abstains())
+        .map(|m| (m.id, &m.directory.written_log))
+        .collect();
     can_elect(&logs)
 }
 
 /// Whether any of these nodes can win an election under the membership in its own log, with the
 /// votes of those whose logs are not more up to date.
 pub(crate) fn can_elect(logs: &[(NodeId, &ShadowLog)]) -> bool {
-    logs.iter().any(|(candidate, log)| {
+    can_elect_one_of(logs, |_| true)
+}
+
+/// Like [`can_elect`], if only the nodes that satisfy `may_lead` campaign.
+pub(super) fn can_elect_one_of(
+    logs: &[(NodeId, &ShadowLog)],
+    may_lead: impl Fn(NodeId) -> bool,
+) -> bool {
+    logs.iter().filter(|(candidate, _)| may_lead(*candidate)).any(|(candidate, log)| {
         let Some(membership) = log.membership() else { return false };
         let end = (log.last_term(), log.last_index());
         let votes = |id: NodeId| {

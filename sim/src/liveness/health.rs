@@ -19,6 +19,9 @@ pub(super) fn check(
     group: &[RunningNode<'_>],
     assessment: &mut Assessment,
 ) {
+    let (damaged, members): (Vec<&RunningNode<'_>>, Vec<_>) =
+        members.iter().partition(|member| member.directory.abstains());
+    let members = &members[..];
     let leaders: Vec<&&RunningNode<'_>> = members.iter().filter(|m| m.is_leader).collect();
     let [leader] = leaders.as_slice() else {
         let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
@@ -31,7 +34,18 @@ pub(super) fn check(
         assessment.fail(format!("{cluster:?} has no committed configuration"));
         return;
     };
-    super::shards::check(world, cluster, config, members, assessment);
+    let before = assessment.problems.len();
+    let all_served = super::shards::check(world, cluster, config, members, assessment);
+    if let Some(member) = damaged.first() {
+        // A damaged node that must stay is neither a working server nor a missing one, so the
+        // conditions for the membership do not apply.
+        assessment.problems.truncate(before);
+        match all_served {
+            true => assessment.fail(format!("host {} is damaged but does not rejoin", member.host)),
+            false => assessment.excuse("damaged-node-needed"),
+        }
+        return;
+    }
     let live: BTreeSet<NodeId> = members.iter().map(|m| m.id).collect();
     let in_force = leader.directory.written_log.membership();
     let change_blocked = in_force.is_some_and(|m| is_change_blocked(config, m, &live));

@@ -9,29 +9,33 @@ use quorate_core::raft::Membership;
 use quorate_core::shard::Shard;
 use quorate_core::{ClusterId, Index, LogId, NodeId};
 
-use super::electability::can_elect;
+use super::electability::{can_elect, can_elect_one_of};
 use super::{Assessment, RunningNode};
 use crate::checks::quorum::copies_needed;
 use crate::disk::ShadowLog;
 use crate::world::World;
 
-/// Checks all shards of a cluster that has a quorum.
+/// Checks all shards of a cluster that has a quorum. Returns whether each has a leader with a copy.
 pub(super) fn check(
     world: &World,
     cluster: ClusterId,
     config: &Configuration,
     members: &[&RunningNode<'_>],
     assessment: &mut Assessment,
-) {
+) -> bool {
     if world.plan.databases.is_none() {
-        return;
+        return true;
     }
+    let mut all_served = true;
     // `members` includes removed servers that are still running, because they may still vote in
     // shards.
     for shard in config.shards() {
         let name = format!("{:?} ({}/{})", shard.shard.log, shard.database_name, shard.name);
-        ShardCheck { world, cluster, shard, members, name }.check(assessment);
+        let check = ShardCheck { world, cluster, shard, members, name };
+        check.check(assessment);
+        all_served &= check.is_served();
     }
+    all_served
 }
 
 struct ShardCheck<'a> {
@@ -58,15 +62,32 @@ impl ShardCheck<'_> {
         directory.written(self.log()).filter(|log| log.last_index() > Index::ZERO)
     }
 
+    /// Whether a member has lost an entry that neither its log nor its copy shows to be committed.
+    fn awaits_lost_entry(&self, member: &RunningNode<'_>) -> bool {
+        let commit = self.local(member).map_or(Index::ZERO, |local| local.log().commit());
+        member.directory.lost_entries(self.log()).any(|lost| lost > commit)
+    }
+
+    /// Whether a member's copy is behind an entry that it cannot read.
+    fn is_behind_unreadable_entry(&self, member: &RunningNode<'_>) -> bool {
+        let applied = self.local(member).map_or(Index::ZERO, Shard::applied);
+        member.directory.is_unreadable_after(self.log(), applied)
+    }
+
     fn has_intact_copy(&self, member: &RunningNode<'_>) -> bool {
         member.directory.has_intact_copy(self.log()) != Some(false)
+    }
+
+    fn is_served(&self) -> bool {
+        let mut copies = self.members.iter().filter_map(|member| self.local(member));
+        copies.any(|copy| copy.log().is_leader() && copy.is_open())
     }
 
     fn check(&self, assessment: &mut Assessment) {
         let logs: Vec<(NodeId, &ShadowLog)> =
             self.members.iter().filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&logs) {
-            if self.needs_departed_server(&logs, "left") {
+            if self.needs_departed_server(&logs, "left") && !self.has_lost_records() {
                 assessment.fail(format!(
                     "{} has no quorum without a server that was allowed to leave",
                     self.name
@@ -104,6 +125,11 @@ impl ShardCheck<'_> {
             assessment.excuse("copies-disputed");
             return;
         }
+        let awaits = |id| self.members.iter().any(|m| m.id == id && self.awaits_lost_entry(m));
+        if !can_elect_one_of(&answering, |id| !awaits(id)) {
+            assessment.excuse("shard-entry-lost");
+            return;
+        }
         let leads =
             |member: &&&RunningNode<'_>| self.local(member).is_some_and(|s| s.log().is_leader());
         let leaders: Vec<&&RunningNode<'_>> = self.members.iter().filter(leads).collect();
@@ -117,7 +143,11 @@ impl ShardCheck<'_> {
         };
         let Some(log) = self.shadow(leader) else { return };
         assessment.hash = crate::hash::mix(assessment.hash, log.hard.term.0 + leader.host as u64);
-        let damaged = self.members.iter().any(|member| !self.has_intact_copy(member));
+        let damaged = self.members.iter().any(|member| {
+            !self.has_intact_copy(member)
+                || self.has_lost_records()
+                || self.is_behind_unreadable_entry(member)
+        });
         if (damaged || self.intact_copy_departed())
             && self.members.iter().all(|member| self.lacks_usable_copy(member, log))
         {
@@ -205,6 +235,13 @@ impl ShardCheck<'_> {
         });
         let combined: Vec<(NodeId, &ShadowLog)> = logs.iter().copied().chain(departed).collect();
         combined.len() > logs.len() && can_elect(&combined)
+    }
+
+    /// Whether any node of the cluster has lost records of its log, which may have happened after
+    /// others relied on it.
+    fn has_lost_records(&self) -> bool {
+        let mut directories = self.world.disks.iter().map(|(_, directory)| directory);
+        directories.any(|directory| directory.abstains() && directory.retired.is_none())
     }
 
     /// Whether a permanently stopped server had an intact copy.

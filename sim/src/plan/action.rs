@@ -254,11 +254,19 @@ pub enum Action {
     /// intact. `other` selects the replacement among the copies of other shards in any cluster.
     #[serde(rename = "Misplace")]
     MisplaceCopy { host: usize, which: usize, other: usize, down: u64 },
-    /// Makes log entries unreadable, as after bit rot or a misdirected write, provided that the
-    /// other servers keep a quorum and the data. The first is `back` entries before the end of the
-    /// log, and `more` others precede it at the same spacing.
+    /// Makes the data of log entries unreadable, as after bit rot or a misdirected write. The first
+    /// is `back` entries before the end of the log, and `more` others precede it at the same
+    /// spacing. With `records`, their metadata is lost too. Unless it is `ruthless`, it happens only
+    /// if the other servers keep a quorum and the data.
     #[serde(rename = "RotLog")]
-    CorruptLog { host: usize, which: usize, back: usize, more: usize },
+    CorruptLog {
+        host: usize,
+        which: usize,
+        back: usize,
+        more: usize,
+        records: bool,
+        ruthless: bool,
+    },
     /// Installs a trigger that takes the action `strike` against the next node to reach a coverage
     /// mark of [`quorate_core::marks`], after skipping `skip` occurrences.
     #[serde(rename = "Ambush")]

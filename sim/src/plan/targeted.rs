@@ -1,6 +1,8 @@
 //! Generates targeted faults: corrupt log entries, misplaced copies, and actions triggered by rare
 //! node states.
 
+use std::collections::BTreeSet;
+
 use quorate_core::marks::Mark;
 
 use super::schedule::ActionGenerator;
@@ -11,18 +13,23 @@ use crate::network::MS;
 const TRIGGERED_REQUESTS: [&str; 4] = ["remove", "set-role", "set-registration", "stop"];
 
 impl ActionGenerator<'_> {
-    /// Schedules log corruptions. Half of them are soon followed by a crash, so that the node
-    /// rereads its log.
+    /// Schedules log corruptions, some of them on two hosts at once. Half of them are soon followed
+    /// by a crash, so that the nodes reread their logs.
     pub(super) fn log_corruptions(&mut self) {
         self.repeat(self.plan.log_corruption_every_ms, |this, at| {
             let (host, which) = (this.host(), this.rng.index(8));
             let back = if this.rng.one_in(2) { this.rng.index(4) } else { this.rng.index(200) };
             let more = if this.rng.one_in(3) { this.rng.index(20) } else { 0 };
-            this.push(at, Action::CorruptLog { host, which, back, more });
+            let (records, ruthless) = (this.rng.one_in(3), this.rng.one_in(5));
+            let second = if ruthless { this.host() } else { host };
+            for host in BTreeSet::from([host, second]) {
+                this.push(at, Action::CorruptLog { host, which, back, more, records, ruthless });
+            }
             if this.rng.one_in(2) {
-                let at = at + this.rng.between(1, 2_000) * MS;
+                // After an immediate crash, the last entries are not yet known to be committed.
+                let at = at + if this.rng.one_in(2) { 1 } else { this.rng.between(1, 2_000) * MS };
                 let (power, down) = (this.rng.one_in(2), this.rng.between(1, 2_000) * MS);
-                let action = Action::Crash { hosts: 1 << host, power, down };
+                let action = Action::Crash { hosts: 1 << host | 1 << second, power, down };
                 // No crashes in the fault-free phase.
                 if at < this.plan.faults_until {
                     this.push(at, action);

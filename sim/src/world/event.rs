@@ -85,8 +85,6 @@ pub(crate) enum SimEvent {
     AddressAssigned(ProcessId),
     /// The discovery provider of a process starts to answer.
     ProviderRecovered(ProcessId),
-    /// An operator replaces a node that reported an unreadable log.
-    ReplaceNode(ProcessId),
     /// A paused process resumes.
     Resume(ProcessId),
     /// All faults end and the fault-free phase begins.

@@ -76,8 +76,10 @@ impl World {
             Action::MisplaceCopy { host, which, other, down } => {
                 self.misplace_copy(host, (which, other), down)?;
             }
-            Action::CorruptLog { host, which, back, more } => {
-                self.corrupt_log(host, which, back, more)
+            Action::CorruptLog { host, which, back, more, records, ruthless } => {
+                if ruthless || self.can_lose_disk(host) {
+                    self.corrupt_log(host, which, (back, more), records);
+                }
             }
             Action::Trigger { mark, skip, strike } => self.triggers.add_trigger(mark, skip, strike),
             Action::Drift { host, ppm } => {
@@ -215,18 +217,17 @@ impl World {
         Ok(())
     }
 
-    /// Corrupts log entries, provided that the other servers keep a quorum. The node stops
-    /// participating once it detects the corruption.
-    fn corrupt_log(&mut self, host: usize, which: usize, back: usize, more: usize) {
+    /// Corrupts log entries, and with `records` their metadata too.
+    fn corrupt_log(&mut self, host: usize, which: usize, spacing: (usize, usize), records: bool) {
         let Some(dir) = self.hosts[host].dir else { return };
         let directory = self.disks.get(dir);
         let member = directory.durable.identity.cluster.is_some() && directory.retired.is_none();
-        if !member || self.hosts[host].end_reason.is_some() || !self.can_lose_disk(host) {
+        if !member || self.hosts[host].end_reason.is_some() {
             return;
         }
         let logs: Vec<LogId> = directory.durable.logs.keys().copied().collect();
         let Some(log) = logs.get(which % logs.len().max(1)).copied() else { return };
-        if self.disks.get_mut(dir).corrupt_entries(log, back, more) {
+        if self.disks.get_mut(dir).corrupt_entries(log, spacing, records) {
             self.counts.add(Count::LogsCorrupted);
             trace_host!(self, host, Disk(log), "host {host}: entries of {log:?} are corrupted");
         }

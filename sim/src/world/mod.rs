@@ -263,7 +263,6 @@ impl World {
             | SimEvent::Traffic(process)
             | SimEvent::AddressAssigned(process)
             | SimEvent::ProviderRecovered(process)
-            | SimEvent::ReplaceNode(process)
                 if !self.is_alive(process) => {}
             SimEvent::Datagram { to, from, trace_id, bytes } => {
                 self.on_datagram(to, from, trace_id, bytes)?;
@@ -311,7 +310,6 @@ impl World {
             SimEvent::Start { host, boot } => self.start_if_allowed(host, boot)?,
             SimEvent::AddressAssigned(process) => self.assign_address(process)?,
             SimEvent::ProviderRecovered(process) => self.provider_recovered(process)?,
-            SimEvent::ReplaceNode(process) => self.replace_node(process)?,
             SimEvent::Resume(process) => self.resume(process)?,
             SimEvent::EndFaults => self.end_faults()?,
             SimEvent::CheckConvergence => self.check_convergence()?,

@@ -483,7 +483,6 @@ impl World {
                     Event::Paused { .. } => self.counts.add(Count::PausesNoticed),
                     Event::NoQuorum(_) => self.counts.add(Count::NoQuorums),
                     Event::Split { .. } => self.counts.add(Count::Splits),
-                    Event::Damaged { .. } => self.schedule_replacement(host),
                     _ => {}
                 }
             }

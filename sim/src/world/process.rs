@@ -66,7 +66,7 @@ impl World {
         self.disks.get_mut(dir).back_up();
         let seed = self.rng.node.seed();
         let config = self.node_config(host);
-        let recovered = self.disks.get_mut(dir).recovered(config.limits.window);
+        let recovered = self.disks.get_mut(dir).recovered(config.limits.window, self.now);
         trace_event!(
             self,
             TraceEvent::Started(host, recovered.identity.node),
@@ -305,6 +305,14 @@ impl World {
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }
+            StopReason::Rejoining { addresses } => {
+                self.checks.check_rejoin(&self.disks, self.disks.get(dir))?;
+                self.counts.add(Count::NodeReplacements);
+                self.disks.get_mut(dir).retire();
+                self.new_directory(host);
+                self.hosts[host].merge_targets = addresses;
+                self.start_in(host, 1, 50);
+            }
             StopReason::StorageFailed(_) | StopReason::NewerRelease => {}
         }
         Ok(())
@@ -354,26 +362,6 @@ impl World {
         } else {
             self.hosts[host].end_reason = Some("stale-disk");
         }
-        Ok(())
-    }
-
-    /// Schedules an operator's replacement of a node that reported an unreadable log.
-    pub(super) fn schedule_replacement(&mut self, host: usize) {
-        let high_ms = if self.fault_free.is_some() { 500 } else { 20_000 };
-        let at = self.now + self.rng.fault.between(50, high_ms) * MS;
-        self.queue.push(at, SimEvent::ReplaceNode(self.process_of(host)));
-    }
-
-    /// Stops a node with an unreadable log and starts a new node on an empty directory.
-    pub(super) fn replace_node(&mut self, process: ProcessId) -> CheckResult {
-        let Some(dir) = self.hosts[process.host].dir else {
-            return Ok(());
-        };
-        self.kill(process.host, false, None)?;
-        self.counts.add(Count::NodeReplacements);
-        self.disks.get_mut(dir).retire();
-        self.new_directory(process.host);
-        self.start_in(process.host, 1, 1_000);
         Ok(())
     }
 

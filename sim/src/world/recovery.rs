@@ -25,7 +25,8 @@ impl World {
         for cluster in clusters {
             let members = self.members(cluster);
             let directories = members.iter().map(|(_, dir)| self.disks.get(*dir));
-            let logs: Vec<_> = directories.map(|d| (d.node, &d.written_log)).collect();
+            let logs: Vec<_> =
+                directories.filter(|d| !d.abstains()).map(|d| (d.node, &d.written_log)).collect();
             if can_elect(&logs) || self.checks.is_abandoned(cluster) || self.rng.fault.one_in(2) {
                 continue;
             }

@@ -1,13 +1,11 @@
-//! Full disks and corrupt logs.
+//! Full disks.
 
 use std::fs::{self, File};
-use std::ops::Range;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_tests::{
-    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_listed_online, copy_dir,
-    eventually, ids, list_dir, with_database,
+    CheckOutput as _, Lab, SETTLE_TIMEOUT, SmallDisk, await_listed_online, eventually,
+    with_database,
 };
 
 #[test]
@@ -129,76 +127,4 @@ fn node_keeps_running_when_its_log_output_cannot_be_written() {
     lab.await_cluster([&node]);
     node.run_ok(&["db", "create", "demo"]);
     assert_eq!(node.stop(), 0, "the node must shut down gracefully");
-}
-
-/// Inserts rows that contain `mark-N`, so that their log entries can be found.
-fn insert_marked(node: &Node, numbers: Range<u64>) {
-    for number in numbers {
-        let statement = format!("INSERT INTO t(id, writer) VALUES({number}, 'mark-{number}')");
-        node.run_ok(&["sql", "demo", &statement]);
-    }
-}
-
-/// Flips one bit in the log entry that contains `mark`. The node must be stopped.
-fn corrupt_log_entry(node: &Node, mark: &str) {
-    let find_mark = |path: PathBuf| {
-        let bytes = fs::read(&path).ok()?;
-        let offset = bytes.windows(mark.len()).position(|part| part == mark.as_bytes())?;
-        Some((path, bytes, offset))
-    };
-    let found = list_dir(node.data.join("log")).into_iter().find_map(find_mark);
-    let (path, mut bytes, offset) = found.expect("the mark is in the log");
-    bytes[offset] ^= 1;
-    fs::write(path, bytes).expect("the segment is written");
-}
-
-/// Runs `quorate recover` on a stopped node, starts it, and waits until it accepts writes.
-fn recover(lab: &Lab, node: &mut Node, cluster: &str) {
-    node.run_ok(&["recover", "--unsafe", "--confirm", cluster]);
-    node.start();
-    lab.await_cluster([&*node]);
-    eventually("the node accepts writes", SETTLE_TIMEOUT, || {
-        node.sql("demo", "INSERT OR IGNORE INTO t(id) VALUES(8)").check(0, &[])
-    });
-}
-
-/// With no other server, the node's own copy is the only source of data.
-#[test]
-fn single_server_with_a_corrupt_log_recovers_all_data() {
-    let lab = Lab::loopback();
-    let mut nodes = with_database(&lab, 1);
-    insert_marked(&nodes[0], 0..8);
-    nodes[0].kill();
-    corrupt_log_entry(&nodes[0], "mark-3");
-    nodes[0].start();
-    let view = lab.await_cluster(&nodes);
-    let (_, output) = nodes[0].run(&["status"]);
-    assert!(output.contains("DAMAGED") && output.contains("quorate recover"), "{output}");
-    nodes[0].kill();
-    let cluster = view.cluster.as_deref().and_then(|c| c.get(..8)).expect("a cluster");
-    recover(&lab, &mut nodes[0], cluster);
-    assert_eq!(ids(&nodes[0]), Ok((0..9).collect()));
-}
-
-/// Imitates a power failure that loses the copy's unsynced writes. The log still has them, after a
-/// corrupt entry that the copy has already applied.
-#[test]
-fn recovery_keeps_log_entries_after_a_corrupt_entry() {
-    let lab = Lab::loopback();
-    let mut nodes = with_database(&lab, 1);
-    let view = lab.await_cluster(&nodes);
-    insert_marked(&nodes[0], 0..4);
-    nodes[0].kill();
-    let (shards, synced) = (nodes[0].data.join("shards"), nodes[0].data.join("synced"));
-    copy_dir(&shards, &synced);
-    nodes[0].start();
-    lab.await_cluster(&nodes);
-    insert_marked(&nodes[0], 4..8);
-    nodes[0].kill();
-    fs::remove_dir_all(&shards).expect("removed");
-    fs::rename(&synced, &shards).expect("renamed");
-    corrupt_log_entry(&nodes[0], "mark-1");
-    let cluster = view.cluster.as_deref().and_then(|c| c.get(..8)).expect("a cluster");
-    recover(&lab, &mut nodes[0], cluster);
-    assert_eq!(ids(&nodes[0]), Ok((0..9).collect()));
 }

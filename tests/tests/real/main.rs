@@ -16,6 +16,7 @@ mod conflicts;
 mod console;
 mod continuous_backup;
 mod crashes;
+mod damaged_logs;
 mod databases;
 mod db_config;
 mod defaults;

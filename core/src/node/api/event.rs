@@ -137,11 +137,9 @@ pub enum Event {
         /// How this was detected.
         reason: StaleReason,
     },
-    /// A log is corrupt. The node permanently stops voting in it and must rejoin with a new id.
-    Damaged {
-        /// The corrupt log.
-        log: LogId,
-    },
+    /// Records of the log store are lost. The node abstains in every log until it rejoins with a
+    /// new id.
+    Damaged,
     /// A durable entry of a shard's log cannot be read from disk. Followers that need it get a
     /// snapshot instead, so no data is lost while the copies are intact.
     LogUnreadable {

@@ -279,6 +279,14 @@ pub enum StopReason {
         /// The copies to archive before the directory is moved.
         archived: Vec<ArchivedShard>,
     },
+    /// The log is damaged, and the other servers have a quorum and a copy for every log. The adapter
+    /// must archive the data directory, deleting nothing, and start a node with a new id and the
+    /// same name.
+    #[error("the log is damaged; rejoining under a new identity")]
+    Rejoining {
+        /// The addresses of the servers to join.
+        addresses: Vec<SocketAddr>,
+    },
     /// An operator removed the server. If restarted, it requests to join again.
     #[error("an operator removed this server from the cluster")]
     Removed,

@@ -491,14 +491,15 @@ impl Node {
     /// A reported dissolution rests on a committed entry, which is valid only if no database is
     /// left behind. It therefore overrides an outdated local configuration, unless this cluster is
     /// evidently still running. An abandoned cluster may still have databases, so its nodes follow
-    /// only if it has none.
+    /// only if it has none, or if their log is damaged, so that they could never serve them again.
     pub(crate) fn follow_dissolution(&mut self, peer: NodeId) {
         let Some(info) = self.links.info(peer) else { return };
         let (Some(from), Some(into)) = (self.identity.cluster, info.cluster) else { return };
+        let is_damaged = self.raft.as_ref().is_some_and(|raft| raft.abstains());
         let committed = match info.your_cluster {
             Some(Absorption::Done) if !self.is_live_with_databases() => true,
             Some(Absorption::Abandoned)
-                if !self.may_hold_databases() && !self.may_be_absorbing(into) =>
+                if (is_damaged || !self.may_hold_databases()) && !self.may_be_absorbing(into) =>
             {
                 false
             }

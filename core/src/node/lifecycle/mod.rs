@@ -1,6 +1,7 @@
 //! How a node finds, joins and leaves a cluster, and how clusters merge.
 
 pub(crate) mod conflict;
+pub(crate) mod damage;
 pub(crate) mod discovery;
 pub(crate) mod import;
 pub(crate) mod join;

@@ -20,6 +20,8 @@ pub struct RecoveryAdvice {
     pub survivors: Vec<String>,
     /// Missing voters whose name or address now belongs to a node without data.
     pub wiped: Vec<String>,
+    /// Reachable servers that cannot vote because their log is damaged.
+    pub damaged: Vec<String>,
     /// The id of the cluster that this one has already been recovered as.
     pub recovered_as: Option<String>,
     /// The server that gives the advice.
@@ -39,7 +41,7 @@ impl RecoveryAdvice {
 
 impl fmt::Display for RecoveryAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { cluster, survivors, wiped, recovered_as, .. } = self;
+        let Self { cluster, survivors, wiped, damaged, recovered_as, .. } = self;
         if let Some(into) = recovered_as {
             return write!(
                 f,
@@ -48,7 +50,13 @@ impl fmt::Display for RecoveryAdvice {
                  `quorate merge --into {into:.8} --data DIR`"
             );
         }
-        let condition = if wiped.is_empty() {
+        let condition = if !damaged.is_empty() {
+            format!(
+                "The log is damaged on {}. Start any servers that are down. If that does not \
+                 restore the quorum",
+                damaged.join(", ")
+            )
+        } else if wiped.is_empty() {
             "Restart the missing servers. If their data is permanently lost".to_owned()
         } else {
             format!(
@@ -75,6 +83,14 @@ impl fmt::Display for RecoveryAdvice {
     }
 }
 
+/// Whether `node` is this node or a connected peer, and abstains because its log is damaged.
+pub(crate) fn is_damaged(cx: &View, node: NodeId) -> bool {
+    match node == cx.id() {
+        true => cx.raft.is_some_and(|raft| raft.abstains()),
+        false => cx.links.info(node).is_some_and(|info| info.damaged),
+    }
+}
+
 /// Advice from a member that cannot reach the voters in `missing`.
 pub(crate) fn recovery_advice(
     cx: &View,
@@ -88,10 +104,17 @@ pub(crate) fn recovery_advice(
         return None; // Only this node is cut off; recovering would create a second cluster.
     }
     let is_survivor = |node: &NodeId| match peers.get(node) {
-        Some((_, info)) => info.cluster == Some(config.cluster) && !missing.contains(node),
+        Some((_, info)) => {
+            info.cluster == Some(config.cluster) && (info.damaged || !missing.contains(node))
+        }
         None => *node == cx.id() && !joining.is_known_removed(cx),
     };
     let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
+    let damaged: Vec<NodeId> = survivors.iter().copied().filter(|n| is_damaged(cx, *n)).collect();
+    // A damaged server is the last resort, because it may have lost what it acknowledged.
+    if damaged.len() < survivors.len() {
+        survivors.retain(|node| !damaged.contains(node));
+    }
     // Only replicated facts are used, so that all survivors name the same server.
     survivors.sort_by_cached_key(|node| {
         let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
@@ -113,6 +136,7 @@ pub(crate) fn recovery_advice(
         cluster: config.cluster.short(),
         survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
         wiped: wiped.map(|server| server.name.clone()).collect(),
+        damaged: damaged.into_iter().map(|node| config.name_of(node)).collect(),
         recovered_as: successor.and_then(|(_, info)| info.cluster).map(|id| id.to_string()),
         adviser: cx.name(),
     })

@@ -8,7 +8,7 @@ use super::condition::Blocked::{Inserts, LinearizableReads, Readiness, Reads, Wr
 use super::condition::ConditionKind as Kind;
 use super::condition::Severity::{Critical, Info, Warning};
 use crate::configuration::Rejection;
-use crate::ids::{ClusterId, LogId};
+use crate::ids::ClusterId;
 use crate::node::{NoQuorum, RecoveryAdvice, State, StuckShard};
 
 /// Declares each cause together with its kind, so that [`Cause::KINDS`] is always complete.
@@ -39,9 +39,8 @@ macro_rules! causes {
 causes! {
     // The cluster and its servers.
 
-    /// Server: part of its `logs` is unreadable, so it does not vote in them. It `may_rejoin` under
-    /// a new identity if every log has a quorum without it.
-    LogDamaged { logs: Vec<LogId>, may_rejoin: bool }
+    /// Server: it has lost records of its log, so it does not vote until it has rejoined.
+    LogDamaged
         => Kind::new(Critical, "log_damaged", "DAMAGED").blocking(&[Readiness]);
     /// Server: an operator removed it, but the logs in `needed_by` still need its vote.
     Removed { needed_by: Vec<String> }
@@ -101,6 +100,10 @@ causes! {
     ShardNoUsableCopy { unreachable: Vec<String> }
         => Kind::new(Critical, "shard_no_usable_copy", "UNSERVED")
             .blocking(&[Writes, Reads]).delayed().unshared();
+    /// Shard: it has no owner, and the server `seen_by` cannot lead because it cannot read `entry`.
+    ShardEntryLost { seen_by: String, entry: u64, voters: MissingVoters }
+        => Kind::new(Critical, "shard_entry_lost", "WRITES")
+            .blocking(&[Writes, LinearizableReads]).delayed();
     /// Shard: the server `seen_by` reaches a quorum of its `voters`, but knows no owner.
     ShardNoOwner { seen_by: String, voters: Vec<String> }
         => Kind::new(Critical, "shard_no_owner", "WRITES")

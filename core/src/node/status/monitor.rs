@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::cause::Cause;
 use super::condition::{Condition, Subject};
-use crate::ids::{LinkId, LogId, NodeId};
+use crate::ids::{LinkId, NodeId};
 use crate::node::context::{Context, View, context, view};
 use crate::node::{Node, Output};
 use crate::time::Time;
@@ -75,14 +75,6 @@ impl Monitor {
     /// The conditions that `peer` has reported.
     pub(crate) fn of_peer(&self, cx: &View, peer: NodeId) -> &[Condition] {
         cx.links.usable(peer).and_then(|link| self.received.get(&link)).map_or(&[], Vec::as_slice)
-    }
-
-    /// Whether `peer` has reported that it does not vote in `log`.
-    pub(super) fn abstains(&self, cx: &View, peer: NodeId, log: LogId) -> bool {
-        // Damage is the most urgent condition, so it comes first.
-        self.of_peer(cx, peer).first().is_some_and(|condition| {
-            matches!(&condition.cause, Cause::LogDamaged { logs, .. } if logs.contains(&log))
-        })
     }
 }
 
@@ -164,7 +156,7 @@ mod tests {
     #[test]
     fn a_list_that_is_too_long_keeps_its_most_urgent_conditions() {
         let on = |name: &str, cause| Condition { subject: Subject::Server(name.to_owned()), cause };
-        let damaged = on("z", Cause::LogDamaged { logs: vec![LogId(1)], may_rejoin: true });
+        let damaged = on("z", Cause::LogDamaged);
         let mut conditions = vec![on("a", Cause::BackupOff); 1000];
         conditions.push(damaged.clone());
         keep_most_urgent(&mut conditions, 100);

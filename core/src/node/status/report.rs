@@ -89,7 +89,7 @@ impl Node {
         }
     }
 
-    fn info_for(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> PeerInfo {
+    fn info_for(&self, link: LinkId, peer: NodeId, peer_info: Option<&PeerInfo>) -> PeerInfo {
         let config = self.cluster_config.as_ref();
         let other = peer_info.and_then(|info| info.cluster);
         let absorption = other.and_then(|c| config.and_then(|d| d.absorbed.get(&c)));
@@ -108,12 +108,13 @@ impl Node {
             your_cluster: absorption.copied(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
             import_conflict: other.and_then(|cluster| self.import.rejection_from(cluster).cloned()),
+            voucher: self.vouchers.get(link),
         }
     }
 
     pub(crate) fn send_info(&mut self, id: LinkId) {
         let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
-        let info = self.info_for(link.peer, link.info.as_ref());
+        let info = self.info_for(id, link.peer, link.info.as_ref());
         self.relay_config(id);
         let Some(link) = self.links.all.get_mut(&id) else { return };
         if link.info_sent.as_ref() != Some(&info) {
@@ -147,7 +148,7 @@ impl Node {
         let reachable = |node: NodeId| {
             let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
             // A node with a corrupt log cannot vote, so it counts as missing.
-            node == me || heard && !self.links.info(node).is_some_and(|info| info.damaged)
+            (node == me || heard) && !advice::is_damaged(view!(self), node)
         };
         let name = |node: NodeId| {
             self.cluster_config.as_ref().map_or_else(|| node.short(), |c| c.name_of(node))

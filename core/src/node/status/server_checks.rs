@@ -10,7 +10,7 @@ use crate::ids::{LogId, NodeId};
 use crate::node::context::view;
 use crate::node::lifecycle::discovery;
 use crate::node::{BootstrapBlocker, Node, SeedSource, SeedSourceKind, SeedSourceState, State};
-use crate::raft::{Latency, Quorum, Raft};
+use crate::raft::Latency;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
@@ -18,7 +18,7 @@ impl Node {
     /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
     pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
         let mut own = Vec::new();
-        self.check_logs(&mut own);
+        own.extend(advice::is_damaged(view!(self), self.id()).then_some(Cause::LogDamaged));
         self.check_membership(&mut own);
         self.check_discovery(&mut own);
         if self.config.backup.is_none() && self.backups.reports().next().is_some() {
@@ -39,26 +39,9 @@ impl Node {
         listed.map_or_else(|| view!(self).name(), |server| server.name.clone())
     }
 
-    /// Whether `node` is reachable and votes in `log`, as far as this node knows.
-    pub(super) fn can_vote(&self, node: NodeId, log: LogId, raft: &Raft) -> bool {
-        let cx = view!(self);
-        match node == self.id() {
-            true => !raft.abstains(),
-            false => self.detector.is_reachable(cx, node) && !self.monitor.abstains(cx, node, log),
-        }
-    }
-
-    fn check_logs(&self, own: &mut Vec<Cause>) {
-        let damaged = self.logs().filter(|(_, raft)| raft.abstains());
-        let logs: Vec<LogId> = damaged.map(|(log, _)| log).collect();
-        if !logs.is_empty() {
-            let may_rejoin = self.logs().all(|(log, raft)| {
-                let votes = |node| node != self.id() && self.can_vote(node, log, raft);
-                raft.leader().is_some_and(|leader| leader != self.id()) && raft.abstains()
-                    || Quorum::of(raft.membership()).is_met(votes)
-            });
-            own.push(Cause::LogDamaged { logs, may_rejoin });
-        }
+    /// Whether `node` is reachable and does not abstain, as far as this node knows.
+    pub(super) fn can_vote(&self, node: NodeId) -> bool {
+        self.detector.is_reachable(view!(self), node) && !advice::is_damaged(view!(self), node)
     }
 
     fn check_membership(&self, own: &mut Vec<Cause>) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::advice;
 use super::cause::{Cause, MissingVoters};
 use super::condition::{Condition, Subject};
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
@@ -121,14 +122,15 @@ impl ShardCheck<'_> {
         if let Some(local) = self.local().filter(|local| local.log().is_leader()) {
             return self.refusal(local);
         }
-        let (node, log) = (self.node, self.shard.shard.log);
+        let node = self.node;
         let Some(raft) = node.replica_of(self.shard) else { return self.estimated_quorum_loss() };
         if raft.leader().is_some_and(|leader| node.detector.is_reachable(view!(node), leader)) {
             return None;
         }
         let (quorum, voters) = (Quorum::of(raft.membership()), raft.membership().voters());
-        let can_vote = |voter| node.can_vote(voter, log, raft);
-        if quorum.is_met(can_vote) {
+        let can_vote = |voter| node.can_vote(voter);
+        let lost = raft.first_lost().filter(|_| quorum.is_met(can_vote));
+        if quorum.is_met(can_vote) && lost.is_none() {
             return Some(Cause::ShardNoOwner {
                 seen_by: node.server_name(),
                 voters: self.names(voters),
@@ -152,7 +154,13 @@ impl ShardCheck<'_> {
             may_return: quorum.is_met(|voter| can_vote(voter) || is_unreachable(&voter)),
             recovery: survivor.map(|(.., node)| (config.name_of(node), config.cluster.short())),
         };
-        Some(Cause::ShardNoQuorum { voters })
+        Some(match lost {
+            Some(entry) => {
+                let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };
+                Cause::ShardEntryLost { seen_by: node.server_name(), entry: entry.0, voters }
+            }
+            None => Cause::ShardNoQuorum { voters },
+        })
     }
 
     /// The loss of quorum as seen from outside the log. Its members report the other cases.
@@ -194,10 +202,7 @@ impl ShardCheck<'_> {
     }
 
     fn incomplete_copy(&self, node: NodeId) -> Option<Cause> {
-        let abstains = || match node == self.node.id() {
-            true => self.local().is_some_and(|local| local.log().abstains()),
-            false => self.node.monitor.abstains(view!(self.node), node, self.shard.shard.log),
-        };
+        let abstains = || advice::is_damaged(view!(self.node), node);
         let CopyReport { state, trust, .. } = self.report(node)?;
         match state {
             CopyState::Healthy | CopyState::Opening => None,

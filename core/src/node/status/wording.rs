@@ -11,18 +11,11 @@ const ADDRESSES_NAMED: usize = 8;
 pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
     let unwritable = |why: String| format!("{subject} is not writable: {why}");
     match cause {
-        Cause::LogDamaged { may_rejoin, .. } => (
+        Cause::LogDamaged => (
             format!("part of the log of {subject} is unreadable, so it does not vote"),
-            match may_rejoin {
-                true => format!(
-                    "Restart {subject} with `quorate start --new-identity` to copy everything from \
-                     the other servers"
-                ),
-                false => "Keep its data directory, because the other servers have no quorum \
-                          without it. Start those that are down; if that is not enough, `quorate \
-                          recover` keeps the readable data (see `quorate recover --help`)"
-                    .to_owned(),
-            },
+            "Keep its data directory: it rejoins by itself once the other servers have a quorum in \
+             every log. If this persists, they have none; follow the advice about that"
+                .to_owned(),
         ),
         Cause::Removed { needed_by } => (
             match needed_by.is_empty() {
@@ -158,6 +151,10 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                     .to_owned(),
             },
         ),
+        Cause::ShardEntryLost { seen_by, entry, voters } => (
+            unwritable(format!("no owner, and {seen_by} cannot read entry {entry} of its log")),
+            quorum_recovery(voters),
+        ),
         Cause::ShardNoOwner { seen_by, voters } => (
             unwritable(format!("{seen_by} reaches a quorum of its voters, but no owner")),
             format!("Check the network between {}, and the latency of their disks", voters.join(", ")),
@@ -263,7 +260,9 @@ pub(super) fn run_on<'a>(subject: &'a Subject, cause: &'a Cause) -> Option<&'a s
         Cause::NoQuorum { details } => details.advice.as_ref()?.run_on(),
         Cause::JoinWithoutQuorum { advice } => advice.run_on(),
         Cause::Split { seen_by, .. } => Some(seen_by),
-        Cause::ShardNoQuorum { voters } => voters.recovery.as_ref().map(|(server, _)| &**server),
+        Cause::ShardNoQuorum { voters } | Cause::ShardEntryLost { voters, .. } => {
+            voters.recovery.as_ref().map(|(server, _)| &**server)
+        }
         _ => subject.server(),
     }
 }

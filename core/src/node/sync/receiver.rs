@@ -618,6 +618,8 @@ impl Receiver {
             }
         }
         let open = cx.shards.awake_shards().filter(|(_, local)| local.is_open());
+        // A damaged log may have lost the record of a newer generation.
+        let open = open.filter(|(_, local)| !local.log().abstains());
         // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
         let open = open.filter(|(log, _)| !self.incoming.contains_key(log));
         let due = open.filter_map(|(log, local)| {

@@ -1,5 +1,5 @@
-//! Corrupt logs: the node no longer knows what it acknowledged, so it must stop voting and report
-//! the corruption.
+//! Damaged logs: the node no longer knows what it promised, so it abstains, and rejoins under a new
+//! identity once the others can do without it.
 
 use super::*;
 
@@ -10,32 +10,86 @@ fn corrupt_log(world: &mut World, at: usize, log: LogId, lost: usize) {
     stored.damaged = true;
 }
 
-fn reported_corrupt(world: &World, at: usize) -> Vec<LogId> {
-    let logs = world[at].events.iter().filter_map(|event| match event {
-        Event::Damaged { log } => Some(*log),
-        _ => None,
-    });
-    logs.collect()
+/// Three servers, of which 2 is stopped. It cannot rejoin, because only it holds `solo`.
+fn with_needed_server() -> (World, LogId) {
+    let (mut world, log) = online_with_rows(&Settings::default());
+    let rules = DatabaseRules { settings: places(&["n2"]), shards: BTreeMap::new() };
+    create_database(&mut world, 0, "solo", 8, rules);
+    world.run(SECOND * 2);
+    world.kill(2);
+    (world, log)
+}
+
+fn has_rejoined(world: &World, at: usize) -> bool {
+    matches!(world[at].stopped, Some(StopReason::Rejoining { .. }))
 }
 
 #[test]
-fn corrupt_shard_log_is_reported_and_its_copy_is_not_online() {
+fn damaged_node_rejoins_once_the_others_have_a_quorum() {
+    reaches!(DamagedNodeRejoins);
     let (mut world, log) = with_rows(20, 2);
     corrupt_log(&mut world, 2, log, 5);
+    world.kill(1);
     world.start(2);
-    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 2);
-    assert_eq!(reported_corrupt(&world, 2), [log]);
-    assert!(world.status(2).damaged);
-    let id = world.id(2);
-    let copies = world.status(0).copies;
-    let (.., report) = copies.iter().find(|(of, node, _)| (*of, *node) == (log, id)).unwrap();
-    assert_matches!(report.state, CopyState::NeedsSnapshot(reason) if reason.contains("--new-identity"));
+    world.run(SECOND * 10);
+    assert!(world[2].events.contains(&Event::Damaged));
+    assert!(world.config_log(2).abstains() && world.shard(2, log).log().abstains());
+    world.start(1);
+    world.wait(SECOND * 10, |w| has_rejoined(w, 2));
+    world[2].archive_directory(Recovered::fresh(NodeId(77)));
+    world.start(2);
+    world.converge(SECOND * 30, &[0, 1, 2]);
+    await_keys_everywhere(&mut world, "demo", "main", &rows(0..20));
+}
+
+#[test]
+fn two_damaged_nodes_keep_their_data_and_name_the_intact_one() {
+    let (mut world, log) = online_with_rows(&Settings::default());
+    // The leaders still count both as active when they return.
+    let intact = coordinator(&world, 0);
+    let damaged: Vec<usize> = (0..3).filter(|at| *at != intact).collect();
+    for at in &damaged {
+        world.kill(*at);
+        corrupt_log(&mut world, *at, log, 0);
+        world.start(*at);
+    }
+    world.run(SECOND * 10);
+    for at in 0..3 {
+        let advice = world.status(at).no_quorum.and_then(|lost| lost.advice).expect("advice");
+        assert_eq!(advice.survivors, [format!("n{intact}")]);
+        assert_eq!(advice.damaged.len(), 2);
+    }
+    world.kill(intact);
+    recover_and_start(&mut world, intact);
+    world.wait(SECOND * 10, |w| damaged.iter().all(|at| w[*at].stopped.is_some()));
+}
+
+#[test]
+fn damaged_node_with_the_only_copy_of_a_shard_stays() {
+    let (mut world, log) = with_needed_server();
+    corrupt_log(&mut world, 2, log, 5);
+    world.start(2);
+    world.run(SECOND * 20);
+    assert!(world.status(2).damaged && !has_rejoined(&world, 2));
+    assert_eq!(online_count(&world, 0, "demo"), 2);
+    assert_dropped(&mut world, 0, "solo");
+    world.wait(SECOND * 10, |w| has_rejoined(w, 2));
+}
+
+#[test]
+fn copy_whose_record_is_lost_is_not_overwritten() {
+    let (mut world, log) = with_needed_server();
+    corrupt_log(&mut world, 2, log, 5);
+    world[2].disk.logs.get_mut(&log).unwrap().copy = None;
+    world.start(2);
+    world.run(SECOND * 5);
+    assert_eq!(world.generation(2, log), None);
 }
 
 #[test]
 fn copy_with_a_corrupt_log_is_not_replaced() {
     // Installing a snapshot would restart the log with less than the node has acknowledged.
-    let (mut world, log) = with_rows(20, 2);
+    let (mut world, log) = with_needed_server();
     corrupt_log(&mut world, 2, log, 5);
     let before = world[2].disk.logs[&log].clone();
     world[2].files.clear();
@@ -50,8 +104,7 @@ fn copy_with_a_corrupt_log_is_not_replaced() {
 
 #[test]
 fn abstaining_node_reports_owners_with_the_correct_term() {
-    let (mut world, log) = online_with_rows(&Settings::default());
-    world.kill(2);
+    let (mut world, log) = with_needed_server();
     corrupt_log(&mut world, 2, log, 5);
     world.start(2);
     world.run(SECOND * 2);
@@ -93,16 +146,5 @@ fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     world.start(2);
     world.run(SECOND * 5);
     assert!(!world[2].disk.logs.contains_key(&log));
-    assert_eq!(reported_corrupt(&world, 2), [LogId::CONFIGURATION]);
-}
-
-#[test]
-fn corrupt_config_log_marks_all_shard_logs_corrupt() {
-    let (mut world, log) = with_rows(20, 2);
-    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 1);
-    world.start(2);
-    world.run(SECOND * 5);
-    assert_eq!(reported_corrupt(&world, 2), [LogId::CONFIGURATION, log]);
-    let stored = world.node(2).shard(log).expect("the shard is open").log();
-    assert!(stored.abstains() && stored.commit() > Index::ZERO);
+    assert!(world[2].events.contains(&Event::Damaged));
 }

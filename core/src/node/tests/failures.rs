@@ -319,6 +319,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             leaving: false,
             your_cluster: None,
             damaged: false,
+            voucher: Default::default(),
             import_conflict: None,
         })
     };

@@ -672,13 +672,6 @@ fn unreadable_database_blocks_the_import_and_others_stay_writable() {
 }
 
 #[test]
-fn corrupt_log_blocks_the_import_and_others_stay_writable() {
-    assert_unusable_database_blocks_import(|machine, log| {
-        machine.disk.logs.get_mut(&log).expect("the log exists").damaged = true;
-    });
-}
-
-#[test]
 fn import_waits_until_the_cluster_confirms_the_incarnation() {
     let mut world = demo_and_solo();
     let archived = join_without_files(&mut world);

@@ -13,6 +13,7 @@ mod membership;
 mod net;
 mod quorum;
 mod reads;
+mod repair;
 mod replication;
 mod scenario;
 mod show;

@@ -23,7 +23,7 @@ pub(super) const C: NodeId = NodeId(3);
 pub(super) const D: NodeId = NodeId(4);
 pub(super) const E: NodeId = NodeId(5);
 
-const LOG: LogId = LogId::CONFIGURATION;
+pub(super) const LOG: LogId = LogId::CONFIGURATION;
 /// Heartbeat interval.
 pub(super) const HEARTBEAT_MS: u64 = 100;
 /// Minimum election timeout.

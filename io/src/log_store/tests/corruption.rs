@@ -1,5 +1,5 @@
-//! Corruption tests. Durable data that is corrupted, removed or substituted must be reported, never
-//! silently dropped, and no file contents may cause a panic.
+//! Corruption tests. One corrupt block costs at most the data of some entries. Any greater loss must
+//! be reported, never silently dropped, and no file contents may cause a panic.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,20 +7,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
-use quorate_core::{Incarnation, LogId, NodeId, Recovered, StorageOp, Term, Window};
+use quorate_core::{ClusterId, LogId, Recovered, StorageOp, Term, Window};
 
 use super::model::{HistoryStep, batches, history, materialize};
 use super::sim_fs::SimFs;
 use super::{Opened, StoreError, append, entries_op, find_run, log_dir, open, segments, small};
+use crate::log_store::Loss;
 use crate::log_store::directory::open_log;
-use crate::log_store::item::Batch;
+use crate::log_store::frame::{FrameHeader, SegmentHeader, encode_frame};
 use crate::log_store::log::read_only;
 use crate::test_util::TestRng;
 
 /// Writes a history across several segments and either closes the store cleanly or leaves it as
-/// after a crash. Returns the file system and the states that recovery may yield without
-/// corruption.
-fn write_history(history: &[Vec<HistoryStep>], close: bool) -> (SimFs, Vec<Recovered>) {
+/// after a kill. Returns the file system and its state.
+fn write_history(history: &[Vec<HistoryStep>], close: bool) -> (SimFs, Recovered) {
     let fs = SimFs::new();
     let mut opened = open(&fs, &small()).unwrap();
     let (ops, states) = materialize(&opened.recovered, history);
@@ -31,34 +31,31 @@ fn write_history(history: &[Vec<HistoryStep>], close: bool) -> (SimFs, Vec<Recov
         append(&mut opened.log, batch).unwrap();
     }
     if close {
-        opened.log.seal(true).unwrap();
-        return (fs, states[states.len() - 1..].to_vec());
+        opened.log.sync_seal().unwrap();
     }
-    (fs, states[states.len() - 2..].to_vec())
+    (fs, states[states.len() - 1].clone())
 }
 
 #[derive(Default, Debug)]
 struct Outcomes {
     harmless: u64,
+    entries_lost: u64,
+    /// The logs are damaged, or the open fails.
     reported: u64,
-    open_errors: u64,
 }
 
 impl Outcomes {
-    fn assert_all_occurred(&self) {
-        assert!(self.harmless > 0 && self.reported > 0 && self.open_errors > 0, "{self:?}");
-    }
-
     /// Opens a tampered directory and checks that any loss is reported, both now and at the next
     /// start.
-    fn check(&mut self, fs: &SimFs, allowed: &[Recovered], context: &str) {
+    fn check(&mut self, fs: &SimFs, written: &Recovered, context: &str) {
         let read = read_only(fs, &log_dir(), Window::UNLIMITED);
         let opened = match open(fs, &small()) {
             Ok(opened) => opened,
             Err(StoreError::IdentityUnreadable { .. } | StoreError::WrongLog { .. }) => {
                 let fails_again = open(fs, &small()).is_err();
                 assert!(fails_again, "{context}: the first open failed but the second succeeded");
-                self.open_errors += 1;
+                assert_eq!(written.identity.cluster, None, "{context}: a member has a spare");
+                self.reported += 1;
                 return;
             }
             Err(error) => panic!("{context}: {error}"),
@@ -66,14 +63,18 @@ impl Outcomes {
         let loaded = &opened.recovered;
         let read = read.expect(context).expect("there is a log");
         assert!(&read.0 == loaded, "{context}: read-only open gives a different state");
-        if allowed.contains(loaded) {
+        assert_eq!(loaded.identity, written.identity, "{context}");
+        let is_damaged = loaded.logs.get(&LogId::CONFIGURATION).is_some_and(|log| log.damaged);
+        assert!(loaded == written || !opened.findings.is_empty(), "{context}: silent data loss");
+        if loaded == written {
             self.harmless += 1;
-        } else {
+        } else if is_damaged {
             self.reported += 1;
-            assert!(!opened.findings.is_empty(), "{context}: silent data loss");
-            assert_reported(&opened, allowed, context);
+            assert!(loaded.logs.values().all(|log| log.damaged), "{context}");
+        } else {
+            self.entries_lost += 1;
+            assert_only_entries_are_lost(loaded, written, context);
         }
-        // The corruption is reported again, even after further writes.
         let mut log = opened.log;
         let rewrite = StorageOp::Identity(loaded.identity.clone());
         append(&mut log, &[rewrite]).expect(context);
@@ -83,53 +84,54 @@ impl Outcomes {
             &reopened.recovered == loaded,
             "{context}: the next start recovers a different state"
         );
+        assert_eq!(reopened.findings.is_empty(), !is_damaged, "{context}: {:?}", reopened.findings);
+    }
+
+    fn assert_no_record_was_lost(&self) {
+        assert!(self.harmless > 0 && self.entries_lost > 0 && self.reported == 0, "{self:?}");
     }
 }
 
-/// Asserts that every part of the state is either intact or reported as damaged. A log may be
-/// missing entirely only if the affected logs are unknown, in which case the configuration log must
-/// be damaged.
-fn assert_reported(opened: &Opened, allowed: &[Recovered], context: &str) {
-    let loaded = &opened.recovered;
-    let damaged = |log: &LogId| loaded.logs.get(log).is_some_and(|stored| stored.damaged);
-    let unknown = opened.findings.iter().any(|finding| finding.logs.is_none());
-    assert!(
-        !unknown || damaged(&LogId::CONFIGURATION),
-        "{context}: affected logs are unknown but the configuration log is not damaged"
-    );
-    let is_reported = allowed.iter().any(|state| {
-        let mut logs = state.logs.keys().chain(loaded.logs.keys());
-        let same_logs = logs.all(|log| match loaded.logs.get(log) {
-            Some(stored) => stored.damaged || state.logs.get(log) == Some(stored),
-            None => unknown,
-        });
-        let same_peers =
-            loaded.peer_incarnations == state.peer_incarnations || damaged(&LogId::CONFIGURATION);
-        loaded.identity == state.identity && same_logs && same_peers
-    });
-    assert!(is_reported, "{context}: a loss was not reported");
+/// Asserts that repairing the lost entries, which must be data of shards, gives the written state.
+fn assert_only_entries_are_lost(loaded: &Recovered, written: &Recovered, context: &str) {
+    let mut repaired = loaded.clone();
+    for (log, stored) in &loaded.logs {
+        for placeholder in stored.entries.iter().filter(|e| stored.lost.contains(&e.index)) {
+            let mut originals = written.logs[log].entries.iter();
+            let entry = originals.find(|e| e.index == placeholder.index).expect(context).clone();
+            assert_eq!(placeholder.term, entry.term, "{context}");
+            let is_data = matches!(entry.payload, Payload::Data(_));
+            assert!(is_data && *log != LogId::CONFIGURATION, "{context}");
+            repaired.apply(&StorageOp::Repair { log: *log, entry });
+        }
+    }
+    assert!(repaired == *written, "{context}: a loss was not reported");
 }
 
 #[test]
-fn any_corrupt_byte_is_harmless_or_reported() {
+fn corrupt_byte_costs_at_most_the_data_of_an_entry() {
+    let mut outcomes = Outcomes::default();
     for (close, seed) in [(true, 21), (false, 22), (true, 23), (false, 24)] {
-        let (fs, allowed) = write_history(&history(seed, 24), close);
-        let mut outcomes = Outcomes::default();
+        let (fs, written) = write_history(&history(seed, 24), close);
         for path in segments(&fs) {
-            for offset in (0..fs.content(&path).len()).step_by(61) {
+            let content = fs.content(&path);
+            // Headers and manifests are small, so they are sampled more densely than data.
+            let is_filler = |offset: usize| [0, 0xAB, 0xCD].contains(&content[offset]);
+            let step = |offset: usize| if is_filler(offset) { 509 } else { 7 };
+            for offset in (0..content.len()).filter(|offset| offset % step(*offset) == 0) {
                 let corrupted = fs.copy();
                 corrupted.tamper(&path, |bytes| bytes[offset] ^= 0x10);
                 let context = format!("byte {offset} of {}, closed: {close}", path.display());
-                outcomes.check(&corrupted, &allowed, &context);
+                outcomes.check(&corrupted, &written, &context);
             }
         }
-        outcomes.assert_all_occurred();
     }
+    outcomes.assert_no_record_was_lost();
 }
 
 #[test]
-fn lost_or_misplaced_block_is_harmless_or_reported() {
-    let (fs, allowed) = write_history(&history(31, 30), true);
+fn lost_or_misplaced_block_costs_at_most_the_data_of_its_entries() {
+    let (fs, written) = write_history(&history(31, 30), true);
     let mut outcomes = Outcomes::default();
     for path in segments(&fs) {
         let blocks = fs.content(&path).len() / 4096;
@@ -137,20 +139,36 @@ fn lost_or_misplaced_block_is_harmless_or_reported() {
             let range = block * 4096..(block + 1) * 4096;
             let lost = fs.copy();
             lost.tamper(&path, |bytes| bytes[range.clone()].fill(0));
-            outcomes.check(&lost, &allowed, &format!("block {block} of {path:?} zeroed"));
-            // Truncating the newest segment's tail and seal is undetectable, unless the file
-            // becomes shorter than its initial size.
-            if Some(&path) != segments(&fs).last() || range.start < 8192 {
-                let cut = fs.copy();
-                cut.tamper(&path, |bytes| bytes.truncate(range.start));
-                outcomes.check(&cut, &allowed, &format!("{path:?} cut at block {block}"));
-            }
+            outcomes.check(&lost, &written, &format!("block {block} of {path:?} zeroed"));
             let misplaced = fs.copy();
             misplaced.tamper(&path, |bytes| bytes.copy_within(range, (blocks / 2) * 4096));
-            outcomes.check(&misplaced, &allowed, &format!("block {block} of {path:?} copied"));
+            outcomes.check(&misplaced, &written, &format!("block {block} of {path:?} copied"));
         }
     }
-    assert!(outcomes.harmless > 0 && outcomes.reported > 0, "{outcomes:?}");
+    outcomes.assert_no_record_was_lost();
+}
+
+#[test]
+fn lost_run_of_blocks_is_harmless_or_reported() {
+    let (fs, written) = write_history(&history(31, 30), true);
+    let (newest, seal) = position_of_seal(&fs);
+    let mut outcomes = Outcomes::default();
+    for path in segments(&fs) {
+        // Losing the last frames together with the seal is undetectable, unless the file becomes
+        // shorter than its initial size.
+        let end = if path == newest { seal } else { fs.content(&path).len() };
+        for start in (0..end).step_by(4096) {
+            let lost = fs.copy();
+            lost.tamper(&path, |bytes| bytes[start..end.min(start + 3 * 4096)].fill(0));
+            outcomes.check(&lost, &written, &format!("{path:?} zeroed from {start}"));
+            if path != newest || start <= 8192 {
+                let cut = fs.copy();
+                cut.tamper(&path, |bytes| bytes.truncate(start));
+                outcomes.check(&cut, &written, &format!("{path:?} cut at {start}"));
+            }
+        }
+    }
+    assert!(outcomes.reported > 0, "{outcomes:?}");
 }
 
 #[test]
@@ -162,18 +180,18 @@ fn missing_or_substituted_segment_is_reported() {
         paths.len() >= 4 && numbers.windows(2).any(|pair| pair[1] > pair[0] + 1)
     };
     let mut runs = (41..200).map(|seed| write_history(&history(seed, 60), true));
-    let (fs, allowed) = runs.find(|(fs, _)| interesting(fs)).expect("a suitable history");
+    let (fs, written) = runs.find(|(fs, _)| interesting(fs)).expect("a suitable history");
     let paths = segments(&fs);
     let mut outcomes = Outcomes::default();
     for path in &paths {
         let missing = fs.copy();
         missing.force_remove(path);
-        outcomes.check(&missing, &allowed, &format!("{path:?} is missing"));
+        outcomes.check(&missing, &written, &format!("{path:?} is missing"));
         for other in paths.iter().filter(|other| *other != path) {
             let exchanged = fs.copy();
             let content = fs.content(other);
             exchanged.tamper(path, |bytes| bytes.clone_from(&content));
-            outcomes.check(&exchanged, &allowed, &format!("{path:?} holds {other:?}"));
+            outcomes.check(&exchanged, &written, &format!("{path:?} holds {other:?}"));
         }
     }
     assert_eq!(outcomes.harmless, 0, "{outcomes:?}");
@@ -183,7 +201,7 @@ fn missing_or_substituted_segment_is_reported() {
 fn rolled_back_segment_is_reported() {
     // Restoring an older version of a segment removes its last frames. This looks like a torn write
     // unless a seal or a later segment proves otherwise.
-    let (fs, allowed) = write_history(&history(51, 40), true);
+    let (fs, written) = write_history(&history(51, 40), true);
     let mut outcomes = Outcomes::default();
     let paths = segments(&fs);
     for path in &paths[..paths.len() - 1] {
@@ -193,7 +211,7 @@ fn rolled_back_segment_is_reported() {
         let last = blocks.by_ref().filter(is_frame).nth(1).expect("the last but one");
         let early = fs.copy();
         early.tamper(path, |bytes| bytes[last..].fill(0));
-        outcomes.check(&early, &allowed, &format!("{path:?} ends early"));
+        outcomes.check(&early, &written, &format!("{path:?} ends early"));
     }
     assert!(outcomes.harmless == 0 && outcomes.reported > 0, "{outcomes:?}");
 }
@@ -220,7 +238,7 @@ fn three_entries(close: bool) -> SimFs {
     append(&mut opened.log, &entry(2, 1, 0x52)).unwrap();
     append(&mut opened.log, &entry(1, 2, 0x53)).unwrap();
     if close {
-        opened.log.seal(true).unwrap();
+        opened.log.sync_seal().unwrap();
     }
     fs
 }
@@ -230,59 +248,74 @@ fn corrupt_entry(fs: &SimFs, fill: u8) {
     fs.tamper(&path, |bytes| bytes[offset + 30] = 0);
 }
 
-#[test]
-fn corrupt_payload_damages_only_the_logs_it_modified() {
-    let fs = three_entries(false);
-    corrupt_entry(&fs, 0x52);
-    let loaded = open(&fs, &small()).expect("the identity is readable");
-    assert_eq!(loaded.findings.len(), 1);
-    assert_eq!(loaded.findings[0].logs, Some(vec![LogId(2)]));
-    assert!(loaded.recovered.logs[&LogId(2)].damaged);
-    assert!(!loaded.recovered.logs[&LogId(1)].damaged);
-    assert_eq!(loaded.recovered.logs[&LogId(1)].entries.len(), 2);
+/// Zeroes the block with the run of `fill` bytes and the next one, which holds its mirror.
+fn destroy_record(fs: &SimFs, fill: u8) -> PathBuf {
+    let (path, offset) = position_of(fs, fill);
+    fs.tamper(&path, |bytes| bytes[offset / 4096 * 4096..][..8192].fill(0));
+    path
+}
+
+/// Like [`three_entries`], for a member of a cluster, and with a fourth entry.
+fn member_with_entries() -> (SimFs, Recovered) {
+    let fs = SimFs::new();
+    let mut opened = open(&fs, &small()).unwrap();
+    opened.recovered.identity.cluster = Some(ClusterId(5));
+    append(&mut opened.log, &[StorageOp::Identity(opened.recovered.identity.clone())]).unwrap();
+    for (log, index, fill) in [(1, 1, 0x51), (2, 1, 0x52), (1, 2, 0x53), (1, 3, 0x54)] {
+        append(&mut opened.log, &entry(log, index, fill)).unwrap();
+    }
+    (fs, opened.recovered)
+}
+
+fn lost(opened: &Opened, log: u64) -> Vec<u64> {
+    let stored = &opened.recovered.logs[&LogId(log)];
+    assert!(!stored.damaged, "{:?}", opened.findings);
+    stored.lost.iter().map(|index| index.0).collect()
 }
 
 #[test]
-fn corrupt_last_frame_is_torn_without_a_seal_and_damage_with_one() {
-    for close in [false, true] {
-        let fs = three_entries(close);
+fn lost_entry_keeps_its_place_until_it_is_repaired() {
+    let fs = three_entries(false);
+    corrupt_entry(&fs, 0x51);
+    let opened = open(&fs, &small()).unwrap();
+    let losses: Vec<&Loss> = opened.findings.iter().map(|finding| &finding.loss).collect();
+    assert_eq!(losses, [&Loss::Entries(vec![(LogId(1), Index(1))])]);
+    let mut opened = open(&fs, &small()).unwrap();
+    assert_eq!(opened.findings, [], "the corruption is reported once");
+    assert_eq!((lost(&opened, 1), lost(&opened, 2)), (vec![1], vec![]));
+    let intact = open(&three_entries(true), &small()).unwrap().recovered.logs;
+    let entry = intact[&LogId(1)].entries[0].clone();
+    append(&mut opened.log, &[StorageOp::Repair { log: LogId(1), entry }]).unwrap();
+    assert_eq!(open(&fs, &small()).unwrap().recovered.logs, intact);
+}
+
+#[test]
+fn corrupt_last_frame_is_torn_only_without_its_seal() {
+    for is_sealed in [false, true] {
+        let fs = three_entries(false);
         corrupt_entry(&fs, 0x53);
-        let loaded = open(&fs, &small()).expect("the identity is readable");
-        assert_eq!(loaded.findings.is_empty(), !close);
-        assert_eq!(loaded.recovered.logs[&LogId(1)].damaged, close);
-        assert_eq!(loaded.recovered.logs[&LogId(1)].entries.len(), 1);
+        if !is_sealed {
+            let (path, seal) = position_of_seal(&fs);
+            fs.tamper(&path, |bytes| bytes[seal..].fill(0));
+        }
+        let opened = open(&fs, &small()).unwrap();
+        assert_eq!(opened.findings.len(), usize::from(is_sealed));
+        assert_eq!(lost(&opened, 1), Vec::from_iter(is_sealed.then_some(2)));
+        assert_eq!(opened.recovered.logs[&LogId(1)].entries.len(), 1 + usize::from(is_sealed));
     }
 }
 
 #[test]
-fn read_error_is_damage_and_never_a_torn_write() {
-    // Test a middle frame and the last frame, which has no proof of being synced.
-    for (fill, log, intact_count) in [(0x52, 2, 2), (0x53, 1, 1)] {
-        let fs = three_entries(false);
-        let (path, offset) = position_of(&fs, fill);
-        fs.add_bad_sector(&path, offset);
-        for _ in 0..2 {
-            // The frame's header is in the same block, so the affected state is unknown.
-            let error =
-                open(&fs, &small()).err().expect("the lost frame may have held the identity");
-            let message = error.to_string();
-            assert!(message.contains("disk read error"), "{message}");
-        }
-        // If the header is readable, the other logs remain usable.
-        let fs = three_entries(false);
-        let mut opened = open(&fs, &small()).unwrap();
-        append(&mut opened.log, &[entries_op(log, 2..=2, 0x54, 9000)]).unwrap();
-        drop(opened);
-        let (path, offset) = position_of(&fs, 0x54);
-        fs.add_bad_sector(&path, offset + 8000);
-        for _ in 0..3 {
-            let loaded = open(&fs, &small()).expect("the identity is readable");
-            assert!(loaded.recovered.logs[&LogId(log)].damaged);
-            let other = LogId(3 - log);
-            assert!(!loaded.recovered.logs[&other].damaged);
-            assert_eq!(loaded.recovered.logs[&other].entries.len(), intact_count);
-            assert_eq!(loaded.findings[0].logs, Some(vec![LogId(log)]));
-        }
+fn read_error_is_never_a_torn_write() {
+    let fs = three_entries(false);
+    let mut opened = open(&fs, &small()).unwrap();
+    append(&mut opened.log, &[entries_op(1, 3..=3, 0x54, 13_000)]).unwrap();
+    drop(opened);
+    let (path, seal) = position_of_seal(&fs);
+    fs.tamper(&path, |bytes| bytes[seal..].fill(0));
+    fs.add_bad_sector(&path, position_of(&fs, 0x54).1 + 6000);
+    for _ in 0..2 {
+        assert_eq!(lost(&open(&fs, &small()).unwrap(), 1), [3]);
     }
 }
 
@@ -290,7 +323,7 @@ fn read_error_is_damage_and_never_a_torn_write() {
 fn transient_read_error_is_not_damage() {
     let intact = open(&three_entries(true), &small()).unwrap().recovered.logs;
     // The segment header, a frame header, and the end of the segment.
-    for offset in [0, 4096, 16 << 10] {
+    for offset in [0, 8192, 16 << 10] {
         let fs = three_entries(true);
         for path in segments(&fs) {
             let last = fs.content(&path).len() - 1;
@@ -303,76 +336,97 @@ fn transient_read_error_is_not_damage() {
 }
 
 #[test]
-fn segment_with_read_errors_is_quarantined_until_repaired() {
-    let options = super::Options { checkpoint_bytes_min: 0, ..small() };
+fn segment_with_read_errors_is_quarantined_until_the_next_start() {
     let fs = three_entries(true);
-    let mut opened = open(&fs, &small()).unwrap();
-    append(&mut opened.log, &[entries_op(2, 2..=2, 0x54, 9000)]).unwrap();
-    opened.log.seal(true).unwrap();
-    drop(opened);
-    let (path, offset) = position_of(&fs, 0x54);
+    let (path, offset) = position_of(&fs, 0x52);
     let content = fs.content(&path);
-    // Past the frame's header, so that the affected log is known.
-    fs.add_bad_sector(&path, offset + 8000);
+    fs.add_bad_sector(&path, offset);
     let quarantined = path.with_extension("seg.unread");
-    let is_quarantined = || fs.names(&log_dir()).iter().any(|name| quarantined.ends_with(name));
-    for _ in 0..3 {
-        let loaded = open(&fs, &options).expect("the identity is readable").recovered;
-        assert!(loaded.logs[&LogId(2)].damaged && !loaded.logs[&LogId(1)].damaged);
-        assert!(!segments(&fs).contains(&path), "no checkpoint was written");
-        assert!(is_quarantined(), "the segment was removed instead of quarantined");
-        assert_eq!(fs.content(&quarantined), content);
-    }
-    let mut opened = open(&fs, &options).unwrap();
-    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).unwrap();
-    assert!(is_quarantined(), "the quarantined segment was removed while the node ran");
-    drop(open(&fs, &options).unwrap());
-    assert!(!is_quarantined(), "the quarantined segment was not removed");
+    assert_eq!(lost(&open(&fs, &small()).unwrap(), 2), [1]);
+    assert!(!segments(&fs).contains(&path), "no checkpoint was written");
+    assert_eq!(fs.content(&quarantined), content);
+    assert_eq!(lost(&open(&fs, &small()).unwrap(), 2), [1]);
+    assert!(!fs.names(&log_dir()).iter().any(|name| quarantined.ends_with(name)));
 }
 
 #[test]
-fn bad_sector_anywhere_is_harmless_or_reported() {
-    let (fs, allowed) = write_history(&history(33, 30), true);
+fn bad_sector_costs_at_most_the_data_of_its_entries() {
+    let (fs, written) = write_history(&history(33, 30), true);
+    let seal = position_of_seal(&fs);
     let mut outcomes = Outcomes::default();
     for path in segments(&fs) {
         for offset in (0..fs.content(&path).len()).step_by(4096) {
             let bad = fs.copy();
             bad.add_bad_sector(&path, offset + 600);
-            outcomes.check(&bad, &allowed, &format!("{path:?} cannot be read at {offset}"));
+            let context = format!("{path:?} cannot be read at {offset}");
+            // The block of the last seal might have held one more frame.
+            match (path.clone(), offset) == seal {
+                true => Outcomes::default().check(&bad, &written, &context),
+                false => outcomes.check(&bad, &written, &context),
+            }
         }
     }
-    outcomes.assert_all_occurred();
+    outcomes.assert_no_record_was_lost();
 }
 
 #[test]
-fn corrupt_frame_header_damages_all_logs_including_later_ones() {
-    let fs = three_entries(false);
+fn lost_manifest_and_mirror_damage_all_logs_until_the_loss_is_accepted() {
+    let (fs, _) = member_with_entries();
+    let path = destroy_record(&fs, 0x52);
     let mut opened = open(&fs, &small()).unwrap();
-    let newer = StorageOp::Identity(opened.recovered.identity.clone());
-    append(&mut opened.log, &[newer]).unwrap();
-    let (path, offset) = position_of(&fs, 0x52);
-    // Corrupt the frame's header, which is at the start of its block.
-    fs.tamper(&path, |bytes| bytes[offset / 4096 * 4096 + 50] ^= 1);
-    let mut opened = open(&fs, &small()).expect("a later identity record exists");
-    assert_eq!(opened.findings[0].logs, None);
-    append(&mut opened.log, &entry(7, 1, 0x57)).unwrap();
-    let loaded = open(&fs, &small()).expect("a later identity record exists").recovered;
-    for log in [LogId::CONFIGURATION, LogId(1), LogId(7)] {
-        assert!(loaded.logs[&log].damaged, "{log:?}");
+    assert_eq!(opened.findings[0].loss, Loss::Records);
+    let mut max_segments = 0;
+    for index in 1..200 {
+        let short_lived = [entry(3, 1, 3), vec![StorageOp::DropLog { log: LogId(3) }]].concat();
+        append(&mut opened.log, &short_lived).unwrap();
+        append(&mut opened.log, &entry(7, index, 1)).unwrap();
+        max_segments = max_segments.max(segments(&fs).len());
+        if index % 40 == 0 {
+            opened = open(&fs, &small()).unwrap();
+            let damaged = opened.recovered.logs.iter().filter(|(_, stored)| stored.damaged);
+            assert_eq!(damaged.map(|(log, _)| log.0).collect::<Vec<_>>(), [0, 1, 7]);
+            assert_eq!(opened.findings.len(), 1, "{:?}", opened.findings);
+        }
+    }
+    assert!(!segments(&fs).contains(&path), "the corrupt segment was not reclaimed");
+    assert!(max_segments < 20, "{max_segments} segments");
+}
+
+#[test]
+fn accepted_loss_is_not_reported_again() {
+    let (fs, _) = member_with_entries();
+    destroy_record(&fs, 0x52);
+    let mut opened = open(&fs, &small()).unwrap();
+    let identity = StorageOp::Identity(opened.recovered.identity.clone());
+    let ops = [identity, StorageOp::DropLog { log: LogId(1) }, StorageOp::AcceptLoss];
+    append(&mut opened.log, &ops).unwrap();
+    assert!(open(&fs, &small()).unwrap().recovered.logs.is_empty());
+    let opened = open(&fs, &small()).unwrap();
+    assert!(opened.recovered.logs.is_empty() && opened.findings.is_empty());
+}
+
+#[test]
+fn member_knows_its_identity_even_if_no_segment_is_readable() {
+    let (fs, written) = member_with_entries();
+    segments(&fs).iter().for_each(|path| fs.tamper(path, |bytes| bytes.fill(0x33)));
+    for _ in 0..2 {
+        let loaded = open(&fs, &small()).unwrap().recovered;
+        assert_eq!(loaded.identity, written.identity);
+        assert!(loaded.logs[&LogId::CONFIGURATION].damaged);
     }
 }
 
 #[test]
 fn record_from_a_newer_release_fails_the_open_without_changes() {
     let fs = three_entries(false);
-    // Forge an item with an unknown variant.
-    let mut opened = open(&fs, &small()).unwrap();
-    let mut batch = Batch::encode(&entry(1, 3, 0x54)).expect("a valid batch");
-    batch.bytes[8] = 9;
-    let crc = crc32c::crc32c(&batch.bytes[8..]);
-    batch.bytes[4..8].copy_from_slice(&crc.to_le_bytes());
-    opened.log.append(&batch).unwrap();
-    drop(opened);
+    // Replace the seal with a frame whose only change is of an unknown variant.
+    let (path, seal) = position_of_seal(&fs);
+    fs.tamper(&path, |bytes| {
+        let position = SegmentHeader::decode(bytes).unwrap().position(seal as u64, 4);
+        let mut frame = Vec::new();
+        encode_frame(&mut frame, position, [&[], &[1, 99], &[]]);
+        bytes[seal..][..4096].copy_from_slice(&frame);
+    });
     let before = segments(&fs);
     let error = open(&fs, &small()).err().expect("the record is unknown");
     assert!(matches!(error, StoreError::NewerRelease { .. }), "{error}");
@@ -381,14 +435,19 @@ fn record_from_a_newer_release_fails_the_open_without_changes() {
 
 #[test]
 fn initial_frame_of_a_segment_is_never_treated_as_torn() {
-    // Opening rewrites the unproven last frame into a new segment, with no seal after it.
     let fs = three_entries(false);
+    let remove_seal = || {
+        let (path, seal) = position_of_seal(&fs);
+        fs.tamper(&path, |bytes| bytes[seal..].fill(0));
+    };
+    // Opening rewrites the unproven last frame into a new segment.
+    remove_seal();
     drop(open(&fs, &small()).unwrap());
+    remove_seal();
     let newest = segments(&fs).pop().expect("at least one segment");
     let offset = find_run(&fs.content(&newest), 0x53).expect("the frame was rewritten");
     fs.tamper(&newest, |bytes| bytes[offset] = 0);
-    let loaded = open(&fs, &small()).expect("the identity is readable").recovered;
-    assert!(loaded.logs[&LogId(1)].damaged);
+    assert_eq!(lost(&open(&fs, &small()).unwrap(), 1), [2]);
 }
 
 #[test]
@@ -399,7 +458,7 @@ fn segment_from_a_cloned_directory_is_reported() {
         for index in 3..5 {
             let mut opened = open(fs, &small()).unwrap();
             append(&mut opened.log, &entry(1, index, fill)).unwrap();
-            opened.log.seal(true).unwrap();
+            opened.log.sync_seal().unwrap();
         }
     }
     let paths = segments(&fs);
@@ -416,114 +475,14 @@ fn segment_from_a_cloned_directory_is_reported() {
 }
 
 #[test]
-fn dropping_a_damaged_log_repairs_it() {
-    let fs = three_entries(true);
-    corrupt_entry(&fs, 0x52);
-    let mut opened = open(&fs, &small()).expect("the identity is readable");
-    let first = segments(&fs)[0].clone();
-    for index in 3..60 {
-        append(&mut opened.log, &entry(1, index, 1)).unwrap();
-    }
-    assert!(open(&fs.copy(), &small()).unwrap().recovered.logs[&LogId(2)].damaged);
-    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).unwrap();
-    assert!(!open(&fs, &small()).unwrap().recovered.logs.contains_key(&LogId(2)));
-    let mut opened = open(&fs, &small()).unwrap();
-    for index in 60..120 {
-        append(&mut opened.log, &entry(1, index, 1)).unwrap();
-    }
-    assert!(!segments(&fs).contains(&first), "no checkpoint was made");
-    let loaded = open(&fs, &small()).unwrap();
-    assert_eq!(loaded.findings, []);
-    assert_eq!(loaded.recovered.logs[&LogId(1)].entries.len(), 119);
-}
-
-#[test]
-fn damage_is_reported_at_every_start_and_space_is_still_reclaimed() {
-    let damaged = |loaded: &Recovered| -> Vec<u64> {
-        loaded.logs.iter().filter(|(_, stored)| stored.damaged).map(|(log, _)| log.0).collect()
-    };
-    // If the frame's header is corrupt, all existing logs and the configuration log are damaged.
-    // Otherwise only log 2 is.
-    for (header, expected) in [(false, [2].as_slice()), (true, &[0, 1])] {
-        let fs = three_entries(true);
-        let mut opened = open(&fs, &small()).unwrap();
-        let newer = StorageOp::Identity(opened.recovered.identity.clone());
-        append(&mut opened.log, &[newer]).unwrap();
-        drop(opened);
-        let (path, offset) = position_of(&fs, 0x52);
-        let offset = if header { offset / 4096 * 4096 + 50 } else { offset + 30 };
-        fs.tamper(&path, |bytes| bytes[offset] ^= 1);
-        let mut opened = open(&fs, &small()).expect("the identity is readable");
-        let mut max_segments = 0;
-        for index in 1..400 {
-            let short_lived = [entry(3, 1, 3), vec![StorageOp::DropLog { log: LogId(3) }]].concat();
-            append(&mut opened.log, &short_lived).unwrap();
-            append(&mut opened.log, &entry(1, 2 + index, 1)).unwrap();
-            max_segments = max_segments.max(segments(&fs).len());
-            if index % 40 == 0 {
-                opened = open(&fs, &small()).unwrap();
-                assert_eq!(damaged(&opened.recovered), expected, "{index}");
-                assert_eq!(opened.findings.len(), 1, "{:?}", opened.findings);
-                assert_eq!(opened.findings[0].logs.is_none(), header);
-            }
-        }
-        assert!(!segments(&fs).contains(&path), "the corrupt segment was not reclaimed");
-        assert!(max_segments < 20, "{max_segments} segments");
-        // An older release cannot decode the damage record and uses the logs listed in its frame
-        // header. Simulate that by corrupting the payload.
-        let (_, findings, _) = read_only(&fs, &log_dir(), Window::UNLIMITED).unwrap().unwrap();
-        let [finding] = &findings[..] else { panic!("{findings:?}") };
-        fs.tamper(&finding.path, |bytes| {
-            let payload = usize::try_from(finding.offset).expect("short") + 64;
-            let last = bytes[payload..payload + 1200].iter_mut().rev().find(|b| **b != 0);
-            *last.expect("the record is not empty") ^= 1;
-        });
-        let loaded = open(&fs, &small()).expect("the identity is readable").recovered;
-        assert_eq!(damaged(&loaded), expected);
-    }
-}
-
-#[test]
-fn repaired_log_is_not_damaged_again_by_a_mostly_live_segment() {
-    let fs = SimFs::new();
-    let mut opened = open(&fs, &small()).unwrap();
-    append(&mut opened.log, &entry(2, 1, 0x52)).unwrap();
-    let payload = Payload::Data(Bytes::from(vec![1; 15 << 10]));
-    let big = Entry { index: Index(1), term: Term(1), payload };
-    let op = StorageOp::Append { log: LogId(1), entries: vec![big.clone()] };
-    append(&mut opened.log, &[op]).unwrap();
-    opened.log.seal(true).unwrap();
-    drop(opened);
-    corrupt_entry(&fs, 0x52);
-    let first = segments(&fs)[0].clone();
-    let mut opened = open(&fs, &small()).expect("the identity is readable");
-    assert!(opened.recovered.logs[&LogId(2)].damaged);
-    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).unwrap();
-    append(&mut opened.log, &entry(2, 1, 0x53)).unwrap();
-    // Make the later segments worth a checkpoint, while the first stays full of log 1's live data.
-    for _ in 0..40 {
-        let short_lived = [entry(3, 1, 3), vec![StorageOp::DropLog { log: LogId(3) }]].concat();
-        append(&mut opened.log, &short_lived).unwrap();
-    }
-    drop(opened);
-    for _ in 0..3 {
-        let loaded = open(&fs, &small()).unwrap().recovered;
-        assert!(!loaded.logs[&LogId(2)].damaged, "the repaired log is damaged again");
-        assert_eq!(loaded.logs[&LogId(2)].entries.len(), 1);
-        assert_eq!(loaded.logs[&LogId(1)].entries, std::slice::from_ref(&big));
-    }
-    assert!(!segments(&fs).contains(&first), "no checkpoint was made");
-}
-
-#[test]
 fn unreadable_identity_fails_the_open_without_changes() {
     let fs = SimFs::new();
     let mut opened = open(&fs, &small()).unwrap();
     let mut identity = opened.recovered.identity.clone();
     identity.name = Some("\u{71}".repeat(64));
     append(&mut opened.log, &[StorageOp::Identity(identity)]).unwrap();
-    opened.log.seal(true).unwrap();
-    corrupt_entry(&fs, 0x71);
+    append(&mut opened.log, &entry(1, 1, 0x51)).unwrap();
+    destroy_record(&fs, 0x71);
     let before = fs.counts();
     let error = open(&fs, &small()).err().expect("the newest identity is lost");
     assert!(matches!(error, StoreError::IdentityUnreadable { .. }), "{error}");
@@ -571,10 +530,14 @@ fn log_copy_inside_an_entry_is_not_mistaken_for_frames() {
         let op = StorageOp::Append { log: LogId(9), entries: vec![entry] };
         append(&mut opened.log, &[op]).unwrap();
         let torn = fs.copy();
-        let (path, offset) = position_of_last_frame(&torn, LogId(9));
+        let (path, offset) = position_of_last_frame(&torn);
+        let (_, seal) = position_of_seal(&torn);
         let tail = &torn.content(&path)[offset..];
         aligned += tail.chunks(4096).filter(|block| block.starts_with(b"QRTSEG")).count();
-        torn.tamper(&path, |bytes| bytes[offset + 70] ^= 1);
+        torn.tamper(&path, |bytes| {
+            bytes[offset + 80] ^= 1;
+            bytes[seal..].fill(0);
+        });
         assert_eq!(open(&torn, &small()).unwrap().findings, []);
     }
     assert!(aligned > 0, "no embedded copy was block-aligned");
@@ -589,15 +552,19 @@ fn truncated_entry_does_not_fill_a_gap() {
     let mut opened = open(&fs, &small()).unwrap();
     let first: Vec<StorageOp> = (1..4).flat_map(|n| [entry(1, n), entry(2, n)]).collect();
     append(&mut opened.log, &first).unwrap();
-    opened.log.seal(true).unwrap();
+    opened.log.sync_seal().unwrap();
     let mut log = open(&fs, &small()).unwrap().log;
     append(&mut log, &[StorageOp::Truncate { log: LogId(1), from: Index(3) }]).unwrap();
+    let (path, start) = position_of_last_frame(&fs);
     append(&mut log, &[entry(1, 3)]).unwrap();
-    let (path, n) = position_of_last_frame(&fs, LogId(1));
+    append(&mut log, &[entry(3, 1)]).unwrap();
+    let (_, end) = position_of_last_frame(&fs);
+    let identity = opened.recovered.identity.clone();
+    append(&mut log, &[StorageOp::Identity(identity)]).unwrap();
     append(&mut log, &[entry(1, 4)]).unwrap();
-    log.seal(true).unwrap();
+    log.sync_seal().unwrap();
     drop(log);
-    fs.tamper(&path, |bytes| bytes[n + 100] ^= 1);
+    fs.tamper(&path, |bytes| bytes[start + 4096..end + 4096].fill(0));
     let entries = |opened: &Opened| -> Vec<u64> {
         let stored = &opened.recovered.logs[&LogId(1)];
         assert!(stored.damaged, "the loss is reported");
@@ -621,65 +588,26 @@ fn identity_in_a_truncated_segment_is_not_trusted() {
     }
     drop(opened);
     let path = segments(&fs).pop().expect("at least one segment");
-    fs.tamper(&path, |bytes| bytes.truncate(12 << 10));
+    fs.tamper(&path, |bytes| bytes.truncate(16 << 10));
     assert!(matches!(open(&fs, &options), Err(StoreError::IdentityUnreadable { .. })));
 }
 
 #[test]
-fn lost_frame_with_many_logs_keeps_the_identity_readable() {
-    let fs = SimFs::new();
-    let mut log = open(&fs, &small()).unwrap().log;
-    let all: Vec<StorageOp> = (1..200).flat_map(|id| entry(id, 1, 0x51)).collect();
-    append(&mut log, &all).unwrap();
-    log.seal(true).unwrap();
-    drop(log);
-    corrupt_entry(&fs, 0x51);
-    let loaded = open(&fs, &small()).expect("the identity is in an earlier frame");
-    let damaged = loaded.recovered.logs[&LogId::CONFIGURATION].damaged;
-    assert!(damaged, "the configuration log may be among the affected logs");
-}
-
-#[test]
-fn corrupt_snapshot_does_not_block_appends() {
+fn checkpoint_restates_a_snapshot_that_was_corrupted_meanwhile() {
     let fs = SimFs::new();
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
     let mut log = open(&fs, &options).unwrap().log;
     let data = Bytes::from(vec![0x61; 100]);
     let snapshot = Snapshot { index: Index(1), term: Term(1), data, ..Snapshot::default() };
-    append(&mut log, &[StorageOp::Snapshot { log: LogId(1), snapshot, reset: true }]).unwrap();
-    corrupt_entry(&fs, 0x61);
+    let op = StorageOp::Snapshot { log: LogId(1), snapshot: snapshot.clone(), reset: true };
+    append(&mut log, &[op]).unwrap();
+    destroy_record(&fs, 0x61);
     for index in 1..60 {
         append(&mut log, &entry(2, index, 0x52)).expect("appends continue");
     }
-    assert!(segments(&fs).len() > 1, "no new segment was started");
-}
-
-#[test]
-fn corruption_in_superseded_data_of_a_retained_segment_is_harmless() {
-    let fs = SimFs::new();
-    let long = |index| entries_op(1, index..=index, 0xAB, 4000);
-    let incarnation = Incarnation::new(3, 0x6161_6161_6161);
-    let peer_op = StorageOp::PeerIncarnation { peer: NodeId(7), incarnation };
-    let batches = [vec![peer_op], vec![long(1), long(2), long(3)]];
-    let mut log = open(&fs, &small()).unwrap().log;
-    let path = segments(&fs).pop().expect("at least one segment");
-    let offset = next_frame_offset(&fs, &path);
-    batches.iter().for_each(|batch| append(&mut log, batch).unwrap());
-    log.seal(true).unwrap();
-    open(&fs, &small()).unwrap().log.seal(true).unwrap();
-    let options = super::Options { checkpoint_bytes_min: 0, ..small() };
-    let expected = open(&fs, &options).unwrap().recovered;
-    assert!(segments(&fs).contains(&path), "its entries are needed");
-    fs.tamper(&path, |bytes| bytes[offset + 80] ^= 1);
-    let loaded = open(&fs, &options).unwrap().recovered;
-    assert_eq!(loaded, expected);
-}
-
-/// Returns the offset at which the next frame will start.
-fn next_frame_offset(fs: &SimFs, path: &Path) -> usize {
-    let content = fs.content(path);
-    let mut blocks = (4096..content.len()).step_by(4096);
-    blocks.find(|offset| content[*offset..*offset + 4] != *b"QFR1").unwrap_or(content.len())
+    let opened = open(&fs, &options).unwrap();
+    assert_eq!(opened.findings, []);
+    assert_eq!(opened.recovered.logs[&LogId(1)].snapshot, snapshot);
 }
 
 #[test]
@@ -687,7 +615,7 @@ fn missing_successor_seal_is_written_at_the_next_start() {
     let fs = SimFs::new();
     let mut log = open(&fs, &small()).unwrap().log;
     append(&mut log, &entry(1, 1, 0x51)).unwrap();
-    log.seal(true).unwrap();
+    log.sync_seal().unwrap();
     let first = segments(&fs).pop().expect("at least one segment");
     drop(open(&fs, &small()).unwrap());
     // Simulate a crash just before the seal was written.
@@ -717,25 +645,25 @@ fn bad_sector_affects_only_the_entries_on_it() {
     assert_eq!(read(4).unwrap().len(), 1);
 }
 
-/// Finds the last frame in the newest segment whose header lists `log` first.
-fn position_of_last_frame(fs: &SimFs, log: LogId) -> (PathBuf, usize) {
+/// The newest segment, and the offsets of its frames and its seal, last first.
+fn last_frames(fs: &SimFs) -> (PathBuf, Vec<usize>) {
     let path = segments(fs).pop().expect("at least one segment");
     let content = fs.content(&path);
-    let blocks = (0..content.len()).step_by(4096).rev();
-    let offset = blocks.into_iter().find(|offset| {
-        content[*offset..].starts_with(b"QFR1")
-            && content[offset + 64..offset + 72] == log.0.to_le_bytes()
-    });
-    (path, offset.expect("the frame exists"))
+    let header = SegmentHeader::decode(&content).expect("an intact header");
+    let is_frame =
+        |offset: &usize| FrameHeader::decode(&header, &content, *offset as u64).is_some();
+    (path, (0..content.len()).step_by(4096).rev().filter(is_frame).collect())
+}
+
+fn position_of_last_frame(fs: &SimFs) -> (PathBuf, usize) {
+    let (path, offsets) = last_frames(fs);
+    (path, offsets[1])
 }
 
 /// Finds the seal at the end of the newest segment. All frames before it are proven.
 fn position_of_seal(fs: &SimFs) -> (PathBuf, usize) {
-    let path = segments(fs).pop().expect("at least one segment");
-    let content = fs.content(&path);
-    let mut blocks = (0..content.len()).step_by(4096).rev();
-    let offset = blocks.find(|offset| content[*offset..].starts_with(b"QFR1"));
-    (path, offset.expect("the store was closed cleanly"))
+    let (path, offsets) = last_frames(fs);
+    (path, offsets[0])
 }
 
 proptest! {
@@ -747,7 +675,7 @@ proptest! {
         seed in any::<u64>(),
         corruptions in 1..6usize,
     ) {
-        let (fs, allowed) = write_history(&history, true);
+        let (fs, written) = write_history(&history, true);
         let (newest, seal) = position_of_seal(&fs);
         let paths = segments(&fs);
         let mut rng = TestRng(seed);
@@ -767,7 +695,7 @@ proptest! {
                     }
                 });
             }
-            outcomes.check(&corrupted, &allowed, &context);
+            outcomes.check(&corrupted, &written, &context);
         }
     }
 

@@ -1,14 +1,12 @@
 //! Tests of the encoding of frames and segment headers.
 
-use std::collections::BTreeSet;
-
 use proptest::prelude::*;
-use quorate_core::{LogId, NodeId};
+use quorate_core::{Index, LogId, NodeId};
 
 use crate::log_store::frame::{
-    BLOCK, FrameHeader, FrameKind, FramePosition, SegmentHeader, encode_frame, frame_bytes_max,
+    BLOCK, FIRST_FRAME, FrameHeader, FrameKind, SegmentHeader, encode_frame, frame_bytes,
 };
-use crate::log_store::item::{WriteSet, decode_changes, decode_entry, decode_snapshot};
+use crate::log_store::item::{decode_changes, decode_entry};
 
 const SEGMENT: SegmentHeader = SegmentHeader {
     number: 5,
@@ -21,12 +19,11 @@ const SEGMENT: SegmentHeader = SegmentHeader {
     node: NodeId(1 << 100),
 };
 
-/// Builds a segment with one frame in its second block.
-fn segment_with_frame(write_set: &WriteSet, payload: &[u8]) -> Vec<u8> {
-    let pos = FramePosition { segment: 5, salt: 77, offset: BLOCK, number: 103, synced: 102 };
+/// Builds a segment with one frame.
+fn segment_with_frame(parts: [&[u8]; 3]) -> Vec<u8> {
     let mut frame = Vec::new();
-    encode_frame(&mut frame, pos, FrameKind::Data, write_set, payload);
-    assert!(frame.len() as u64 <= frame_bytes_max(payload.len()));
+    encode_frame(&mut frame, SEGMENT.position(FIRST_FRAME, 103), parts);
+    assert_eq!(frame.len() as u64, frame_bytes(parts.concat().len()));
     [SEGMENT.encode(), frame].concat()
 }
 
@@ -43,45 +40,38 @@ fn segment_header_round_trips_and_detects_bit_flips() {
 
 #[test]
 fn frame_is_valid_only_in_its_own_segment_and_offset() {
-    let bytes = segment_with_frame(&WriteSet::default(), &[9; 100]);
-    assert!(FrameHeader::decode(&SEGMENT, &bytes, BLOCK).is_some());
+    let bytes = segment_with_frame([&[9; 100], &[], &[]]);
+    assert!(FrameHeader::decode(&SEGMENT, &bytes, FIRST_FRAME).is_some());
     let other_salt = SegmentHeader { salt: 78, ..SEGMENT };
-    assert_eq!(FrameHeader::decode(&other_salt, &bytes, BLOCK), None);
+    assert_eq!(FrameHeader::decode(&other_salt, &bytes, FIRST_FRAME), None);
     let other_number = SegmentHeader { number: 6, ..SEGMENT };
-    assert_eq!(FrameHeader::decode(&other_number, &bytes, BLOCK), None);
+    assert_eq!(FrameHeader::decode(&other_number, &bytes, FIRST_FRAME), None);
     let moved = [vec![0; 4096], bytes].concat();
-    assert_eq!(FrameHeader::decode(&SEGMENT, &moved, 2 * BLOCK), None);
+    assert_eq!(FrameHeader::decode(&SEGMENT, &moved, FIRST_FRAME + BLOCK), None);
 }
 
 proptest! {
     #[test]
     fn frame_round_trips_and_detects_bit_flips(
-        payload in prop::collection::vec(any::<u8>(), 0..9000),
-        logs in prop::collection::btree_set(any::<u64>().prop_map(LogId), 0..140),
-        identity in any::<bool>(),
-        peers in any::<bool>(),
+        parts in prop::array::uniform3(prop::collection::vec(any::<u8>(), 0..5000)),
         bit in any::<prop::sample::Index>(),
     ) {
-        let write_set = WriteSet { identity, peers, everything: false, logs };
-        let bytes = segment_with_frame(&write_set, &payload);
-        let decoded = FrameHeader::decode(&SEGMENT, &bytes, BLOCK).expect("just written");
-        prop_assert_eq!((decoded.number, decoded.synced, decoded.kind), (103, 102, FrameKind::Data));
-        prop_assert_eq!(decoded.payload(&bytes), Some(&payload[..]));
-        prop_assert_eq!(decoded.stride() + BLOCK, bytes.len() as u64);
-        // Too many logs to list are written as "everything".
-        let listed = write_set.logs.len() <= 128;
-        prop_assert_eq!(decoded.write_set.everything, !listed);
-        let logs = if listed { write_set.logs } else { BTreeSet::new() };
-        prop_assert_eq!(&decoded.write_set.logs, &logs);
-        prop_assert_eq!((decoded.write_set.identity, decoded.write_set.peers), (identity, peers));
+        let bytes = segment_with_frame(parts.each_ref().map(Vec::as_slice));
+        let read = |bytes: &[u8]| {
+            let frame = FrameHeader::decode(&SEGMENT, bytes, FIRST_FRAME)?;
+            let parts = [frame.payload, frame.manifest, frame.mirror];
+            Some((frame, parts.map(|part| part.read(bytes).map(<[u8]>::to_vec))))
+        };
+        let (frame, decoded) = read(&bytes).expect("just written");
+        prop_assert_eq!((frame.number, frame.kind), (103, FrameKind::Data));
+        prop_assert_eq!(decoded, parts.clone().map(Some));
+        prop_assert_eq!(frame.next_offset(), bytes.len() as u64);
 
-        let used = decoded.header_bytes as usize + payload.len();
-        let bit = bit.index(used * 8);
+        let bit = bit.index((72 + parts.concat().len()) * 8);
         let mut changed = bytes.clone();
-        changed[4096 + bit / 8] ^= 1 << (bit % 8);
-        let valid = FrameHeader::decode(&SEGMENT, &changed, BLOCK)
-            .is_some_and(|header| header.payload(&changed).is_some());
-        prop_assert!(!valid, "bit {} was changed unnoticed", bit);
+        changed[8192 + bit / 8] ^= 1 << (bit % 8);
+        let intact = read(&changed).map(|(_, parts)| parts.iter().flatten().count());
+        prop_assert_eq!(intact, (bit >= 72 * 8).then_some(2), "bit {}", bit);
     }
 
     #[test]
@@ -102,6 +92,6 @@ proptest! {
         if let Some(changes) = decode_changes(&item) {
             prop_assert!(changes.len() <= item.len());
         }
-        let _ = (decode_entry(&item), decode_snapshot(&item));
+        let _ = decode_entry(&item, LogId(1), Index(1));
     }
 }

@@ -20,15 +20,14 @@ use quorate_core::{LogId, Recovered, StorageOp, Term, Window};
 use super::directory::open_log;
 use super::item::Batch;
 use super::log::SegmentedLog;
-use super::scan::CorruptionFinding;
 use super::shared::DurableState;
-use super::{Options, StoreError, read_shared};
+use super::{CorruptionFinding, Options, StoreError, read_shared};
 use sim_fs::SimFs;
 
 /// Small limits, so that a short history spans several segments and checkpoints.
 fn small() -> Options {
     Options {
-        segment_bytes: 32 << 10,
+        segment_bytes: 40 << 10,
         allocation_bytes: 8 << 10,
         checkpoint_bytes_min: 48 << 10,
         carry_bytes_max: 16 << 10,

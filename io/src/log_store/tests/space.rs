@@ -49,8 +49,7 @@ fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
         assert!(amplification < 1.5, "{retain} retained: write amplification {amplification:.2}");
         let on_disk: usize = segments(&fs).iter().map(|path| fs.content(path).len()).sum();
         let live = usize::try_from(retain).unwrap() * 4096;
-        // Of a segment's eight blocks, one is the header, one is the checkpoint and one stays
-        // unused.
+        // Of a segment's ten blocks, two are headers, one is the checkpoint and one is the seal.
         assert!(on_disk < live * 2 + (160 << 10), "{on_disk} bytes on disk for {live} live bytes");
         let kept = all_entries(&opened, BUSY).len();
         let reopened = open(&fs, &small()).unwrap();
@@ -116,7 +115,7 @@ fn entries_after_a_reset_survive_reclaiming_the_reset() {
     for ops in [&[&[reset(5)], &busy[..]].concat()[..], &[reset(1)], &idle] {
         let mut log = open(&fs, &small()).unwrap().log;
         append(&mut log, ops).unwrap();
-        log.seal(true).unwrap();
+        log.sync_seal().unwrap();
     }
     let options = Options { checkpoint_bytes_min: 0, ..small() };
     let before = segments(&fs).len();
@@ -128,7 +127,7 @@ fn entries_after_a_reset_survive_reclaiming_the_reset() {
 }
 
 #[test]
-fn corrupt_entry_keeps_its_segment_and_the_store_continues() {
+fn corrupt_entry_is_carried_over_as_unreadable() {
     let fs = SimFs::new();
     let mut opened = open(&fs, &small()).unwrap();
     append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
@@ -136,13 +135,14 @@ fn corrupt_entry_keeps_its_segment_and_the_store_continues() {
     let offset = find_run(&fs.content(&first), 1).expect("the entry");
     fs.tamper(&first, |bytes| bytes[offset] = 0);
     write(&mut opened, 1..300, 10);
-    assert!(segments(&fs).contains(&first));
+    assert!(!segments(&fs).contains(&first));
     assert!(segments(&fs).len() < 12);
     let reader = crate::log_store::Reader { shared: opened.log.shared() };
     let error = reader.read(IDLE, Index(1)..Index(2), 1000).expect_err("the entry is corrupt");
     assert!(matches!(error, StoreError::EntryUnreadable { index: 1, .. }));
     let reopened = open(&fs, &small()).unwrap();
-    assert!(reopened.recovered.logs[&IDLE].damaged && !reopened.recovered.logs[&BUSY].damaged);
+    assert_eq!(reopened.findings, []);
+    assert_eq!(reopened.recovered.logs[&IDLE].lost, [Index(1)].into());
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
         completion.result.unwrap();
         if id == 2 {
             let (_, syncs_now, writes_now) = paused.fs.counts();
-            assert_eq!((syncs_now - syncs, writes_now - writes), (1, 1));
+            assert_eq!((syncs_now - syncs, writes_now - writes), (1, 2), "a frame and its seal");
         }
     }
     let PausedWriter { fs, writer, .. } = paused;
@@ -156,29 +156,20 @@ fn submit_fails_after_the_thread_has_exited() {
 }
 
 #[test]
-fn idle_store_seals_its_last_frame() {
+fn frame_is_sealed_before_its_batches_complete() {
     let fs = SimFs::new();
-    // With preallocated space a batch takes one write, so the next write is the seal.
-    let options = Options { allocation_bytes: 1 << 20, ..Options::default() };
-    let log = open(&fs, &options).unwrap().log;
+    let log = open(&fs, &small()).unwrap().log;
     let (tx, completions) = channel();
-    let complete = move |completion| tx.send(completion).expect("the test listens");
-    let writer = Writer::start(log, options, complete).expect("a thread");
-    let (.., before) = fs.counts();
+    // Simulate a kill during the completion: the writes are visible, but the store was not closed.
+    let complete = move |_| tx.send(fs.copy()).expect("the test listens");
+    let writer = Writer::start(log, small(), complete).expect("a thread");
     writer.submit(PersistId(1), &[entries(1, 1, 64)]).expect("the thread runs");
-    completions.recv().expect("it completes").result.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while fs.counts().2 < before + 2 {
-        assert!(Instant::now() < deadline, "no seal was written");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    // Simulate a kill: the writes are visible, but the store was not closed.
-    let after_kill = fs.copy();
+    let after_kill = completions.recv().expect("it completes");
     let path = segments(&after_kill).pop().expect("at least one segment");
     let offset = find_run(&after_kill.content(&path), 0x77).expect("the entry");
     after_kill.tamper(&path, |bytes| bytes[offset] = 0);
     let recovered = open(&after_kill, &small()).expect("the identity is readable").recovered;
-    assert!(recovered.logs[&LOG].damaged, "the loss of the last batch went unnoticed");
+    assert_eq!(recovered.logs[&LOG].lost, [Index(1)].into(), "mistaken for a torn write");
 }
 
 fn read(shared: &RwLock<DurableState>, from: u64, to: u64) -> Vec<u64> {

@@ -59,7 +59,7 @@ fn previous_node(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeI
         dissolved_cluster: Some(ClusterId(7)),
         imports_databases: true,
     };
-    let (node, archive) = data.new_identity_after_merge(&predecessor).unwrap();
+    let (node, archive) = data.new_identity_after(&predecessor).unwrap();
     assert!(archive.is_some());
     (dir, node_id, node)
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::MAIN;
 use quorate_core::node::{ArchivedShard, LocalAccess};
-use quorate_core::{ClusterId, Command, StopReason};
+use quorate_core::{ClusterId, Command, NodeId, StopReason};
 use quorate_io::log_store::{DataDir, Predecessor};
 use quorate_io::runtime;
 use quorate_io::runtime::{Handle, Inbox, RunOutcome, Runtime, RuntimeError};
@@ -156,8 +156,8 @@ struct Listeners<'a> {
     certificate: Option<std::sync::Arc<Tls>>,
 }
 
-/// Runs the node. If its cluster dissolves into another, moves its data aside and continues as a
-/// new node of that cluster.
+/// Runs the node. If its cluster dissolves into another, or its log is damaged, moves its data aside
+/// and continues as a new node.
 async fn run_identities(
     mut config: StartupConfig,
     mut dir: DataDir,
@@ -223,6 +223,11 @@ async fn run_identities(
         }
         let RunOutcome { reason, name, dir: released } = runtime.run(&mut inbox).await;
         dir = released;
+        if let StopReason::Rejoining { addresses } = reason {
+            replace_damaged_node(&dir, id, &name)?;
+            config.prepare_rejoin(name, addresses);
+            continue;
+        }
         let StopReason::Dissolved { from, into, addresses, committed, importer_id, archived } =
             reason
         else {
@@ -282,15 +287,31 @@ fn report_archives(data: &Path, app: &App) {
     app.archives.send_replace(archives);
 }
 
+/// Moves a damaged node's data aside and creates a new identity with the same name.
+fn replace_damaged_node(dir: &DataDir, node_id: NodeId, name: &str) -> Result<(), Failure> {
+    let name = name.to_owned();
+    let predecessor =
+        Predecessor { node_id, name, dissolved_cluster: None, imports_databases: false };
+    let (id, aside) = dir
+        .new_identity_after(&predecessor)
+        .map_err(|error| Failure::Storage(error.to_string()))?;
+    let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
+    warn!(
+        %id, aside,
+        "rejoining under a new identity because the log is damaged; the previous data was moved \
+         aside, nothing was deleted"
+    );
+    Ok(())
+}
+
 /// Moves a dissolved node's data aside and creates a new identity in the directory.
 fn switch_identity(
     dir: DataDir,
     predecessor: &Predecessor,
     into: ClusterId,
 ) -> Result<DataDir, Failure> {
-    let (id, aside) = dir
-        .new_identity_after_merge(predecessor)
-        .map_err(|error| Failure::Storage(error.to_string()))?;
+    let (id, aside) =
+        dir.new_identity_after(predecessor).map_err(|error| Failure::Storage(error.to_string()))?;
     let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
     if predecessor.imports_databases {
         warn!(
@@ -347,8 +368,10 @@ fn exit_result(reason: StopReason, data: &Path) -> Result<(), Failure> {
             "{reason}. No data is lost: start {data} with the release that the cluster's other \
              servers run"
         ))),
-        // Unreachable in practice: the run loop handles dissolution.
-        StopReason::Dissolved { .. } => Err(Failure::Refused(reason.to_string())),
+        // Unreachable in practice: the run loop handles these.
+        StopReason::Dissolved { .. } | StopReason::Rejoining { .. } => {
+            Err(Failure::Refused(reason.to_string()))
+        }
     }
 }
 
