@@ -510,7 +510,7 @@ impl Raft {
 
     /// The next batch of storage operations to persist. Batches must complete in order.
     pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
-        if self.outbox.has_ops() && self.commit > self.commit_written {
+        if self.outbox.has_ops() && self.commit > self.commit_written && !self.abstains {
             self.write_hard_state(false);
         }
         self.outbox.take_batch(now, self.term, self.log.last_index())
@@ -622,7 +622,8 @@ impl Raft {
     }
 
     fn compact_through(&mut self, index: Index, data: Bytes) {
-        if index <= self.log.snapshot().index {
+        // A damaged log keeps all that is left of it, for a recovery.
+        if index <= self.log.snapshot().index || self.abstains {
             return;
         }
         let term = self.log.term_at(index).unwrap_or(Term::ZERO);

@@ -157,8 +157,11 @@ fn check_credential_group(
                 _ => assessment.excuse("quorum-lost"),
             }
         }
-        // A node that was admitted but has received no entries does not know the voters yet.
-        let has_membership = |m: &&&RunningNode<'_>| m.directory.written_log.membership().is_some();
+        // A node that was admitted but has received no entries does not know the voters yet, and a
+        // damaged one may have forgotten them.
+        let has_membership = |m: &&&RunningNode<'_>| {
+            m.directory.written_log.membership().is_some() && !m.directory.abstains()
+        };
         let silent = members.iter().filter(has_membership).all(|m| m.status.no_quorum.is_none());
         if successor.is_none() && silent && members.iter().any(|m| has_membership(&m)) {
             assessment.fail(format!("{cluster:?} has no quorum, but no member reports that"));

@@ -14,7 +14,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::LogDamaged => (
             format!("part of the log of {subject} is unreadable, so it does not vote"),
             "Keep its data directory: it rejoins by itself once the other servers have a quorum in \
-             every log. If this persists, they have none; follow the advice about that"
+             every log. If this persists, they have none: follow the advice of the condition that \
+             says so, or see `quorate recover --help`"
                 .to_owned(),
         ),
         Cause::Removed { needed_by } => (

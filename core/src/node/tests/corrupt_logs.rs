@@ -77,6 +77,17 @@ fn damaged_node_with_the_only_copy_of_a_shard_stays() {
 }
 
 #[test]
+fn damaged_log_is_not_compacted() {
+    let (mut world, log) = with_needed_server();
+    corrupt_log(&mut world, 2, log, 0);
+    let before = world[2].disk.logs[&log].clone();
+    world[2].compact_aggressively();
+    world.start(2);
+    world.run(SECOND * 10);
+    assert_eq!(world[2].disk.logs[&log], before);
+}
+
+#[test]
 fn copy_whose_record_is_lost_is_not_overwritten() {
     let (mut world, log) = with_needed_server();
     corrupt_log(&mut world, 2, log, 5);
