@@ -34,7 +34,7 @@ const OPTIONS: &[&str] = &[
 ];
 
 /// Changes to the source: a text that occurs exactly once, and the code to insert before it. Each
-/// adds a condition that SQLite has no option for. None affects the file format.
+/// adds something that SQLite has no option for. None affects the file format.
 const PATCHES: &[(&str, &str)] = &[
     // The transfer optimization copies raw records. For a row older than one of its columns, the
     // preupdate hook would then report NULL instead of the column's default. `SQLITE_OMIT_XFER_OPT`
@@ -48,6 +48,94 @@ const PATCHES: &[(&str, &str)] = &[
         "if( pCsr->isAgg ) goto statNextRestart;",
         "if( sqlite3_is_interrupted(pTab->db) ) return SQLITE_INTERRUPT; ",
     ),
+    // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
+    // database file. Other VFSs do not know the opcodes, and nothing changes for them.
+    (
+        "SQLITE_PRIVATE int sqlite3OsRead(sqlite3_file *id, void *pBuf, int amt, i64 offset){",
+        "enum { QUORATE_SEAL = 0x51550001, QUORATE_VERIFY, QUORATE_CHECKPOINT, QUORATE_READ_PAGE };
+         static int quorateEvent(
+           sqlite3_file *pDb, int op, const char *zFile, void *pData, u32 szPage, u32 iNumber
+         ){
+           struct { const char *zFile; void *pData; u32 szPage; u32 iNumber; } event =
+             { zFile, pData, szPage, iNumber };
+           int rc = sqlite3OsFileControl(pDb, op, &event);
+           return rc==SQLITE_NOTFOUND ? SQLITE_OK : rc;
+         }
+        ",
+    ),
+    // Seal pages for the WAL before the checksums of their frames are computed.
+    (
+        "rc = sqlite3WalFrames(pPager->pWal,",
+        "for(p=pList; p; p=p->pDirty){
+           rc = quorateEvent(pPager->fd, QUORATE_SEAL, pPager->zWal, p->pData, pPager->pageSize,
+                             p->pgno);
+           if( rc ) return rc;
+         }",
+    ),
+    // Seal pages that are written without a WAL.
+    (
+        "rc = sqlite3OsWrite(pPager->fd, pData, pPager->pageSize, offset);",
+        "rc = quorateEvent(pPager->fd, QUORATE_SEAL, pPager->zFilename, pData, pPager->pageSize,
+                           pgno);
+         if( rc==SQLITE_OK ) ",
+    ),
+    // Write freed pages too, or the file would have holes without a checksum.
+    ("sqlite3PagerDontWrite(pPage->pDbPage);", "if( 0 ) "),
+    // The same for the place from which auto-vacuum moves a page that was never written.
+    (
+        "if( needSyncPgno ){",
+        "if( !isCommit && !pPager->tempFile && origPgno>pPager->dbOrigSize ){
+           PgHdr *pVacated;
+           rc = sqlite3PagerGet(pPager, origPgno, &pVacated, 0);
+           if( rc ) return rc;
+           sqlite3PcacheMakeDirty(pVacated);
+           sqlite3PagerUnrefNotNull(pVacated);
+         }",
+    ),
+    // Verify each page that enters the cache, from either file. A short read is padded with zeros.
+    // A page that the open transaction has appended may not be in the database file yet.
+    (
+        "if( pPg->pgno==1 ){\n    if( rc ){",
+        "if( (rc==SQLITE_OK || rc==SQLITE_IOERR_SHORT_READ)
+          && (iFrame || pPager->eState<PAGER_WRITER_LOCKED || pPg->pgno<=pPager->dbOrigSize) ){
+           int rc2 = quorateEvent(pPager->fd, QUORATE_VERIFY,
+             iFrame ? pPager->zWal : pPager->zFilename, pPg->pData, pPager->pageSize, pPg->pgno);
+           if( rc2 ) rc = rc2;
+         }",
+    ),
+    // Verify each page that a checkpoint copies.
+    (
+        "rc = sqlite3OsWrite(pWal->pDbFd, zBuf, szPage, iOffset);",
+        "rc = quorateEvent(pWal->pDbFd, QUORATE_VERIFY, pWal->zWalName, zBuf, szPage, iDbpage);
+         if( rc==SQLITE_OK ) ",
+    ),
+    // A checkpoint has synced the WAL, and is about to change the database file.
+    (
+        "sqlite3OsFileControl(pWal->pDbFd, SQLITE_FCNTL_CKPT_START, 0);",
+        "quorateEvent(pWal->pDbFd, QUORATE_CHECKPOINT, pWal->zWalName, pWal->hdr.aSalt, szPage,
+                      mxSafeFrame);",
+    ),
+    // Let a scrub read any page of its transaction. `sqlite_dbpage` would be open to clients too.
+    (
+        "}else if( op==SQLITE_FCNTL_RESERVE_BYTES ){",
+        "}else if( op==QUORATE_READ_PAGE ){
+           DbPage *pPage = 0;
+           rc = sqlite3BtreeTxnState(pBtree)==SQLITE_TXN_NONE ? SQLITE_MISUSE
+              : sqlite3PagerGet(pPager, *(Pgno*)pArg, &pPage, 0);
+           sqlite3PagerUnref(pPage);",
+    ),
+    // An integrity check that covers only what a copy stores for itself, and evaluates no
+    // expression of the schema: no column constraints, computed index entries or virtual tables.
+    (
+        "int isQuick = (sqlite3Tolower(zLeft[0])=='q');",
+        "int onlyStructure = sqlite3_get_clientdata(db, \"quorate.structure\")!=0;",
+    ),
+    ("if( bStrict ){\n            doTypeCheck =", "if( onlyStructure ) continue; "),
+    (
+        "if( pPk==pIdx ) continue;",
+        "if( onlyStructure && (pIdx->bHasExpr || pIdx->pPartIdxWhere) ) continue; ",
+    ),
+    ("if( pTab->nCol<=0 ){\n          const char *zMod", "if( onlyStructure ) continue; "),
 ];
 
 fn main() -> std::io::Result<()> {

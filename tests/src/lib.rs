@@ -22,6 +22,7 @@ pub mod binary;
 pub mod drivers;
 
 mod cli;
+mod damage;
 mod demo;
 mod files;
 mod http;
@@ -39,6 +40,7 @@ mod watchdog;
 
 pub use binary::{quorate, tool_path};
 pub use cli::CheckOutput;
+pub use damage::{Checksum, damage_copy, edit_copy};
 pub use demo::*;
 pub use files::{SmallDisk, copy_dir, files_under, list_dir};
 pub use http::RESPONSE_TIMEOUT;

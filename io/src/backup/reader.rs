@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 
 use super::store::damaged;
 use super::{BackupError, BackupStore, History, format_time, store_runtime};
-use crate::sqlite::{SqliteEngine, adopt, check_file_pages};
+use crate::sqlite::{SqliteEngine, adopt, check_file_pages, checkpoint_all, verify_file};
 
 /// Bytes of a snapshot per request. Each request has its own timeout and retries.
 const DOWNLOAD_BYTES: u64 = 8 << 20;
@@ -119,6 +119,8 @@ impl BackupReader {
         })?;
         drop(engine);
         let file = dir.join(FILE);
+        // Adopting seals every page, which would hide damage.
+        checkpoint_all(&file).and_then(|_| verify_file(&file))?;
         adopt(&file, true).map_err(|error| BackupError::Local(error.to_string()))?;
         Ok((file, point))
     }

@@ -167,7 +167,10 @@ impl Engines {
         copy.suspend_requested = false;
         self.open.insert(log);
         let (engine, queued_at) = (&copy.engine, Instant::now());
-        *lock(&engine.last_used) = queued_at;
+        // A scrub does not keep a copy open.
+        if !matches!(call.kind, EngineCallKind::Hash(..)) {
+            *lock(&engine.last_used) = queued_at;
+        }
         let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
         let query = |id, transaction, snapshot| {
             let path = Arc::clone(&copy.path);
@@ -385,16 +388,11 @@ impl CopyEngine {
             }
             WriterJob::CheckFiles(epoch) if epoch != self.readers.epoch() => None,
             WriterJob::CheckFiles(epoch) => writer.check_files(epoch).map(|failed| (epoch, failed)),
-            WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, _) }) => {
+            WriterJob::Call(EngineCall { epoch, kind: EngineCallKind::Hash(mark, pace) }) => {
                 let (log, shared) = (self.log, Arc::clone(&self.shared));
-                let failed = writer.check_files(epoch);
                 let respond =
                     move |hash| (shared.respond)((log, epoch, EngineResponse::Hashed(mark, hash)));
-                match &failed {
-                    Some(EngineResponse::Failed(fault)) => respond(Err(fault.clone())),
-                    _ => writer.hash(respond),
-                }
-                failed.map(|failed| (epoch, failed))
+                writer.hash(epoch, pace, respond).map(|failed| (epoch, failed))
             }
             WriterJob::Call(EngineCall { epoch, kind }) => {
                 if let EngineCallKind::Open { .. } = kind {

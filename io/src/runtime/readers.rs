@@ -21,7 +21,8 @@ use super::pool::MONITOR_INTERVAL;
 use crate::lock;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    ReadPurpose, SqlSummary, SqliteReader, WalPin, check_copy_integrity, panic_to_fault,
+    DamageWatch, ReadPurpose, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
+    panic_to_fault,
 };
 
 /// The pool runs this many queries on one copy concurrently, or one per core if that is more.
@@ -256,12 +257,14 @@ impl Readers {
         let limits = SqlLimits { time_ms, ..SqlLimits::default() };
         let worker = Worker::current(Some(reader.watch()));
         lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });
+        let damage = DamageWatch::start();
         let result = panic_to_fault(|| reader.query(&query.transaction, &limits));
         lock(&self.workers).retain(|query| query.id != id);
         if query.snapshot.is_none() {
             open.pin.finish();
         }
-        open.pin.check()?;
+        // A failed checksum is certain. Other reports of corruption have to be confirmed.
+        damage.check(open.pin.check())?;
         if let Err(Fault::Corrupt(cause)) = &result {
             // A full-text index also reports corruption when it cannot prepare an internal
             // statement.

@@ -211,7 +211,7 @@ fn run_export(
         !stopped.load(Ordering::Relaxed)
     };
     let opened = match source {
-        // Damaged pages would otherwise spread to the receiver's copy.
+        // Reads verify checksums. This keeps damage with valid checksums from spreading.
         ExportSource::Live(live) => {
             check_copy_pages(&files.copy(log, live), should_continue.clone()).and_then(|()| {
                 SnapshotSource::pin(

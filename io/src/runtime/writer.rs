@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Engine as _, ExecuteResult, Fault, Outcome, Position, SqlError, SqlErrorKind,
-    SqlLimits, StepResult, Transaction,
+    ContentHash, Engine as _, ExecuteResult, Fault, Outcome, Pace, Position, SqlError,
+    SqlErrorKind, SqlLimits, StepResult, Transaction,
 };
 use quorate_core::shard::{EngineCallKind, EngineResponse};
 use quorate_core::{Generation, LogId};
@@ -21,8 +21,8 @@ use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    EndedReader, HashTask, ReadPurpose, SqliteEngine, catch_panic, check_copy_integrity,
-    panic_to_fault,
+    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SqliteEngine, catch_panic,
+    check_copy_integrity, panic_to_fault,
 };
 
 /// When disk space for the logs runs low, the owner reports a write fault for this long so that
@@ -48,11 +48,13 @@ pub(super) struct Writer {
     /// The generation that is open.
     generation: Generation,
     closing: Arc<AtomicBool>,
-    /// The most recent content hash computation.
-    hashing: Option<HashTask>,
+    /// The scrubs that may still be running. The core limits their number.
+    hashing: Vec<HashTask>,
     engine: Option<Box<SqliteEngine>>,
     /// The position at which the idle engine was closed. The core still considers it open.
     suspended_at: Option<Position>,
+    /// Damage that was found while the engine was being suspended. The next call reports it.
+    idle_damage: Option<Fault>,
     /// The epoch in which a call failed. Later calls of that epoch are dropped.
     failed_epoch: Option<u64>,
     /// Whether a disk error has occurred since the copy was last opened.
@@ -80,7 +82,8 @@ impl Writer {
             log,
             generation: Generation::ZERO,
             closing,
-            hashing: None,
+            hashing: Vec::new(),
+            idle_damage: None,
             engine: None,
             suspended_at: None,
             failed_epoch: None,
@@ -97,7 +100,7 @@ impl Writer {
 
     /// Runs a call other than a query, a hash or a supervision call.
     pub(super) fn call(&mut self, epoch: u64, kind: EngineCallKind) -> EngineResponse {
-        let response = panic_to_fault(|| self.handle_call(kind));
+        let response = DamageWatch::start().check(panic_to_fault(|| self.handle_call(kind)));
         *lock(&self.worker) = None;
         response.unwrap_or_else(|fault| self.fail(epoch, fault))
     }
@@ -112,6 +115,7 @@ impl Writer {
             warn!(log = self.log.0, %fault, "database engine failed");
         }
         self.failed_epoch = Some(epoch);
+        self.hashing.iter().for_each(HashTask::cancel);
         self.had_disk_fault |= matches!(fault, Fault::Io(_) | Fault::Full(_));
         (self.engine, self.suspended_at) = (None, None);
         EngineResponse::Failed(fault)
@@ -161,6 +165,7 @@ impl Writer {
             Err(fault) => {
                 warn!(log = self.log.0, %fault, "cannot flush idle database; it will be reopened");
                 self.had_disk_fault = true;
+                self.idle_damage = matches!(fault, Fault::Corrupt(_)).then_some(fault);
             }
         }
         self.engine = None;
@@ -169,6 +174,7 @@ impl Writer {
 
     /// Reopens a suspended engine. The file is never created, and must not have changed.
     fn resume(&mut self) -> Result<(), Fault> {
+        self.idle_damage.take().map_or(Ok(()), Err)?;
         let Some(expected) = self.suspended_at else { return Ok(()) };
         match self.open(self.generation, false) {
             Ok(EngineResponse::Opened(position, _)) if position == expected => Ok(()),
@@ -184,7 +190,8 @@ impl Writer {
 
     fn handle_call(&mut self, kind: EngineCallKind) -> Result<EngineResponse, Fault> {
         if let EngineCallKind::Open { generation, create } = kind {
-            self.integrity_check = None;
+            (self.integrity_check, self.idle_damage) = (None, None);
+            self.hashing.iter().for_each(HashTask::cancel);
             *lock(&self.worker) = Some(Worker::current(None));
             return self.open(generation, create);
         }
@@ -196,6 +203,8 @@ impl Writer {
         self.resume()?;
         let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
         *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
+        // A failed checksum is certain. Other reports of corruption have to be confirmed.
+        let damage = DamageWatch::start();
         Ok(match kind {
             EngineCallKind::Execute(batch, limits) => {
                 let executed = self.execute(&batch, &limits)?;
@@ -207,7 +216,7 @@ impl Writer {
             EngineCallKind::Step(statements) => {
                 let position_before = engine.position();
                 EngineResponse::Stepped(match engine.step(&statements) {
-                    Err(Fault::Corrupt(cause)) => {
+                    Err(Fault::Corrupt(cause)) if damage.is_clean() => {
                         let error = self.handle_corruption(position_before, cause)?;
                         StepResult {
                             rows: Vec::new(),
@@ -222,7 +231,7 @@ impl Writer {
             EngineCallKind::Finish => {
                 let position_before = engine.position();
                 let executed = match engine.finish() {
-                    Err(Fault::Corrupt(cause)) => {
+                    Err(Fault::Corrupt(cause)) if damage.is_clean() => {
                         rejected(self.handle_corruption(position_before, cause)?)
                     }
                     executed => executed?,
@@ -264,8 +273,9 @@ impl Writer {
     ) -> Result<ExecuteResult, Fault> {
         let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
         let position_before = engine.position();
+        let damage = DamageWatch::start();
         let (cause, is_corrupt) = match catch_panic(|| engine.execute(batch, limits)) {
-            Ok(Err(Fault::Corrupt(cause))) => (cause, true),
+            Ok(Err(Fault::Corrupt(cause))) if damage.is_clean() => (cause, true),
             Ok(result) => return result,
             Err(cause) => (cause, false),
         };
@@ -345,23 +355,35 @@ impl Writer {
         Ok(ExecuteResult { outcomes, effects: Bytes::new(), spooled: 0 })
     }
 
-    /// Hashes the current content on a separate thread. Only one hash runs at a time.
+    /// Scrubs the current content on a separate thread. Returns a response if the engine has failed.
     pub(super) fn hash(
         &mut self,
+        epoch: u64,
+        pace: Pace,
         respond: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
-    ) {
-        let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
-        let view = match &self.engine {
-            _ if busy => Err(Fault::Io("an earlier hash of this copy is still running".into())),
-            Some(engine) => engine.view(),
-            None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
+    ) -> Option<EngineResponse> {
+        self.hashing.retain(|task| !task.is_finished());
+        // An earlier scrub has been given up, or delays this one.
+        self.hashing.iter().for_each(HashTask::hurry);
+        // A suspended engine stays closed, unless its file is not as expected.
+        let closed = self.suspended_at.and_then(|at| {
+            let view = ReadView::open(&self.files.copy(self.log, self.generation));
+            view.ok().filter(|view| view.position() == at)
+        });
+        let failed = if closed.is_none() { self.check_files(epoch) } else { None };
+        let view = match (closed, &failed, &self.engine) {
+            (Some(view), ..) => Ok(view),
+            (_, Some(EngineResponse::Failed(fault)), _) => Err(fault.clone()),
+            (.., Some(engine)) => engine.view(),
+            (.., None) => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
         };
         let name = format!("shard-{}-hash", self.log.0);
         let respond_on_error = respond.clone();
-        match view.and_then(|view| HashTask::start(view, name, respond)) {
-            Ok(hashing) => self.hashing = Some(hashing),
+        match view.and_then(|view| HashTask::start(view, pace, name, respond)) {
+            Ok(task) => self.hashing.push(task),
             Err(fault) => respond_on_error(Err(fault)),
         }
+        failed
     }
 
     fn open(&mut self, generation: Generation, create: bool) -> Result<EngineResponse, Fault> {

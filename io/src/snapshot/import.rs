@@ -20,7 +20,7 @@ use super::{
 };
 use crate::lock;
 use crate::log_store::{self, OfflineView, Reader, StoreError};
-use crate::sqlite::{snapshot_to, write_position};
+use crate::sqlite::{check_recoverable, snapshot_to, write_position};
 
 /// The live copy of one of the previous node's logs.
 #[derive(Clone, Copy, Debug)]
@@ -125,6 +125,7 @@ impl CopyFiles {
         if !from.exists() {
             return Err(Fault::Missing(from.display().to_string()));
         }
+        check_recoverable(&from)?;
         let shard = self.shard(log);
         let (temp_dir, target) =
             (shard.join(format!("{}{to}", staged::PLACING)), shard.join(to.to_string()));

@@ -16,7 +16,7 @@ use quorate_core::transfer::{ChunkData, ChunkHash, ChunkLayout};
 use quorate_core::{Generation, LogId};
 
 use super::{CopyFiles, FILE, INCOMING, disk_space, make_dir, remove_dir, rename, sync};
-use crate::sqlite::{SqliteEngine, io_fault};
+use crate::sqlite::{SqliteEngine, io_fault, verify_file};
 
 /// Bytes written between background syncs. This shortens the final sync and avoids stalling other
 /// writers on the disk.
@@ -230,9 +230,10 @@ impl IncomingFile {
     }
 }
 
-/// Checks the file's length, and that it opens as a copy at position `at`.
+/// Checks the file's length and pages, and that it opens as a copy at position `at`.
 fn check_copy(path: &Path, bytes: u64, at: Position) -> Result<(), Fault> {
     check_length(path, bytes)?;
+    verify_file(path)?;
     let mut engine = SqliteEngine::open(path)?;
     // The shard reads the metadata first. If it is corrupt, fail now so that another donor is used.
     engine.metadata()?;

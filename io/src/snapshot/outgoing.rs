@@ -10,7 +10,7 @@ use quorate_core::transfer::{ChunkData, ChunkHash};
 use quorate_core::{Generation, LogId};
 
 use super::{CopyFiles, FILE, OUTGOING, disk_space, fresh_dir, remove_dir, remove_on_error};
-use crate::sqlite::{io_fault, snapshot_unsynced};
+use crate::sqlite::{PageSize, io_fault, snapshot_unsynced};
 
 /// The zstd compression level, chosen for speed.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -23,6 +23,7 @@ pub struct OutgoingFile {
     file: File,
     at: Position,
     bytes: u64,
+    page_size: PageSize,
 }
 
 impl OutgoingFile {
@@ -55,7 +56,8 @@ impl OutgoingFile {
     fn open(path: PathBuf, at: Position) -> Result<Self, Fault> {
         let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
         let bytes = file.metadata().map_err(|error| io_fault(&path, &error))?.len();
-        Ok(Self { dir: None, path, file, at, bytes })
+        let page_size = PageSize::of(&file, &path)?;
+        Ok(Self { dir: None, path, file, at, bytes, page_size })
     }
 
     /// Opens an uploaded file. It is not deleted on drop.
@@ -81,7 +83,7 @@ impl OutgoingFile {
     /// Reads a chunk. Its content is omitted if its hash equals `known`.
     ///
     /// # Errors
-    /// The read failed.
+    /// The read failed, or a page is damaged.
     pub fn read(
         &self,
         offset: u64,
@@ -90,21 +92,21 @@ impl OutgoingFile {
         compress: bool,
     ) -> Result<(ChunkHash, ChunkData), Fault> {
         let mut bytes = vec![0; len as usize];
-        self.file
-            .read_exact_at(&mut bytes, offset)
-            .map_err(|error| io_fault(&self.path, &error))?;
+        self.page_size.read_verified(&self.path, (offset, &mut bytes), |offset, into| {
+            self.file.read_exact_at(into, offset).map_err(|error| io_fault(&self.path, &error))
+        })?;
         Ok(encode_chunk(bytes, known, compress))
     }
 
     /// Creates an empty file for the content at position `at`. Fill it with
     /// [`OutgoingFile::append`].
-    pub(super) fn begin(dir: PathBuf, at: Position) -> Result<Self, Fault> {
+    pub(super) fn begin(dir: PathBuf, at: Position, page_size: PageSize) -> Result<Self, Fault> {
         fresh_dir(&dir)?;
         let path = dir.join(FILE);
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).open(&path);
         let file = file.map_err(|error| io_fault(&path, &error))?;
-        Ok(Self { dir: Some(dir), path, file, at, bytes: 0 })
+        Ok(Self { dir: Some(dir), path, file, at, bytes: 0, page_size })
     }
 
     /// Appends the next part of the content.

@@ -112,7 +112,7 @@ impl SnapshotSource {
     /// Reads a chunk. Its content is omitted if its hash equals `known`.
     ///
     /// # Errors
-    /// The read failed.
+    /// The read failed, or a page is damaged.
     pub fn read(
         &self,
         offset: u64,
@@ -156,7 +156,11 @@ impl SnapshotSource {
                     EvictionPolicy::Evict => files.ensure_space(*log, shard_dir, pinned.bytes())?,
                     EvictionPolicy::Keep => disk_space::check(shard_dir, pinned.bytes())?,
                 }
-                spill.insert(OutgoingFile::begin(dir.clone(), pinned.position())?)
+                spill.insert(OutgoingFile::begin(
+                    dir.clone(),
+                    pinned.position(),
+                    pinned.page_size(),
+                )?)
             }
         };
         let remaining = usize::try_from(pinned.bytes() - file.bytes()).unwrap_or(usize::MAX);

@@ -113,7 +113,10 @@ impl UploadFile {
         let file = self.file().map_err(AdoptError::Failed)?;
         let synced = file.sync_all();
         synced.map_err(|error| AdoptError::Failed(io_fault(&self.path, &error)))?;
-        adopt(&self.path, self.foreign_keys)
+        adopt(&self.path, self.foreign_keys)?;
+        // The file may have been replaced, and the old one occupies space while it is open.
+        self.file = Some(File::open(&self.path).map_err(|error| io_fault(&self.path, &error))?);
+        Ok(())
     }
 
     /// Checks that servers with `protocol` can use the file. Call after [`Self::check`].

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use quorate_core::engine::{Fault, Position, SqlError, SqlErrorKind};
 use rusqlite::{Error, ffi};
 
+use super::checksum::damage;
 use super::ffi::temp;
 use crate::open_files;
 
@@ -115,6 +116,7 @@ pub(super) fn is_missing_index_entry(text: &str) -> bool {
 fn fault_from_code(code: i32, message: String) -> Fault {
     let text = format!("{message} (SQLite's code {code})");
     match code & 0xff {
+        ffi::SQLITE_IOERR if code == ffi::SQLITE_IOERR_DATA => damage::latest(),
         ffi::SQLITE_FULL => Fault::Full(text),
         ffi::SQLITE_CANTOPEN if open_files::free() < FEW_FILES => Fault::FileLimit(text),
         ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Fault::Corrupt(text),

@@ -62,6 +62,7 @@
 //! separate limit. Values, SQL text and rows are limited in length, and the error says which limit
 //! was exceeded.
 
+mod checksum;
 mod errors;
 mod execute;
 mod ffi;
@@ -95,6 +96,8 @@ use replicate::apply::{Applier, ApplyStream, ApplySummary, entry_fault};
 use replicate::chunks::SpoolReader;
 use vacuum::PendingVacuum;
 
+pub(crate) use checksum::damage::DamageWatch;
+pub(crate) use checksum::{PageSize, verify_file};
 pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::reader::SqliteReader;
 pub(crate) use execute::reader::check_copy_integrity;
@@ -107,8 +110,8 @@ pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};
 pub(crate) use files::adopt::{check_adopted, check_protocol, write_position};
 pub use files::builder::{BuildError, DatabaseBuilder, scratch_directory};
-pub(crate) use files::open::check_copy_pages;
-pub use files::open::check_file_pages;
+pub(crate) use files::integrity::check_copy_pages;
+pub use files::integrity::check_file_pages;
 pub(crate) use files::open::{checkpoint_all, io_fault};
 pub use files::pinned::PinnedFile;
 pub(crate) use files::pins::{EndedReader, ReadPurpose, WalPin};
@@ -117,6 +120,7 @@ pub use files::sync::Syncer;
 pub(crate) use files::temp::ensure as ensure_temp_dir;
 pub(crate) use files::user_rows::user_content;
 pub use files::view::{HashTask, ReadView};
+pub(crate) use files::wal::check_recoverable;
 pub use summary::SqlSummary;
 
 /// Opens a connection that bypasses the engine. The allocator is installed first, because that is
@@ -125,6 +129,12 @@ pub use summary::SqlSummary;
 pub(crate) fn open_plain(path: impl AsRef<Path>) -> Connection {
     ffi::memory::install().unwrap();
     Connection::open(path).unwrap()
+}
+
+/// Like [`open_plain`], but the pages that it changes get valid checksums.
+#[cfg(test)]
+pub(crate) fn open_sealing(path: &Path) -> Connection {
+    files::open::connect_with_checksums(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE).unwrap()
 }
 
 /// The engine's transaction state.
@@ -184,6 +194,11 @@ impl SqliteEngine {
     /// # Errors
     /// The file is missing, is not a copy, is corrupt, or cannot be written.
     pub fn open(path: &Path) -> Result<Self, Fault> {
+        check_recoverable(path)?;
+        DamageWatch::start().check(Self::open_connections(path))
+    }
+
+    fn open_connections(path: &Path) -> Result<Self, Fault> {
         let cache_share = CacheShare::new();
         let first = files::open::connect_unconfigured(path, ConnectionRole::Applier)?;
         files::wal::rewrite(&first, path)?;
@@ -305,7 +320,7 @@ impl SqliteEngine {
         self.fail_on_fault(result)
     }
 
-    /// Opens a view of the committed state, which can be hashed concurrently with writes.
+    /// Opens a view of the committed state, which can be scrubbed concurrently with writes.
     ///
     /// # Errors
     /// The file cannot be opened.
@@ -338,6 +353,17 @@ impl SqliteEngine {
             (self.interactive, self.staged, self.spool) = (None, None, None);
         }
         result
+    }
+
+    /// Runs a call that executes SQL. A damaged page fails the call and the engine, whatever SQLite
+    /// has made of it.
+    fn fail_on_damage<T>(
+        &mut self,
+        call: impl FnOnce(&mut Self) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let damage = DamageWatch::start();
+        let result = call(self);
+        if damage.is_clean() { result } else { self.fail_on_fault(damage.check(result)) }
     }
 
     /// Like [`Self::fail_on_fault`], and frees the WAL if the applied changes filled the disk.
@@ -466,14 +492,16 @@ impl Engine for SqliteEngine {
         let batch = self.rebuild_before(batch, limits);
         let batch = self.fail_on_fault(batch)?;
         self.syncer.note_wal_size();
-        let output = self.executor.execute_batch(batch, limits);
-        self.conclude(output, batch, limits)
+        self.fail_on_damage(|engine| {
+            let output = engine.executor.execute_batch(batch, limits);
+            engine.conclude(output, batch, limits)
+        })
     }
 
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
         self.require_state("begin", EngineState::Idle)?;
         self.syncer.note_wal_size();
-        let result = self.executor.begin_interactive(limits);
+        let result = DamageWatch::start().check(self.executor.begin_interactive(limits));
         self.interactive = Some(self.fail_on_fault(result)?);
         self.state = EngineState::Interactive;
         Ok(())
@@ -484,7 +512,7 @@ impl Engine for SqliteEngine {
         let Some(mut interactive) = self.interactive.take() else {
             unreachable!("the interactive state is set while a transaction is open");
         };
-        let result = self.executor.step(&mut interactive, statements);
+        let result = DamageWatch::start().check(self.executor.step(&mut interactive, statements));
         let stepped = self.fail_on_fault(result)?;
         if stepped.lost {
             self.executor.capture().discard();
@@ -504,8 +532,10 @@ impl Engine for SqliteEngine {
             unreachable!("the interactive state is set while a transaction is open");
         };
         let limits = interactive.limits;
-        let output = self.executor.finish(interactive, self.meta.foreign_keys);
-        self.conclude(output, &[], &limits)
+        self.fail_on_damage(|engine| {
+            let output = engine.executor.finish(interactive, engine.meta.foreign_keys);
+            engine.conclude(output, &[], &limits)
+        })
     }
 
     fn read_spool(&mut self, bytes: usize) -> Result<Bytes, Fault> {
@@ -518,7 +548,7 @@ impl Engine for SqliteEngine {
         if self.state != EngineState::Applying {
             self.require_state("apply_chunk", EngineState::Idle)?;
         }
-        let result = self.apply_next_chunk(chunk);
+        let result = DamageWatch::start().check(self.apply_next_chunk(chunk));
         self.fail_on_apply_fault(result)
     }
 
@@ -530,7 +560,7 @@ impl Engine for SqliteEngine {
             let state = "the copy is already at or past that position";
             return Err(Fault::Misuse { call: "commit", state });
         }
-        let result = self.commit_at(at, records);
+        let result = DamageWatch::start().check(self.commit_at(at, records));
         self.fail_on_fault(result)?;
         self.state = EngineState::Idle;
         Ok(())
@@ -558,8 +588,9 @@ impl Engine for SqliteEngine {
     fn apply(&mut self, entries: &[Effect], records: &[MetadataRecord]) -> Result<(), Fault> {
         self.require_state("apply", EngineState::Idle)?;
         self.syncer.note_wal_size();
+        let damage = DamageWatch::start();
         let result = self.refresh_applier().and_then(|()| self.apply_new_entries(entries, records));
-        self.fail_on_apply_fault(result)
+        self.fail_on_apply_fault(damage.check(result))
     }
 
     fn sync(&mut self) -> Result<Position, Fault> {

@@ -134,7 +134,8 @@ fn fetch(
         let why = read_error.map(|error| format!(": {error}")).unwrap_or_default();
         return Err(Failure::Refused(format!(
             "the backup from {} was truncated after {bytes} of {total} bytes{why}; the partial \
-             file was deleted",
+             file was deleted. A server also stops at a damaged page; try again or from another \
+             server, and run `quorate verify`",
             client.label
         )));
     }

@@ -1,12 +1,11 @@
 //! Invalid input is rejected with a specific error, has no effect and loses no data. All cases
 //! share one cluster.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_exact_ids, await_rows, await_verified,
-    eventually, ids, list_dir, with_database_on,
+    eventually, ids, with_database_on,
 };
 use serde_json::{Value, json};
 
@@ -178,7 +177,7 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     for statement in ["CREATE TABLE a (id INTEGER PRIMARY KEY)", "INSERT INTO a VALUES (1)"] {
         nodes[0].run_ok(&["sql", "alone", statement]);
     }
-    let copy = newest_copy(&nodes[2]);
+    let copy = nodes[2].newest_copy();
     nodes[2].kill();
     let original = std::fs::read(&copy).expect("a file");
     std::fs::write(&copy, "this is no database, whatever its name says ".repeat(1000))
@@ -207,11 +206,4 @@ fn check_corrupt_sole_copy(lab: &Lab, nodes: &mut [Node]) {
     std::fs::write(&wal, original_wal).expect("written");
     nodes[2].start();
     await_rows(&nodes[..1], "alone", "SELECT count(*) FROM a", &json!([[1]]), SETTLE_TIMEOUT);
-}
-
-/// The path of the most recently created copy.
-fn newest_copy(node: &Node) -> PathBuf {
-    let number = |path: &PathBuf| path.file_name()?.to_str()?.parse::<u64>().ok();
-    let newest_in = |dir| list_dir(dir).into_iter().max_by_key(number).expect("not empty");
-    newest_in(newest_in(node.data.join("shards"))).join("copy.sqlite")
 }

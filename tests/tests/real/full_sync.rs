@@ -81,7 +81,7 @@ fn damaged_page_of_a_donor_is_not_copied() {
     file.write_all_at(&[0xff; 4096], 100 * 4096).expect("written");
     eventually("the backup reports the damage", SETTLE_TIMEOUT, || {
         let (code, output) = back_up(donor);
-        if code == 1 && output.contains("failed its check") { Ok(()) } else { Err(output) }
+        if code == 1 && output.contains("damaged page") { Ok(()) } else { Err(output) }
     });
 
     full_sync(receiver);

@@ -41,3 +41,34 @@ fn embedded_replicas_are_refused_by_name() {
         assert!(response.contains(status) && response.contains("embedded replicas"), "{response}");
     }
 }
+
+#[test]
+fn the_remedy_for_an_unknown_collation_works() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let file = lab.path_string("app.sqlite");
+    let script = "CREATE TABLE u(a TEXT COLLATE NOCASE UNIQUE);
+        CREATE TABLE tags(tag TEXT PRIMARY KEY collate  \"RTRIM\") WITHOUT ROWID;
+        INSERT INTO u VALUES ('a'), ('B'); INSERT INTO tags VALUES ('x'), ('y');
+        PRAGMA writable_schema = ON;
+        UPDATE sqlite_schema SET sql = replace(replace(sql, 'NOCASE', 'LOCALIZED'), 'RTRIM', 'unicase')";
+    rusqlite::Connection::open(&file).and_then(|conn| conn.execute_batch(script)).expect("a file");
+    let (code, refusal) = nodes[0].run(&["db", "create", "app", "--from", &file]);
+    assert!(
+        code == 1 && refusal.contains("table u is ordered by the collation LOCALIZED"),
+        "{refusal}"
+    );
+
+    let lines = refusal.lines().skip_while(|line| !line.starts_with(".dbconfig"));
+    let remedy = lab.file("remedy", &lines.collect::<Vec<_>>().join("\n"));
+    let shell = std::process::Command::new("sqlite3")
+        .args(["-bail", &file])
+        .current_dir(lab.path(""))
+        .stdin(std::fs::File::open(remedy).expect("a file"))
+        .output()
+        .expect("the sqlite3 shell is installed");
+    assert!(shell.status.success(), "{refusal}: {shell:?}");
+    nodes[0].run_ok(&["db", "create", "app", "--from", &lab.path_string("dump.sql")]);
+    let sql = "SELECT a FROM u WHERE a = 'B' UNION ALL SELECT tag FROM tags";
+    await_rows(&nodes, "app", sql, &json!([["B"], ["x"], ["y"]]), SETTLE_TIMEOUT);
+}

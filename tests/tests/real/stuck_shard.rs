@@ -3,9 +3,8 @@
 use std::fs;
 
 use quorate_tests::{
-    Lab, Node, SETTLE_TIMEOUT, await_verified, eventually, list_dir, with_database,
+    Lab, Node, SETTLE_TIMEOUT, await_verified, edit_copy, eventually, list_dir, with_database,
 };
-use rusqlite::Connection;
 
 use super::command_completion::{query, succeed};
 
@@ -33,9 +32,7 @@ fn recover(servers: usize) {
 
     // Every node replays the four inserts on a file where the third one conflicts.
     nodes.iter_mut().for_each(Node::kill);
-    let inserted =
-        Connection::open(&tampered).and_then(|db| db.execute("INSERT INTO t (id) VALUES (30)", []));
-    assert_eq!(inserted, Ok(1));
+    edit_copy(&tampered, "INSERT INTO t (id) VALUES (30)");
     nodes.iter().for_each(|node| replace_copy(node, &tampered));
     let has_advice = |text: &str| {
         text.contains("quorate backup demo/main") && text.contains("quorate restore demo/main")

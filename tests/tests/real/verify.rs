@@ -46,8 +46,7 @@ fn verify_compares_at_one_lsn_under_load_and_detects_a_modified_copy() {
     nodes[2].kill();
     let files = nodes[2].copy_dirs().into_iter().map(|dir| dir.join("copy.sqlite"));
     for file in files.filter(|file| file.exists()) {
-        let copy = rusqlite::Connection::open(file).expect("a database");
-        copy.execute("UPDATE t SET number = -1 WHERE id = 1", []).expect("changed");
+        quorate_tests::edit_copy(file, "UPDATE t SET number = -1 WHERE id = 1");
     }
     let away = eventually("verify reports the missing copy", SETTLE_TIMEOUT, || {
         verify(&nodes[0], &[]).check(11, &[])

@@ -297,3 +297,54 @@ fn outdated_file_of_a_closed_copy_is_reported_after_a_read_or_a_hash() {
         assert!(!format!("{responses:?}").contains("Misuse"), "{responses:?}");
     }
 }
+
+/// A closed copy in which one bit of a row has flipped.
+fn damaged_fixture() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES('pay-0000100')"]);
+    assert!(fixture.suspend());
+    let mut bytes = std::fs::read(fixture.path()).unwrap();
+    let at = memchr::memmem::find(&bytes, b"pay-0000100").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(fixture.path(), bytes).unwrap();
+    fixture
+}
+
+fn background_hash() -> EngineCallKind {
+    let mark = quorate_core::shard::VerifyMark::default();
+    EngineCallKind::Hash(mark, quorate_core::engine::Pace::Background)
+}
+
+#[test]
+fn damaged_page_never_becomes_an_error_for_the_client() {
+    let (select, limits) = (|| transaction(&["SELECT a FROM t"]), SqlLimits::default());
+    for calls in [
+        vec![query(1, "SELECT a FROM t")],
+        vec![EngineCallKind::Execute(vec![select()], limits)],
+        vec![EngineCallKind::Execute(vec![transaction(&["SELECT 1"]), select()], limits)],
+        vec![EngineCallKind::Begin(limits), EngineCallKind::Step(select())],
+        vec![background_hash()],
+    ] {
+        let mut fixture = damaged_fixture();
+        let responses: Vec<_> = calls.into_iter().map(|call| fixture.call(call)).collect();
+        let Some(
+            EngineResponse::Failed(Fault::Corrupt(text))
+            | EngineResponse::Queried(_, Err(Fault::Corrupt(text)))
+            | EngineResponse::Hashed(_, Err(Fault::Corrupt(text))),
+        ) = responses.last()
+        else {
+            panic!("{responses:?}")
+        };
+        assert!(text.contains("page 4 in") && text.contains("copy.sqlite"), "{text}");
+    }
+}
+
+#[test]
+fn scrub_leaves_an_idle_copy_closed() {
+    let mut fixture = Fixture::new();
+    fixture.run(&["CREATE TABLE t(a)"]);
+    assert!(fixture.suspend());
+    let response = fixture.call(background_hash());
+    assert!(matches!(response, EngineResponse::Hashed(_, Ok(_))), "{response:?}");
+    assert_eq!(lock(&fixture.engines.copies[&LOG].engine.writer).suspended_at(), Some(at(1)));
+}

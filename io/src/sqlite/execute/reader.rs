@@ -19,8 +19,10 @@ use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
 use super::temp_image;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
+use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
+use crate::sqlite::files::integrity::check_integrity;
 use crate::sqlite::files::open::{
     self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
 };
@@ -44,7 +46,7 @@ pub(crate) fn check_copy_integrity(
     reader.watch.begin(time_ms);
     let pin = WalPin::for_task(path, &reader.conn, "integrity check");
     let checked =
-        open::check_integrity(&reader.conn).and_then(|()| read_meta(&reader.conn).map_err(fault));
+        check_integrity(&reader.conn).and_then(|()| read_meta(&reader.conn).map_err(fault));
     pin.check().and(checked).map(|meta| meta.at)
 }
 
@@ -304,7 +306,7 @@ impl Reader for SqliteReader {
             let state = "the reader has failed and must be reopened";
             return Err(Fault::Misuse { call: "query", state });
         }
-        let result = self.read(transaction, limits);
+        let result = DamageWatch::start().check(self.read(transaction, limits));
         self.failed = result.is_err();
         result
     }

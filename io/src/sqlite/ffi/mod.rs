@@ -4,6 +4,8 @@
 
 #![allow(unsafe_code)]
 
+pub(super) mod checksum_vfs;
+pub(super) mod collation;
 pub(super) mod counters;
 pub(super) mod file;
 pub(super) mod functions;

@@ -15,17 +15,18 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use thiserror::Error;
 
+use super::convert::convert;
 use super::open::{
     self, CREATE_RECORDS, FORMAT, META, Meta, RECORDS, io_fault, is_internal_table, read_meta,
     write_meta, write_records,
 };
-use crate::sqlite::errors::fault;
+use crate::sqlite::checksum::{self, MAGIC, wal_mark::WalMark};
+use crate::sqlite::errors::{code_and_message, fault};
 use crate::sqlite::execute::{authorizer, compatibility, extensions};
 use crate::sqlite::ffi::memory;
+use crate::sqlite::lexer::Token;
 use crate::sqlite::replicate::schema::find_forbidden_name;
 use crate::sqlite::replicate::tables::{TableError, TableInfo};
-
-const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// Why a file cannot be used as the content of a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -49,7 +50,13 @@ pub enum AdoptError {
 
 impl From<rusqlite::Error> for AdoptError {
     fn from(error: rusqlite::Error) -> Self {
-        match fault(error) {
+        fault(error).into()
+    }
+}
+
+impl From<Fault> for AdoptError {
+    fn from(fault: Fault) -> Self {
+        match fault {
             Fault::Corrupt(text) => Self::Corrupt(text),
             other => Self::Failed(other),
         }
@@ -63,8 +70,12 @@ impl From<rusqlite::Error> for AdoptError {
 /// # Errors
 /// [`AdoptError`]. The file may have been modified.
 pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
-    check_header(path)?;
-    let conn = open_standalone(path)?;
+    let reserved = check_header(path)?;
+    // If this fails, opening the engine fails too and reports the reason.
+    let _ = memory::install();
+    // Any checksums in the file may be stale, so they are ignored.
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let conn = configure_standalone(Connection::open_with_flags(path, flags)?)?;
     let encoding: String = conn.query_row("PRAGMA encoding", [], |row| row.get(0))?;
     if encoding != "UTF-8" {
         return Err(AdoptError::Unsupported(format!(
@@ -78,6 +89,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
         let index = functions.find(|name| name.eq_ignore_ascii_case(extensions::VECTOR_INDEX));
         index.map(extensions::vector_index_refusal)
     })?;
+    check_collations(&conn)?;
     check_integrity(&conn)?;
     check_schema(&conn)?;
     let meta = ensure_meta(&conn, foreign_keys)?;
@@ -89,7 +101,10 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
         .map_err(|error| invalid_internal_table(RECORDS, &error))?;
     write_meta(&conn, &Meta { at: Position::default(), ..meta })?;
     conn.execute_batch("COMMIT")?;
-    close(conn, path).map_err(AdoptError::Failed)
+    conn.close().map_err(|(_, error)| error)?;
+    WalMark::remove(&open::with_suffix(path, "-wal"));
+    convert(path, reserved)?;
+    Ok(sync(path)?)
 }
 
 /// Checks that servers with `protocol` can use the schema of an adopted file.
@@ -117,12 +132,13 @@ fn check_definitions(
     Ok(())
 }
 
-/// Checks that a staged file is a valid copy.
+/// Checks that a staged file is a valid copy, and verifies all its pages.
 ///
 /// # Errors
 /// The file is not a copy, or cannot be read.
 pub(crate) fn check_adopted(path: &Path) -> Result<(), Fault> {
-    let conn = open_standalone(path).map_err(fault)?;
+    checksum::verify_file(path)?;
+    let conn = open_standalone(path)?;
     open::check_format(&conn)?;
     close(conn, path)
 }
@@ -136,7 +152,7 @@ pub(crate) fn write_position(
     at: Position,
     records: &[MetadataRecord],
 ) -> Result<(), Fault> {
-    let conn = open_standalone(path).map_err(fault)?;
+    let conn = open_standalone(path)?;
     let meta = open::check_format(&conn)?;
     let write = || {
         conn.execute_batch(&format!("BEGIN; DELETE FROM {RECORDS}"))?;
@@ -148,12 +164,14 @@ pub(crate) fn write_position(
     close(conn, path)
 }
 
-/// Opens the file with a rollback journal, so that no other files remain after closing.
-fn open_standalone(path: &Path) -> rusqlite::Result<Connection> {
-    // If this fails, opening the engine fails too and reports the reason.
-    let _ = memory::install();
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let conn = Connection::open_with_flags(path, flags)?;
+/// Opens a copy that no engine uses.
+fn open_standalone(path: &Path) -> Result<Connection, Fault> {
+    let conn = open::connect_with_checksums(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    configure_standalone(conn).map_err(fault)
+}
+
+/// Selects a rollback journal, so that no other files remain after closing.
+fn configure_standalone(conn: Connection) -> rusqlite::Result<Connection> {
     extensions::install(&conn)?;
     conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, open::COLUMNS_MAX)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
@@ -168,10 +186,15 @@ fn open_standalone(path: &Path) -> rusqlite::Result<Connection> {
 
 fn close(conn: Connection, path: &Path) -> Result<(), Fault> {
     conn.close().map_err(|(_, error)| fault(error))?;
+    sync(path)
+}
+
+fn sync(path: &Path) -> Result<(), Fault> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
 }
 
-fn check_header(path: &Path) -> Result<(), AdoptError> {
+/// Returns the number of bytes that each page reserves.
+fn check_header(path: &Path) -> Result<u8, AdoptError> {
     let mut head = [0; 100];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut head));
     match read {
@@ -185,14 +208,74 @@ fn check_header(path: &Path) -> Result<(), AdoptError> {
     }
     // Bytes 18 and 19 are the write and read format versions; 2 means WAL.
     match head[18].max(head[19]) {
-        0..=2 => Ok(()),
+        0..=2 => Ok(head[20]),
         version => Err(AdoptError::NewerVersion(format!("SQLite file format {version}"))),
     }
 }
 
+/// Refuses an index that is ordered by another application's collation. It could be neither checked
+/// nor maintained.
+fn check_collations(conn: &Connection) -> Result<(), AdoptError> {
+    const BUILT_IN: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
+    let is_unknown = |name: &str| !BUILT_IN.iter().any(|known| name.eq_ignore_ascii_case(known));
+    let mut statement = conn.prepare(
+        "SELECT iif(i.origin = 'c', 'index ' || i.name, 'table ' || t.name), c.coll
+         FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
+         WHERE t.type = 'table' AND t.rootpage > 0 AND c.key",
+    )?;
+    let mut rows = statement.query([])?;
+    let (object, collation): (String, String) = loop {
+        let Some(row) = rows.next()? else { return Ok(()) };
+        if is_unknown(&String::from_utf8_lossy(row.get_ref(1)?.as_bytes().unwrap_or_default())) {
+            break (row.get(0)?, row.get(1)?);
+        }
+    };
+    // The remedy replaces every unknown collation, in each spelling that the schema uses.
+    let mut clauses = std::collections::BTreeSet::new();
+    let mut statement =
+        conn.prepare("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL")?;
+    for sql in statement.query_map([], |row| row.get::<_, Vec<u8>>(0))? {
+        let sql = String::from_utf8_lossy(&sql?).into_owned();
+        let tokens: Vec<Token<'_>> = compatibility::significant_tokens(&sql).collect();
+        for pair in tokens.windows(2) {
+            if let [Token::Word(first), Token::Word(last) | Token::Quoted(last)] = pair
+                && pair[0].is("collate")
+                && is_unknown(last.trim_matches(['"', '\'', '`', '[', ']']))
+            {
+                let offset = |part: &str| part.as_ptr().addr() - sql.as_ptr().addr();
+                clauses.insert(sql[offset(first)..offset(last) + last.len()].replace('\'', "''"));
+            }
+        }
+    }
+    // In this order, a name is replaced before any of its prefixes.
+    let replaced = clauses.iter().rev().fold("sql".to_owned(), |sql, clause| {
+        format!("replace({sql}, '{clause}', 'COLLATE BINARY')")
+    });
+    Err(AdoptError::Unsupported(format!(
+        "{object} is ordered by the collation {collation}, which only the program that made the \
+         file has. To use BINARY instead (or NOCASE, if case should not matter), open a copy of \
+         the file in the sqlite3 shell, enter these lines, and import dump.sql:\n\
+         .dbconfig defensive off\n\
+         PRAGMA writable_schema = ON;\n\
+         UPDATE sqlite_schema SET sql = {replaced};\n\
+         PRAGMA writable_schema = RESET;\n\
+         .once dump.sql\n\
+         .dump --preserve-rowids"
+    )))
+}
+
 fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
     let check = || conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
-    let report = check()?;
+    let report = check().map_err(|error| match code_and_message(&error) {
+        // An index or a generated column needs a function or a collation that is missing.
+        (code, message) if code & 0xff == rusqlite::ffi::SQLITE_ERROR => {
+            AdoptError::Unsupported(format!(
+                "its schema cannot be evaluated: {message}; with the program that made the file, \
+                 drop the index or generated column that needs this"
+            ))
+        }
+        _ => error.into(),
+    })?;
     if report == "ok" {
         return Ok(());
     }

@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use crate::sqlite::errors::code_and_message;
 use crate::sqlite::execute::extensions;
-use crate::sqlite::ffi::memory;
+use crate::sqlite::ffi::{checksum_vfs, memory};
 use crate::sqlite::lexer::Tokens;
 
 /// The pragmas that affect the content of the database. All others are ignored.
@@ -77,6 +77,8 @@ impl DatabaseBuilder {
         let conn = Connection::open_with_flags(&path, flags);
         fs::remove_file(&path).map_err(io_error)?;
         let mut conn = conn?;
+        // This spares the server a rebuild of the file.
+        checksum_vfs::reserve_space(&conn)?;
         extensions::install(&conn)?;
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
         // The journal holds only pages that existed before a transaction, so a dump's is tiny.

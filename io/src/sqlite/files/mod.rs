@@ -2,7 +2,10 @@
 
 pub(crate) mod adopt;
 pub(crate) mod builder;
+mod convert;
+pub(crate) mod integrity;
 pub(crate) mod open;
+mod pacer;
 pub(crate) mod pinned;
 pub(crate) mod pins;
 pub(crate) mod snapshot;

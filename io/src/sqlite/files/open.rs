@@ -16,12 +16,11 @@ use quorate_core::engine::{Fault, MetadataRecord, Position};
 use quorate_core::{Index, Term};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
-use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
+use rusqlite::{Connection, OpenFlags};
 
-use super::pins::WalPin;
 use crate::sqlite::errors::fault;
 use crate::sqlite::execute::extensions;
-use crate::sqlite::ffi::{functions, memory};
+use crate::sqlite::ffi::{checksum_vfs, functions};
 
 /// The internal table whose single row holds the copy's format, log position and settings.
 pub(crate) const META: &str = "_quorate_meta";
@@ -107,7 +106,6 @@ pub(crate) enum ConnectionRole {
 /// # Errors
 /// The file or its WAL already exists, or it cannot be written.
 pub(crate) fn create(path: &Path) -> Result<(), Fault> {
-    memory::install().map_err(|reason| Fault::Io(reason.into()))?;
     // SQLite would attach a leftover WAL to the new file.
     for path in [with_suffix(path, "-wal"), with_suffix(path, "-shm"), path.to_owned()] {
         match path.symlink_metadata() {
@@ -120,6 +118,7 @@ pub(crate) fn create(path: &Path) -> Result<(), Fault> {
     // Nothing refers to the file until this function returns, so one sync at the end replaces
     // SQLite's journal and its syncs.
     let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
+    checksum_vfs::reserve_space(&conn).map_err(fault)?;
     conn.execute_batch("PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY").map_err(fault)?;
     conn.execute_batch(&create_tables_sql()).map_err(fault)?;
     conn.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(())).map_err(fault)?;
@@ -154,29 +153,35 @@ pub(crate) fn connect(path: &Path, role: ConnectionRole) -> Result<Connection, F
 /// Checkpoints the whole WAL into the database file. Returns false if a reader prevented that.
 ///
 /// # Errors
-/// The file cannot be opened or written.
+/// The file cannot be opened or written, or the WAL is damaged.
 pub(crate) fn checkpoint_all(path: &Path) -> Result<bool, Fault> {
+    super::wal::check_recoverable(path)?;
     let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
     let busy = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
     busy.map(|busy| busy == 0).map_err(fault)
 }
 
+/// Opens a connection that seals and verifies pages, with SQLite's default settings.
+pub(crate) fn connect_with_checksums(path: &Path, access: OpenFlags) -> Result<Connection, Fault> {
+    let vfs = checksum_vfs::name().map_err(|reason| Fault::Io(reason.into()))?;
+    let flags = access | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    Connection::open_with_flags_and_vfs(path, flags, vfs).map_err(fault)
+}
+
 /// Opens a connection without configuring it or reading the file.
 pub(crate) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
-    memory::install().map_err(|reason| Fault::Io(reason.into()))?;
     let access = match role {
         ConnectionRole::Reader => OpenFlags::SQLITE_OPEN_READ_ONLY,
         ConnectionRole::Executor | ConnectionRole::Applier => OpenFlags::SQLITE_OPEN_READ_WRITE,
     };
-    let conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)
-        .map_err(fault)?;
+    let conn = connect_with_checksums(path, access)?;
     if role != ConnectionRole::Reader {
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fault)?;
     }
     Ok(conn)
 }
 
-fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
+pub(super) fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Result<()> {
     conn.busy_timeout(BUSY_TIMEOUT)?;
     functions::install(conn)?;
     extensions::install(conn)?;
@@ -310,61 +315,6 @@ pub(crate) fn check_format(conn: &Connection) -> Result<Meta, Fault> {
         )));
     }
     read_meta(conn).map_err(fault)
-}
-
-/// Runs SQLite's integrity check on all tables and their indexes. Virtual tables are checked
-/// through their shadow tables.
-/// Fails with [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
-pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
-    // Existing rows may violate CHECK constraints, which is not corruption.
-    let checked = conn.execute_batch("PRAGMA ignore_check_constraints = ON").and_then(|()| {
-        conn.query_row(
-            "SELECT c.integrity_check FROM pragma_table_list AS t, pragma_integrity_check(t.name) AS c
-             WHERE t.schema = 'main' AND t.type IN ('table', 'shadow') AND c.integrity_check <> 'ok' LIMIT 1",
-            [],
-            |row| row.get(0),
-        )
-        .optional()
-    });
-    checked.map_err(fault)?.map_or(Ok(()), |damage| Err(Fault::Corrupt(damage)))
-}
-
-/// Checks the structure of all pages, in time proportional to the file's size. Violated constraints
-/// and outdated indexes are ignored, because every copy would have them.
-/// Fails with [`Fault::Corrupt`] if a page is damaged, or another fault if the file cannot be read.
-fn check_pages(conn: &Connection) -> Result<(), Fault> {
-    // SQLite checks the b-trees and the free list first, and reports them under this heading.
-    const HEADING: &str = "*** in database main ***";
-    conn.execute_batch("PRAGMA ignore_check_constraints = ON").map_err(fault)?;
-    let report: String =
-        conn.query_row("PRAGMA main.quick_check(1)", [], |row| row.get(0)).map_err(fault)?;
-    report.strip_prefix(HEADING).map_or(Ok(()), |damage| Err(Fault::Corrupt(damage.trim().into())))
-}
-
-/// Runs [`check_pages`] on a live copy. Calls `should_continue` as it progresses, and fails if that
-/// returns false.
-pub(crate) fn check_copy_pages(
-    path: &Path,
-    mut should_continue: impl FnMut() -> bool + Send + 'static,
-) -> Result<(), Fault> {
-    const STEPS_PER_CALL: i32 = 1000;
-    let mut conn = connect(path, ConnectionRole::Reader)?;
-    conn.progress_handler(STEPS_PER_CALL, Some(move || !should_continue())).map_err(fault)?;
-    let pin = WalPin::for_task(path, &conn, "page check");
-    let checked = check_pages(&conn);
-    pin.check().and(checked)
-}
-
-/// Checks the structure of all pages of a database file that is not in use, such as a backup.
-///
-/// # Errors
-/// [`Fault::Corrupt`] if a page is damaged, or another fault if the file cannot be read.
-pub fn check_file_pages(path: &Path) -> Result<(), Fault> {
-    // A read-only connection would leave its `-wal` and `-shm` files behind.
-    let conn = connect_unconfigured(path, ConnectionRole::Applier)?;
-    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fault)?;
-    configure(&conn, ConnectionRole::Reader).map_err(fault)?;
-    check_pages(&conn)
 }
 
 pub(crate) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {

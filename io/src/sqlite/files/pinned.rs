@@ -10,7 +10,7 @@
 //! WAL frame is in the file. The transaction did not hold that checkpoint back, so nothing was
 //! committed after the transaction began.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use rusqlite::{Connection, Error, ErrorCode};
 use super::open::{self, BEGIN, ConnectionRole, ROLLBACK, read_meta, run};
 use super::pins::{ReadPurpose, WalPin};
 use crate::lock;
+use crate::sqlite::checksum::PageSize;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -39,7 +40,8 @@ pub struct PinnedFile {
     checkpointer: Connection,
     at: Position,
     pages: u32,
-    page_bytes: u32,
+    page_size: PageSize,
+    path: PathBuf,
 }
 
 impl PinnedFile {
@@ -64,7 +66,8 @@ impl PinnedFile {
                 let held = Arc::clone(&conn);
                 let pin = WalPin::new(path, move || drop(held.try_lock().map(|mut it| it.take())));
                 pin.begin(ReadPurpose::Task("transfer or backup"));
-                return Ok(Some(Self { conn, pin, checkpointer, at, pages, page_bytes }));
+                let (page_size, path) = (PageSize::new(page_bytes, path)?, path.to_owned());
+                return Ok(Some(Self { conn, pin, checkpointer, at, pages, page_size, path }));
             }
             run(&conn, ROLLBACK).map_err(fault)?;
             std::thread::sleep(PAUSE);
@@ -81,20 +84,26 @@ impl PinnedFile {
     /// The size of the file.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        u64::from(self.pages) * u64::from(self.page_bytes)
+        u64::from(self.pages) * self.page_size.bytes()
     }
 
-    /// Fills `into` from the file at offset `offset`.
+    pub(crate) fn page_size(&self) -> PageSize {
+        self.page_size
+    }
+
+    /// Fills `into` from the file at offset `offset`, and verifies the pages.
     ///
     /// # Errors
-    /// The read fails or goes past the end of the file, or the file was released.
+    /// The read fails or goes past the end of the file, a page is damaged, or the file was released.
     pub fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
         let conn = lock(&self.conn);
         self.pin.check()?;
         let Some(conn) = conn.as_ref() else { unreachable!("only an ended pin is released") };
-        file::read(conn, offset, into).map_err(|code| {
-            let error = rusqlite::ffi::Error::new(code);
-            fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {offset}"))))
+        self.page_size.read_verified(&self.path, (offset, into), |offset, into| {
+            file::read(conn, offset, into).map_err(|code| {
+                let error = rusqlite::ffi::Error::new(code);
+                fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {offset}"))))
+            })
         })
     }
 
@@ -111,7 +120,7 @@ impl PinnedFile {
     pub fn wal_bytes(&self) -> Result<u64, Fault> {
         self.pin.check()?;
         let (frames, _) = file::wal_frames(&self.checkpointer).map_err(fault)?;
-        Ok(u64::from(frames) * u64::from(self.page_bytes))
+        Ok(u64::from(frames) * self.page_size.bytes())
     }
 }
 

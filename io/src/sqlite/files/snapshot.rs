@@ -4,12 +4,13 @@ use std::fs::File;
 use std::path::Path;
 
 use quorate_core::engine::{Fault, Position};
+use rusqlite::OpenFlags;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, OpenFlags};
 
 use super::open::{self, BEGIN, ConnectionRole, io_fault, read_meta, run, sync_directory};
 use super::pins::WalPin;
+use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::fault;
 
 /// Pages copied per step.
@@ -27,8 +28,8 @@ pub struct SnapshotProgress {
 /// Writes a consistent snapshot of the copy at `from` to the new file `to`, and returns its
 /// position.
 ///
-/// Readers and writers continue, but the WAL cannot be restarted meanwhile. Pages are copied
-/// verbatim, so rowids are preserved. `progress` is called after each step (1 MiB) and returns
+/// Readers and writers continue, but the WAL cannot be restarted meanwhile. Pages are verified and
+/// copied verbatim, so rowids are preserved. `progress` is called after each step (1 MiB) and returns
 /// whether to continue. On return the file is durable and self-contained.
 ///
 /// # Errors
@@ -58,7 +59,7 @@ pub fn snapshot_unsynced(
 ) -> Result<Position, Fault> {
     // Create the file exclusively, so that an existing one is never overwritten.
     File::create_new(to).map_err(|error| io_fault(to, &error))?;
-    let copied = copy(from, to, progress);
+    let copied = DamageWatch::start().check(copy(from, to, progress));
     if copied.is_err() {
         // Best effort: the original error is the one to report.
         let _ = std::fs::remove_file(to);
@@ -77,8 +78,7 @@ fn copy(
     run(&source, BEGIN).map_err(fault)?;
     let at = read_meta(&source).map_err(fault)?.at;
     let pin = WalPin::for_task(from, &source, "file copy");
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let mut target = Connection::open_with_flags(to, flags).map_err(fault)?;
+    let mut target = open::connect_with_checksums(to, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     // No journal is needed: the file is not valid until it is complete and synced.
     target.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").map_err(fault)?;
     target.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fault)?;

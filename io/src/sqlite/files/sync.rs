@@ -33,6 +33,7 @@ use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, wit
 use super::pins::{EndedReader, WalPins};
 use super::temp::{data_space_shortage, data_spare_bytes};
 use super::wal_limit::WalContext;
+use crate::sqlite::checksum::damage;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -179,6 +180,10 @@ impl Syncer {
 
     fn join_background(&mut self) -> Result<(), Fault> {
         let joined = self.background.take().map_or(Ok(Ok(())), JoinHandle::join);
+        if let Ok(Err(Fault::Corrupt(description))) = &joined {
+            // No statement has caused this, so the running call must not be blamed for it.
+            damage::record(description.clone());
+        }
         joined.unwrap_or_else(|_| Err(Fault::Io("the background checkpoint panicked".to_owned())))
     }
 

@@ -21,6 +21,7 @@ use quorate_core::engine::Fault;
 use rusqlite::Connection;
 
 use super::open::{self, ConnectionRole, io_fault, with_suffix};
+use crate::sqlite::checksum::wal_mark::WalMark;
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -52,11 +53,65 @@ pub(crate) fn rewrite(conn: &Connection, path: &Path) -> Result<(), Fault> {
     let wal = with_suffix(path, "-wal");
     let to_fault = |error| io_fault(&wal, &error);
     let file = OpenOptions::new().read(true).write(true).open(&wal).map_err(to_fault)?;
-    let bytes = verify_frames(&file, frames).map_err(to_fault)?;
+    let verified = verify_frames(&file, frames).map_err(to_fault)?;
+    let bytes = verified.map_err(|part| to_fault(lost_data_error(&part)))?;
     conn.execute_batch("BEGIN IMMEDIATE").map_err(fault)?;
     let written = rewrite_in_place(&file, bytes).and_then(|()| file.sync_data());
     conn.execute_batch("ROLLBACK").map_err(fault)?;
     written.map_err(to_fault)
+}
+
+/// Checks that recovery will find every frame that the database file depends on; see [`WalMark`].
+/// Call before a copy that has no writer is opened. Changes nothing, so the fault persists.
+///
+/// # Errors
+/// [`Fault::Corrupt`] if such a frame is damaged, or another fault if the WAL cannot be read.
+pub(crate) fn check_recoverable(path: &Path) -> Result<(), Fault> {
+    let wal = with_suffix(path, "-wal");
+    let find_damage = || {
+        let Some(mark) = WalMark::read(&wal)? else { return Ok(None) };
+        let file = File::open(&wal)?;
+        let damage = match is_marked_wal(&file, mark)?.then(|| verify_frames(&file, mark.frames)) {
+            Some(Ok(Err(part))) => part,
+            Some(Err(error)) => return Err(error),
+            None | Some(Ok(Ok(_))) => return Ok(None),
+        };
+        // Another connection may have truncated the WAL meanwhile.
+        Ok(is_marked_wal(&file, mark)?.then_some(damage))
+    };
+    match find_damage() {
+        Ok(None) => Ok(()),
+        Ok(Some(part)) => Err(Fault::Corrupt(format!(
+            "{part} in {} is damaged, and the database file depends on it",
+            wal.display()
+        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(io_fault(&wal, &error)),
+    }
+}
+
+/// Whether the WAL has not been restarted since `mark` was written. If its header is damaged, the
+/// last marked frame tells.
+fn is_marked_wal(file: &File, mark: WalMark) -> std::io::Result<bool> {
+    let mut header = [0; HEADER_BYTES];
+    if !read_fully(file, &mut header, 0)? {
+        return Ok(false);
+    }
+    if header_checksum(&header).is_some() {
+        return Ok(header[16..24] == mark.salt);
+    }
+    let frame_bytes = FRAME_HEADER_BYTES as u64 + u64::from(mark.page_bytes);
+    let offset = HEADER_BYTES as u64 + u64::from(mark.frames - 1) * frame_bytes;
+    let mut frame = [0; FRAME_HEADER_BYTES];
+    Ok(read_fully(file, &mut frame, offset)? && frame[8..16] == mark.salt)
+}
+
+/// Fills `into`, or returns false if the file ends first.
+fn read_fully(file: &File, into: &mut [u8], offset: u64) -> std::io::Result<bool> {
+    match file.read_exact_at(into, offset) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
+        read => read.map(|()| true),
+    }
 }
 
 /// Whether SQLite considers pages checkpointed that were never synced in the database file, because
@@ -86,28 +141,34 @@ fn rewrite_in_place(file: &File, bytes: u64) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Verifies the checksums of the first `frames` frames, and returns their end offset.
-fn verify_frames(file: &File, frames: u32) -> std::io::Result<u64> {
-    let mut header = [0; HEADER_BYTES];
-    file.read_exact_at(&mut header, 0)?;
-    let mut sums = WalChecksum { little_endian: word(&header, 0) == LITTLE_ENDIAN, sums: (0, 0) };
+/// The checksum with which the first frame continues, if the header is valid.
+fn header_checksum(header: &[u8; HEADER_BYTES]) -> Option<WalChecksum> {
+    let mut sums = WalChecksum { little_endian: word(header, 0) == LITTLE_ENDIAN, sums: (0, 0) };
     sums.add(&header[..24]);
-    let known = [LITTLE_ENDIAN, BIG_ENDIAN].contains(&word(&header, 0));
-    if !known || !sums.matches_at(&header, 24) {
-        return Err(lost_data_error("the header"));
-    }
+    let known = [LITTLE_ENDIAN, BIG_ENDIAN].contains(&word(header, 0));
+    (known && sums.matches_at(header, 24)).then_some(sums)
+}
+
+/// Verifies the checksums of the first `frames` frames. Returns their end offset, or else the name
+/// of the first invalid part.
+fn verify_frames(file: &File, frames: u32) -> std::io::Result<Result<u64, String>> {
+    let mut header = [0; HEADER_BYTES];
+    let is_complete = read_fully(file, &mut header, 0)?;
+    let Some(mut sums) = header_checksum(&header).filter(|_| is_complete) else {
+        return Ok(Err("the header".to_owned()));
+    };
     let mut frame = vec![0; FRAME_HEADER_BYTES + word(&header, 8) as usize];
     let mut offset = HEADER_BYTES as u64;
     for number in 1..=frames {
-        file.read_exact_at(&mut frame, offset)?;
+        let is_complete = read_fully(file, &mut frame, offset)?;
         sums.add(&frame[..8]);
         sums.add(&frame[FRAME_HEADER_BYTES..]);
-        if frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
-            return Err(lost_data_error(&format!("frame {number} of {frames}")));
+        if !is_complete || frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
+            return Ok(Err(format!("frame {number} of {frames}")));
         }
         offset += frame.len() as u64;
     }
-    Ok(offset)
+    Ok(Ok(offset))
 }
 
 fn lost_data_error(part: &str) -> Error {

@@ -3,6 +3,7 @@
 mod alter_column;
 mod apply;
 mod caretaker;
+mod checksums;
 mod conformance;
 mod connection;
 mod describing;
@@ -30,13 +31,13 @@ mod wal_limit;
 use bytes::Bytes;
 use quorate_core::engine::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
 use quorate_core::engine::{
-    Effect, Engine, ExecuteResult, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind,
-    SqlLimits, Statement, Transaction, Value,
+    Effect, Engine, ExecuteResult, Fault, Outcome, Pace, Position, Reader, Rows, SqlError,
+    SqlErrorKind, SqlLimits, Statement, Transaction, Value,
 };
 use tempfile::TempDir;
 
 use super::files::open::with_suffix;
-use super::{SqliteEngine, open_plain};
+use super::{SqliteEngine, open_plain, open_sealing};
 use crate::test_util::{at, transaction};
 
 const ENDLESS: &str =
@@ -168,6 +169,7 @@ impl Copies {
         for copy in [&self.owner, &self.follower, &replayed] {
             assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
             assert_eq!(dump(copy), dump(&self.owner));
+            copy.view().unwrap().scrub().unwrap();
         }
     }
 }

@@ -128,13 +128,13 @@ fn view_hash_is_unaffected_by_later_writes() {
     copies.owner.commit(at(2), &[]).unwrap();
     assert_ne!(copies.owner.content_hash().unwrap(), before);
     let (tx, rx) = std::sync::mpsc::channel();
-    let task = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
+    let task = crate::sqlite::HashTask::start(view, Pace::Urgent, "hashes".into(), move |hash| {
         tx.send(hash).unwrap();
     });
     let task = task.unwrap();
     assert_eq!(rx.recv().unwrap(), Ok(before));
     drop(task);
-    let now = copies.owner.view().unwrap().content_hash();
+    let now = copies.owner.view().unwrap().scrub();
     assert_eq!(now, copies.owner.content_hash());
 }
 
@@ -146,7 +146,7 @@ fn dropping_a_hash_task_stops_it() {
     copies.run(&[fill]);
     let (tx, rx) = std::sync::mpsc::channel();
     let view = copies.owner.view().unwrap();
-    let task = crate::sqlite::HashTask::start(view, "hashes".into(), move |hash| {
+    let task = crate::sqlite::HashTask::start(view, Pace::Urgent, "hashes".into(), move |hash| {
         tx.send(hash).unwrap();
     });
     drop(task.unwrap());

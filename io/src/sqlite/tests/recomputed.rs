@@ -16,7 +16,7 @@ fn write_with_expression(copy: &SqliteEngine, from: &str, to: &str, sql: &str) {
              PRAGMA writable_schema = RESET;"
         )
     };
-    let conn = open_plain(copy.path());
+    let conn = open_sealing(copy.path());
     conn.execute_batch(&format!("{} {sql}; {}", edit(from, to), edit(to, from))).unwrap();
 }
 
@@ -244,6 +244,7 @@ fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
     for write in ["DELETE FROM t", "UPDATE t SET a = '[2]'"] {
         copies.rejects(&[write], Unsupported, "REINDEX");
     }
+    copies.owner.view().unwrap().scrub().expect("every copy has this mismatch");
     copies.run(&["REINDEX i"]);
     copies.run(&["DELETE FROM t"]);
     copies.finish();

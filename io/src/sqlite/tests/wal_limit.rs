@@ -14,10 +14,10 @@ fn tasks_are_ended_at_the_limit_without_harming_the_copy() {
     std::thread::scope(|scope| {
         let hashing = scope.spawn(move || {
             let deadline = std::time::Instant::now() + std::time::Duration::from_secs(300);
-            while view.content_hash().is_ok() && std::time::Instant::now() < deadline {
+            while view.scrub().is_ok() && std::time::Instant::now() < deadline {
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }
-            view.content_hash()
+            view.scrub()
         });
         for index in 2..200 {
             let rewrite = transaction(&["UPDATE t SET a = randomblob(2000000)"]);

@@ -22,7 +22,9 @@ use rusqlite::{Connection, ffi};
 use tracing::{info, warn};
 
 pub(crate) use self::command::{AutoVacuum, VacuumCommand};
+pub(crate) use self::rebuild::vacuum_into;
 use super::SqliteEngine;
+use super::checksum::damage::DamageWatch;
 use super::errors::{ExecError, fault};
 use super::execute::compatibility::upgrade_refusal;
 use super::execute::executor::Executor;
@@ -155,7 +157,9 @@ impl SqliteEngine {
         time_ms: u64,
     ) -> Result<Result<AutoVacuum, SqlError>, Fault> {
         self.executor.watch.begin(time_ms);
+        let damage = DamageWatch::start();
         let result = rebuild::rebuild(&self.path, mode, &self.executor.watch);
+        let result = damage.check(Ok(())).map_err(ExecError::Fault).and(result);
         // A checkpoint shrinks the file. If a reader prevents that, a later sync does it.
         let result = match result {
             Ok(()) => self.syncer.truncate_idle_wal().map(|()| Ok(mode)),

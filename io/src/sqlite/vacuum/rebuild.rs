@@ -120,7 +120,7 @@ fn write_scratch(
     // The content is written twice: to the scratch file and to the WAL.
     check_disk_space(&limits.dir, 2 * used.unsigned_abs())?;
     let scratch = scratch_path(path);
-    vacuum_into(&copy, &scratch, mode).map_err(fault)?;
+    vacuum_into(&copy, scratch.as_os_str().as_bytes(), mode).map_err(fault)?;
     let scratch = limits.connect(&scratch, ConnectionRole::Reader)?;
     if content_hash(&scratch)? != content_hash(&copy)? {
         return Err(Fault::Io("the rebuilt file differs from the original".into()));
@@ -128,8 +128,13 @@ fn write_scratch(
     Ok((scratch, copy))
 }
 
-fn vacuum_into(conn: &Connection, scratch: &Path, mode: AutoVacuum) -> rusqlite::Result<()> {
-    let scratch = ToSqlOutput::Borrowed(ValueRef::Text(scratch.as_os_str().as_bytes()));
+/// Writes the content of `conn` to a new file with the path or URI `scratch`.
+pub(crate) fn vacuum_into(
+    conn: &Connection,
+    scratch: &[u8],
+    mode: AutoVacuum,
+) -> rusqlite::Result<()> {
+    let scratch = ToSqlOutput::Borrowed(ValueRef::Text(scratch));
     conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
     conn.execute_batch(&format!("PRAGMA auto_vacuum = {mode}"))?;
     conn.execute("VACUUM INTO ?1", [&scratch])?;

@@ -1,0 +1,177 @@
+//! The VFS through which every copy is opened. It seals and verifies pages.
+//!
+//! SQLite is patched (`io/sqlite/build.rs`) to announce each page that it has read or is about to
+//! write, in the database file or the WAL, through a file control on the database file. Other VFSs
+//! ignore these controls. Unlike `xRead` and `xWrite`, they know which page SQLite expects, and
+//! they precede the WAL's frame checksums. A checkpoint verifies a page and never seals it again.
+
+use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use rusqlite::{Connection, ffi};
+
+use super::{check, memory};
+use crate::sqlite::checksum::{self, damage, wal_mark::WalMark};
+
+/// The name of the VFS.
+const NAME: &CStr = c"quorate-checksums";
+
+// The file controls that the patches add.
+const SEAL: c_int = 0x5155_0001;
+const VERIFY: c_int = 0x5155_0002;
+const CHECKPOINT: c_int = 0x5155_0003;
+const READ_PAGE: c_int = 0x5155_0004;
+
+/// The argument of [`SEAL`], [`VERIFY`] and [`CHECKPOINT`].
+#[repr(C)]
+struct Event {
+    /// The file that holds the page, or the WAL that is being checkpointed.
+    file: *const c_char,
+    /// The page, or the 8 bytes of the WAL's salt.
+    data: *mut u8,
+    page_bytes: u32,
+    /// The number of the page, or of the last frame that is being checkpointed.
+    number: u32,
+}
+
+/// The method table that the default VFS gives a database file, and its replacement.
+struct Methods {
+    inner: &'static ffi::sqlite3_io_methods,
+    outer: ffi::sqlite3_io_methods,
+}
+
+static METHODS: OnceLock<Methods> = OnceLock::new();
+
+/// Registers the VFS if necessary, and returns its name.
+///
+/// # Errors
+/// SQLite cannot be initialized.
+pub(crate) fn name() -> Result<&'static CStr, &'static str> {
+    static REGISTERED: OnceLock<bool> = OnceLock::new();
+    memory::install()?;
+    REGISTERED.get_or_init(register).then_some(NAME).ok_or("cannot install the checksum VFS")
+}
+
+fn register() -> bool {
+    // SAFETY: the default VFS lives for the whole process, and only its `pNext` is ever modified.
+    let Some(default) = (unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }) else {
+        return false;
+    };
+    let vfs = ffi::sqlite3_vfs {
+        pNext: std::ptr::null_mut(),
+        zName: NAME.as_ptr(),
+        xOpen: Some(open),
+        ..*default
+    };
+    // SAFETY: the structure is leaked. Its functions are SQLite's own, which rely only on the
+    // copied fields, plus one that forwards to the default VFS.
+    unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 0) == ffi::SQLITE_OK }
+}
+
+/// Makes a database that is still empty reserve the space for checksums.
+pub(crate) fn reserve_space(conn: &Connection) -> rusqlite::Result<()> {
+    let mut bytes = c_int::from(checksum::RESERVED_BYTES);
+    let (op, argument) = (ffi::SQLITE_FCNTL_RESERVE_BYTES, (&raw mut bytes).cast());
+    // SAFETY: the handle is open while `conn` is borrowed, and this opcode takes an integer.
+    check(unsafe { ffi::sqlite3_file_control(conn.handle(), c"main".as_ptr(), op, argument) })
+}
+
+/// Loads page `number` of the connection's open read transaction, which verifies it unless it is
+/// cached. Unlike any statement, this also reaches free pages.
+pub(crate) fn read_page(conn: &Connection, mut number: u32) -> rusqlite::Result<()> {
+    let argument = (&raw mut number).cast();
+    // SAFETY: the handle is open while `conn` is borrowed, and this opcode takes a page number.
+    check(unsafe {
+        ffi::sqlite3_file_control(conn.handle(), c"main".as_ptr(), READ_PAGE, argument)
+    })
+}
+
+/// Limits the connection's integrity checks to what a copy stores for itself. They then skip
+/// constraints, virtual tables, and the entries of indexes that depend on an expression.
+pub(crate) fn check_only_structure(conn: &Connection) -> rusqlite::Result<()> {
+    let (key, set) = (c"quorate.structure".as_ptr(), std::ptr::dangling_mut());
+    // SAFETY: the handle is open while `conn` is borrowed. The value is only compared with null.
+    check(unsafe { ffi::sqlite3_set_clientdata(conn.handle(), key, set, None) })
+}
+
+unsafe extern "C" fn open(
+    _: *mut ffi::sqlite3_vfs,
+    name: ffi::sqlite3_filename,
+    file: *mut ffi::sqlite3_file,
+    flags: c_int,
+    out_flags: *mut c_int,
+) -> c_int {
+    // SAFETY: SQLite provides the file structure. The default VFS, which `temp` may have replaced
+    // since the registration, lives for the whole process and needs a structure of the same size.
+    // The method table of an open file lives for the whole process too.
+    unsafe {
+        (*file).pMethods = std::ptr::null();
+        let default = ffi::sqlite3_vfs_find(std::ptr::null());
+        let Some(open) = default.as_ref().and_then(|vfs| vfs.xOpen) else {
+            return ffi::SQLITE_CANTOPEN;
+        };
+        let rc = open(default, name, file, flags, out_flags);
+        if rc != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
+            return rc;
+        }
+        let Some(inner) = (*file).pMethods.as_ref() else { return ffi::SQLITE_CANTOPEN };
+        let methods = METHODS.get_or_init(|| Methods {
+            inner,
+            outer: ffi::sqlite3_io_methods {
+                // Version 3 adds memory mapping, which would bypass verification.
+                iVersion: inner.iVersion.min(2),
+                xFileControl: Some(file_control),
+                xDeviceCharacteristics: Some(device_characteristics),
+                ..*inner
+            },
+        });
+        if !std::ptr::eq(methods.inner, inner) {
+            // SQLite closes the file.
+            return ffi::SQLITE_CANTOPEN;
+        }
+        (*file).pMethods = &raw const methods.outer;
+        rc
+    }
+}
+
+/// Keeps SQLite from reading overflow pages directly, which would bypass verification.
+unsafe extern "C" fn device_characteristics(file: *mut ffi::sqlite3_file) -> c_int {
+    let inner = METHODS.get().and_then(|methods| methods.inner.xDeviceCharacteristics);
+    // SAFETY: forwards SQLite's argument to the file's original method.
+    inner.map_or(0, |inner| unsafe { inner(file) } & !ffi::SQLITE_IOCAP_SUBPAGE_READ)
+}
+
+unsafe extern "C" fn file_control(
+    file: *mut ffi::sqlite3_file,
+    op: c_int,
+    argument: *mut c_void,
+) -> c_int {
+    if !matches!(op, SEAL | VERIFY | CHECKPOINT) {
+        let inner = METHODS.get().and_then(|methods| methods.inner.xFileControl);
+        // SAFETY: forwards SQLite's arguments to the file's original method.
+        return inner.map_or(ffi::SQLITE_NOTFOUND, |inner| unsafe { inner(file, op, argument) });
+    }
+    // SAFETY: the patches pass an `Event` with these opcodes.
+    let Event { file, data, page_bytes, number } = unsafe { argument.cast::<Event>().read() };
+    // SAFETY: the name belongs to the pager, which outlives this call.
+    let path = || Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(file) }.to_bytes()));
+    if op == CHECKPOINT {
+        // SAFETY: with this opcode, `data` points to the salt.
+        let salt = unsafe { data.cast::<[u8; 8]>().read() };
+        WalMark { salt, page_bytes, frames: number }.write(path());
+        return ffi::SQLITE_OK;
+    }
+    // SAFETY: `data` is a page that SQLite does not use during this call.
+    let page = unsafe { std::slice::from_raw_parts_mut(data, page_bytes as usize) };
+    let is_valid = match op {
+        SEAL => checksum::seal(number, page),
+        _ => checksum::is_intact(number, page),
+    };
+    if is_valid {
+        return ffi::SQLITE_OK;
+    }
+    damage::record(checksum::describe_damage(path(), number, page));
+    ffi::SQLITE_IOERR_DATA
+}

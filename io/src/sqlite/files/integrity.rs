@@ -1,0 +1,66 @@
+//! Checks the structure of a copy, which finds damage that has valid checksums.
+//!
+//! A failed check gets the copy replaced, so it must not depend on what clients have stored. An
+//! intact copy can hold rows that violate constraints, full-text indexes that disagree with their
+//! content, and index entries that an expression no longer produces. All of these are skipped.
+
+use std::path::Path;
+
+use quorate_core::engine::Fault;
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+
+use super::open::{self, ConnectionRole};
+use super::pins::WalPin;
+use crate::sqlite::checksum::{self, damage::DamageWatch};
+use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::checksum_vfs;
+
+/// Checks the b-trees and the free list, and compares indexes with their tables. `conn` must not
+/// serve clients afterwards.
+/// Fails with [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
+pub(crate) fn check_integrity(conn: &Connection) -> Result<(), Fault> {
+    run_check(conn, "PRAGMA main.integrity_check(1)")
+}
+
+fn run_check(conn: &Connection, pragma: &str) -> Result<(), Fault> {
+    let damage = DamageWatch::start();
+    let report = checksum_vfs::check_only_structure(conn)
+        .and_then(|()| conn.execute_batch("PRAGMA ignore_check_constraints = ON"))
+        .and_then(|()| conn.query_row(pragma, [], |row| Ok(row.get_ref(0)?.as_bytes()?.to_vec())));
+    let report = damage.check(report.map_err(fault))?;
+    if report == b"ok" {
+        return Ok(());
+    }
+    let report = String::from_utf8_lossy(&report).replace('\n', " ");
+    let path = conn.path().unwrap_or_default();
+    Err(Fault::Corrupt(format!("{path} fails its integrity check: {report}")))
+}
+
+/// Runs [`check_integrity`] on a live copy. Calls `should_continue` as it progresses, and fails if
+/// that returns false.
+pub(crate) fn check_copy_pages(
+    path: &Path,
+    mut should_continue: impl FnMut() -> bool + Send + 'static,
+) -> Result<(), Fault> {
+    const STEPS_PER_CALL: i32 = 1000;
+    let mut conn = open::connect(path, ConnectionRole::Reader)?;
+    conn.progress_handler(STEPS_PER_CALL, Some(move || !should_continue())).map_err(fault)?;
+    let pin = WalPin::for_task(path, &conn, "page check");
+    let checked = check_integrity(&conn);
+    pin.check().and(checked)
+}
+
+/// Checks the checksums and the structure of all pages of a copy that is not in use, such as a
+/// backup, in time proportional to its size.
+///
+/// # Errors
+/// [`Fault::Corrupt`] if a page is damaged, or another fault if the file cannot be read.
+pub fn check_file_pages(path: &Path) -> Result<(), Fault> {
+    checksum::verify_file(path)?;
+    // A read-only connection would leave its `-wal` and `-shm` files behind.
+    let conn = open::connect_unconfigured(path, ConnectionRole::Applier)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fault)?;
+    open::configure(&conn, ConnectionRole::Reader).map_err(fault)?;
+    run_check(&conn, "PRAGMA main.quick_check(1)")
+}
