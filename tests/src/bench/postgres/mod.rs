@@ -39,9 +39,12 @@ pub(crate) struct Options {
     /// Workloads to run, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<Workload>,
-    /// Variants to run, separated by commas [default: all]
+    /// Variants to run, separated by commas [default: all but scrubbing and other-build]
     #[arg(long, value_delimiter = ',')]
     variants: Vec<Variant>,
+    /// The `quorate` binary of the variant other-build
+    #[arg(long, value_name = "FILE", required_if_eq("variants", "other-build"))]
+    other_build: Option<PathBuf>,
     /// Write the results to this file; in an existing file, replace the marked section
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
@@ -73,6 +76,10 @@ enum Variant {
     NonOwner,
     /// Quorate through `quorate proxy`
     Proxy,
+    /// Quorate at the owner, while one background scrub follows another
+    Scrubbing,
+    /// Another build of Quorate at the owner
+    OtherBuild,
     /// PostgreSQL with a round trip of 2 ms between servers
     PostgresDelayed,
     /// Quorate at the owner, with a round trip of 2 ms between servers
@@ -88,6 +95,8 @@ impl Variant {
             Self::Owner => "Quorate, owner",
             Self::NonOwner => "Quorate, non-owner",
             Self::Proxy => "Quorate, proxy",
+            Self::Scrubbing => "Quorate, scrubbing",
+            Self::OtherBuild => "Quorate, other build",
             Self::PostgresDelayed => "PostgreSQL, 2 ms",
             Self::OwnerDelayed => "Quorate, owner, 2 ms",
             Self::Sqlite => "SQLite, in process",
@@ -110,14 +119,26 @@ impl Variant {
         }
     }
 
-    fn start(self, lab: &Lab) -> Box<dyn Deployment + '_> {
+    fn start<'a>(self, lab: &'a Lab, options: &Options) -> Box<dyn Deployment + 'a> {
         let delayed = self.baseline() == Self::PostgresDelayed;
         match self {
             Self::Postgres | Self::PostgresDelayed => {
                 Box::new(postgresql::Cluster::start(lab, delayed))
             }
             Self::Owner | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
-                Box::new(quorate::Cluster::start(lab, delayed))
+                Box::new(quorate::Cluster::start(lab, lab.nodes(3), delayed))
+            }
+            Self::Scrubbing => {
+                let nodes = lab.nodes_with(3, ["--scrub-interval", "0.1"]);
+                Box::new(quorate::Cluster::start(lab, nodes, delayed))
+            }
+            Self::OtherBuild => {
+                let binary = options.other_build.as_ref().expect("--other-build is given");
+                let binary = binary.to_string_lossy();
+                let launcher = ["sh", "-c", r#"shift; exec "$0" "$@""#, &binary];
+                let mut nodes = lab.nodes(3);
+                nodes.iter_mut().for_each(|node| node.launcher = launcher.map(String::from).into());
+                Box::new(quorate::Cluster::start(lab, nodes, delayed))
             }
             Self::Sqlite => Box::new(sqlite::Database::create(lab)),
         }
@@ -142,13 +163,16 @@ trait Deployment {
 }
 
 pub(crate) fn run(options: &Options) {
-    let (variants, workloads) = (selected(&options.variants), selected(&options.workloads));
+    let (mut variants, workloads) = (selected(&options.variants), selected(&options.workloads));
+    if options.variants.is_empty() {
+        variants.retain(|variant| !matches!(variant, Variant::Scrubbing | Variant::OtherBuild));
+    }
     let mut results = Results::new(describe(options, &variants));
     for round in 1..=options.rounds {
         eprintln!("round {round} of {}", options.rounds);
         for variants in variants.chunk_by(|a, b| a.deployment() == b.deployment()) {
             in_lab(|lab| {
-                let deployment = variants[0].start(lab);
+                let deployment = variants[0].start(lab, options);
                 measure_all(&*deployment, variants, &workloads, options.load, &mut results);
             });
         }

@@ -18,8 +18,7 @@ pub(super) struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     /// Starts and loads the cluster. If `delayed`, the nodes reach each other through relays.
-    pub(super) fn start(lab: &'a Lab, delayed: bool) -> Self {
-        let mut nodes = lab.nodes(3);
+    pub(super) fn start(lab: &'a Lab, mut nodes: Vec<Node>, delayed: bool) -> Self {
         let mut relays = Vec::new();
         if delayed {
             for (node, port) in nodes.iter_mut().zip(2434..) {
