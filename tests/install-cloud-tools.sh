@@ -55,3 +55,11 @@ if ! is_installed seaweedfs seaweedfs=4.18; then
         seaweedfs=4.18
     echo seaweedfs=4.18 >"$directory/seaweedfs/.installed"
 fi
+
+# An S3 server that does not answer range requests properly.
+if ! is_installed rclone rclone=1.73.3; then
+    rm -rf "$directory/rclone"
+    micromamba create --quiet --yes --prefix "$directory/rclone" --channel conda-forge \
+        rclone=1.73.3
+    echo rclone=1.73.3 >"$directory/rclone/.installed"
+fi

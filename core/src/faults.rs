@@ -114,6 +114,10 @@ faults! {
     UncommittedEntriesArchived = "uncommitted-entries-archived",
     /// A new owner continues the backup from its commit index instead of the end of the backup.
     BackupResumedAtCommit = "backup-resumed-at-commit",
+    /// An owner does not list the store again after an audit has found a loss.
+    BackupLossIgnored = "backup-loss-ignored",
+    /// One wall clock decides which backups are old enough to be pruned.
+    PrunedByWallClock = "pruned-by-wall-clock",
     /// A server that runs an older release is sent packets that it cannot decode.
     SentToOlderRelease = "sent-to-an-older-release",
     /// A copy commits the chunks of a run that has no commit entry.

@@ -148,6 +148,14 @@ marks! {
     BackupAfterCompaction = "backup-after-compaction",
     /// Objects older than the retention period are deleted from the backup.
     BackupPruned = "backup-pruned",
+    /// An owner finds that the store has lost an object.
+    BackupLossFound = "backup-loss-found",
+    /// A peer cannot read objects that the owner can.
+    BackupUnreadableByPeer = "backup-unreadable-by-peer",
+    /// A server's wall clock leaves its monotonic clock.
+    WallClockJumped = "wall-clock-jumped",
+    /// A server goes by the clocks of its peers instead of its own.
+    WallClockOutvoted = "wall-clock-outvoted",
 
     // Clusters.
     /// A node stops because its data directory contradicts what its peers remember.

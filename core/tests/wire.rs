@@ -137,7 +137,10 @@ fn other_samples() -> Vec<Packet> {
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
-        Packet::Backups { cluster, reports: vec![(log, Default::default())] },
+        Packet::Backups {
+            cluster,
+            message: quorate_core::backup::BackupMessage::Reports(vec![(log, Default::default())]),
+        },
         Packet::Conditions(Vec::new()),
     ]);
     all

@@ -210,6 +210,33 @@ paths:
                     to: { type: integer }
                     replaces: { type: [integer, "null"] }
         default: { $ref: "#/components/responses/Error" }
+  /db/{db}/snapshot:
+    post:
+      summary: Store a snapshot of a shard in the continuous backup, and wait for it
+      x-role: admin
+      parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                timeout_ms: { type: integer, description: How long to wait. The default is one hour. }
+            example: { timeout_ms: 60000 }
+      responses:
+        "200":
+          description: The snapshot is in the store.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [shard, lsn, time]
+                properties:
+                  shard: { type: string }
+                  lsn: { type: integer }
+                  time: { type: string }
+        default: { $ref: "#/components/responses/Error" }
   /db/{db}/backup:
     get:
       summary: Download this node's copy of a shard

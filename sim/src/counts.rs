@@ -32,6 +32,12 @@ counts! {
     BackupFailures = "backup-failures",
     /// At the end of the run, a backup had a gap between two restorable ranges.
     BackupGaps = "backup-gaps",
+    /// The backup store deleted or damaged objects.
+    BackupLosses = "backup-losses",
+    /// A restore to a time gave no warning, and was checked against the true time.
+    BackupRestoresToTime = "backup-restores-to-time",
+    /// A restore to a time warned of a wrong clock.
+    BackupRestoresInDoubt = "backup-restores-in-doubt",
     /// A link came up.
     Links = "links",
     /// A link was reset by a fault.

@@ -2,7 +2,8 @@
 
 use quorate_core::backup::BackupSettings;
 use quorate_sim::plan::{
-    Action, BackupPlan, CrashPoint, DatabaseRequest, Plan, RestoreSource, ScheduledAction, SwapStep,
+    Action, BackupPlan, CrashPoint, DatabaseRequest, Plan, RestoreSource, ScheduledAction,
+    SwapStep, WrongClockPlan,
 };
 use quorate_sim::{Options, run, run_plan, run_twice};
 
@@ -105,8 +106,12 @@ fn backup_has_no_gap_despite_crashes_and_a_failing_store() {
         };
         let snapshot_interval = std::time::Duration::from_secs(2);
         let settings = BackupSettings { snapshot_interval, ..BackupSettings::default() };
-        let backup =
-            BackupPlan { settings, latency_max_ms: 300, fail_ppm: 200_000, outage_ms: 2_000 };
+        let backup = BackupPlan {
+            latency_max_ms: 300,
+            fail_ppm: 200_000,
+            outage_ms: 2_000,
+            ..BackupPlan::reliable(settings)
+        };
         let plan = Plan { backup: Some(backup), ..scripted(seed, (0..6).map(crash).collect()) };
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
@@ -117,6 +122,27 @@ fn backup_has_no_gap_despite_crashes_and_a_failing_store() {
             report.counts
         );
         assert_eq!(count("backup-gaps"), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn backup_survives_a_lossy_store_and_a_clock_that_jumps() {
+    let second = std::time::Duration::from_secs(1);
+    let settings = BackupSettings {
+        snapshot_interval: second * 2,
+        retention: second * 6,
+        audit_interval: second / 2,
+        ..BackupSettings::default()
+    };
+    for host in 0..3 {
+        let ahead_seconds = [0, 8 * 86_400, -8 * 86_400];
+        let wrong_clock = Some(WrongClockPlan { host, period_ms: 3_000, ahead_seconds });
+        let backup = BackupPlan { loss_ppm: 30_000, wrong_clock, ..BackupPlan::reliable(settings) };
+        let plan = Plan { backup: Some(backup), ..scripted(host as u64, Vec::new()) };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "host {host}: {:?}", report.violation);
+        let count = |name: &str| report.counts[name];
+        assert!(count("backup-losses") > 0 && count("backup-restores-to-time") > 0);
     }
 }
 

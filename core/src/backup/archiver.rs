@@ -3,12 +3,15 @@
 //! Two operations can be in flight: an *upload* (the initial listing, then segments) and a
 //! *maintenance* operation (a snapshot or pruning). A slow snapshot therefore delays no segment.
 
+mod repair;
+
 use std::collections::{BTreeSet, VecDeque};
 
+use self::repair::Losses;
 use super::catalog::is_restore;
 use super::{
-    Attempts, BackupOp, BackupOutput, BackupReport, BackupSettings, Segment, SnapshotName,
-    Timeline, Watermark,
+    Attempts, AuditCycle, AuditFailure, BackupOp, BackupOutput, BackupReport, BackupSettings, Lane,
+    Segment, SnapshotFailure, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark, shortened,
 };
 use crate::engine::Position;
 use crate::faults::{self, Fault};
@@ -47,6 +50,32 @@ pub(crate) enum UploadStep {
     Call(BackupOp),
 }
 
+/// Identifies a request for a snapshot. A snapshot serves all requests made before it started.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SnapshotTicket(u64);
+
+/// The snapshots that operators have requested.
+#[derive(Default, Debug)]
+struct Requested {
+    last: SnapshotTicket,
+    /// The commit index at the last request.
+    commit: Index,
+    /// The last request that the snapshot in flight serves.
+    serving: SnapshotTicket,
+    /// The last request that has an outcome, and that outcome.
+    answered: Option<(SnapshotTicket, Result<SnapshotName, String>)>,
+}
+
+impl Requested {
+    fn is_pending(&self) -> bool {
+        self.last > self.answered.as_ref().map(|(ticket, _)| *ticket).unwrap_or_default()
+    }
+
+    fn fail(&mut self, error: &str) {
+        self.answered = Some((self.last, Err(shortened(error.to_owned()))));
+    }
+}
+
 /// The backup state of a shard that this node owns.
 #[derive(Debug)]
 pub(crate) struct Archiver {
@@ -66,13 +95,33 @@ pub(crate) struct Archiver {
     maintenance: Attempts,
     next_segment: Time,
     /// Future watermarks, oldest first, each with the heartbeat round that confirms it.
-    candidates: VecDeque<(Watermark, u64)>,
-    watermark: Option<Watermark>,
+    candidates: VecDeque<(Index, Stamp, u64)>,
+    watermark: Option<(Index, Stamp)>,
+    /// The timeline's uptime at one moment.
+    uptime: (Uptime, Time),
+    requested: Requested,
+    /// Indexed by [`Lane`].
+    audits: [AuditCycle; 2],
+    losses: Losses,
 }
 
 impl Archiver {
-    pub(crate) fn new(timeline: Timeline, term: Term, settings: BackupSettings) -> Self {
+    /// `uptime` is the last one that a former owner has reported, and the current time.
+    pub(crate) fn new(
+        timeline: Timeline,
+        term: Term,
+        settings: BackupSettings,
+        uptime: (Uptime, Time),
+    ) -> Self {
+        let (now, turn) = (uptime.1, usize::try_from(timeline.log.0).unwrap_or_default());
         Self {
+            uptime,
+            requested: Requested::default(),
+            audits: [
+                AuditCycle::new(Lane::Presence, now, turn),
+                AuditCycle::new(Lane::Content, now + settings.audit_interval, turn),
+            ],
+            losses: Losses::default(),
             timeline,
             term,
             settings,
@@ -94,17 +143,42 @@ impl Archiver {
     }
 
     pub(crate) fn watermark(&self) -> Option<Watermark> {
-        self.watermark
+        let log = self.timeline.log;
+        self.watermark.map(|(index, stamp)| Watermark { log, index, time: stamp.earliest })
+    }
+
+    fn uptime(&self, now: Time) -> Uptime {
+        self.uptime.0 + now.since(self.uptime.1)
+    }
+
+    /// Requests a snapshot with at least the entries up to `commit`, even if nothing has changed.
+    pub(crate) fn request_snapshot(&mut self, commit: Index) -> SnapshotTicket {
+        self.requested.last.0 += 1;
+        self.requested.commit = commit;
+        self.requested.last
+    }
+
+    /// The outcome of [`Archiver::request_snapshot`], once there is one.
+    pub(crate) fn requested_snapshot(
+        &self,
+        ticket: SnapshotTicket,
+    ) -> Option<Result<SnapshotName, SnapshotFailure>> {
+        let (_, outcome) = self.requested.answered.as_ref().filter(|(last, _)| *last >= ticket)?;
+        Some(outcome.clone().map_err(SnapshotFailure::Failed))
     }
 
     /// Updates the shard's report, keeping the previous owner's values until this one has its own.
-    pub(crate) fn update_report(&self, wall: WallTime, report: &mut BackupReport) {
-        (report.term, report.time) = (self.term, wall);
+    pub(crate) fn update_report(&self, now: Time, wall: WallTime, report: &mut BackupReport) {
+        (report.term, report.time, report.uptime) = (self.term, wall, self.uptime(now));
         if let Chain::Open(end) = self.chain {
             report.archived = end.index;
         }
-        report.current_until = self.watermark.map(|mark| mark.time).or(report.current_until);
-        report.snapshot = self.snapshots.last().map(|newest| newest.time).or(report.snapshot);
+        report.audit = self.audit_failure().cloned();
+        report.current_until = match report.audit {
+            Some(AuditFailure::Lost(_)) => None,
+            _ => self.watermark.map(|(_, stamp)| stamp.time).or(report.current_until),
+        };
+        report.snapshot = self.snapshots.last().map(|newest| newest.taken.time).or(report.snapshot);
         report.error = self.upload.error().or(self.maintenance.error()).cloned();
     }
 
@@ -112,19 +186,18 @@ impl Archiver {
     ///
     /// As in a linearizable read, a later heartbeat round must confirm that this node still led.
     /// Otherwise a deposed owner would declare an outdated backup to be current.
-    pub(crate) fn track_commit(&mut self, wall: WallTime, raft: &Raft) {
+    pub(crate) fn track_commit(&mut self, wall: Stamp, raft: &Raft) {
         let Some(round) = raft.next_round().filter(|_| raft.term() == self.term) else { return };
         if self.candidates.len() == CANDIDATES_MAX {
             self.candidates.pop_back();
         }
-        let mark = Watermark { log: self.timeline.log, index: raft.commit(), time: wall };
-        self.candidates.push_back((mark, round));
+        self.candidates.push_back((raft.commit(), wall, round));
         let Chain::Open(end) = self.chain else { return };
-        let is_valid = |(mark, round): &mut (Watermark, u64)| {
-            mark.index <= end.index && raft.is_round_confirmed(*round)
+        let is_valid = |(index, _, round): &mut (Index, Stamp, u64)| {
+            *index <= end.index && raft.is_round_confirmed(*round)
         };
-        while let Some((mark, _)) = self.candidates.pop_front_if(is_valid) {
-            self.watermark = Some(mark);
+        while let Some((index, stamp, _)) = self.candidates.pop_front_if(is_valid) {
+            self.watermark = Some((index, stamp));
         }
     }
 
@@ -138,6 +211,9 @@ impl Archiver {
         let fetched = shard.take_backup_entries();
         if !self.upload.is_ready(now) {
             return UploadStep::Idle;
+        }
+        if self.losses.take_needs_listing() {
+            self.chain = Chain::Unknown;
         }
         self.check_chain(now, shard.log());
         let after = match self.chain {
@@ -159,7 +235,7 @@ impl Archiver {
             }
             _ => Vec::new(),
         };
-        let Some(segment) = self.seal(wall, after, fetched, shard.log()) else {
+        let Some(segment) = self.seal((now, wall), after, fetched, shard.log()) else {
             shard.fetch_for_backup(first, self.settings.segment_bytes);
             return UploadStep::Reading;
         };
@@ -175,10 +251,10 @@ impl Archiver {
 
     /// A last segment with the remaining committed entries. Sent when the term ends or the shard is
     /// dropped, because there may be no next owner.
-    pub(crate) fn finish(self, wall: WallTime, raft: &Raft) -> Option<BackupOp> {
+    pub(crate) fn finish(self, now: Time, wall: WallTime, raft: &Raft) -> Option<BackupOp> {
         let Chain::Open(after) = self.chain else { return None };
         let continues = raft.term_at(after.index) == Some(after.term);
-        let segment = self.seal(wall, after, Vec::new(), raft);
+        let segment = self.seal((now, wall), after, Vec::new(), raft);
         let segment = segment.filter(|_| continues && self.upload.error().is_none())?;
         Some(BackupOp::PutSegment(self.timeline, segment))
     }
@@ -206,6 +282,7 @@ impl Archiver {
             && (end.index > raft.commit() || raft.term_at(end.index) != Some(end.term))
         {
             self.chain = Chain::Unknown;
+            self.requested.fail(DIVERGED_MESSAGE);
             self.upload.fail(now, self.settings.interval, DIVERGED_MESSAGE.to_owned());
         }
     }
@@ -213,7 +290,7 @@ impl Archiver {
     /// Assembles a segment from `fetched` and the committed entries in memory that follow it.
     fn seal(
         &self,
-        wall: WallTime,
+        (now, wall): (Time, WallTime),
         after: Position,
         fetched: Vec<Entry>,
         raft: &Raft,
@@ -231,7 +308,8 @@ impl Archiver {
                 break;
             }
         }
-        (!entries.is_empty()).then_some(Segment { after, sealed: wall, entries })
+        let uptime = self.uptime(now);
+        (!entries.is_empty()).then_some(Segment { after, sealed: wall, uptime, entries })
     }
 
     /// Handles the outcome of the operation from [`Archiver::next_upload`].
@@ -242,8 +320,17 @@ impl Archiver {
         raft: &Raft,
     ) {
         match outcome {
-            Err(error) => return self.upload.fail(now, self.settings.interval, error),
-            Ok(BackupOutput::Listed(catalog)) => {
+            Err(error) => {
+                if self.chain == Chain::Unknown {
+                    self.requested.fail(&error);
+                }
+                return self.upload.fail(now, self.settings.interval, error);
+            }
+            Ok(BackupOutput::Listed(mut catalog)) => {
+                let snapshots = catalog.snapshots.iter().map(|snapshot| snapshot.uptime);
+                let uptimes = snapshots.chain(catalog.segments.iter().map(|name| name.uptime));
+                self.uptime = (uptimes.fold(self.uptime(now), Ord::max), now);
+                self.losses.apply_to(&mut catalog);
                 let resume = catalog.resume_point();
                 sometimes!(resume.is_some_and(|(end, _)| end.index < raft.commit()), BackupResumed);
                 self.chain = match (resume, raft.term_at(raft.commit())) {
@@ -273,10 +360,10 @@ impl Archiver {
     pub(crate) fn next_maintenance(
         &mut self,
         now: Time,
-        wall: WallTime,
+        wall: Stamp,
         shard: &mut Shard,
     ) -> Option<BackupOp> {
-        if !self.maintenance.is_ready(now) {
+        if !self.maintenance.is_ready(now) || self.losses.needs_listing() {
             return None;
         }
         let (position, newest) = (shard.position().index, self.snapshots.last());
@@ -287,54 +374,94 @@ impl Archiver {
                 false
             }
             Chain::NeedsSnapshot(index) => newest.is_none_or(|newest| newest.at.index < index),
-            Chain::Open(end) => self.is_snapshot_outdated(wall, end, position),
+            Chain::Open(end) => self.is_snapshot_outdated(now, end, position),
         };
+        let is_requested = self.requested.is_pending() && shard.applied() >= self.requested.commit;
+        let snapshot_due = snapshot_due || is_requested;
         let live = shard.generation().filter(|_| snapshot_due && shard.is_open());
         // Pruning goes first, so that continuous snapshots cannot starve it.
-        let op = match self.prunable(wall) {
-            Some(index) if live.is_none() || self.maintenance.error().is_none() => {
-                self.pruning = index;
-                BackupOp::Prune(self.timeline.clone(), index)
+        let op = match self.prunable(now, wall) {
+            Some(keep) if live.is_none() || !is_requested && self.maintenance.error().is_none() => {
+                self.pruning = keep.at.index;
+                BackupOp::Prune(self.timeline.clone(), keep)
             }
-            _ => BackupOp::PutSnapshot(self.timeline.clone(), live?),
+            _ => {
+                let live = live?;
+                if is_requested {
+                    self.requested.serving = self.requested.last;
+                }
+                BackupOp::PutSnapshot(self.timeline.clone(), live, wall, self.uptime(now))
+            }
         };
         self.maintenance.begin();
         Some(op)
     }
 
     /// Whether the store has every committed entry, and neither a snapshot nor pruning is due.
-    pub(crate) fn is_up_to_date(&self, wall: WallTime, shard: &Shard) -> bool {
+    pub(crate) fn is_up_to_date(&self, now: Time, wall: Stamp, shard: &Shard) -> bool {
         let Chain::Open(end) = self.chain else { return false };
         end.index == shard.log().commit()
-            && !self.is_snapshot_outdated(wall, end, shard.position().index)
-            && self.prunable(wall).is_none()
+            && !self.is_snapshot_outdated(now, end, shard.position().index)
+            && self.prunable(now, wall).is_none()
+            && !self.requested.is_pending()
+            && !self.losses.needs_listing()
     }
 
     /// Whether a new snapshot is due for a chain that ends at `end` and a copy at `position`.
-    fn is_snapshot_outdated(&self, wall: WallTime, end: Position, position: Index) -> bool {
+    fn is_snapshot_outdated(&self, now: Time, end: Position, position: Index) -> bool {
         // Wait until the segments have reached the newest snapshot; `Catalog::resume_point` looks
         // no further back.
         self.snapshots.last().is_some_and(|newest| {
             let is_outdated = newest.at.index < self.restored
-                || wall.since(newest.time) >= self.settings.snapshot_interval;
-            newest.at.index <= end.index && newest.at.index < position && is_outdated
+                || self.uptime(now).since(newest.uptime) >= self.settings.snapshot_interval;
+            let is_due = newest.at.index <= end.index && newest.at.index < position && is_outdated;
+            is_due || self.losses.has(newest) && newest.at.index <= position
         })
     }
 
-    /// The index of the snapshot from which the start of the retention period is restored, if there
-    /// are older snapshots.
-    fn prunable(&self, wall: WallTime) -> Option<Index> {
-        let is_old =
-            |snapshot: &&SnapshotName| wall.since(snapshot.time) >= self.settings.retention;
-        let keep = self.snapshots.iter().rfind(is_old)?.at.index;
-        (self.snapshots.first()?.at.index < keep).then_some(keep)
+    /// The snapshot from which the start of the retention period is restored, if there are older
+    /// ones. The wall clocks and the monotonic clocks must both find it old enough.
+    fn prunable(&self, now: Time, wall: Stamp) -> Option<SnapshotName> {
+        let is_old = |snapshot: &&SnapshotName| {
+            let age = match faults::active(Fault::PrunedByWallClock) {
+                true => wall.latest.since(snapshot.taken.earliest),
+                false => {
+                    let by_wall = wall.earliest.since(snapshot.taken.latest);
+                    by_wall.min(self.uptime(now).since(snapshot.uptime))
+                }
+            };
+            age >= self.settings.retention && !self.losses.has(snapshot)
+        };
+        let keep = self.snapshots.iter().rfind(is_old)?;
+        (self.snapshots.first()?.at.index < keep.at.index).then_some(*keep)
     }
 
     /// Handles the outcome of the operation from [`Archiver::next_maintenance`].
     pub(crate) fn on_maintenance(&mut self, now: Time, outcome: Result<BackupOutput, String>) {
+        let serving = std::mem::take(&mut self.requested.serving);
+        let is_requested = serving > SnapshotTicket::default();
         match outcome {
-            Err(error) => return self.maintenance.fail(now, self.settings.interval, error),
-            Ok(BackupOutput::Snapshot(snapshot)) => _ = self.snapshots.insert(snapshot),
+            Err(error) => {
+                if is_requested {
+                    self.requested.fail(&error);
+                }
+                return self.maintenance.fail(now, self.settings.interval, error);
+            }
+            Ok(BackupOutput::Snapshot(snapshot)) => {
+                self.snapshots.insert(snapshot);
+                if is_requested && self.requested.is_pending() {
+                    self.requested.answered = Some((serving, Ok(snapshot)));
+                }
+                if self.audit_failure().is_some() {
+                    self.audits.iter_mut().for_each(|cycle| cycle.expedite(now));
+                }
+                let soon = now + self.settings.audit_interval;
+                self.cycle_mut(Lane::Content).expedite(soon);
+            }
+            Ok(BackupOutput::Audited(Verdict::Lost(loss))) => {
+                self.pruning = Index::ZERO;
+                self.losses.record(loss);
+            }
             Ok(_) => {
                 sometimes!(BackupPruned);
                 self.snapshots.retain(|snapshot| snapshot.at.index >= self.pruning);

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::Segment;
+use serde::{Deserialize, Serialize};
+
+use super::{Segment, Stamp, Uptime};
 use crate::engine::Position;
 use crate::ids::{ClusterId, Index, LogId};
 use crate::raft::{Entry, Payload};
@@ -26,25 +28,31 @@ pub struct Timeline {
 }
 
 /// Identifies a snapshot within a timeline.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SnapshotName {
     /// The position of its content.
     pub at: Position,
+    /// When it was taken, in the timeline's uptime.
+    pub uptime: Uptime,
     /// When it was taken, which is after all of its writes were committed.
-    pub time: WallTime,
+    pub taken: Stamp,
 }
 
 /// Identifies a segment within a timeline.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SegmentName {
     /// The index of the first entry.
     pub first: Index,
     /// The position of the last entry.
     pub last: Position,
-    /// The commit time of the last entry that has one; otherwise zero.
+    /// The earliest time by which one of its writes was certainly committed, if it has one.
+    pub first_committed: Option<WallTime>,
+    /// The latest commit time of its entries; zero if none has one.
     pub committed: WallTime,
     /// When it was assembled.
     pub sealed: WallTime,
+    /// The same moment in the timeline's uptime.
+    pub uptime: Uptime,
     /// The last entry is a restore entry. Its file is not in the log, so replay cannot pass it.
     pub ends_with_restore: bool,
 }
@@ -58,7 +66,7 @@ impl Segment {
     #[must_use]
     pub fn name(&self) -> SegmentName {
         let last = self.entries.last();
-        let committed = self.entries.iter().rev().find_map(|entry| match &entry.payload {
+        let stamps = self.entries.iter().filter_map(|entry| match &entry.payload {
             Payload::Data(data) => commit_time(data),
             _ => None,
         });
@@ -66,8 +74,10 @@ impl Segment {
             first: self.after.index.next(),
             last: last
                 .map_or(self.after, |entry| Position { index: entry.index, term: entry.term }),
-            committed: committed.unwrap_or_default(),
+            first_committed: stamps.clone().map(|stamp| stamp.latest).min(),
+            committed: stamps.map(|stamp| stamp.time).max().unwrap_or_default(),
             sealed: self.sealed,
+            uptime: self.uptime,
             ends_with_restore: last.is_some_and(is_restore),
         }
     }
@@ -123,7 +133,7 @@ impl Catalog {
         RestorableRange {
             start,
             end: chain.last().map_or(start.at, |segment| segment.last),
-            end_time: chain.iter().map(|segment| segment.committed).fold(start.time, Ord::max),
+            end_time: chain.iter().map(|name| name.committed).fold(start.taken.time, Ord::max),
             ends_with_restore: chain.last().is_some_and(|segment| segment.ends_with_restore),
         }
     }
@@ -180,11 +190,17 @@ mod tests {
 
     /// A catalog in which the segments that end at `restores` end with a restore entry.
     fn catalog(snapshots: &[u64], segments: &[(u64, u64)], restores: &[u64]) -> Catalog {
-        let snapshot = |index: &u64| SnapshotName { at: at(*index), time: WallTime(*index) };
+        let snapshot = |index: &u64| SnapshotName {
+            at: at(*index),
+            uptime: Uptime(*index),
+            taken: Stamp::certain(WallTime(*index)),
+        };
         let segment = |(first, last): &(u64, u64)| SegmentName {
             first: Index(*first),
             last: at(*last),
+            first_committed: Some(WallTime(*first)),
             committed: WallTime(*last),
+            uptime: Uptime(*last),
             sealed: WallTime(*last),
             ends_with_restore: restores.contains(last),
         };

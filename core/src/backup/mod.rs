@@ -8,19 +8,32 @@
 //! * No snapshot or segment is ever overwritten: its name includes its position and creation time.
 //!   The store therefore needs neither conditional writes nor ordered listings.
 //! * The store is the only durable record of progress. A new owner lists it and continues there.
-//! * Pruning deletes only objects that precede a snapshot which is older than the retention period.
+//! * Pruning deletes only objects that precede an intact snapshot which is older than the retention
+//!   period, both by the wall clocks and by the monotonic ones.
+//! * The store is not trusted to keep anything. Other servers [`Audit`] it.
 
 mod archiver;
+mod audit;
+mod audit_cycle;
 mod catalog;
+mod clock;
+mod message;
 mod replay;
+mod time;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::archiver::{Archiver, UploadStep};
+pub(crate) use self::archiver::{Archiver, SnapshotTicket, UploadStep};
+pub use self::audit::{Audit, AuditDepth, Loss, Verdict};
+pub use self::audit_cycle::AuditFailure;
+pub(crate) use self::audit_cycle::{AuditBudget, AuditCycle, AuditOutcome, Lane};
 pub use self::catalog::{Catalog, RestorableRange, SegmentName, SnapshotName, Timeline};
-pub use self::replay::{Replay, ReplayEnd, RestoreTarget};
+pub(crate) use self::clock::{AgreedClock, READING_INTERVAL, WrongClock};
+pub use self::message::{BackupMessage, SnapshotFailure};
+pub use self::replay::{ClockDoubt, Replay, ReplayEnd, RestoreTarget};
+pub use self::time::{Stamp, Uptime};
 use crate::engine::{Fault, Position};
 use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Term};
 use crate::raft::Entry;
@@ -37,6 +50,20 @@ pub struct BackupSettings {
     pub retention: Duration,
     /// A segment ends with the entry that reaches this size.
     pub segment_bytes: usize,
+    /// The time between two audits of a shard.
+    pub audit_interval: Duration,
+    /// How many of a node's audits per interval list the segments. The others only probe.
+    pub audit_listings: u64,
+    /// How many bytes the audits of a node's shards read per interval, on average.
+    pub audit_bytes: u64,
+    /// Maximum number of audits of a node's shards in flight that probe or list.
+    pub presence_audits_max: usize,
+    /// Maximum number of audits of a node's shards in flight that read every byte.
+    pub content_audits_max: usize,
+    /// Clocks that differ by at most this much agree.
+    pub clock_tolerance: Duration,
+    /// How long a jump of the wall clock stays in doubt if no other server can be asked.
+    pub clock_patience: Duration,
 }
 
 impl Default for BackupSettings {
@@ -46,6 +73,13 @@ impl Default for BackupSettings {
             snapshot_interval: Duration::from_secs(6 * 3600),
             retention: Duration::from_secs(7 * 24 * 3600),
             segment_bytes: 8 << 20,
+            audit_interval: Duration::from_secs(30),
+            audit_listings: 30,
+            audit_bytes: 8 << 20,
+            presence_audits_max: 16,
+            content_audits_max: 2,
+            clock_tolerance: Duration::from_millis(500),
+            clock_patience: Duration::from_secs(15 * 60),
         }
     }
 }
@@ -57,6 +91,8 @@ pub struct Segment {
     pub after: Position,
     /// When the owner assembled the segment.
     pub sealed: WallTime,
+    /// The same moment in the timeline's uptime.
+    pub uptime: Uptime,
     /// The entries. Only the last one may be a restore entry.
     pub entries: Vec<Entry>,
 }
@@ -80,10 +116,14 @@ pub enum BackupOp {
     List(Timeline),
     /// Store a segment under [`Segment::name`].
     PutSegment(Timeline, Segment),
-    /// Store a snapshot of this generation of the local copy.
-    PutSnapshot(Timeline, Generation),
-    /// Delete the objects that [`Catalog::before`] returns for this index, snapshots first.
-    Prune(Timeline, Index),
+    /// Store a snapshot of this generation of the local copy. Its name has these times of the
+    /// current input, plus the monotonic time that passes until its content is fixed.
+    PutSnapshot(Timeline, Generation, Stamp, Uptime),
+    /// Read this snapshot and, if it is intact, delete the objects that [`Catalog::before`] returns
+    /// for its index, snapshots first.
+    Prune(Timeline, SnapshotName),
+    /// Check a claim about a timeline.
+    Audit(Timeline, Audit),
     /// Replace this node's watermarks. One object covers all shards that the node owns.
     PutWatermarks(ClusterId, NodeId, Vec<Watermark>),
 }
@@ -106,6 +146,9 @@ pub enum BackupOutput {
     Snapshot(SnapshotName),
     /// [`BackupOp::PutSnapshot`] stored nothing because this generation of the copy is corrupt.
     CorruptCopy(Generation, Fault),
+    /// The result of [`BackupOp::Audit`], or of a [`BackupOp::Prune`] that deleted nothing because
+    /// its snapshot is lost.
+    Audited(Verdict),
     /// The result of any other operation.
     Done,
 }
@@ -132,8 +175,12 @@ pub struct BackupReport {
     pub current_until: Option<WallTime>,
     /// When the newest snapshot was taken.
     pub snapshot: Option<WallTime>,
-    /// Why the backup is failing; at most [`BackupReport::ERROR_BYTES_MAX`] long.
+    /// The timeline's uptime, from which the next owner continues.
+    pub uptime: Uptime,
+    /// Why uploading or pruning fails; at most [`BackupReport::ERROR_BYTES_MAX`] long.
     pub error: Option<String>,
+    /// Why the objects in the store cannot be relied on.
+    pub audit: Option<AuditFailure>,
 }
 
 impl BackupReport {
@@ -150,6 +197,14 @@ pub struct BackupStatus {
     pub errors: u64,
     /// The latest report about each shard, whichever server owns it.
     pub shards: Vec<(LogId, BackupReport)>,
+    /// The most plausible time of day, if this node backs up.
+    pub time: Option<WallTime>,
+}
+
+/// Truncates an error message to the length that packets may carry.
+pub(crate) fn shortened(mut error: String) -> String {
+    error.truncate(error.floor_char_boundary(BackupReport::ERROR_BYTES_MAX));
+    error
 }
 
 /// The state of a sequence of store operations, of which one at a time is in flight.
@@ -182,10 +237,9 @@ impl Attempts {
     }
 
     /// Records a failure. The first retry comes after `backoff`.
-    pub(crate) fn fail(&mut self, now: Time, backoff: Duration, mut error: String) {
-        error.truncate(error.floor_char_boundary(BackupReport::ERROR_BYTES_MAX));
+    pub(crate) fn fail(&mut self, now: Time, backoff: Duration, error: String) {
         self.retry_at = now + backoff * (1 << self.failures.min(Self::DOUBLINGS_MAX));
         self.failures = self.failures.saturating_add(1);
-        (self.in_flight, self.error) = (false, Some(error));
+        (self.in_flight, self.error) = (false, Some(shortened(error)));
     }
 }

@@ -1,11 +1,16 @@
 //! Applies archived segments to the content of a snapshot, up to a restore target.
 
-use super::{Catalog, Segment, SnapshotName};
+use std::time::Duration;
+
+use super::{Catalog, Segment, SnapshotName, Stamp};
 use crate::engine::{Effect, Engine, Fault, Position};
 use crate::ids::Index;
 use crate::raft::Payload;
 use crate::shard::{DecodedEntry, LogAction, LogDecoder, commit_time};
 use crate::time::WallTime;
+
+/// Commit times may go back this much when the owner changes, without any clock being wrong.
+const OWNER_SKEW_MAX: Duration = Duration::from_secs(1);
 
 /// The point to which a shard is restored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,15 +22,34 @@ pub enum RestoreTarget {
 }
 
 impl RestoreTarget {
-    /// The newest snapshot that contains nothing after the target.
+    /// The newest snapshot that contains nothing after the target. Whatever time it carries, a
+    /// snapshot is no earlier than the objects that precede it in the log.
     #[must_use]
     pub fn snapshot_in(self, catalog: &Catalog) -> Option<SnapshotName> {
-        let precedes = |snapshot: &&SnapshotName| match self {
-            Self::Index(index) => snapshot.at.index <= index,
-            Self::Time(time) => snapshot.time <= time,
+        let mut snapshots = catalog.snapshots.iter().copied();
+        let time = match self {
+            Self::Index(index) => return snapshots.rfind(|snapshot| snapshot.at.index <= index),
+            Self::Time(time) => time,
         };
-        catalog.snapshots.iter().rfind(precedes).copied()
+        let segments = catalog.segments.iter().filter(|segment| segment.committed > time);
+        let later = snapshots.clone().filter(|snapshot| snapshot.taken.time > time);
+        let ends =
+            segments.map(|name| name.last.index).chain(later.map(|name| name.at.index.next()));
+        let too_late = ends.min().unwrap_or(Index(u64::MAX));
+        snapshots.rfind(|snapshot| snapshot.taken.time <= time && snapshot.at.index < too_late)
     }
+}
+
+/// Evidence that a wrong clock may have moved the end of a replay to a time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClockDoubt {
+    /// Clocks disagreed about whether the entry at this index was committed by the target time.
+    Disputed(Index),
+    /// The last write that was taken carries an earlier time than one before it.
+    WentBack,
+    /// Writes that were not taken carry times before the target. The last of them is at or shortly
+    /// before this index.
+    Omitted(Index),
 }
 
 /// Why a replay takes no further entries.
@@ -49,6 +73,12 @@ pub struct Replay {
     time: WallTime,
     decoder: LogDecoder,
     end: Option<ReplayEnd>,
+    /// The times of the last write that was taken, or else of the snapshot.
+    last_taken: Stamp,
+    /// The first write after a target time.
+    first_omitted: Option<(Index, Stamp)>,
+    /// The last write after that one which was certainly committed by the target time.
+    last_misplaced: Option<Index>,
 }
 
 impl Replay {
@@ -59,9 +89,12 @@ impl Replay {
         Self {
             target,
             position: snapshot.at,
-            time: snapshot.time,
+            time: snapshot.taken.time,
             decoder: LogDecoder::default(),
             end,
+            last_taken: snapshot.taken,
+            first_omitted: None,
+            last_misplaced: None,
         }
     }
 
@@ -83,6 +116,30 @@ impl Replay {
         self.end
     }
 
+    /// Why the content may not be that of the target time, given all objects of the timeline.
+    #[must_use]
+    pub fn doubt(&self, catalog: &Catalog) -> Option<ClockDoubt> {
+        let RestoreTarget::Time(target) = self.target else { return None };
+        let index = self.position.index;
+        let segments = catalog.segments.iter().filter(|segment| {
+            segment.first > index && segment.first_committed.is_some_and(|time| time <= target)
+        });
+        let snapshots = catalog.snapshots.iter().filter(|name| name.taken.latest <= target);
+        let snapshots = snapshots.map(|name| name.at.index).filter(|at| *at > index);
+        let omitted = segments.map(|name| name.last.index).chain(snapshots);
+        let taken = catalog.segments.iter().filter(|segment| segment.last.index <= index);
+        let latest = taken.map(|segment| segment.committed).max().unwrap_or_default();
+        if let Some(last) = omitted.chain(self.last_misplaced).max() {
+            Some(ClockDoubt::Omitted(last))
+        } else if self.last_taken.latest > target {
+            Some(ClockDoubt::Disputed(index))
+        } else if let Some((next, _)) = self.first_omitted.filter(|(_, at)| at.earliest <= target) {
+            Some(ClockDoubt::Disputed(next))
+        } else {
+            (latest.since(self.last_taken.latest) > OWNER_SKEW_MAX).then_some(ClockDoubt::WentBack)
+        }
+    }
+
     /// Applies the new entries of the next segment to `engine`.
     ///
     /// # Errors
@@ -92,6 +149,13 @@ impl Replay {
         for entry in &segment.entries {
             let at = Position { index: entry.index, term: entry.term };
             let follows = std::mem::replace(&mut previous, at) == self.position;
+            if let (Some(_), RestoreTarget::Time(target), Payload::Data(data)) =
+                (self.first_omitted, self.target, &entry.payload)
+                && at.index > self.position.index
+                && commit_time(data).is_some_and(|stamp| stamp.latest <= target)
+            {
+                self.last_misplaced = self.last_misplaced.max(Some(at.index));
+            }
             if self.end.is_some() || at.index <= self.position.index {
                 continue;
             }
@@ -120,12 +184,15 @@ impl Replay {
             engine.rollback()?;
         }
         // An entry without a time was committed no later than its segment was sealed.
-        let time = match (payload, &action) {
+        let stamp = match (payload, &action) {
             (_, LogAction::Skip | LogAction::Mark(_) | LogAction::ApplyChunk(_)) => None,
-            (Payload::Data(data), _) => commit_time(data).or(Some(sealed)),
+            (Payload::Data(data), _) => commit_time(data).or(Some(Stamp::certain(sealed))),
             _ => None,
         };
-        if matches!(self.target, RestoreTarget::Time(target) if time > Some(target)) {
+        if let (RestoreTarget::Time(target), Some(stamp)) = (self.target, stamp)
+            && stamp.time > target
+        {
+            self.first_omitted = Some((at.index, stamp));
             return Ok(Some(ReplayEnd::Reached));
         }
         match action {
@@ -138,7 +205,8 @@ impl Replay {
             }
             LogAction::CommitRun(_) => engine.commit(at, &[])?,
         }
-        (self.position, self.time) = (at, self.time.max(time.unwrap_or_default()));
+        self.last_taken = stamp.unwrap_or(self.last_taken);
+        (self.position, self.time) = (at, self.time.max(self.last_taken.time));
         Ok((self.target == RestoreTarget::Index(at.index)).then_some(ReplayEnd::Reached))
     }
 }

@@ -30,6 +30,7 @@ use self::context::{context, view};
 use self::identity::LocalIdentity;
 use self::persist::AfterPersist;
 use self::shards::sql_router::sql_context;
+use crate::backup::{BackupReport, Stamp};
 use crate::client::Layout;
 use crate::configuration::Configuration;
 use crate::ids::{ClusterId, CommandId, Index, LinkId, LogId, NodeId, PersistId};
@@ -181,6 +182,7 @@ impl Node {
         debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
         self.now = self.now.max(now);
         self.shards.now = self.now;
+        self.shards.wall = self.backups.begin_input(self.now, self.config.backup.as_ref());
         let slack = match &input {
             Input::Timer => self.config.timings.heartbeat / 4,
             _ => Duration::ZERO,
@@ -194,7 +196,19 @@ impl Node {
     /// Sets the wall-clock time of the next input. It labels log entries and backups, and is
     /// ignored unless [`NodeConfig::backup`] is set.
     pub fn set_wall_clock(&mut self, wall: WallTime) {
-        self.shards.wall = self.config.backup.map(|_| wall);
+        self.backups.set_wall_clock(wall);
+    }
+
+    /// The time of day with which the latest input labelled entries, if this node backs up.
+    #[must_use]
+    pub fn time_of_day(&self) -> Option<Stamp> {
+        self.shards.wall
+    }
+
+    /// The latest report about the continuous backup of the shard with this log.
+    #[must_use]
+    pub fn backup_report(&self, log: LogId) -> Option<&BackupReport> {
+        self.backups.report(log)
     }
 
     /// The next output, or `None` when all are drained.
@@ -437,8 +451,8 @@ impl Node {
             }
             Packet::Copy { log, message, .. } => self.on_copy_message(peer, log, message),
             Packet::Copies { copies, .. } => self.on_reports(peer, copies),
-            Packet::Backups { reports, .. } => {
-                self.backups.on_reports(context!(self), peer, reports)
+            Packet::Backups { message, .. } => {
+                self.backups.on_message(context!(self), (link, peer), message)
             }
             Packet::Sql { id, log, transaction, kind, timeout_ms } => {
                 let request = (log, transaction, kind, Duration::from_millis(timeout_ms.into()));
@@ -484,6 +498,8 @@ impl Node {
         if !self.stopped {
             self.follow_dissolution(peer);
             self.send_info(link);
+            // Compare clocks before this node can come to own a shard.
+            self.backups.read_clock(context!(self), link);
         }
     }
 

@@ -3,16 +3,16 @@
 use bytes::Bytes;
 
 use super::{Shard, entry};
+use crate::backup::Stamp;
 use crate::ids::Index;
 use crate::protocol::Protocol;
 use crate::raft::{Entry, UnreadableEntry};
-use crate::time::WallTime;
 
 /// The shard's inputs from continuous backup.
 #[derive(Default, Debug)]
 pub(super) struct BackupInputs {
     /// The current wall-clock time. `None` if this node does not back up.
-    wall: Option<WallTime>,
+    wall: Option<Stamp>,
     /// The last index that is known to be in the backup store.
     archived: Index,
 }
@@ -26,7 +26,7 @@ impl BackupInputs {
 
 impl Shard {
     /// Sets the wall-clock time of the current input, or `None` if this node does not back up.
-    pub(crate) fn set_wall_clock(&mut self, wall: Option<WallTime>) {
+    pub(crate) fn set_wall_clock(&mut self, wall: Option<Stamp>) {
         self.backup.wall = wall;
     }
 

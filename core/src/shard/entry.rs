@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::types::{SessionRecords, StageId, VerifyMark};
+use crate::backup::Stamp;
 use crate::ids::{Index, Term};
 use crate::time::WallTime;
 
@@ -23,6 +24,8 @@ const CHUNK: u8 = 5;
 const COMMIT: u8 = 6;
 /// A prefix for an entry that changes the content: its commit time, a little-endian `u64`.
 const TIMED: u8 = 16;
+/// Like [`TIMED`], if clocks disagree: the most plausible, the earliest and the latest time.
+const TIMED_IN_DOUBT: u8 = 17;
 
 /// Identifies a run of chunk entries and their content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -132,21 +135,37 @@ fn decode_id(rest: &[u8]) -> Option<(Term, u64)> {
 }
 
 /// Prefixes an encoded entry with its commit time.
-pub(super) fn timed(time: WallTime, data: &Bytes) -> Bytes {
-    [&[TIMED], &time.0.to_le_bytes()[..], data].concat().into()
+pub(super) fn timed(stamp: Stamp, data: &Bytes) -> Bytes {
+    let times = [stamp.time, stamp.earliest, stamp.latest].map(|time| time.0.to_le_bytes());
+    match stamp.is_certain() {
+        true => [&[TIMED], &times[0][..], data].concat().into(),
+        false => [&[TIMED_IN_DOUBT], times.as_flattened(), data].concat().into(),
+    }
 }
 
 /// The time at which the owner finished the entry's transactions and appended it. Present only if
 /// the shard was being backed up.
 #[must_use]
-pub fn commit_time(data: &Bytes) -> Option<WallTime> {
-    let (time, _) = data.strip_prefix(&[TIMED])?.split_first_chunk()?;
-    Some(WallTime(u64::from_le_bytes(*time)))
+pub fn commit_time(data: &Bytes) -> Option<Stamp> {
+    time_prefix(data).map(|(stamp, _)| stamp)
+}
+
+/// The commit time, and the length of the prefix that holds it.
+fn time_prefix(data: &[u8]) -> Option<(Stamp, usize)> {
+    let (kind, rest) = data.split_first()?;
+    let time = |bytes: &[u8; 8]| WallTime(u64::from_le_bytes(*bytes));
+    match (*kind, rest.as_chunks().0) {
+        (TIMED, [only, ..]) => Some((Stamp::certain(time(only)), 1 + 8)),
+        (TIMED_IN_DOUBT, [best, min, max, ..]) => {
+            Some((Stamp { time: time(best), earliest: time(min), latest: time(max) }, 1 + 3 * 8))
+        }
+        _ => None,
+    }
 }
 
 /// The entry without its commit time.
 fn untimed(data: &Bytes) -> Bytes {
-    data.slice(commit_time(data).map_or(0, |time| 1 + size_of_val(&time.0))..)
+    data.slice(time_prefix(data).map_or(0, |(_, len)| len)..)
 }
 
 /// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
@@ -241,9 +260,13 @@ mod tests {
         assert_eq!(records(&encoded), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);
         assert_eq!(decode(&encoded.slice(..6)), None, "a truncated entry must not decode");
-        let with_time = timed(WallTime(9), &encoded);
-        assert_eq!((commit_time(&with_time), commit_time(&encoded)), (Some(WallTime(9)), None));
-        assert_eq!((decode(&with_time), records(&with_time)), (decode(&encoded), Some(some)));
+        let certain = Stamp::certain(WallTime(9));
+        for stamp in [certain, Stamp { earliest: WallTime(1), latest: WallTime(12), ..certain }] {
+            let with_time = timed(stamp, &encoded);
+            assert_eq!((commit_time(&with_time), commit_time(&encoded)), (Some(stamp), None));
+            assert_eq!(decode(&with_time), decode(&encoded));
+            assert_eq!(records(&with_time), Some(some.clone()));
+        }
         let verify_mark = VerifyMark { term: Term(7), number: 1 << 40 };
         assert_eq!(decode(&mark(verify_mark)), Some(EntryContent::Mark(verify_mark)));
         assert!(is_mark(&mark(verify_mark)) && !is_mark(&encoded));

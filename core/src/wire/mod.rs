@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::backup::BackupReport;
+use crate::backup::BackupMessage;
 use crate::configuration::{
     Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
     Rejection,
@@ -227,12 +227,12 @@ pub enum Packet {
         /// The free bytes beyond the reserve for its logs.
         spare_bytes: u64,
     },
-    /// The state of the continuous backup of the shards that the sender owns.
+    /// A message about continuous backup.
     Backups {
         /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
-        /// By log; at most [`LOGS_MAX`].
-        reports: Vec<(LogId, BackupReport)>,
+        /// The message.
+        message: BackupMessage,
     },
     /// The conditions that the sender has found, most urgent first; at most
     /// [`CONDITIONS_BYTES_MAX`]. Replaces the previous list on this link.
@@ -522,11 +522,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::Merge(message) => message.is_within_bounds(),
-        Packet::Backups { reports, .. } => {
-            let mut errors = reports.iter().filter_map(|(_, report)| report.error.as_ref());
-            reports.len() <= LOGS_MAX
-                && errors.all(|error| error.len() <= BackupReport::ERROR_BYTES_MAX)
-        }
+        Packet::Backups { message, .. } => message.is_within_bounds(),
         // The variant and the length of the list take a few more bytes.
         Packet::Conditions(_) => bytes.len() <= CONDITIONS_BYTES_MAX + 8,
         Packet::Hello(hello) => hello.name.len() <= 64,

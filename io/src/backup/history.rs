@@ -38,12 +38,12 @@ impl History {
         self.unchanged_until(last).unwrap_or_default().max(range.end_time)
     }
 
-    /// The times of the oldest snapshot and of the last sign of activity.
+    /// The times of the first snapshot and of the last sign of activity.
     fn lifetime(&self) -> Option<(WallTime, WallTime)> {
-        let snapshots = self.catalog.snapshots.iter().map(|snapshot| snapshot.time);
+        let snapshots = self.catalog.snapshots.iter().map(|snapshot| snapshot.taken.time);
         let segments = self.catalog.segments.iter().map(|segment| segment.sealed);
         let marks = self.watermarks.iter().map(|mark| mark.time);
-        snapshots.clone().min().zip(snapshots.chain(segments).chain(marks).max())
+        snapshots.clone().next().zip(snapshots.chain(segments).chain(marks).max())
     }
 
     /// Whether `self` replaced `other`: it is a later database of the same cluster, or it began

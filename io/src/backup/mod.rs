@@ -4,14 +4,19 @@
 //! backups without a running node. Layout under the configured location:
 //!
 //! ```text
-//! DB/SHARD/CLUSTER-LOG/snapshots/INDEX-TERM-TIME.sqlite.zst
-//! DB/SHARD/CLUSTER-LOG/log/HOUR/FIRST-LAST-TERM-COMMITTED-SEALED[.restore].log.zst
+//! DB/SHARD/CLUSTER-LOG/snapshots/INDEX-TERM-UPTIME-TIME[-EARLIEST-LATEST].sqlite.zst
+//! DB/SHARD/CLUSTER-LOG/log/HOUR/FIRST-LAST-TERM-UPTIME-TIME-TIME-TIME[.restore].log.zst
 //! quorate.watermarks/CLUSTER/NODE.json
 //! ```
+//!
+//! `HOUR` counts hours of uptime, so that no wall clock can misplace a segment. The times of a
+//! segment are those of its first and last write and of its assembly.
 //!
 //! Snapshots and segments are single zstd frames with a checksum. Nothing depends on modification
 //! times, on the order of listings or on conditional writes.
 
+mod audit;
+mod download;
 mod history;
 mod names;
 mod reader;
@@ -41,7 +46,10 @@ pub enum BackupError {
     /// The store cannot be reached, or refused a request.
     #[error("backup store error: {0}")]
     Store(String),
-    /// An object is missing or fails its checks.
+    /// The object with this path does not exist.
+    #[error("{0} is missing")]
+    Missing(String),
+    /// An object fails its checks.
     #[error("{object} is damaged: {reason}")]
     Damaged {
         /// The object's path in the store.

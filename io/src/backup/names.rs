@@ -1,13 +1,14 @@
 //! The text form of object names and times.
 
 use jiff::Timestamp;
-use quorate_core::backup::{SegmentName, SnapshotName, Timeline};
+use quorate_core::backup::{SegmentName, SnapshotName, Stamp, Timeline, Uptime};
 use quorate_core::engine::Position;
 use quorate_core::{ClusterId, Index, LogId, Term, WallTime};
 
 const SNAPSHOT_SUFFIX: &str = ".sqlite.zst";
 const SEGMENT_SUFFIX: &str = ".log.zst";
 const RESTORE_SUFFIX: &str = ".restore";
+const NO_TIME: &str = "none";
 
 fn timestamp(time: WallTime) -> Timestamp {
     let micros = i64::try_from(time.0).ok();
@@ -31,9 +32,9 @@ fn compact_time(time: WallTime) -> String {
     format_time(time).replace(['-', ':'], "")
 }
 
-/// The folder for the segments that were sealed in the same hour as `time`. Sorts by time.
-pub(super) fn hour_folder(time: WallTime) -> String {
-    compact_time(time).chars().take("YYYYMMDDThh".len()).collect()
+/// The folder for the segments that were sealed in the same hour as `uptime`. Sorts by uptime.
+pub(super) fn hour_folder(uptime: Uptime) -> String {
+    format!("{:06}", uptime.since(Uptime(0)).as_secs() / 3600)
 }
 
 /// The name of a timeline's folder, which identifies it among those of its shard.
@@ -47,31 +48,45 @@ pub(super) fn parse_timeline_id(text: &str) -> Option<(ClusterId, LogId)> {
     Some((ClusterId::parse(cluster)?, LogId(log.parse().ok()?)))
 }
 
-pub(super) fn snapshot_file(SnapshotName { at, time }: SnapshotName) -> String {
-    format!("{:020}-{}-{}{SNAPSHOT_SUFFIX}", at.index.0, at.term, compact_time(time))
+pub(super) fn snapshot_file(SnapshotName { at, uptime, taken }: SnapshotName) -> String {
+    let times = [taken.time, taken.earliest, taken.latest].map(compact_time);
+    let times = if taken.is_certain() { times[0].clone() } else { times.join("-") };
+    format!("{:020}-{}-{}-{times}{SNAPSHOT_SUFFIX}", at.index.0, at.term, uptime.0)
 }
 
 pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
-    let [index, term, time] = fields(file.strip_suffix(SNAPSHOT_SUFFIX)?)?;
-    Some(SnapshotName { at: position(index, term)?, time: parse_time(time)? })
+    let stem = file.strip_suffix(SNAPSHOT_SUFFIX)?;
+    let certain = fields(stem).map(|[index, term, uptime, t]| [index, term, uptime, t, t, t]);
+    let [index, term, uptime, times @ ..] = certain.or_else(|| fields(stem))?;
+    let [time, earliest, latest] = times.map(parse_time);
+    let taken = Stamp { time: time?, earliest: earliest?, latest: latest? };
+    Some(SnapshotName { at: position(index, term)?, uptime: Uptime(uptime.parse().ok()?), taken })
 }
 
 pub(super) fn segment_file(name: SegmentName) -> String {
-    let SegmentName { first, last: Position { index, term }, .. } = name;
-    let (committed, sealed) = (compact_time(name.committed), compact_time(name.sealed));
-    let restore = if name.ends_with_restore { RESTORE_SUFFIX } else { "" };
-    format!("{:020}-{:020}-{term}-{committed}-{sealed}{restore}{SEGMENT_SUFFIX}", first.0, index.0)
+    let SegmentName { first, last: Position { index, term }, uptime: Uptime(uptime), .. } = name;
+    let first_committed = name.first_committed.map_or_else(|| NO_TIME.to_owned(), compact_time);
+    let times = [first_committed, compact_time(name.committed), compact_time(name.sealed)];
+    let (times, restore) =
+        (times.join("-"), if name.ends_with_restore { RESTORE_SUFFIX } else { "" });
+    format!("{:020}-{:020}-{term}-{uptime}-{times}{restore}{SEGMENT_SUFFIX}", first.0, index.0)
 }
 
 pub(super) fn parse_segment_file(file: &str) -> Option<SegmentName> {
     let stem = file.strip_suffix(SEGMENT_SUFFIX)?;
     let before_restore = stem.strip_suffix(RESTORE_SUFFIX);
-    let [first, last, term, committed, sealed] = fields(before_restore.unwrap_or(stem))?;
+    let [first, last, term, uptime, first_committed, committed, sealed] =
+        fields(before_restore.unwrap_or(stem))?;
     Some(SegmentName {
         first: Index(first.parse().ok()?),
         last: position(last, term)?,
+        first_committed: match first_committed {
+            NO_TIME => None,
+            time => Some(parse_time(time)?),
+        },
         committed: parse_time(committed)?,
         sealed: parse_time(sealed)?,
+        uptime: Uptime(uptime.parse().ok()?),
         ends_with_restore: before_restore.is_some(),
     })
 }
@@ -92,15 +107,27 @@ mod tests {
     fn names_are_stable_and_round_trip() {
         let time = parse_time("2026-03-01 13:00:05.25+01:00").unwrap();
         assert_eq!(format_time(time), "2026-03-01T12:00:05.250000Z");
-        assert_eq!(hour_folder(time), "20260301T12");
+        let uptime = Uptime(7_300_000_000);
+        assert_eq!(hour_folder(uptime), "000002");
         let at = Position { index: Index(42), term: Term(3) };
-        let snapshot = SnapshotName { at, time };
-        let file = "00000000000000000042-3-20260301T120005.250000Z.sqlite.zst";
+        let snapshot = SnapshotName { at, uptime, taken: Stamp::certain(time) };
+        let file = "00000000000000000042-3-7300000000-20260301T120005.250000Z.sqlite.zst";
         assert_eq!(snapshot_file(snapshot), file);
         assert_eq!(parse_snapshot_file(file), Some(snapshot));
-        for ends_with_restore in [false, true] {
+        let taken = Stamp { time, earliest: WallTime(1), latest: time };
+        let doubted = SnapshotName { taken, ..snapshot };
+        assert_eq!(parse_snapshot_file(&snapshot_file(doubted)), Some(doubted));
+        for (ends_with_restore, first_committed) in [(false, None), (true, Some(time))] {
             let (first, committed) = (Index(7), WallTime(0));
-            let name = SegmentName { first, last: at, committed, sealed: time, ends_with_restore };
+            let name = SegmentName {
+                first,
+                last: at,
+                first_committed,
+                uptime,
+                committed,
+                sealed: time,
+                ends_with_restore,
+            };
             assert_eq!(parse_segment_file(&segment_file(name)), Some(name));
         }
         assert_eq!(parse_segment_file("notes.log.zst"), None);

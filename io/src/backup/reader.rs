@@ -3,24 +3,22 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
-use bytes::{Buf as _, Bytes};
-use object_store::ObjectStoreExt as _;
 use quorate_core::backup::{
-    Catalog, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotName, Timeline,
+    Catalog, ClockDoubt, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotName,
+    Timeline,
 };
 use quorate_core::engine::{ContentHash, Engine as _, Fault};
 use quorate_core::{Index, WallTime};
 use tokio::runtime::Runtime;
 
+use super::download::{Download, RANGE_BYTES};
 use super::store::damaged;
 use super::{BackupError, BackupStore, History, format_time, store_runtime};
 use crate::sqlite::{SqliteEngine, adopt, check_file_pages, checkpoint_all, verify_file};
 
-/// Bytes of a snapshot per request. Each request has its own timeout and retries.
-const DOWNLOAD_BYTES: u64 = 8 << 20;
 /// The number of segments that are downloaded concurrently.
 const PREFETCH: usize = 16;
 /// The name of the database file in the working directory.
@@ -33,6 +31,8 @@ pub struct RestorePoint {
     pub index: Index,
     /// A time at which the shard had this content.
     pub time: WallTime,
+    /// Why the point may not be the one at the requested time.
+    pub doubt: Option<ClockDoubt>,
 }
 
 impl std::fmt::Display for RestorePoint {
@@ -180,9 +180,7 @@ impl BackupReader {
             }
         }
         let (path, file) = (self.store.snapshot_path(timeline, name), dir.join(FILE));
-        let size = self.runtime.block_on(self.store.objects.head(&path))?.size;
-        let (buffer, error) = (Bytes::new(), None);
-        let mut download = Download { reader: self, path: &path, offset: 0, size, buffer, error };
+        let mut download = Download::start(&self.store, self.runtime.handle(), &path, RANGE_BYTES)?;
         let mut decoder = BufReader::with_capacity(1 << 20, zstd::Decoder::new(&mut download)?);
         let mut output = File::create_new(&file)?;
         let corruption = loop {
@@ -198,7 +196,7 @@ impl BackupReader {
         };
         drop((decoder, output));
         if let Some(corruption) = corruption {
-            return Err(download.error.unwrap_or_else(|| damaged(&path, corruption)));
+            return Err(download.explain(corruption));
         }
         match check_file_pages(&file).and_then(|()| SqliteEngine::open(&file)) {
             Ok(engine) if engine.position() == name.at => Ok(engine),
@@ -218,8 +216,11 @@ impl BackupReader {
         target: RestoreTarget,
     ) -> Result<RestorePoint, BackupError> {
         let mut replay = Replay::new(snapshot, target);
-        let point =
-            |replay: &Replay| RestorePoint { index: replay.position().index, time: replay.time() };
+        let point = |replay: &Replay| RestorePoint {
+            index: replay.position().index,
+            time: replay.time(),
+            doubt: None,
+        };
         let mut segments = self.segments(&history.timeline, catalog.chain(snapshot.at.index));
         let mut damage = None;
         while replay.end().is_none()
@@ -244,9 +245,10 @@ impl BackupReader {
             }
         }
         let mut last = point(&replay);
+        let reached = RestorePoint { doubt: replay.doubt(&history.catalog), ..last };
         let (next, mut is_behind) = (last.index.next(), false);
         let reason = match replay.end() {
-            Some(ReplayEnd::Reached) => return Ok(last),
+            Some(ReplayEnd::Reached) => return Ok(reached),
             Some(ReplayEnd::RestoreEntry) => format!(
                 "a restore replaced the content at LSN {next}, and the backup resumes only with \
                  the next snapshot"
@@ -258,7 +260,7 @@ impl BackupReader {
             None => {
                 last.time = history.unchanged_until(last.index).unwrap_or_default().max(last.time);
                 if matches!(target, RestoreTarget::Time(time) if time <= last.time) {
-                    return Ok(point(&replay));
+                    return Ok(reached);
                 }
                 is_behind = history.last_index() <= last.index;
                 damage.unwrap_or_else(|| match is_behind {
@@ -286,7 +288,8 @@ impl BackupReader {
             in_flight.extend(downloads.by_ref().take(free));
             let (name, download) = in_flight.pop_front()?;
             let result = self.runtime.block_on(download);
-            Some((name, result.unwrap_or_else(|error| Err(BackupError::Local(error.to_string())))))
+            let result = result.unwrap_or_else(|error| Err(BackupError::Local(error.to_string())));
+            Some((name, result.map(|(segment, _)| segment)))
         })
     }
 }
@@ -295,35 +298,9 @@ fn no_snapshot(history: &History, damage: Option<BackupError>) -> BackupError {
     BackupError::NoSnapshot(match (damage, history.catalog.snapshots.first()) {
         (Some(damage), _) => format!("{damage}; there is no earlier snapshot to start from"),
         (None, Some(first)) => {
-            let first = RestorePoint { index: first.at.index, time: first.time };
+            let first = RestorePoint { index: first.at.index, time: first.taken.time, doubt: None };
             format!("the requested point is too early; the first restorable point is {first}")
         }
         (None, None) => "the backup has no snapshot, so no point is restorable".to_owned(),
     })
-}
-
-/// Reads an object through range requests.
-struct Download<'a> {
-    reader: &'a BackupReader,
-    path: &'a object_store::path::Path,
-    offset: u64,
-    size: u64,
-    buffer: Bytes,
-    /// The failure of a request, which must not be mistaken for corruption.
-    error: Option<BackupError>,
-}
-
-impl Read for Download<'_> {
-    fn read(&mut self, output: &mut [u8]) -> std::io::Result<usize> {
-        if self.buffer.is_empty() && self.offset < self.size {
-            let range = self.offset..self.size.min(self.offset + DOWNLOAD_BYTES);
-            let request = self.reader.store.objects.get_range(self.path, range);
-            self.buffer = self.reader.runtime.block_on(request).map_err(|error| {
-                self.error = Some(error.into());
-                std::io::Error::other("download failed")
-            })?;
-            self.offset += self.buffer.len() as u64;
-        }
-        (&mut self.buffer).reader().read(output)
-    }
 }

@@ -9,9 +9,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, RetryConfig};
-use quorate_core::backup::{Catalog, Segment, SegmentName, SnapshotName, Timeline, Watermark};
-use quorate_core::{ClusterId, Index, NodeId, WallTime};
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use quorate_core::backup::{
+    Catalog, Segment, SegmentName, SnapshotName, Timeline, Uptime, Watermark,
+};
+use quorate_core::{ClusterId, Index, NodeId};
 
 use super::{BackupError, names};
 
@@ -23,14 +25,18 @@ const SNAPSHOTS: &str = "snapshots";
 const LOG: &str = "log";
 /// The fastest regular level, because backups compete with writes for CPU time.
 const COMPRESSION_LEVEL: i32 = 1;
-/// How long before a snapshot the segments that follow it may have been sealed, allowing for clock
-/// differences. Missing one only causes its entries to be uploaded again.
+/// How long before a snapshot the segments that follow it may have been sealed, by the uptime of
+/// another owner. Missing one only causes its entries to be uploaded again.
 const LISTING_MARGIN_MICROS: u64 = 600_000_000;
+/// Limits each read of a response without a total time limit.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A backup location: a directory, or a prefix in an S3 bucket.
 #[derive(Clone)]
 pub struct BackupStore {
     pub(super) objects: Arc<dyn ObjectStore>,
+    /// The same store, without a limit on the total time of a request.
+    pub(super) streams: Arc<dyn ObjectStore>,
     prefix: Path,
     /// The location, if it is a directory.
     directory: Option<PathBuf>,
@@ -84,10 +90,19 @@ impl BackupStore {
         // Report failures soon. The node retries with its own backoff.
         let retry_timeout = Duration::from_secs(10);
         let retry = RetryConfig { max_retries: 3, retry_timeout, ..RetryConfig::default() };
-        let objects =
-            builder.with_bucket_name(bucket).with_retry(retry).build().map_err(invalid)?;
+        let builder = builder.with_bucket_name(bucket).with_retry(retry);
+        let objects = Arc::new(builder.clone().build().map_err(invalid)?);
+        // Set by key, which keeps the other options from the environment.
+        let limits = [
+            (ClientConfigKey::Timeout, "30days".to_owned()),
+            (ClientConfigKey::ReadTimeout, format!("{}s", READ_TIMEOUT.as_secs())),
+        ];
+        let streams = limits.into_iter().fold(builder, |builder, (key, limit)| {
+            builder.with_config(AmazonS3ConfigKey::Client(key), limit)
+        });
+        let streams = Arc::new(streams.build().map_err(invalid)?);
         let prefix = Path::parse(prefix).map_err(invalid)?;
-        Ok(Self { objects: Arc::new(objects), prefix, directory: None })
+        Ok(Self { objects, streams, prefix, directory: None })
     }
 
     fn directory(path: &str) -> Result<Self, BackupError> {
@@ -99,7 +114,8 @@ impl BackupStore {
         let directory = resolved.unwrap_or(absolute);
         let prefix = Path::from_absolute_path(&directory).map_err(invalid)?;
         let objects = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
-        Ok(Self { objects: Arc::new(objects), prefix, directory: Some(directory) })
+        let objects = Arc::new(objects);
+        Ok(Self { streams: objects.clone(), objects, prefix, directory: Some(directory) })
     }
 
     /// Creates the location if it is a directory, but not its parents, which may be a missing
@@ -132,7 +148,7 @@ impl BackupStore {
     }
 
     fn segment_path(&self, timeline: &Timeline, name: SegmentName) -> Path {
-        let hour = self.folder(timeline, LOG).join(names::hour_folder(name.sealed));
+        let hour = self.folder(timeline, LOG).join(names::hour_folder(name.uptime));
         hour.join(names::segment_file(name))
     }
 
@@ -200,9 +216,19 @@ impl BackupStore {
     pub(super) async fn recent_catalog(&self, timeline: &Timeline) -> Result<Catalog, BackupError> {
         let mut catalog = self.snapshots(timeline).await?;
         let Some(newest) = catalog.snapshots.last() else { return Ok(catalog) };
-        let since = WallTime(newest.time.0.saturating_sub(LISTING_MARGIN_MICROS));
+        catalog.segments = self.segments_since(timeline, *newest).await?.segments;
+        Ok(catalog)
+    }
+
+    /// Lists at least the segments from shortly before `snapshot`.
+    pub(super) async fn segments_since(
+        &self,
+        timeline: &Timeline,
+        snapshot: SnapshotName,
+    ) -> Result<Catalog, BackupError> {
+        let since = Uptime(snapshot.uptime.0.saturating_sub(LISTING_MARGIN_MICROS));
         let (log, since) = (self.folder(timeline, LOG), names::hour_folder(since));
-        let hours = self.folders(&log).await?;
+        let (hours, mut catalog) = (self.folders(&log).await?, Catalog::default());
         let skipped = hours.partition_point(|hour| *hour < since).saturating_sub(1);
         for hour in hours.into_iter().skip(skipped) {
             let folder = log.clone().join(hour);
@@ -228,13 +254,14 @@ impl BackupStore {
         Ok(())
     }
 
+    /// Reads a segment, and returns it with its stored size.
     pub(super) async fn get_segment(
         &self,
         timeline: &Timeline,
         name: SegmentName,
-    ) -> Result<Segment, BackupError> {
+    ) -> Result<(Segment, u64), BackupError> {
         let path = self.segment_path(timeline, name);
-        let compressed = self.objects.get(&path).await?.bytes().await?;
+        let compressed = self.objects.get(&path).await.map_err(missing)?.bytes().await?;
         let plain = zstd::decode_all(&compressed[..]).map_err(|error| damaged(&path, error))?;
         let body = plain.strip_prefix(SEGMENT_MAGIC);
         let body = body.ok_or_else(|| damaged(&path, "it is empty or has a newer format"))?;
@@ -242,7 +269,7 @@ impl BackupStore {
         if segment.name() != name {
             return Err(damaged(&path, "its content does not match its name"));
         }
-        Ok(segment)
+        Ok((segment, compressed.len() as u64))
     }
 
     /// Deletes the objects before the snapshot at `index`. Snapshots go first, so that an
@@ -312,6 +339,14 @@ fn invalid(reason: impl ToString) -> BackupError {
 
 pub(super) fn damaged(path: &Path, reason: impl ToString) -> BackupError {
     BackupError::Damaged { object: path.to_string(), reason: reason.to_string() }
+}
+
+/// Converts the error of a request for one object.
+pub(super) fn missing(error: object_store::Error) -> BackupError {
+    match error {
+        object_store::Error::NotFound { path, .. } => BackupError::Missing(path),
+        error => error.into(),
+    }
 }
 
 impl From<object_store::Error> for BackupError {

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use quorate_core::backup::{
-    BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, RestoreTarget, Segment,
-    SnapshotName, Timeline, Watermark,
+    Audit, AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, Loss,
+    RestoreTarget, Segment, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark,
 };
 use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
 use quorate_core::raft::{Entry, Payload};
@@ -24,6 +24,11 @@ const EFFECTS: u8 = 1;
 fn timeline(cluster: u128, log: u64) -> Timeline {
     let (database, shard) = ("demo".to_owned(), "main".to_owned());
     Timeline { database, shard, cluster: ClusterId(cluster), log: LogId(log) }
+}
+
+fn put_snapshot(generation: u64) -> BackupOp {
+    let wall = Stamp::certain(wall_clock());
+    BackupOp::PutSnapshot(timeline(1, 1), Generation(generation), wall, Uptime(0))
 }
 
 /// A copy whose every write becomes one segment.
@@ -52,6 +57,7 @@ impl Fixture {
     }
 
     fn call(&mut self, op: BackupOp) -> BackupOutput {
+        self.worker.begin_input();
         self.worker.call(BackupCall { id: 1, op });
         self.results.blocking_recv().unwrap().outcome.unwrap()
     }
@@ -66,7 +72,7 @@ impl Fixture {
         let entries = vec![Entry { index, term, payload }];
         self.call(BackupOp::PutSegment(
             timeline(1, 1),
-            Segment { after, sealed: wall_clock(), entries },
+            Segment { after, sealed: wall_clock(), uptime: Uptime(0), entries },
         ));
     }
 
@@ -75,7 +81,27 @@ impl Fixture {
     }
 
     fn snapshot(&mut self) {
-        self.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(1)));
+        self.call(put_snapshot(1));
+    }
+
+    fn newest(&self) -> SnapshotName {
+        *self.history().catalog.snapshots.last().unwrap()
+    }
+
+    fn prune(&mut self) -> BackupOutput {
+        self.call(BackupOp::Prune(timeline(1, 1), self.newest()))
+    }
+
+    /// What an audit at each depth finds.
+    fn audit(&mut self, snapshot: SnapshotName) -> [Option<Loss>; 3] {
+        [AuditDepth::Probe, AuditDepth::Names, AuditDepth::Content].map(|depth| {
+            let audit = Audit { snapshot, end: self.engine.position().index, depth };
+            match self.call(BackupOp::Audit(timeline(1, 1), audit)) {
+                BackupOutput::Audited(Verdict::Intact { .. }) => None,
+                BackupOutput::Audited(Verdict::Lost(loss)) => Some(loss),
+                other => panic!("{other:?}"),
+            }
+        })
     }
 
     fn history(&self) -> History {
@@ -158,9 +184,11 @@ fn damaged_snapshot_is_bypassed_and_pruning_keeps_later_points() {
     assert!(zstd::decode_all(&intact[..]).unwrap().starts_with(b"SQLite format 3"));
     std::fs::write(&path, &intact[..intact.len() - 1]).unwrap();
     assert_eq!((fixture.rows(lsn(4)), fixture.problems().len()), (Ok(3), 1));
+    let refusal = Verdict::Lost(Loss::DamagedSnapshot(fixture.newest()));
+    assert_eq!((fixture.prune(), fixture.rows(lsn(4))), (BackupOutput::Audited(refusal), Ok(3)));
 
     std::fs::write(&path, intact).unwrap();
-    fixture.call(BackupOp::Prune(timeline(1, 1), Index(3)));
+    fixture.prune();
     assert_eq!((fixture.rows(lsn(4)), fixture.problems()), (Ok(3), vec![]));
     assert!(fixture.rows(lsn(2)).unwrap_err().contains("first restorable point is LSN 3"));
     let catalog = fixture.history().catalog;
@@ -169,18 +197,51 @@ fn damaged_snapshot_is_bypassed_and_pruning_keeps_later_points() {
 }
 
 #[test]
+fn audit_finds_each_loss_from_the_depth_that_reads_it() {
+    let mut fixture = Fixture::new();
+    fixture.insert(3);
+    let snapshot = fixture.newest();
+    assert_eq!(fixture.audit(snapshot), [None; 3]);
+    let flip_last_byte = |path: &PathBuf| {
+        let mut content = std::fs::read(path).unwrap();
+        *content.last_mut().unwrap() ^= 1;
+        std::fs::write(path, content).unwrap();
+    };
+
+    let (path, name) =
+        (fixture.object(4, ".log.zst"), fixture.history().catalog.segments.pop_last());
+    flip_last_byte(&path);
+    assert_eq!(fixture.audit(snapshot), [None, None, name.map(Loss::DamagedSegment)]);
+    std::fs::remove_file(path).unwrap();
+    let missing = Some(Loss::MissingEntry(Index(4)));
+    assert_eq!(fixture.audit(snapshot), [None, missing, missing]);
+
+    let (path, damaged) = (fixture.object(1, ".sqlite.zst"), Some(Loss::DamagedSnapshot(snapshot)));
+    flip_last_byte(&path);
+    assert_eq!(fixture.audit(snapshot), [None, missing, damaged]);
+    std::fs::write(&path, []).unwrap();
+    assert_eq!(fixture.audit(snapshot), [damaged; 3]);
+    std::fs::remove_file(path).unwrap();
+    assert_eq!(fixture.audit(snapshot), [Some(Loss::MissingSnapshot(snapshot)); 3]);
+}
+
+#[test]
 fn large_snapshot_is_transferred_in_parts() {
     let mut fixture = Fixture::new();
     (0..9).for_each(|_| fixture.write("INSERT INTO t (data) VALUES (randomblob(2000000))"));
     fixture.snapshot();
-    fixture.call(BackupOp::Prune(timeline(1, 1), Index(10)));
+    assert_eq!(fixture.prune(), BackupOutput::Done);
     assert_eq!(fixture.rows(lsn(10)), Ok(9));
 }
 
 #[test]
 fn timeline_is_selected_only_if_it_is_unambiguous() {
     let history = |cluster, log, times: [u64; 2]| {
-        let snapshot = |time| SnapshotName { at: Position::default(), time: WallTime(time) };
+        let snapshot = |time| SnapshotName {
+            at: Position::default(),
+            uptime: Uptime(time),
+            taken: Stamp::certain(WallTime(time)),
+        };
         let catalog = Catalog { snapshots: times.map(snapshot).into(), ..Catalog::default() };
         History { timeline: timeline(cluster, log), catalog, watermarks: Vec::new() }
     };
@@ -208,7 +269,7 @@ fn copy_with_a_damaged_page_is_reported_and_not_uploaded() {
     drop(files.create(LOG, Generation(2)).unwrap());
     for content in [file, vec![b'x'; 8192]] {
         std::fs::write(files.copy(LOG, Generation(2)), content).unwrap();
-        let output = fixture.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(2)));
+        let output = fixture.call(put_snapshot(2));
         assert!(matches!(output, BackupOutput::CorruptCopy(Generation(2), _)), "{output:?}");
     }
     assert_eq!(fixture.history().catalog.snapshots.len(), 1);
@@ -235,7 +296,7 @@ fn page_check_accepts_virtual_tables_and_functions_in_the_schema() {
     fixture.write("INSERT INTO words VALUES ('some text')");
     fixture.write("CREATE TABLE g (a CHECK (a REGEXP 'x'), b NOT NULL AS (a REGEXP 'y'))");
     fixture.write("INSERT INTO g VALUES ('x')");
-    let output = fixture.call(BackupOp::PutSnapshot(timeline(1, 1), Generation(1)));
+    let output = fixture.call(put_snapshot(1));
     assert!(matches!(output, BackupOutput::Snapshot(_)), "{output:?}");
     assert_eq!((fixture.rows(lsn(5)), fixture.problems()), (Ok(0), vec![]));
 }

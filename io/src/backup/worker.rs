@@ -7,18 +7,20 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use object_store::{MultipartUpload, ObjectStoreExt as _};
-use quorate_core::Generation;
 use quorate_core::backup::{
-    BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Timeline,
+    AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Stamp, Timeline,
+    Uptime, Verdict,
 };
 use quorate_core::engine::Fault;
 use quorate_core::transfer::ChunkData;
+use quorate_core::{Generation, WallTime};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
+use super::audit::Auditor;
 use super::store::compressor;
 use super::{BackupError, BackupStore, store_runtime, wall_clock};
 use crate::snapshot::{CopyFiles, EvictionPolicy, SnapshotSource};
@@ -46,6 +48,8 @@ pub(crate) struct BackupWorker {
     tasks: JoinSet<()>,
     shared: Arc<Shared>,
     results: UnboundedSender<BackupResult>,
+    /// When the wall clock was read for the node's current input.
+    input_at: Instant,
 }
 
 struct Shared {
@@ -64,7 +68,14 @@ impl BackupWorker {
         store.create_directory();
         let (stopping, last_logged) = (Arc::default(), Mutex::new(None));
         let shared = Arc::new(Shared { store, files, stopping, last_logged });
-        Ok(Self { runtime: Some(store_runtime()?), tasks: JoinSet::new(), shared, results })
+        let (runtime, input_at) = (Some(store_runtime()?), Instant::now());
+        Ok(Self { runtime, tasks: JoinSet::new(), shared, results, input_at })
+    }
+
+    /// Reads the wall clock for the node's next input.
+    pub(crate) fn begin_input(&mut self) -> WallTime {
+        self.input_at = Instant::now();
+        wall_clock()
     }
 
     /// Starts a call. Its result arrives on the result channel.
@@ -73,7 +84,7 @@ impl BackupWorker {
         let (shared, results) = (self.shared.clone(), self.results.clone());
         let Some(runtime) = &self.runtime else { return };
         // Runs as a task of its own, so that even a panic in a library produces a result.
-        let execution = runtime.spawn(shared.clone().execute(id, op));
+        let execution = runtime.spawn(shared.clone().execute(id, op, self.input_at));
         let report = async move {
             let outcome = match execution.await {
                 Ok(outcome) => outcome.map_err(|error| error.to_string()),
@@ -106,16 +117,22 @@ impl Drop for BackupWorker {
 }
 
 impl Shared {
-    async fn execute(self: Arc<Self>, id: u64, op: BackupOp) -> Result<BackupOutput, BackupError> {
+    async fn execute(
+        self: Arc<Self>,
+        id: u64,
+        op: BackupOp,
+        input_at: Instant,
+    ) -> Result<BackupOutput, BackupError> {
         let store = &self.store;
         store.check_directory().await?;
         match op {
             BackupOp::List(timeline) => {
                 return store.recent_catalog(&timeline).await.map(BackupOutput::Listed);
             }
-            BackupOp::PutSnapshot(timeline, live) => {
+            BackupOp::PutSnapshot(timeline, live, wall, uptime) => {
                 let shared = self.clone();
-                let upload = move || shared.put_snapshot(id, &timeline, live);
+                let upload =
+                    move || shared.put_snapshot(id, &timeline, live, (input_at, wall, uptime));
                 let name = tokio::task::spawn_blocking(upload).await;
                 return match name.map_err(std::io::Error::other)? {
                     Err(BackupError::Engine(fault @ Fault::Corrupt(_))) => {
@@ -128,12 +145,34 @@ impl Shared {
             BackupOp::PutSegment(timeline, segment) => {
                 store.put_segment(&timeline, segment).await?
             }
-            BackupOp::Prune(timeline, index) => store.prune(&timeline, index).await?,
+            BackupOp::Prune(timeline, keep) => {
+                let check =
+                    move |mut auditor: Auditor| auditor.check_snapshot(keep, AuditDepth::Content);
+                if let Some(loss) = self.with_auditor(timeline.clone(), check).await? {
+                    self.log_failure(&loss.to_string());
+                    return Ok(BackupOutput::Audited(Verdict::Lost(loss)));
+                }
+                store.prune(&timeline, keep.at.index).await?;
+            }
+            BackupOp::Audit(timeline, audit) => {
+                let verdict = self.with_auditor(timeline, move |auditor| auditor.audit(audit));
+                return verdict.await.map(BackupOutput::Audited);
+            }
             BackupOp::PutWatermarks(cluster, node, marks) => {
                 store.put_watermarks(cluster, node, &marks).await?;
             }
         }
         Ok(BackupOutput::Done)
+    }
+
+    async fn with_auditor<T: Send + 'static>(
+        self: &Arc<Self>,
+        timeline: Timeline,
+        read: impl FnOnce(Auditor) -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let shared = self.clone();
+        let read = move || read(Auditor::new(&shared.store, &timeline, &shared.stopping));
+        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
     }
 
     fn is_stopping(&self) -> bool {
@@ -153,6 +192,7 @@ impl Shared {
         id: u64,
         timeline: &Timeline,
         live: Generation,
+        (input_at, wall, uptime): (Instant, Stamp, Uptime),
     ) -> Result<SnapshotName, BackupError> {
         // A corrupt snapshot cannot be restored, and would cause the intact ones to be pruned.
         let stopping = Arc::clone(&self.stopping);
@@ -162,7 +202,8 @@ impl Shared {
         let (export, keep) = (EXPORT_ID_BASE + id, EvictionPolicy::Keep);
         let running = || !self.is_stopping();
         let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;
-        let name = SnapshotName { at: source.position(), time: wall_clock() };
+        let (at, elapsed) = (source.position(), input_at.elapsed());
+        let name = SnapshotName { at, uptime: uptime + elapsed, taken: wall + elapsed };
         let path = self.store.snapshot_path(timeline, name);
         let mut upload = SnapshotUpload { shared: self, source };
         let mut multipart = None;

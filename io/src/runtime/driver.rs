@@ -24,7 +24,7 @@ use super::log_reader::EntryReader;
 use super::pool::{Job, WorkerPool};
 use super::transfers::Transfers;
 use super::usage::{CommitTimer, UsageProbe};
-use crate::backup::{BackupWorker, wall_clock};
+use crate::backup::BackupWorker;
 use crate::log_store::{Completion, Store, StoreWaker};
 use crate::net::{NetEvent, NetNotice, Outbox, Transport};
 use crate::spool::Spooler;
@@ -233,8 +233,8 @@ impl Driver {
             let Some(input) = self.inputs.pop_front().filter(|_| self.stop_reason.is_none()) else {
                 return;
             };
-            if self.backup.is_some() {
-                self.node.set_wall_clock(wall_clock());
+            if let Some(backup) = &mut self.backup {
+                self.node.set_wall_clock(backup.begin_input());
             }
             self.node.handle(self.clock.now(), input);
         }

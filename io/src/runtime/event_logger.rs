@@ -103,6 +103,10 @@ impl EventLogger {
                 "log entry is unreadable; a copy or backup that needs it gets a snapshot instead. \
                  Check the disk"
             ),
+            Event::BackupLost { database, shard, loss } => warn!(
+                database, shard, %loss,
+                "the backup store has lost data; uploading it again. Earlier points may be gone"
+            ),
             Event::Paused { ms } => warn!(
                 ms,
                 "process was paused (suspended, stopped or starved of CPU); discounting the pause \

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::backup::BackupReport;
+use quorate_core::backup::{AuditFailure, BackupReport};
 use quorate_core::{Status, WallTime};
 use quorate_io::backup::format_time;
 use serde::{Deserialize, Serialize};
@@ -37,10 +37,27 @@ pub(crate) struct ShardBackupView {
     pub(crate) error: Option<String>,
 }
 
+/// The body of `POST /db/{db}/snapshot`.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SnapshotBody {
+    pub(crate) timeout_ms: Option<u64>,
+}
+
+/// The response to `POST /db/{db}/snapshot`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SnapshotView {
+    pub(crate) shard: String,
+    /// The last log entry in the snapshot.
+    pub(crate) lsn: u64,
+    pub(crate) time: String,
+}
+
 impl BackupView {
     /// `None` if no server backs up, as far as this node knows.
     pub(crate) fn new(status: &Status, now: WallTime) -> Option<Self> {
         let backup = &status.backup;
+        let now = backup.time.unwrap_or(now);
         if !backup.enabled && backup.shards.is_empty() {
             return None;
         }
@@ -58,7 +75,13 @@ impl BackupView {
                 current_until: report.current_until.map(format_time),
                 lag_ms: report.current_until.map(age_ms),
                 snapshot_age_ms: report.snapshot.map(age_ms),
-                error: report.error.clone(),
+                error: report.error.clone().or_else(|| match report.audit.as_ref()? {
+                    AuditFailure::Lost(loss) => Some(loss.to_string()),
+                    AuditFailure::Unreadable { server, reason } => {
+                        let server = shard.config.name_of(*server);
+                        Some(format!("{server} cannot read the backup: {reason}"))
+                    }
+                }),
             }
         });
         Some(Self { enabled: backup.enabled, errors: backup.errors, shards: shards.collect() })

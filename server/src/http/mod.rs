@@ -21,6 +21,7 @@
 //! | `/db/{db}/verify` | POST | admin | compare all copies; `?shard=` |
 //! | `/db/{db}/sync` | POST | admin | bring the node's copies up to date; `?shard=` |
 //! | `/db/{db}/backup` | GET | admin | download the node's copy; `?shard=` |
+//! | `/db/{db}/snapshot` | POST | admin | store a snapshot in the continuous backup; `?shard=` |
 //! | `/db/{db}/restore` | POST | admin | restore from the uploaded file; `?shard=` |
 //! | `/admin/db` | POST | admin | create, change or drop a database |
 //! | `/admin/db/preview` | POST | admin | preview a database change |
@@ -268,6 +269,7 @@ fn router(app: App) -> Router {
         .route("/db/{db}/verify", post(routes::verify::verify))
         .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/backup", get(routes::copies::backup))
+        .route("/db/{db}/snapshot", post(routes::snapshot::snapshot))
         .route("/db/{db}/import", post(routes::import::import))
         .route("/db/{db}/restore", post(routes::restore::restore))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX));

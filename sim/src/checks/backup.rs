@@ -3,30 +3,168 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::backup::{
-    Catalog, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotName, Watermark,
+    Audit, AuditDepth, Catalog, Loss, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName,
+    SnapshotName, Verdict, Watermark,
 };
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Position};
-use quorate_core::{Index, WallTime};
+use quorate_core::raft::Payload;
+use quorate_core::shard::commit_time;
+use quorate_core::{Index, Term, WallTime};
 
 use super::Ledger;
 use crate::outcome::{CheckResult, Violation, ensure};
+use crate::random::SimRng;
 
-/// The objects of one timeline.
+/// The number of writes per timeline around which a restore to a time is checked.
+const RESTORE_SAMPLES: usize = 6;
+
+/// One of the stores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Location {
+    /// The store that all hosts should use.
+    Shared,
+    /// The store of a host that has not mounted the shared one.
+    Separate,
+}
+
+/// The objects of one timeline in one store. A damaged object has no content.
+#[derive(Debug, Default)]
+pub(crate) struct Objects {
+    /// Each with the true time at which it was taken.
+    snapshots: BTreeMap<SnapshotName, Option<(WallTime, MemoryEngine)>>,
+    segments: BTreeMap<SegmentName, Option<Segment>>,
+}
+
+impl Objects {
+    /// The names that a listing shows.
+    pub(crate) fn listed(&self) -> Catalog {
+        let snapshots = self.snapshots.keys().copied().collect();
+        Catalog { snapshots, segments: self.segments.keys().copied().collect() }
+    }
+
+    /// The objects that can be read.
+    pub(crate) fn intact(&self) -> Catalog {
+        let mut catalog = self.listed();
+        catalog.snapshots.retain(|name| self.snapshots[name].is_some());
+        catalog.segments.retain(|name| self.segments[name].is_some());
+        catalog
+    }
+
+    /// Whether the newest intact snapshot restores everything up to `index`.
+    pub(crate) fn restores(&self, index: Index) -> bool {
+        let catalog = self.intact();
+        let range = catalog.snapshots.last().map(|newest| catalog.range_from(*newest));
+        range.is_some_and(|range| range.end.index >= index && !range.ends_with_restore)
+    }
+
+    /// Deletes or damages one of the newest objects, or deletes all.
+    pub(crate) fn lose(&mut self, rng: &mut SimRng) {
+        let snapshot = self.snapshots.keys().nth_back(rng.pick(&[0, 0, 1])).copied();
+        let segment = self.segments.keys().nth_back(rng.index(4)).copied();
+        match (rng.index(5), snapshot, segment) {
+            (0, Some(name), _) => _ = self.snapshots.remove(&name),
+            (1, Some(name), _) => _ = self.snapshots.insert(name, None),
+            (2, _, Some(name)) => _ = self.segments.remove(&name),
+            (3, _, Some(name)) => _ = self.segments.insert(name, None),
+            _ => *self = Self::default(),
+        }
+    }
+
+    fn snapshot_loss(&self, name: SnapshotName, depth: AuditDepth) -> Option<Loss> {
+        match self.snapshots.get(&name) {
+            None => Some(Loss::MissingSnapshot(name)),
+            Some(None) if depth == AuditDepth::Content => Some(Loss::DamagedSnapshot(name)),
+            Some(_) => None,
+        }
+    }
+
+    pub(crate) fn audit(&self, audit: Audit) -> Verdict {
+        let mut objects = 1;
+        let loss = self.snapshot_loss(audit.snapshot, audit.depth).or_else(|| {
+            let read = |name| {
+                objects += 1;
+                Ok::<_, std::convert::Infallible>(self.segments[&name].is_some())
+            };
+            let Ok(loss) = audit.check_segments(self.listed(), read);
+            loss.filter(|_| audit.depth > AuditDepth::Probe)
+        });
+        loss.map_or(Verdict::Intact { objects, bytes: 0 }, Verdict::Lost)
+    }
+
+    /// Deletes the objects before `keep`, unless it is lost. Reports `backup-pruned-too-far` if a
+    /// point at the true time `cutoff` or later is no longer restorable.
+    pub(crate) fn prune(
+        &mut self,
+        keep: SnapshotName,
+        cutoff: WallTime,
+    ) -> Result<Option<Loss>, Violation> {
+        if let Some(loss) = self.snapshot_loss(keep, AuditDepth::Content) {
+            return Ok(Some(loss));
+        }
+        let is_old = |name: &&SnapshotName| {
+            self.snapshots[*name].as_ref().is_some_and(|(taken, _)| *taken <= cutoff)
+        };
+        let (before, obsolete) = (self.intact(), self.listed().before(keep.at.index));
+        let oldest = before.snapshots.iter().rfind(is_old).copied();
+        self.snapshots.retain(|name, _| !obsolete.snapshots.contains(name));
+        self.segments.retain(|name, _| !obsolete.segments.contains(name));
+        let after = self.intact();
+        for needed in before.snapshots.iter().filter(|name| Some(**name) >= oldest) {
+            let intact = after.snapshots.contains(needed)
+                && after.range_from(*needed).end == before.range_from(*needed).end;
+            ensure(intact, "backup-pruned-too-far", || {
+                format!("pruning before {keep:?} breaks {needed:?}, which {cutoff:?} needs")
+            })?;
+        }
+        Ok(None)
+    }
+
+    /// Replays the intact segments on the intact snapshot `start`.
+    fn replay(
+        &self,
+        start: SnapshotName,
+        target: RestoreTarget,
+    ) -> Result<(Replay, MemoryEngine), Violation> {
+        let failure = |reason: String| {
+            Violation::new("backup-not-restorable", format!("{start:?} to {target:?}: {reason}"))
+        };
+        let snapshot = self.snapshots[&start].clone();
+        let (_, mut engine) = snapshot.ok_or_else(|| failure("it is damaged".to_owned()))?;
+        let mut replay = Replay::new(start, target);
+        for name in self.intact().chain(start.at.index) {
+            if let (Some(segment), None) = (&self.segments[&name], replay.end()) {
+                replay.feed(segment, &mut engine).map_err(|fault| failure(fault.to_string()))?;
+            }
+        }
+        Ok((replay, engine))
+    }
+}
+
+/// The objects of one timeline, and the truth about its shard.
 #[derive(Debug, Default)]
 pub(crate) struct StoredTimeline {
-    snapshots: BTreeMap<SnapshotName, MemoryEngine>,
-    segments: BTreeMap<SegmentName, Segment>,
-    /// The positions at which any object has ended, even if it was pruned.
+    /// Indexed by [`Location`].
+    objects: [Objects; 2],
+    /// The positions at which any object has ended, even if it was pruned or lost.
     ends: BTreeSet<Position>,
     /// Each advance of the shard's commit index, with its time.
     commits: Vec<(WallTime, Index)>,
+    /// When each leader's log first reached an index.
+    proposals: BTreeMap<(Term, Index), WallTime>,
 }
 
 impl StoredTimeline {
-    pub(crate) fn catalog(&self) -> Catalog {
-        let snapshots = self.snapshots.keys().copied().collect();
-        Catalog { snapshots, segments: self.segments.keys().copied().collect() }
+    pub(crate) fn at(&self, location: Location) -> &Objects {
+        &self.objects[location as usize]
+    }
+
+    pub(crate) fn at_mut(&mut self, location: Location) -> &mut Objects {
+        &mut self.objects[location as usize]
+    }
+
+    pub(crate) fn record_proposal(&mut self, time: WallTime, term: Term, last: Index) {
+        self.proposals.entry((term, last)).or_insert(time);
     }
 
     pub(crate) fn record_commit(&mut self, time: WallTime, index: Index) {
@@ -36,20 +174,24 @@ impl StoredTimeline {
     /// Stores a snapshot. Reports `copy-ahead` or `copies-differ` unless it is committed content.
     pub(crate) fn put_snapshot(
         &mut self,
-        ledger: &Ledger,
+        (ledger, location): (&Ledger, Location),
         name: SnapshotName,
-        content: MemoryEngine,
+        (taken, content): (WallTime, MemoryEngine),
     ) -> CheckResult {
         ledger.content.check_copy("a backup snapshot", &content.hash())?;
         self.ends.insert(name.at);
-        self.snapshots.insert(name, content);
+        self.at_mut(location).snapshots.insert(name, Some((taken, content)));
         Ok(())
     }
 
     /// Stores a segment. Reports:
     /// - `uncommitted-entry-archived`: it has an entry that is not committed.
     /// - `backup-gap`: it continues no snapshot and no other segment.
-    pub(crate) fn put_segment(&mut self, ledger: &Ledger, segment: Segment) -> CheckResult {
+    pub(crate) fn put_segment(
+        &mut self,
+        (ledger, location): (&Ledger, Location),
+        segment: Segment,
+    ) -> CheckResult {
         let (log, name) = (ledger.log, segment.name());
         for entry in segment.entries.iter().filter(|entry| entry.index > ledger.base()) {
             let written = ledger.entries.get(&(entry.index, entry.term));
@@ -63,25 +205,7 @@ impl StoredTimeline {
             format!("{name:?} of {log:?} continues nothing in the store")
         })?;
         self.ends.insert(name.last);
-        self.segments.insert(name, segment);
-        Ok(())
-    }
-
-    /// Deletes the objects before `index`. Reports `backup-pruned-too-far` if a point at `cutoff` or
-    /// later is no longer restorable.
-    pub(crate) fn prune(&mut self, index: Index, cutoff: WallTime) -> CheckResult {
-        let before = self.catalog();
-        let obsolete = before.before(index);
-        self.snapshots.retain(|name, _| !obsolete.snapshots.contains(name));
-        self.segments.retain(|name, _| !obsolete.segments.contains(name));
-        let (after, oldest) = (self.catalog(), RestoreTarget::Time(cutoff).snapshot_in(&before));
-        for needed in before.snapshots.iter().filter(|name| Some(**name) >= oldest) {
-            let intact = after.snapshots.contains(needed)
-                && after.range_from(*needed).end == before.range_from(*needed).end;
-            ensure(intact, "backup-pruned-too-far", || {
-                format!("pruning before {index} breaks {needed:?}, which {cutoff:?} needs")
-            })?;
-        }
+        self.at_mut(location).segments.insert(name, Some(segment));
         Ok(())
     }
 
@@ -99,27 +223,52 @@ impl StoredTimeline {
     /// Replays every restorable range and compares the result with the committed content. Reports
     /// `backup-not-restorable` or `copies-differ`.
     pub(crate) fn check_restorable(&self, ledger: &Ledger) -> CheckResult {
-        let catalog = self.catalog();
-        for range in catalog.ranges() {
-            let failure = |reason: String| {
-                Violation::new("backup-not-restorable", format!("{range:?}: {reason}"))
-            };
-            let mut engine = self.snapshots[&range.start].clone();
-            let mut replay = Replay::new(range.start, RestoreTarget::Index(range.end.index));
-            for name in catalog.chain(range.start.at.index) {
-                let fed = replay.feed(&self.segments[&name], &mut engine);
-                fed.map_err(|fault| failure(fault.to_string()))?;
-            }
+        let objects = self.at(Location::Shared);
+        for range in objects.intact().ranges() {
+            let (replay, engine) =
+                objects.replay(range.start, RestoreTarget::Index(range.end.index))?;
             let expected =
                 if range.ends_with_restore { ReplayEnd::RestoreEntry } else { ReplayEnd::Reached };
-            if replay.end() != Some(expected) {
-                return Err(failure(format!("replay ends with {:?}", replay.end())));
-            }
+            ensure(replay.end() == Some(expected), "backup-not-restorable", || {
+                format!("{range:?}: replay ends with {:?}", replay.end())
+            })?;
             // Content from before an unsafe recovery may be missing from the ledger.
             if engine.position().index > ledger.base() {
                 ledger.content.check_copy("a restored backup", &engine.hash())?;
             }
         }
         Ok(())
+    }
+
+    /// Restores to several true times. Reports `restore-at-wrong-point` if one gives no warning but
+    /// has a write from more than `slack` microseconds later, or lacks one from that much earlier.
+    /// Returns the number of restores without a warning and with one.
+    pub(crate) fn check_restores_to_times(&self, slack: u64) -> Result<[u64; 2], Violation> {
+        let (objects, mut counts) = (self.at(Location::Shared), [0; 2]);
+        let entries = objects.segments.values().flatten().flat_map(|segment| &segment.entries);
+        let writes: BTreeMap<Index, u64> = entries
+            .filter(|entry| matches!(&entry.payload, Payload::Data(data) if commit_time(data).is_some()))
+            .filter_map(|entry| {
+                let ((term, _), time) = self.proposals.range((entry.term, entry.index)..).next()?;
+                (*term == entry.term).then_some((entry.index, time.0))
+            })
+            .collect();
+        let samples = writes.values().step_by(writes.len() / RESTORE_SAMPLES + 1);
+        for time in samples.flat_map(|time| [time - 1, *time]) {
+            let target = RestoreTarget::Time(WallTime(time));
+            let Some(start) = target.snapshot_in(&objects.intact()) else { continue };
+            let (replay, _) = objects.replay(start, target)?;
+            let is_doubted = replay.doubt(&objects.listed()).is_some();
+            counts[usize::from(is_doubted)] += 1;
+            let end = replay.position().index;
+            let misplaced = writes.iter().find(|(index, proposed)| match **index <= end {
+                true => **proposed > time + slack,
+                false => **proposed + slack <= time && replay.end() == Some(ReplayEnd::Reached),
+            });
+            ensure(is_doubted || misplaced.is_none(), "restore-at-wrong-point", || {
+                format!("a restore to {time} ends at {end}, despite the write {misplaced:?}")
+            })?;
+        }
+        Ok(counts)
     }
 }

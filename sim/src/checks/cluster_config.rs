@@ -145,6 +145,7 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         }
         // These commands do not change the configuration.
         Command::Sync { .. }
+        | Command::BackupSnapshot { .. }
         | Command::CollectStats { .. }
         | Command::Barrier { .. }
         | Command::Merge { .. } => true,

@@ -26,7 +26,7 @@ mod sweep;
 mod tests;
 pub(crate) mod workloads;
 
-pub(crate) use backup::StoredTimeline;
+pub(crate) use backup::{Location, StoredTimeline};
 pub(crate) use cluster_config::ReportedConfig;
 pub(crate) use consensus::RaftView;
 pub(crate) use content::{ShardContent, StagedFiles, restored_stage, sum_integers};

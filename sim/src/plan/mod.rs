@@ -19,7 +19,7 @@ mod targeted;
 pub use action::{
     Action, CrashPoint, DatabaseRequest, OperatorRequest, RestoreSource, SwapStep, TriggeredAction,
 };
-pub use backup::BackupPlan;
+pub use backup::{BackupPlan, WrongClockPlan};
 pub use case::{Case, RANDOM_FAULTS, RandomFault};
 pub use databases::{ClientPlan, ClientWorkload, DatabasePlan, IsolatedHost};
 pub use failover::{AppPlan, AppWorkload, FailoverPlan};
@@ -295,7 +295,7 @@ impl Plan {
             databases,
             failover,
             merges,
-            backup: BackupPlan::draw(seed),
+            backup: BackupPlan::draw(seed, hosts.len()),
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,

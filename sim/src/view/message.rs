@@ -139,7 +139,7 @@ impl From<&Packet> for MessageInfo {
             Packet::BarrierReached { .. } => Self::of(44),
             Packet::Merge(_) => Self::of(45),
             Packet::DiskSpace { .. } => Self::of(46),
-            Packet::Backups { reports, .. } => Self { count: Some(reports.len()), ..Self::of(47) },
+            Packet::Backups { .. } => Self::of(47),
             Packet::Conditions(list) => Self { count: Some(list.len()), ..Self::of(48) },
         }
     }

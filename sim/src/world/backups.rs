@@ -1,22 +1,33 @@
 //! The simulated object store for continuous backup. Requests are delayed and reordered, fail, and
-//! can take effect after their failure was reported or their process has died.
+//! can take effect after their failure was reported or their process has died. Objects vanish
+//! or are damaged, and one host may see another store or be unable to read.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_core::backup::{
     BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, SnapshotName, Timeline,
+    Verdict,
 };
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault};
-use quorate_core::{ClusterId, Index, Input, LogId, Node, Protocol, WallTime};
+use quorate_core::{ClusterId, Index, Input, LogId, Node, Protocol, Term, WallTime};
 
+use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};
-use crate::checks::{ShardKey, StoredTimeline};
+use crate::checks::{Location, ShardKey, StoredTimeline};
 use crate::counts::Count;
 use crate::network::MS;
-use crate::outcome::{CheckResult, Violation};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::random::{RngStream, SimRng};
 use crate::trace::trace_host;
+
+/// How long a loss may go unreported: this many audit intervals, which a small budget can stretch,
+/// and a time for slow and broken links.
+const UNREPORTED_INTERVALS: u32 = 10;
+const UNREPORTED_MARGIN: Duration = Duration::from_secs(12);
+/// A backup that is further behind does not count as healthy.
+const LAG_MAX: Duration = Duration::from_secs(3);
 
 /// The store that all hosts share.
 #[derive(Debug)]
@@ -24,6 +35,9 @@ pub(super) struct BackupStore {
     timelines: BTreeMap<ShardKey, StoredTimeline>,
     /// The index that each backup must reach in the fault-free phase.
     targets: BTreeMap<ShardKey, Index>,
+    /// Since when each owner has reported a healthy backup that cannot be restored.
+    unreported: BTreeMap<(ShardKey, Term), u64>,
+    pub(super) wrong_clock: WrongClockState,
     rng: SimRng,
 }
 
@@ -32,7 +46,7 @@ pub(super) struct BackupStore {
 pub(crate) struct StoreRequest {
     call: BackupCall,
     /// The pinned copy, if the call stores a snapshot.
-    snapshot: Option<(SnapshotName, MemoryEngine)>,
+    snapshot: Option<(SnapshotName, (WallTime, MemoryEngine))>,
     /// The node has already been told that the request failed.
     timed_out: bool,
 }
@@ -40,7 +54,8 @@ pub(crate) struct StoreRequest {
 impl BackupStore {
     pub(super) fn new(seed: u64) -> Self {
         let rng = SimRng::new(seed ^ 0x5707e, RngStream::Backup);
-        Self { timelines: BTreeMap::new(), targets: BTreeMap::new(), rng }
+        let (timelines, targets, unreported) = Default::default();
+        Self { timelines, targets, unreported, wrong_clock: WrongClockState::default(), rng }
     }
 }
 
@@ -49,9 +64,23 @@ fn key(timeline: &Timeline) -> ShardKey {
 }
 
 impl World {
-    /// The wall clock of all hosts. It has no skew, so that the checks can be exact.
-    pub(super) fn wall_clock(&self) -> WallTime {
-        WallTime(self.now / 1_000)
+    /// The store that a host sees.
+    fn store_location(&self, host: usize) -> Location {
+        let is_separate = self.plan.backup.is_some_and(|plan| plan.separate_host == Some(host));
+        if is_separate && self.fault_free.is_none() { Location::Separate } else { Location::Shared }
+    }
+
+    /// Records the true time of the entries that a node has just appended as a leader.
+    pub(super) fn record_proposal_times(&mut self, host: usize) {
+        let node = self.hosts[host].node.as_ref().filter(|_| self.plan.backup.is_some());
+        let Some((node, cluster)) = node.and_then(|node| Some((node, node.cluster()?))) else {
+            return;
+        };
+        let time = self.true_time();
+        for (log, shard) in node.shards().filter(|(_, shard)| shard.log().is_leader()) {
+            let stored = self.store.timelines.entry((cluster, log)).or_default();
+            stored.record_proposal(time, shard.log().term(), shard.log().last_index());
+        }
     }
 
     /// The backup settings of the release that a host runs.
@@ -62,7 +91,7 @@ impl World {
 
     pub(super) fn record_commit_time(&mut self, cluster: ClusterId, log: LogId, commit: Index) {
         if self.plan.backup.is_some() {
-            let time = self.wall_clock();
+            let time = self.true_time();
             self.store.timelines.entry((cluster, log)).or_default().record_commit(time, commit);
         }
     }
@@ -75,9 +104,9 @@ impl World {
     /// Sends a node's call to the store.
     pub(super) fn call_store(&mut self, host: usize, call: BackupCall) {
         let (Some(plan), Some(dir)) = (self.plan.backup, self.hosts[host].dir) else { return };
-        let (process, time, id) = (self.process_of(host), self.wall_clock(), call.id);
+        let (process, time, id) = (self.process_of(host), self.true_time(), call.id);
         let mut snapshot = None;
-        if let BackupOp::PutSnapshot(timeline, live) = &call.op {
+        if let BackupOp::PutSnapshot(timeline, live, taken, uptime) = &call.op {
             let files = self.disks.get_mut(dir).files(timeline.log);
             if files.corrupt.contains(live) {
                 let fault = Fault::Corrupt("database disk image is malformed".to_owned());
@@ -89,7 +118,8 @@ impl World {
             let Some(copy) = file.and_then(|file| MemoryEngine::from_file(&file)) else {
                 return self.reply_from_store(process, id, Err("the copy is unreadable".into()));
             };
-            snapshot = Some((SnapshotName { at: copy.position(), time }, copy));
+            let name = SnapshotName { at: copy.position(), uptime: *uptime, taken: *taken };
+            snapshot = Some((name, (time, copy)));
         }
         let outage = (self.now / MS).checked_div(plan.outage_ms).is_some_and(|n| n % 3 == 2);
         let fails = self.fault_free.is_none() && (outage || self.store.rng.chance(plan.fail_ppm));
@@ -131,7 +161,29 @@ impl World {
         request: StoreRequest,
     ) -> CheckResult {
         let StoreRequest { call: BackupCall { id, op }, snapshot, timed_out } = request;
-        let (host, now) = (process.host, self.wall_clock());
+        let (host, now) = (process.host, self.true_time());
+        let Some(plan) = self.plan.backup else { return Ok(()) };
+        let (location, has_faults) = (self.store_location(host), self.fault_free.is_none());
+        if let BackupOp::PutSegment(timeline, _) | BackupOp::Audit(timeline, _) = &op
+            && has_faults
+            && self.store.rng.chance(plan.loss_ppm)
+        {
+            let stored = self.store.timelines.entry(key(timeline)).or_default();
+            stored.at_mut(location).lose(&mut self.store.rng);
+            self.store.unreported.retain(|(shard, _), _| *shard != key(timeline));
+            self.counts.add(Count::BackupLosses);
+            trace_host!(self, host, Copies(timeline.log), "the store of host {host} loses objects");
+        }
+        let reads = matches!(op, BackupOp::Audit(..) | BackupOp::Prune(..));
+        if reads && has_faults && plan.write_only_host == Some(host) {
+            if !timed_out {
+                self.reply_from_store(process, id, Err("access denied".into()));
+            }
+            return Ok(());
+        }
+        let (slack, has_unnoticed_times) = (self.clock_slack(), self.has_unnoticed_times());
+        // Pruning survives a wrong wall clock or a wrong monotonic clock, but not both.
+        let may_prune_early = has_unnoticed_times && self.disturbs_monotonic_clock(|_| true);
         let ledger = |timeline: &Timeline| {
             self.checks.shard(timeline.cluster, timeline.log).ok_or_else(|| {
                 Violation::new("uncommitted-entry-archived", format!("{timeline:?} has no log"))
@@ -140,31 +192,45 @@ impl World {
         let (timelines, mut output) = (&mut self.store.timelines, BackupOutput::Done);
         match op {
             BackupOp::List(timeline) => {
-                output =
-                    BackupOutput::Listed(timelines.entry(key(&timeline)).or_default().catalog());
+                let stored = timelines.entry(key(&timeline)).or_default();
+                output = BackupOutput::Listed(stored.at(location).listed());
+            }
+            BackupOp::Audit(timeline, audit) => {
+                let verdict =
+                    timelines.entry(key(&timeline)).or_default().at(location).audit(audit);
+                output = BackupOutput::Audited(verdict);
+                trace_host!(
+                    self,
+                    host,
+                    Copies(timeline.log),
+                    "host {host}: {audit:?}: {verdict:?}"
+                );
             }
             BackupOp::PutSegment(timeline, segment) => {
                 let (stored, name) = (timelines.entry(key(&timeline)).or_default(), segment.name());
-                stored.put_segment(ledger(&timeline)?, segment)?;
+                stored.put_segment((ledger(&timeline)?, location), segment)?;
                 self.counts.add(Count::BackupSegments);
                 trace_host!(self, host, Copies(timeline.log), "host {host} backs up {name:?}");
             }
-            BackupOp::PutSnapshot(timeline, _) => {
+            BackupOp::PutSnapshot(timeline, ..) => {
                 let Some((name, content)) = snapshot else { return Ok(()) };
                 let stored = timelines.entry(key(&timeline)).or_default();
-                stored.put_snapshot(ledger(&timeline)?, name, content)?;
+                stored.put_snapshot((ledger(&timeline)?, location), name, content)?;
                 output = BackupOutput::Snapshot(name);
                 self.counts.add(Count::BackupSnapshots);
                 trace_host!(self, host, Copies(timeline.log), "host {host} backs up {name:?}");
             }
-            BackupOp::Prune(timeline, index) => {
-                let retention = self.plan.backup.map(|plan| plan.settings.retention.as_micros());
-                let retention = u64::try_from(retention.unwrap_or(0)).unwrap_or(u64::MAX);
-                let cutoff = WallTime(now.0.saturating_sub(retention));
-                timelines.entry(key(&timeline)).or_default().prune(index, cutoff)?;
+            BackupOp::Prune(timeline, keep) => {
+                let retention = u64::try_from(plan.settings.retention.as_micros()).unwrap_or(0);
+                let cutoff = if may_prune_early { now.0 } else { now.0 + slack - retention };
+                let objects = timelines.entry(key(&timeline)).or_default().at_mut(location);
+                if let Some(loss) = objects.prune(keep, WallTime(cutoff))? {
+                    output = BackupOutput::Audited(Verdict::Lost(loss));
+                }
             }
             BackupOp::PutWatermarks(cluster, _, marks) => {
-                for mark in marks {
+                for mut mark in marks.into_iter().filter(|_| !has_unnoticed_times) {
+                    mark.time.0 -= slack;
                     timelines.entry((cluster, mark.log)).or_default().check_watermark(mark)?;
                 }
             }
@@ -194,15 +260,52 @@ impl World {
                 }
                 let target =
                     *self.store.targets.entry((cluster, log)).or_insert(shard.log().commit());
-                let catalog = self.store.timelines.entry((cluster, log)).or_default().catalog();
-                let range = catalog.snapshots.last().map(|newest| catalog.range_from(*newest));
-                let reached = |end: Index, is_open| is_open && end >= target;
-                if !range.is_some_and(|range| reached(range.end.index, !range.ends_with_restore)) {
-                    lagging.push(format!("the backup of {log:?} lacks entry {target}: {range:?}"));
+                let stored = self.store.timelines.entry((cluster, log)).or_default();
+                let objects = stored.at(Location::Shared);
+                if !objects.restores(target) {
+                    let ranges = objects.intact().ranges();
+                    lagging.push(format!("the backup of {log:?} lacks entry {target}: {ranges:?}"));
+                }
+                if let Some(failure) = node.backup_report(log).and_then(|at| at.audit.as_ref()) {
+                    lagging.push(format!("the audit of {log:?} still fails: {failure:?}"));
                 }
             }
         }
         lagging
+    }
+
+    /// Reports `lost-backup-reported-healthy` if an owner has called a backup healthy for longer
+    /// than its audits take, although what it claims to have stored cannot be restored.
+    pub(super) fn check_backup_reports(&mut self) -> CheckResult {
+        let Some(plan) = self.plan.backup else { return Ok(()) };
+        let limit = plan.settings.audit_interval * UNREPORTED_INTERVALS + UNREPORTED_MARGIN;
+        let earlier = std::mem::take(&mut self.store.unreported);
+        for (index, host) in self.hosts.iter().enumerate().filter(|(_, host)| !host.paused) {
+            let Some(node) = &host.node else { continue };
+            for (log, shard) in node.shards().filter(|(_, shard)| shard.is_owner()) {
+                let (Some(cluster), Some(report)) = (node.cluster(), node.backup_report(log))
+                else {
+                    continue;
+                };
+                let is_healthy = report.term == shard.log().term()
+                    && report.error.is_none()
+                    && report.audit.is_none()
+                    && report.current_until.is_some_and(|time| report.time.since(time) < LAG_MAX);
+                let stored = self.store.timelines.get(&(cluster, log));
+                let objects = stored.map(|stored| stored.at(self.store_location(index)));
+                if !is_healthy || objects.is_some_and(|objects| objects.restores(report.archived)) {
+                    continue;
+                }
+                let key = ((cluster, log), report.term);
+                let since = earlier.get(&key).map_or(self.now, |since| host.resumed_at.max(*since));
+                self.store.unreported.insert(key, since);
+                let duration = Duration::from_nanos(self.now - since);
+                ensure(duration <= limit, "lost-backup-reported-healthy", || {
+                    format!("{log:?} has been lost for {duration:?}; host {index} has {report:?}")
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Restores every backup and compares it with the committed content.
@@ -211,7 +314,12 @@ impl World {
             if let Some(ledger) = self.checks.shard(*cluster, *log) {
                 stored.check_restorable(ledger)?;
             }
-            let gaps = stored.catalog().ranges().len().saturating_sub(1);
+            if !self.has_unnoticed_times() {
+                let [certain, doubted] = stored.check_restores_to_times(self.clock_slack())?;
+                self.counts.add_many(Count::BackupRestoresToTime, certain);
+                self.counts.add_many(Count::BackupRestoresInDoubt, doubted);
+            }
+            let gaps = stored.at(Location::Shared).intact().ranges().len().saturating_sub(1);
             self.counts.add_many(Count::BackupGaps, gaps as u64);
         }
         Ok(())

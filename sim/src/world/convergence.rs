@@ -92,7 +92,10 @@ impl World {
             // An idle copy notices only this often that a scrub is due.
             + 256 * millis(timings.heartbeat)
             + 40_000;
-        total_ms * MS + self.catch_up_time()
+        // The delay after a failed audit doubles, so it can be as long as the faults have lasted.
+        let is_lossy = self.plan.backup.is_some_and(|plan| plan.is_lossy());
+        let audit_backoff = if is_lossy { self.plan.faults_until } else { 0 };
+        total_ms * MS + self.catch_up_time() + audit_backoff
     }
 
     /// The time that the most lagging log needs to catch up, committed or not, given the run's

@@ -21,7 +21,7 @@ const DATAGRAMS_WAITING_MAX: usize = 256;
 impl World {
     /// Delivers an input to a host's process, or queues it if the process is paused.
     pub(super) fn deliver(&mut self, host: usize, input: Input, pre_vote: bool) -> CheckResult {
-        let wall = self.wall_clock();
+        let wall = self.wall_clock(host);
         let host_state = &mut self.hosts[host];
         if host_state.node.is_none() {
             return Ok(());
@@ -49,6 +49,8 @@ impl World {
         }
         node.set_wall_clock(wall);
         node.handle(local, input);
+        self.check_time_of_day(host)?;
+        self.record_proposal_times(host);
         self.drain_outputs(host, pre_vote)
     }
 

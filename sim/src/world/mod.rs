@@ -32,6 +32,7 @@ mod snapshot_reads;
 mod stale_directories;
 mod streams;
 mod triggers;
+mod wall_clocks;
 mod workload;
 
 pub(crate) use event::{ProcessId, SimEvent};
@@ -333,6 +334,7 @@ impl World {
                 })?;
             }
         }
+        self.check_backup_reports()?;
         self.checks.sweep(&self.disks)
     }
 

@@ -1,5 +1,8 @@
 //! Continuous backup and point-in-time restore, against a directory and against SeaweedFS.
 
+mod audit;
+mod clocks;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,17 +55,22 @@ impl Store<'_> {
     fn ids(&self, target: &[&str]) -> BTreeSet<i64> {
         let file = self.lab.path_string("restored.sqlite");
         self.run(&[&["restore", "demo", "--output", &file], target].concat()).assert(0, &[]);
-        let conn = rusqlite::Connection::open(&file).expect("a SQLite file");
-        let mut query = conn.prepare("SELECT id FROM t").expect("the table exists");
-        let ids = query.query_map([], |row| row.get(0)).expect("rows").flatten().collect();
-        fs::remove_file(&file).expect("removed");
-        ids
+        take_ids(&file)
     }
 
     fn timelines(&self) -> Vec<Value> {
         let listed = self.run(&["backups", "list", "demo", "--json"]).assert(0, &[]);
         serde_json::from_str(&listed).expect("JSON")
     }
+}
+
+/// Returns the ids in the table of a restored file, and deletes the file.
+fn take_ids(file: &str) -> BTreeSet<i64> {
+    let conn = rusqlite::Connection::open(file).expect("a SQLite file");
+    let mut query = conn.prepare("SELECT id FROM t").expect("the table exists");
+    let ids = query.query_map([], |row| row.get(0)).expect("rows").flatten().collect();
+    fs::remove_file(file).expect("removed");
+    ids
 }
 
 /// The current time, and its text as an operator would get it.

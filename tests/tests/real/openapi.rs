@@ -1,14 +1,16 @@
 //! The OpenAPI description matches the methods, roles, requests and responses of a real node.
 
 use quorate_tests::{
-    CheckOutput as _, Lab, add_token, add_user_with_token, await_copies_online, tool_path,
-    with_user,
+    CheckOutput as _, Lab, add_token, add_user_with_token, add_writer, await_copies_online,
+    tool_path, with_database_on,
 };
 
 #[test]
 fn every_described_operation_works_as_described() {
     let lab = Lab::loopback();
-    let (nodes, writer) = with_user(&lab, 1);
+    let store = lab.path_string("store");
+    let nodes = with_database_on(&lab, lab.nodes_with(1, ["--backup-to", &store]));
+    let writer = add_writer(&nodes);
     let admin = add_token(&nodes[0], "root", "openapi");
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
     await_copies_online(&nodes);

@@ -55,6 +55,8 @@ const FAULTS: [&str; 51] = [
     "replay-of-a-commit-in-doubt",
     "uncommitted-entries-archived",
     "backup-resumed-at-commit",
+    "backup-loss-ignored",
+    "pruned-by-wall-clock",
     "sent-to-an-older-release",
     "abandoned-run-committed",
     "run-not-replayed",

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::backup::Loss;
 use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::node::{LocalPeers, NoQuorum, State};
@@ -147,6 +148,15 @@ pub enum Event {
         log: LogId,
         /// The unreadable entry.
         index: Index,
+    },
+    /// The backup store has lost an object of a shard that this node owns. The node replaces it.
+    BackupLost {
+        /// The database name.
+        database: String,
+        /// The shard name.
+        shard: String,
+        /// The first object that a restore would miss.
+        loss: Loss,
     },
     /// The node detected that its process was paused.
     Paused {

@@ -232,6 +232,15 @@ pub enum Command {
         /// With `full`: resync even a copy that is online and up to date.
         force: bool,
     },
+    /// Store a snapshot of a shard in the continuous backup now, and wait until it is there.
+    BackupSnapshot {
+        /// The database.
+        database: String,
+        /// The shard name; `None` means `main`.
+        shard: Option<String>,
+        /// The longest time to wait.
+        timeout: Duration,
+    },
     /// Collect statistics from every server. Read-only.
     CollectStats {
         /// How long to wait for the servers to respond.

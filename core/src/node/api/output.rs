@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::backup::BackupCall;
+use crate::backup::{BackupCall, SnapshotFailure, SnapshotName};
 use crate::configuration::Rejection;
 use crate::ids::{
     ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
@@ -75,6 +75,8 @@ pub enum Reply {
         /// The sync method for each shard name.
         shards: Vec<(String, SyncMethod)>,
     },
+    /// The snapshot that [`Command::BackupSnapshot`](super::Command::BackupSnapshot) has stored.
+    BackupSnapshot(SnapshotName),
     /// The result of [`Command::CollectStats`](super::Command::CollectStats).
     Stats {
         /// The statistics of each server, including this node. At most
@@ -99,6 +101,9 @@ pub enum CommandError {
     /// A merge could not start or was cancelled.
     #[error("clusters were not merged and no database was archived: {0}")]
     Merge(#[from] MergeError),
+    /// A requested snapshot is not in the backup.
+    #[error(transparent)]
+    BackupSnapshot(#[from] SnapshotFailure),
     /// The configuration log has no leader. Nothing was changed.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),

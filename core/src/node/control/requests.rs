@@ -171,6 +171,9 @@ impl Node {
                 let shards = self.sync_copies(&database, shard.as_deref(), full, force)?;
                 self.reply(id, Reply::Syncing { shards });
             }
+            Command::BackupSnapshot { database, shard, timeout } => {
+                self.backups.request_snapshot(context!(self), id, (database, shard), timeout)?;
+            }
             change => {
                 let change = self.to_config_command(change)?;
                 self.submit_request(Request::Change(change), Purpose::Command(id));

@@ -1,13 +1,19 @@
 //! Runs the archivers of the shards that this node owns, limits their concurrency, and exchanges
 //! their state with the other servers. See [`crate::backup`].
 
+mod audits;
+mod requests;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use self::audits::Audits;
+use self::requests::SnapshotRequests;
 use crate::backup::{
-    Archiver, Attempts, BackupCall, BackupOp, BackupOutput, BackupReport, BackupResult,
-    BackupSettings, BackupStatus, Timeline, UploadStep,
+    AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
+    BackupReport, BackupResult, BackupSettings, BackupStatus, READING_INTERVAL, Stamp, Timeline,
+    UploadStep, WrongClock,
 };
-use crate::ids::{Index, LogId, NodeId, Term};
+use crate::ids::{Index, LinkId, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{Context, View};
 use crate::protocol::Protocol;
@@ -18,7 +24,7 @@ use crate::wire::{LOGS_MAX, Packet};
 const UPLOADS_MAX: usize = 16;
 /// Maximum number of snapshots and prunings in flight.
 const MAINTENANCE_MAX: usize = 4;
-/// The archivers run this many times per [`BackupSettings::interval`].
+/// The archivers run this many times per [`BackupSettings::interval`] or audit interval.
 const TICKS_PER_INTERVAL: u32 = 5;
 /// Watermarks are stored once per this many intervals.
 const INTERVALS_PER_WATERMARK: u32 = 5;
@@ -29,6 +35,8 @@ enum Caller {
     Upload(LogId, Term),
     Maintenance(LogId, Term),
     Watermarks,
+    /// The audit with this ID, of the owner behind the link or of this node.
+    Audit(Option<LinkId>, u64),
 }
 
 /// Shards that wait for a slot, in order of arrival and without duplicates.
@@ -56,6 +64,8 @@ pub(crate) struct Backups {
     archivers: BTreeMap<LogId, Archiver>,
     /// The latest report about each shard in the configuration.
     reports: BTreeMap<LogId, BackupReport>,
+    /// The other server that sent each of those reports.
+    reporters: BTreeMap<LogId, NodeId>,
     calls: BTreeMap<u64, Caller>,
     last_call: u64,
     /// Shards whose next segment is being read from disk. Each occupies an upload slot.
@@ -67,16 +77,109 @@ pub(crate) struct Backups {
     next_tick: Option<Time>,
     next_report: Time,
     next_watermarks: Time,
+    audits: Audits,
+    requests: SnapshotRequests,
+    /// The driver's wall clock for the next input.
+    wall: Option<WallTime>,
+    clock: AgreedClock,
+    next_reading: Option<Time>,
+}
+
+/// Sends a message, unless the link has closed.
+fn send(cx: &mut Context, link: LinkId, message: BackupMessage) {
+    if let Some(cluster) = cx.identity.known_cluster()
+        && cx.links.supports(link, Protocol::BACKUP)
+    {
+        cx.send_packet(link, &Packet::Backups { cluster, message });
+    }
 }
 
 impl Backups {
     pub(crate) fn next(&self) -> Option<Time> {
-        self.next_tick
+        [self.next_tick, self.next_reading, self.requests.next()].into_iter().flatten().min()
+    }
+
+    pub(crate) fn set_wall_clock(&mut self, wall: WallTime) {
+        self.wall = Some(wall);
+    }
+
+    /// The time of day of the input at `now`, if this node backs up.
+    pub(crate) fn begin_input(
+        &mut self,
+        now: Time,
+        settings: Option<&BackupSettings>,
+    ) -> Option<Stamp> {
+        if self.clock.advance(now, self.wall?, settings?) {
+            self.next_reading = None;
+        }
+        self.clock.stamp()
+    }
+
+    /// Asks the peer behind `link` for its wall clock.
+    pub(crate) fn read_clock(&self, cx: &mut Context, link: LinkId) {
+        if let Some(sent) = self.clock.raw() {
+            send(cx, link, BackupMessage::ReadClock { sent });
+        }
+    }
+
+    fn read_clocks(&mut self, cx: &mut Context) {
+        self.next_reading = Some(cx.now.after_multiple(READING_INTERVAL));
+        let view = cx.view;
+        self.clock.retain_peers(|peer| view.is_server(peer) && view.is_connected(peer));
+        let servers = view.cluster_config.iter().flat_map(|config| config.servers.keys());
+        for link in servers.filter_map(|server| view.links.usable(*server)) {
+            self.read_clock(cx, link);
+        }
+    }
+
+    /// Handles a message from a node of this cluster.
+    pub(crate) fn on_message(
+        &mut self,
+        cx: &mut Context,
+        (link, peer): (LinkId, NodeId),
+        message: BackupMessage,
+    ) {
+        match message {
+            BackupMessage::ReadClock { sent } => {
+                if let Some((_, wall)) = self.clock.raw() {
+                    send(cx, link, BackupMessage::Clock { sent, wall });
+                }
+            }
+            BackupMessage::Clock { sent, wall } => {
+                if let Some(settings) = &cx.config.backup {
+                    self.clock.on_reading(peer, sent, wall, settings);
+                }
+            }
+            BackupMessage::Reports(reports) => self.on_reports(cx, peer, reports),
+            BackupMessage::Audit { id, log, audit } => {
+                self.run_audit(cx, Some(link), id, log, audit);
+            }
+            BackupMessage::Audited { id, outcome } => self.on_audited(cx, Some(link), id, outcome),
+            BackupMessage::TakeSnapshot { id, log } => self.accept_request(cx, Some(link), id, log),
+            BackupMessage::SnapshotTaken { id, outcome } => {
+                self.on_snapshot_taken(cx, Some(link), id, outcome);
+            }
+        }
+    }
+
+    pub(crate) fn report(&self, log: LogId) -> Option<&BackupReport> {
+        self.reports.get(&log)
+    }
+
+    /// The wall clocks that differ from the time that this node goes by.
+    pub(crate) fn wrong_clocks(&self, view: &View) -> Vec<WrongClock> {
+        let settings = view.config.backup.iter();
+        settings.flat_map(|settings| self.clock.wrong_clocks(view.id(), settings)).collect()
     }
 
     pub(crate) fn status(&self, view: &View) -> BackupStatus {
         let shards = self.reports.iter().map(|(log, report)| (*log, report.clone())).collect();
-        BackupStatus { enabled: view.config.backup.is_some(), errors: self.errors, shards }
+        BackupStatus {
+            enabled: view.config.backup.is_some(),
+            errors: self.errors,
+            shards,
+            time: self.clock.stamp().map(|stamp| stamp.time),
+        }
     }
 
     /// The latest report about each shard, whichever server owns it.
@@ -86,18 +189,24 @@ impl Backups {
 
     /// Runs the work that is due. Called after every input.
     pub(crate) fn drive(&mut self, cx: &mut Context) {
+        self.drive_requests(cx);
         let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };
+        if self.next_reading.is_none_or(|at| at <= cx.now) {
+            self.read_clocks(cx);
+        }
         if cx.shards.all.is_empty() {
             self.next_tick = None;
             return;
         }
         if self.next_tick.is_none_or(|at| at <= cx.now) {
-            self.next_tick = Some(cx.now.after_multiple(settings.interval / TICKS_PER_INTERVAL));
+            let interval = settings.interval.min(settings.audit_interval);
+            self.next_tick = Some(cx.now.after_multiple(interval / TICKS_PER_INTERVAL));
             self.follow_ownership(cx, settings);
+            self.drive_audits(cx, settings);
             self.update_reports(cx, settings, wall);
             self.store_watermarks(cx, settings);
         }
-        self.start_uploads(cx, wall);
+        self.start_uploads(cx, wall.time);
         self.start_maintenance(cx, wall);
     }
 
@@ -114,7 +223,9 @@ impl Backups {
                         continue;
                     };
                     let timeline = Timeline { database, shard: name, cluster, log: *log };
-                    self.archivers.insert(*log, Archiver::new(timeline, term, settings));
+                    let uptime = self.reports.get(log).map(|report| report.uptime);
+                    let uptime = (uptime.unwrap_or_default(), cx.view.now);
+                    self.archivers.insert(*log, Archiver::new(timeline, term, settings, uptime));
                 }
                 // Discard a read that completed after its archiver had ended.
                 (None, None) => drop(shard.take_backup_entries()),
@@ -130,7 +241,7 @@ impl Backups {
         let Some(archiver) = self.archivers.remove(&log) else { return };
         let caller = Caller::Upload(log, archiver.term());
         if let (Some(wall), Some(shard)) = (cx.shards.wall, cx.shards.shard(log))
-            && let Some(op) = archiver.finish(wall, shard.log())
+            && let Some(op) = archiver.finish(cx.now, wall.time, shard.log())
         {
             self.call(cx, caller, op);
         }
@@ -146,21 +257,22 @@ impl Backups {
     /// Forgets the reports about shards that no longer exist.
     pub(crate) fn retain_shards(&mut self, exists: impl Fn(&LogId) -> bool) {
         self.reports.retain(|log, _| exists(log));
+        self.reporters.retain(|log, _| exists(log));
     }
 
-    fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: WallTime) {
-        let is_due = cx.now >= self.next_report;
+    fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
+        let (now, is_due) = (cx.now, cx.now >= self.next_report);
         let (mut outgoing, mut advanced) = (Vec::new(), Vec::new());
         for (log, archiver) in &mut self.archivers {
             let Some(shard) = cx.shards.all.get_mut(log) else { continue };
             archiver.track_commit(wall, shard.log());
-            if !shard.is_idle() || !archiver.is_up_to_date(wall, shard) {
+            if !shard.is_idle() || !archiver.is_up_to_date(now, wall, shard) {
                 self.uploads.push(*log);
                 self.maintenance.push(*log);
             }
             let report = self.reports.entry(*log).or_default();
             if report.term <= archiver.term() {
-                archiver.update_report(wall, report);
+                archiver.update_report(now, wall.time, report);
                 report.error = report.error.take().or_else(|| self.watermarks.error().cloned());
                 advanced.extend(shard.set_archived(report.archived).then_some(*log));
                 outgoing.extend(is_due.then(|| (*log, report.clone())));
@@ -171,20 +283,15 @@ impl Backups {
         self.next_report = cx.now + settings.interval;
         let links = cx.links;
         let peers = config.servers.keys().filter_map(|node| links.usable(*node));
-        for link in peers.filter(|link| links.supports(*link, Protocol::BACKUP)) {
+        for link in peers {
             for reports in outgoing.chunks(LOGS_MAX).map(<[_]>::to_vec) {
-                cx.send_packet(link, &Packet::Backups { cluster: config.cluster, reports });
+                send(cx, link, BackupMessage::Reports(reports));
             }
         }
     }
 
     /// Stores the reports of another owner.
-    pub(crate) fn on_reports(
-        &mut self,
-        cx: &mut Context,
-        peer: NodeId,
-        reports: Vec<(LogId, BackupReport)>,
-    ) {
+    fn on_reports(&mut self, cx: &mut Context, peer: NodeId, reports: Vec<(LogId, BackupReport)>) {
         let view = cx.view;
         if !view.is_server(peer) {
             return;
@@ -199,6 +306,7 @@ impl Backups {
                     cx.shards.wake(log);
                 }
                 *known = report;
+                self.reporters.insert(log, peer);
             }
         }
     }
@@ -239,7 +347,7 @@ impl Backups {
         }
     }
 
-    fn start_maintenance(&mut self, cx: &mut Context, wall: WallTime) {
+    fn start_maintenance(&mut self, cx: &mut Context, wall: Stamp) {
         let now = cx.now;
         while self.count_calls(|caller| matches!(caller, Caller::Maintenance(..))) < MAINTENANCE_MAX
             && let Some(log) = self.maintenance.pop()
@@ -298,6 +406,13 @@ impl Backups {
             outcome = Err(fault.to_string());
         }
         self.errors += u64::from(outcome.is_err());
+        if let Caller::Audit(link, id) = caller {
+            let verdict = outcome.map(|output| match output {
+                BackupOutput::Audited(verdict) => Some(verdict),
+                _ => None,
+            });
+            return self.answer_audit(cx, link, id, verdict.transpose());
+        }
         let (Caller::Upload(log, term) | Caller::Maintenance(log, term)) = caller else {
             return match outcome {
                 Ok(_) => self.watermarks.succeed(),

@@ -7,6 +7,7 @@ use std::iter;
 use super::early_messages::EarlyMessages;
 use super::idle::IdleShards;
 use super::sql_router::sql_context;
+use crate::backup::Stamp;
 use crate::configuration::{
     Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
 };
@@ -23,7 +24,7 @@ use crate::node::{Event, Node, NodeLimits, Output, StopReason};
 use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
 use crate::shard::{Shard, ShardId, ShardPolicy, StaticOwner};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
-use crate::time::{Time, WallTime};
+use crate::time::Time;
 use crate::transfer::CopyState;
 use crate::wire::{Packet, Request};
 
@@ -52,7 +53,7 @@ pub(crate) struct ShardRegistry {
     /// The last reported leader and term of each shard.
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
     /// The wall-clock time of the current input, if this node backs up its shards.
-    pub(crate) wall: Option<WallTime>,
+    pub(crate) wall: Option<Stamp>,
     /// The time of the current input.
     pub(crate) now: Time,
     /// The number of calls of [`ShardRegistry::touch`].

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::condition::Blocked::{Inserts, LinearizableReads, Readiness, Reads, Writes};
 use super::condition::ConditionKind as Kind;
 use super::condition::Severity::{Critical, Info, Warning};
+use crate::backup::Loss;
 use crate::configuration::Rejection;
 use crate::ids::ClusterId;
 use crate::node::{NoQuorum, RecoveryAdvice, State, StuckShard};
@@ -156,6 +157,16 @@ causes! {
     /// Shard: its backup reports `error`.
     BackupFailing { error: String }
         => Kind::new(Warning, "backup_failing", "BACKUP FAILING").unshared();
+    /// Shard: the store has suffered `loss`, and no audit has passed since.
+    BackupLost { loss: Loss }
+        => Kind::new(Warning, "backup_lost", "BACKUP FAILING").unshared();
+    /// Shard: the `server` that audits its backup cannot read it, because of `reason`.
+    BackupUnreadable { server: String, reason: String }
+        => Kind::new(Warning, "backup_unreadable", "BACKUP FAILING").unshared();
+    /// Server: its wall clock is `ahead_ms` ahead of the time that the server `seen_by` goes by. It
+    /// `is_outvoted` if another server confirms that time.
+    ClockWrong { ahead_ms: i64, seen_by: String, is_outvoted: bool }
+        => Kind::new(Warning, "clock_wrong", "CLOCK").delayed().unshared();
     /// Server: other servers back up continuously, but it does not.
     BackupOff
         => Kind::new(Warning, "backup_off", "BACKUP OFF");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::advice;
 use super::cause::Cause;
 use super::condition::{Condition, ShardName, Subject};
+use crate::backup::WrongClock;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{LogId, NodeId};
 use crate::node::context::view;
@@ -30,6 +31,13 @@ impl Node {
         if let Some(config) = &self.cluster_config {
             self.check_peers(config, found);
             self.check_followers(config, found);
+            for WrongClock { server, ahead_ms, is_outvoted } in
+                self.backups.wrong_clocks(view!(self))
+            {
+                let cause =
+                    Cause::ClockWrong { ahead_ms, seen_by: self.server_name(), is_outvoted };
+                found.push(Condition { subject: Subject::Server(config.name_of(server)), cause });
+            }
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::advice;
 use super::cause::{Cause, MissingVoters};
 use super::condition::{Condition, Subject};
+use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
 use crate::ids::NodeId;
 use crate::node::Node;
@@ -23,10 +24,16 @@ impl Node {
             ShardCheck { node: self, shard, reachable: &reachable }.run(found);
         }
         for (log, report) in self.backups.reports() {
-            if let Some(error) = report.error.clone()
-                && let Some(shard) = view!(self).listed_shard(log)
-            {
-                let cause = Cause::BackupFailing { error };
+            let Some(shard) = view!(self).listed_shard(log) else { continue };
+            let failing = report.error.clone().map(|error| Cause::BackupFailing { error });
+            let audit = report.audit.clone().map(|failure| match failure {
+                AuditFailure::Lost(loss) => Cause::BackupLost { loss },
+                AuditFailure::Unreadable { server, reason } => {
+                    Cause::BackupUnreadable { server: config.name_of(server), reason }
+                }
+            });
+            // A store that cannot be written usually cannot be read either.
+            if let Some(cause) = failing.or(audit) {
                 found.push(Condition { subject: Subject::Shard(shard.into()), cause });
             }
         }

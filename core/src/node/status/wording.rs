@@ -245,6 +245,42 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
              copy is corrupt and no other server has an intact one, run `quorate restore`"
                 .to_owned(),
         ),
+        Cause::BackupLost { loss } => (
+            format!("the backup of {subject} cannot be restored: {loss}"),
+            "The owner uploads a replacement. Find out what deletes or changes objects in the \
+             store, such as an expiry rule; `quorate backups list` shows what is left"
+                .to_owned(),
+        ),
+        Cause::BackupUnreadable { server, reason } => (
+            format!("{server} cannot read the backup of {subject}: {reason}"),
+            format!(
+                "Give every server the same --backup-to, which must be shared if it is a \
+                 directory, and permission to read it. If a single object is unreadable, run \
+                 `quorate backups snapshot {subject}`"
+            ),
+        ),
+        Cause::ClockWrong { ahead_ms, seen_by, is_outvoted } => {
+            let ms = ahead_ms.unsigned_abs();
+            let side = if *ahead_ms > 0 { "ahead of" } else { "behind" };
+            let is = format!("the clock of {subject} is {}.{} s {side}", ms / 1000, ms % 1000 / 100);
+            match (is_outvoted, subject.server() == Some(seen_by)) {
+                (true, _) => (
+                    format!("{is} the time that the servers agree on, which backups use instead"),
+                    format!("Set the clock of {subject}, for example with NTP"),
+                ),
+                (false, true) => (
+                    format!("{is} where it should be, because it has jumped"),
+                    format!(
+                        "Set it back if it is wrong. If it is right, restart {subject} or wait; \
+                         until then `quorate restore --at` warns about new writes"
+                    ),
+                ),
+                (false, false) => (
+                    format!("{is} that of {seen_by}, and no third clock decides between them"),
+                    format!("Set the clocks of {subject} and {seen_by}, for example with NTP"),
+                ),
+            }
+        }
         Cause::BackupOff => (
             format!(
                 "other servers back up continuously, but shards are not backed up while {subject} \

@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::backup::{
-    BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, Catalog, Replay, ReplayEnd,
-    RestoreTarget, Segment, SegmentName, SnapshotName, Watermark,
+    AuditFailure, BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, Catalog,
+    ClockDoubt, Loss, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotFailure,
+    SnapshotName, Verdict, Watermark,
 };
 use crate::engine::Fault;
 use crate::time::{Time, WallTime};
@@ -16,23 +17,30 @@ pub(super) struct TestStore {
     segments: BTreeMap<SegmentName, Segment>,
     watermarks: BTreeMap<NodeId, Vec<Watermark>>,
     calls: usize,
+    /// The servers that see an empty directory instead of the store.
+    blind: BTreeSet<String>,
+    /// How many seconds each server's wall clock is ahead, by name.
+    clocks: BTreeMap<String, i64>,
 }
+
+const DAY: i64 = 24 * 3600;
 
 impl TestStore {
     pub(super) fn wall(now: Time) -> WallTime {
-        WallTime(now.0 / 1_000)
+        WallTime(1_800_000_000_000_000 + now.0 / 1_000)
+    }
+
+    /// The wall clock of one machine.
+    pub(super) fn wall_of(&self, machine: &Machine, now: Time) -> WallTime {
+        let ahead = machine.config.name.as_ref().and_then(|name| self.clocks.get(name));
+        WallTime(Self::wall(now).0.saturating_add_signed(ahead.unwrap_or(&0) * 1_000_000))
     }
 
     pub(super) fn is_segment(call: &BackupCall) -> bool {
         matches!(call.op, BackupOp::PutSegment(..))
     }
 
-    pub(super) fn execute(
-        &mut self,
-        now: Time,
-        machine: &Machine,
-        call: BackupCall,
-    ) -> BackupResult {
+    pub(super) fn execute(&mut self, machine: &Machine, call: BackupCall) -> BackupResult {
         self.calls += 1;
         let mut output = BackupOutput::Done;
         match call.op {
@@ -41,19 +49,28 @@ impl TestStore {
             }
             BackupOp::List(_) => output = BackupOutput::Listed(self.catalog()),
             BackupOp::PutSegment(_, segment) => _ = self.segments.insert(segment.name(), segment),
-            BackupOp::PutSnapshot(timeline, live)
+            BackupOp::PutSnapshot(timeline, live, ..)
                 if machine.corrupt_on_read.contains(&(timeline.log, live)) =>
             {
                 output = BackupOutput::CorruptCopy(live, Fault::Corrupt("malformed".into()));
             }
-            BackupOp::PutSnapshot(timeline, live) => {
+            BackupOp::PutSnapshot(timeline, live, taken, uptime) => {
                 let copy = &machine.files[&timeline.log].generations[&live];
-                let name = SnapshotName { at: copy.position(), time: Self::wall(now) };
+                let name = SnapshotName { at: copy.position(), uptime, taken };
                 self.snapshots.insert(name, copy.to_file());
                 output = BackupOutput::Snapshot(name);
             }
-            BackupOp::Prune(_, index) => {
-                let obsolete = self.catalog().before(index);
+            BackupOp::Audit(_, audit) => {
+                let is_blind = self.blind.contains(machine.config.name.as_ref().unwrap());
+                let loss = match self.snapshots.contains_key(&audit.snapshot) && !is_blind {
+                    true => audit.check_segments(self.catalog(), |_| Ok::<_, ()>(true)).unwrap(),
+                    false => Some(Loss::MissingSnapshot(audit.snapshot)),
+                };
+                let intact = Verdict::Intact { objects: 1, bytes: 0 };
+                output = BackupOutput::Audited(loss.map_or(intact, Verdict::Lost));
+            }
+            BackupOp::Prune(_, keep) => {
+                let obsolete = self.catalog().before(keep.at.index);
                 self.snapshots.retain(|name, _| !obsolete.snapshots.contains(name));
                 self.segments.retain(|name, _| !obsolete.segments.contains(name));
             }
@@ -69,6 +86,12 @@ impl TestStore {
 
     /// The keys of the table as of `time`, and why the replay ended.
     fn keys_at(&self, time: Time) -> (Vec<i64>, Option<ReplayEnd>) {
+        let (keys, replay) = self.replay_to(time);
+        assert_eq!(replay.doubt(&self.catalog()), None);
+        (keys, replay.end())
+    }
+
+    fn replay_to(&self, time: Time) -> (Vec<i64>, Replay) {
         let (target, catalog) = (RestoreTarget::Time(Self::wall(time)), self.catalog());
         let snapshot = target.snapshot_in(&catalog).expect("a snapshot precedes the target");
         let mut engine = MemoryEngine::from_file(&self.snapshots[&snapshot]).unwrap();
@@ -76,7 +99,7 @@ impl TestStore {
         for name in catalog.chain(snapshot.at.index) {
             replay.feed(&self.segments[&name], &mut engine).unwrap();
         }
-        (engine.table("t").into_keys().collect(), replay.end())
+        (engine.table("t").into_keys().collect(), replay)
     }
 }
 
@@ -270,4 +293,130 @@ fn copy_found_corrupt_by_a_backup_snapshot_is_replaced() {
     assert_ne!(world.generation(at, log), Some(live));
     assert!(world.store.snapshots.len() > snapshots);
     assert_eq!(world.store.keys_at(world.now).0, rows(0..3));
+}
+
+fn audit_failure(world: &mut World, at: usize) -> Option<AuditFailure> {
+    world.status(at).backup.shards.remove(0).1.audit
+}
+
+#[test]
+fn lost_segment_is_uploaded_again_and_a_lost_store_gets_a_snapshot() {
+    reaches!(BackupLossFound);
+    let (mut world, _) = backed_up(3, |_| {});
+    let first = insert_until(&mut world, 0, 0..1);
+    world.run(SECOND * 2);
+    let lost = *world.store.segments.last_key_value().unwrap().0;
+    insert_keys(&mut world, 0, 1..2);
+    world.run(SECOND * 2);
+    world.store.segments.remove(&lost);
+    world.run(SECOND * 35);
+    assert_eq!((world.store.keys_at(first).0, world.store.snapshots.len()), (rows(0..1), 1));
+
+    (world.store.snapshots, world.store.segments) = Default::default();
+    world.run(SECOND * 35);
+    assert_eq!((world.store.keys_at(world.now).0, world.store.snapshots.len()), (rows(0..2), 1));
+    assert_eq!(audit_failure(&mut world, 0), None);
+}
+
+#[test]
+fn store_that_one_peer_cannot_see_stays_failing_without_uploads() {
+    reaches!(BackupUnreadableByPeer);
+    let (mut world, log) = backed_up(3, |_| {});
+    let blind = (owner(&world, log) + 1) % 3;
+    let (objects, id) = (world.store.catalog(), world.id(blind));
+    world.store.blind.insert(format!("n{blind}"));
+    world.run(SECOND * 62);
+    for _ in 0..10 {
+        let failure = audit_failure(&mut world, 0);
+        assert!(matches!(failure, Some(AuditFailure::Unreadable { server, .. }) if server == id));
+        world.run(SECOND * 7);
+    }
+    world.store.blind.clear();
+    world.run(SECOND * 35);
+    assert_eq!((audit_failure(&mut world, 0), world.store.catalog()), (None, objects));
+}
+
+#[test]
+fn store_that_keeps_nothing_gets_ever_fewer_uploads() {
+    let (mut world, _) = backed_up(1, |_| {});
+    world.store.blind.insert("n0".to_owned());
+    world.run(SECOND * 600);
+    assert!(matches!(audit_failure(&mut world, 0), Some(AuditFailure::Lost(_))));
+    assert!((3..=8).contains(&world.store.snapshots.len()), "{}", world.store.snapshots.len());
+}
+
+#[test]
+fn snapshot_is_stored_on_request_through_any_node() {
+    let (mut world, log) = backed_up(3, |_| {});
+    let request = |world: &mut World, at| {
+        let (database, timeout) = ("demo".to_owned(), SECOND * 5);
+        let id = world.command(at, Command::BackupSnapshot { database, shard: None, timeout });
+        world.run(SECOND * 6);
+        world[at].replies[&id].clone()
+    };
+    insert_keys(&mut world, 0, 0..3);
+    for at in 0..3 {
+        let reply = request(&mut world, at);
+        let newest = *world.store.snapshots.last_key_value().unwrap().0;
+        assert_eq!((reply, world.store.snapshots.len()), (Reply::BackupSnapshot(newest), at + 2));
+        assert_eq!(newest.at, world.shard(at, log).position());
+    }
+    world.store.unreachable = true;
+    let failure = SnapshotFailure::Failed("unreachable".to_owned());
+    assert_eq!(request(&mut world, 0), Reply::Failed(failure.into()));
+}
+
+/// Writes a row per second and takes a snapshot every other one. The owner's clock is `ahead`
+/// during rows 2 to 5. Returns the time after each row.
+fn write_with_wrong_clock(servers: usize, ahead: i64, restart: bool) -> (World, Vec<Time>) {
+    let (mut world, log) = backed_up(servers, |machine| {
+        machine.config.backup.as_mut().unwrap().snapshot_interval = SECOND * 2;
+    });
+    let (at, mut times) = (owner(&world, log), Vec::new());
+    for key in 0..8 {
+        if let 2 | 6 = key {
+            world.store.clocks.insert(format!("n{at}"), if key == 2 { ahead } else { 0 });
+            if restart {
+                world.kill(at);
+                world.start(at);
+                world.run(SECOND * 3);
+            }
+        }
+        times.push(insert_until(&mut world, at, key..key + 1));
+        world.run(SECOND * 3 / 2);
+    }
+    assert!(world.store.snapshots.len() >= 5, "snapshots continue");
+    (world, times)
+}
+
+#[test]
+fn outvoted_clock_changes_no_restore() {
+    reaches!(WallClockOutvoted);
+    for (servers, ahead) in [(2, 8 * DAY), (2, -8 * DAY), (3, 8 * DAY), (3, -8 * DAY)] {
+        let (world, times) = write_with_wrong_clock(servers, ahead, false);
+        for (key, time) in (0..).zip(times) {
+            assert_eq!(world.store.replay_to(time).0, rows(0..key + 1));
+        }
+    }
+}
+
+#[test]
+fn wrong_clock_of_a_lone_server_prunes_nothing_and_is_noticed_by_a_restore() {
+    reaches!(WallClockJumped);
+    for (ahead, restart) in [(8 * DAY, false), (-8 * DAY, false), (8 * DAY, true), (-8 * DAY, true)]
+    {
+        let (world, times) = write_with_wrong_clock(1, ahead, restart);
+        for (key, time) in (0..).zip(times) {
+            let (keys, replay) = world.store.replay_to(time);
+            let doubt = replay.doubt(&world.store.catalog());
+            let is_noticed = matches!(doubt, Some(ClockDoubt::Omitted(_) | ClockDoubt::WentBack));
+            // Nothing distinguishes a start with a clock that is ahead from a long stop.
+            let is_undetectable = restart && ahead > 0 && (2..6).contains(&key);
+            let is_right = keys == rows(0..key + 1);
+            assert!(
+                is_right || restart && is_noticed || is_undetectable,
+                "{ahead} {key}: {keys:?}"
+            );
+        }
+    }
 }

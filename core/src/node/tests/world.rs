@@ -566,7 +566,7 @@ impl World {
             }
             WorldEvent::Copied(log, answer) => Input::Copy { log, answer },
             WorldEvent::Backup(call) => {
-                Input::Backup(self.store.execute(self.now, &self.machines[due.to], call))
+                Input::Backup(self.store.execute(&self.machines[due.to], call))
             }
         };
         self.input(due.to, input);
@@ -588,9 +588,9 @@ impl World {
     }
 
     pub(super) fn input(&mut self, number: usize, input: Input) {
-        let now = self.now;
+        let (now, wall) = (self.now, self.store.wall_of(&self.machines[number], self.now));
         if let Some(node) = &mut self.machines[number].node {
-            node.set_wall_clock(TestStore::wall(now));
+            node.set_wall_clock(wall);
             node.handle(now, input);
         }
         self.drain(number);
@@ -684,7 +684,7 @@ impl World {
             Output::Spool { id, .. } => self.post(number, WorldEvent::Spool(id)),
             // A segment arrives even if the process stops next.
             Output::Backup(call) if TestStore::is_segment(&call) => {
-                self.store.execute(self.now, &self.machines[number], call.clone());
+                self.store.execute(&self.machines[number], call.clone());
                 self.post(number, WorldEvent::Backup(call));
             }
             Output::Backup(call) => self.post(number, WorldEvent::Backup(call)),

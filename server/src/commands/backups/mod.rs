@@ -1,6 +1,8 @@
-//! `quorate backups`: lists and verifies continuous backups. Needs no running node.
+//! `quorate backups`: lists and verifies continuous backups, which needs no running node, and
+//! requests snapshots.
 
 pub(crate) mod restore;
+mod snapshot;
 
 use std::path::PathBuf;
 
@@ -27,6 +29,13 @@ Example:
 
 Needs space for one shard in TMPDIR or /var/tmp. Exits with 1 if it finds a problem.")]
     Verify(Selection),
+    /// Upload a snapshot of a database now, and wait until it is stored
+    #[command(after_help = "\
+Example:
+  quorate backups snapshot demo --data a
+
+Works through any node. The snapshot has every write that was acknowledged before the command.")]
+    Snapshot(snapshot::Snapshot),
 }
 
 /// The backups that a command reads.
@@ -76,7 +85,7 @@ impl TimelineView {
             RangeView {
                 first_lsn: range.start.at.index.0,
                 last_lsn: range.end.index.0 - excluded,
-                from: format_time(range.start.time),
+                from: format_time(range.start.taken.time),
                 until: format_time(until),
             }
         };
@@ -103,7 +112,10 @@ impl From<BackupError> for Failure {
 }
 
 pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
-    let (Backups::List(selection) | Backups::Verify(selection)) = args;
+    let selection = match args {
+        Backups::List(selection) | Backups::Verify(selection) => selection,
+        Backups::Snapshot(args) => return snapshot::run(args),
+    };
     let (database, shard) =
         selection.database.as_deref().map(parse_database_name).transpose()?.unzip();
     let reader = BackupReader::open(&selection.from)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_core::backup::{RestoreTarget, Timeline};
+use quorate_core::backup::{ClockDoubt, RestoreTarget, Timeline};
 use quorate_core::configuration::MAIN;
 use quorate_core::{Index, WallTime};
 use quorate_io::backup::{
@@ -116,9 +116,10 @@ fn to_file(args: &Restore, reader: &BackupReader, output: &Path) -> Result<(), F
     if args.json {
         let (timeline, time) = (timeline_id(&timeline), format_time(point.time));
         let file = name.to_string();
-        return print_json(
-            &json!({ "file": file, "timeline": timeline, "lsn": point.index, "time": time }),
-        );
+        return print_json(&json!({
+            "file": file, "timeline": timeline, "lsn": point.index, "time": time,
+            "warning": clock_warning(point),
+        }));
     }
     print(&format!("restored {}/{} at {point} to {name}\n", timeline.database, timeline.shard))
 }
@@ -148,7 +149,27 @@ fn build(
             format!("cannot restore {}: {error}. Nothing was changed.{hint}", args.database);
         Failure::Refused(failure)
     })?;
+    if let Some(warning) = clock_warning(point) {
+        eprintln!("warning: {warning}");
+    }
     Ok((file, history.timeline, point))
+}
+
+fn clock_warning(point: RestorePoint) -> Option<String> {
+    let evidence = match point.doubt? {
+        ClockDoubt::Disputed(index) => {
+            format!("the clocks disagreed on whether LSN {index} was committed by then")
+        }
+        ClockDoubt::WentBack => "the commit times in the log go backwards".to_owned(),
+        ClockDoubt::Omitted(index) => {
+            format!("later writes, up to about LSN {index}, carry times before it")
+        }
+    };
+    Some(format!(
+        "a server's clock was wrong, so LSN {} may not be the state at the requested time: \
+         {evidence}. Check the data, and choose another point with --lsn if necessary",
+        point.index
+    ))
 }
 
 /// Whether `time` has only just passed, and the backup does not cover it yet.

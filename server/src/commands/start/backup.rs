@@ -10,6 +10,7 @@ use crate::exit::Failure;
 
 /// The longest time between segments. Reports and watermarks are sent at multiples of it.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+const AUDIT_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
 const DURATION_MIN: Duration = Duration::from_millis(50);
 
 /// Flags for continuous backup.
@@ -30,6 +31,10 @@ pub(super) struct BackupArgs {
     /// How far back every point in time stays restorable [default: 7d]
     #[arg(long, env = "QUORATE_BACKUP_RETENTION", value_name = "DURATION", value_parser = duration)]
     backup_retention: Option<Duration>,
+    /// How often another server checks that each database's backup can be read [default: 30s]
+    #[arg(long, env = "QUORATE_BACKUP_AUDIT_INTERVAL", value_name = "DURATION",
+        value_parser = duration)]
+    backup_audit_interval: Option<Duration>,
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
@@ -45,7 +50,7 @@ impl BackupArgs {
     pub(super) fn prepare(&self) -> Result<Option<(BackupSettings, BackupStore)>, Failure> {
         let Some(location) = &self.backup_to else {
             let tuning = self.backup_interval.or(self.backup_snapshot_interval);
-            return match tuning.or(self.backup_retention) {
+            return match tuning.or(self.backup_retention).or(self.backup_audit_interval) {
                 Some(_) => Err(Failure::usage("the other --backup flags require --backup-to")),
                 None => Ok(None),
             };
@@ -55,10 +60,14 @@ impl BackupArgs {
             interval: self.backup_interval.unwrap_or(defaults.interval),
             snapshot_interval: self.backup_snapshot_interval.unwrap_or(defaults.snapshot_interval),
             retention: self.backup_retention.unwrap_or(defaults.retention),
+            audit_interval: self.backup_audit_interval.unwrap_or(defaults.audit_interval),
             ..defaults
         };
         if settings.interval > INTERVAL_MAX {
             return Err(Failure::usage("--backup-interval must be at most 1h"));
+        }
+        if settings.audit_interval > AUDIT_INTERVAL_MAX {
+            return Err(Failure::usage("--backup-audit-interval must be at most 1d"));
         }
         let store = BackupStore::open(location);
         Ok(Some((

@@ -14,6 +14,7 @@ pub(crate) mod preview;
 pub(crate) mod readiness;
 pub(crate) mod restore;
 pub(crate) mod session;
+pub(crate) mod snapshot;
 pub(crate) mod sql;
 pub(crate) mod status;
 pub(crate) mod users;

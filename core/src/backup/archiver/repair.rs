@@ -1,0 +1,129 @@
+//! The archiver's part in audits: what it claims to have stored, and how it replaces a loss.
+
+use std::collections::BTreeSet;
+
+use super::{Archiver, Chain};
+use crate::backup::{
+    Audit, AuditBudget, AuditCycle, AuditFailure, AuditOutcome, Catalog, Lane, Loss, SegmentName,
+    SnapshotName, Verdict,
+};
+use crate::faults::{self, Fault};
+use crate::ids::{Index, NodeId};
+use crate::marks::sometimes;
+use crate::time::Time;
+
+/// The objects that the store has lost, and the progress of their replacement.
+///
+/// Damaged objects are never deleted early: the damage may lie in the path that reads them.
+#[derive(Default, Debug)]
+pub(super) struct Losses {
+    snapshots: BTreeSet<SnapshotName>,
+    segments: BTreeSet<SegmentName>,
+    /// Whether the store must be listed again.
+    needs_listing: bool,
+    /// The index that the store had reached before the latest loss.
+    end: Index,
+}
+
+impl Losses {
+    pub(super) fn has(&self, snapshot: &SnapshotName) -> bool {
+        self.snapshots.contains(snapshot)
+    }
+
+    pub(super) fn needs_listing(&self) -> bool {
+        self.needs_listing
+    }
+
+    pub(super) fn take_needs_listing(&mut self) -> bool {
+        std::mem::take(&mut self.needs_listing)
+    }
+
+    /// Removes the damaged segments from a new listing, and forgets the objects that are gone.
+    pub(super) fn apply_to(&mut self, catalog: &mut Catalog) {
+        self.segments.retain(|segment| catalog.segments.remove(segment));
+        self.snapshots.retain(|snapshot| catalog.snapshots.contains(snapshot));
+    }
+
+    /// Records a loss. The next listing shows where the intact chain ends. Segments continue from
+    /// there if the log still has the entries, and otherwise from a new snapshot.
+    pub(super) fn record(&mut self, loss: Loss) {
+        sometimes!(BackupLossFound);
+        self.needs_listing = !faults::active(Fault::BackupLossIgnored);
+        match loss {
+            Loss::MissingSnapshot(name) | Loss::DamagedSnapshot(name) => {
+                self.snapshots.insert(name);
+            }
+            Loss::DamagedSegment(name) => _ = self.segments.insert(name),
+            Loss::MissingEntry(_) => {}
+        }
+    }
+}
+
+impl Archiver {
+    fn cycle(&self, lane: Lane) -> &AuditCycle {
+        &self.audits[lane as usize]
+    }
+
+    pub(super) fn cycle_mut(&mut self, lane: Lane) -> &mut AuditCycle {
+        &mut self.audits[lane as usize]
+    }
+
+    pub(super) fn audit_failure(&self) -> Option<&AuditFailure> {
+        self.audits.iter().find_map(AuditCycle::failure)
+    }
+
+    /// The newest snapshot and the end of the chain, unless the backup is known to be incomplete.
+    fn claim(&self) -> Option<(SnapshotName, Index)> {
+        let (Chain::Open(end), Some(newest)) = (self.chain, self.snapshots.last()) else {
+            return None;
+        };
+        let end = end.index.max(newest.at.index);
+        let losses = &self.losses;
+        let is_repaired = !losses.needs_listing && !losses.has(newest) && end >= losses.end;
+        (is_repaired && self.upload.error().is_none()).then_some((*newest, end))
+    }
+
+    /// Since when an audit has been due, if one can start now.
+    pub(crate) fn audit_due(&self, now: Time, lane: Lane) -> Option<Time> {
+        let due = self.cycle(lane).due().filter(|due| *due <= now)?;
+        let is_pointless = lane == Lane::Content && self.cycle(Lane::Presence).failure().is_some();
+        self.claim().filter(|_| !is_pointless).map(|_| due)
+    }
+
+    /// Starts an audit. Returns it with the one of `peers` that runs it, or `None` for this node.
+    pub(crate) fn begin_audit(
+        &mut self,
+        now: Time,
+        lane: Lane,
+        peers: &[NodeId],
+    ) -> Option<(Audit, Option<NodeId>)> {
+        let claim = self.claim()?;
+        Some(self.cycle_mut(lane).begin(now, claim, peers))
+    }
+
+    /// Handles the outcome of an audit at the owner `me`. Returns a loss that it has revealed.
+    pub(crate) fn end_audit(
+        &mut self,
+        now: Time,
+        (me, lane): (NodeId, Lane),
+        outcome: AuditOutcome,
+        budget: AuditBudget,
+    ) -> Option<Loss> {
+        let audit = self.cycle(lane).running()?;
+        // Pruning, or a loss that the other lane has found, has overtaken the audit.
+        let is_outdated = audit.snapshot.at.index < self.pruning
+            || self.losses.has(&audit.snapshot)
+            || self.claim().is_none();
+        let is_intact = matches!(outcome, Some(Ok(Verdict::Intact { .. })));
+        let outcome = outcome.filter(|_| is_intact || !is_outdated);
+        let was_failing = self.cycle(lane).failure().is_some();
+        let loss = self.cycle_mut(lane).end(now, me, outcome, budget);
+        if let Some(loss) = loss {
+            self.losses.record(loss);
+            self.losses.end = audit.end;
+        } else if lane == Lane::Presence && was_failing && self.cycle(lane).failure().is_none() {
+            self.cycle_mut(Lane::Content).expedite(now);
+        }
+        loss
+    }
+}

@@ -1,0 +1,89 @@
+//! Audits: what a server checks in the store to confirm that a shard's latest state is restorable.
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::{Catalog, SegmentName, SnapshotName};
+use crate::ids::Index;
+
+/// How much of the store an audit reads. Each depth includes the previous ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum AuditDepth {
+    /// The first bytes of the snapshot, requested as a restore would.
+    Probe,
+    /// The names of the segments.
+    Names,
+    /// All bytes of the snapshot and the segments.
+    Content,
+}
+
+/// The owner's claim that `snapshot` and the segments after it restore everything up to `end`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Audit {
+    /// The newest snapshot.
+    pub snapshot: SnapshotName,
+    /// The last index in the store.
+    pub end: Index,
+    /// How thoroughly the claim is checked.
+    pub depth: AuditDepth,
+}
+
+/// The first thing that a restore would miss.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
+pub enum Loss {
+    /// The snapshot does not exist.
+    #[error("the snapshot at LSN {} is missing", .0.at.index)]
+    MissingSnapshot(SnapshotName),
+    /// The snapshot fails its checksum.
+    #[error("the snapshot at LSN {} is damaged", .0.at.index)]
+    DamagedSnapshot(SnapshotName),
+    /// No segment has this entry.
+    #[error("the log segment with LSN {0} is missing")]
+    MissingEntry(Index),
+    /// The segment fails its checksum, and no other replaces it.
+    #[error("the log segment with LSN {} is damaged", .0.first)]
+    DamagedSegment(SegmentName),
+}
+
+/// The result of an audit for which the store answered every request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The claim holds.
+    Intact {
+        /// The number of objects that were read.
+        objects: u64,
+        /// Their size.
+        bytes: u64,
+    },
+    /// The claim does not hold.
+    Lost(Loss),
+}
+
+impl Audit {
+    /// Follows the segments in `catalog` from the snapshot to the end, and like a restore bypasses
+    /// damaged ones that others cover. At [`AuditDepth::Content`] it calls `is_intact` for each.
+    ///
+    /// # Errors
+    /// The first error of `is_intact`.
+    pub fn check_segments<E>(
+        &self,
+        mut catalog: Catalog,
+        mut is_intact: impl FnMut(SegmentName) -> Result<bool, E>,
+    ) -> Result<Option<Loss>, E> {
+        let (mut reached, mut damaged) = (self.snapshot.at.index, None);
+        let mut chain = catalog.chain(reached).into_iter();
+        while reached < self.end {
+            let Some(segment) = chain.next() else {
+                let missing = Loss::MissingEntry(reached.next());
+                return Ok(Some(damaged.map_or(missing, Loss::DamagedSegment)));
+            };
+            if self.depth < AuditDepth::Content || is_intact(segment)? {
+                (reached, damaged) = (segment.last.index, None);
+            } else {
+                catalog.segments.remove(&segment);
+                (chain, damaged) = (catalog.chain(reached).into_iter(), Some(segment));
+            }
+        }
+        Ok(None)
+    }
+}

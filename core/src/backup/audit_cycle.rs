@@ -1,0 +1,209 @@
+//! Schedules the audits of one shard, chooses the auditor and draws the conclusions.
+//!
+//! A peer audits first. If it finds fault, the owner repeats the audit on its own view of the
+//! store, and uploads again only what it misses too. A store that is not shared, or that one
+//! server cannot read, is therefore reported but causes no uploads.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Audit, AuditDepth, BackupSettings, Loss, SnapshotName, Verdict, shortened};
+use crate::ids::{Index, NodeId};
+use crate::marks::sometimes;
+use crate::time::Time;
+
+/// A request costs as much as this many bytes of [`BackupSettings::audit_bytes`].
+const REQUEST_BYTES: u64 = 64 << 10;
+/// The delay after a failure doubles this many times.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// Why the latest audit of a shard has failed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AuditFailure {
+    /// The store has lost an object. The owner uploads a replacement.
+    Lost(Loss),
+    /// A server cannot see or read objects that the owner has not found to be lost.
+    Unreadable {
+        /// The auditor, which can be the owner.
+        server: NodeId,
+        /// What it found; at most [`super::BackupReport::ERROR_BYTES_MAX`] long.
+        reason: String,
+    },
+}
+
+/// The two kinds of audits. They run side by side, because reading a large shard takes hours.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lane {
+    /// [`AuditDepth::Probe`] or [`AuditDepth::Names`].
+    Presence,
+    /// [`AuditDepth::Content`].
+    Content,
+}
+
+/// The verdict or the store's error. `None` if the audit did not take place or is out of date.
+pub(crate) type AuditOutcome = Option<Result<Verdict, String>>;
+
+/// What the schedule of a shard's audits depends on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AuditBudget {
+    pub(crate) settings: BackupSettings,
+    /// The number of shards that share the node's budget.
+    pub(crate) shards: u64,
+}
+
+impl AuditBudget {
+    /// The time in which one shard may spend `cost`, of which the node has `per_interval`.
+    fn period(&self, cost: u64, per_interval: u64) -> Duration {
+        let intervals = cost.saturating_mul(self.shards).div_ceil(per_interval.max(1)).max(1);
+        self.settings.audit_interval.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
+    }
+}
+
+/// One lane of a shard's audits. At most one is in flight.
+#[derive(Debug)]
+pub(crate) struct AuditCycle {
+    lane: Lane,
+    due: Time,
+    next_listing: Time,
+    /// The audit in flight, and the peer that runs it.
+    running: Option<(Audit, Option<NodeId>)>,
+    /// An audit that a peer has failed and that the owner has yet to repeat.
+    complaint: Option<(Audit, NodeId, String)>,
+    failure: Option<AuditFailure>,
+    failures: u32,
+    /// Selects the next auditor.
+    turn: usize,
+}
+
+impl AuditCycle {
+    pub(super) fn new(lane: Lane, due: Time, turn: usize) -> Self {
+        let (running, complaint, failure) = (None, None, None);
+        Self { lane, due, next_listing: due, running, complaint, failure, failures: 0, turn }
+    }
+
+    pub(super) fn failure(&self) -> Option<&AuditFailure> {
+        self.failure.as_ref()
+    }
+
+    /// When the next audit is due. `None` while one is in flight.
+    pub(super) fn due(&self) -> Option<Time> {
+        self.running.is_none().then_some(self.due)
+    }
+
+    /// The audit in flight.
+    pub(super) fn running(&self) -> Option<Audit> {
+        self.running.map(|(audit, _)| audit)
+    }
+
+    /// Brings the next audit forward, unless that would hasten uploads to a store that loses them.
+    pub(super) fn expedite(&mut self, at: Time) {
+        if !matches!(self.failure, Some(AuditFailure::Lost(_))) {
+            self.due = self.due.min(at);
+        }
+    }
+
+    /// Starts an audit. Returns it with the one of `peers` that runs it, or `None` for the owner.
+    pub(super) fn begin(
+        &mut self,
+        now: Time,
+        (snapshot, end): (SnapshotName, Index),
+        peers: &[NodeId],
+    ) -> (Audit, Option<NodeId>) {
+        assert!(self.running.is_none(), "one audit per lane");
+        if let Some((audit, ..)) = self.complaint {
+            return *self.running.insert((audit, None));
+        }
+        let depth = match self.lane {
+            Lane::Content => AuditDepth::Content,
+            Lane::Presence if now < self.next_listing && self.failure.is_none() => {
+                AuditDepth::Probe
+            }
+            Lane::Presence => AuditDepth::Names,
+        };
+        self.turn = self.turn.wrapping_add(1);
+        let auditor = match self.failure {
+            // Only the server that has complained can withdraw its complaint.
+            Some(AuditFailure::Unreadable { server, .. }) if peers.contains(&server) => {
+                Some(server)
+            }
+            _ => self.turn.checked_rem(peers.len()).map(|turn| peers[turn]),
+        };
+        *self.running.insert((Audit { snapshot, end, depth }, auditor))
+    }
+
+    /// Ends the audit in flight at the owner `me`. Returns a loss that must be repaired.
+    pub(super) fn end(
+        &mut self,
+        now: Time,
+        me: NodeId,
+        outcome: AuditOutcome,
+        budget: AuditBudget,
+    ) -> Option<Loss> {
+        let ((audit, peer), complaint) = (self.running.take()?, self.complaint.take());
+        let Some(outcome) = outcome else {
+            self.due = now + budget.settings.interval;
+            return None;
+        };
+        let failure = match (outcome, peer, complaint) {
+            (Ok(Verdict::Intact { objects, bytes }), _, None) => {
+                let cost = bytes.saturating_add(objects.saturating_mul(REQUEST_BYTES));
+                self.pass(now, audit.depth, cost, budget);
+                return None;
+            }
+            (Ok(Verdict::Intact { .. }), _, Some((_, server, reason))) => {
+                sometimes!(BackupUnreadableByPeer);
+                AuditFailure::Unreadable { server, reason }
+            }
+            (Ok(Verdict::Lost(loss)), Some(peer), _) => {
+                self.complaint = Some((audit, peer, loss.to_string()));
+                return None;
+            }
+            (Err(error), Some(peer), _) => {
+                self.complaint = Some((audit, peer, shortened(error)));
+                return None;
+            }
+            (Ok(Verdict::Lost(loss)), None, _) => AuditFailure::Lost(loss),
+            (Err(error), None, _) => {
+                AuditFailure::Unreadable { server: me, reason: shortened(error) }
+            }
+        };
+        self.fail(now, failure, &budget.settings)
+    }
+
+    fn pass(&mut self, now: Time, depth: AuditDepth, cost: u64, budget: AuditBudget) {
+        let settings = &budget.settings;
+        (self.failure, self.failures) = (None, 0);
+        self.due = match depth {
+            AuditDepth::Content => now + budget.period(cost, settings.audit_bytes),
+            AuditDepth::Probe | AuditDepth::Names => now + settings.audit_interval,
+        };
+        if depth == AuditDepth::Names {
+            self.next_listing = now + budget.period(1, settings.audit_listings);
+        }
+    }
+
+    fn fail(
+        &mut self,
+        now: Time,
+        failure: AuditFailure,
+        settings: &BackupSettings,
+    ) -> Option<Loss> {
+        let loss = match failure {
+            AuditFailure::Lost(loss) => Some(loss),
+            AuditFailure::Unreadable { .. } => None,
+        };
+        let doubled = |delay: Duration, times: u32| delay * (1 << times.min(DOUBLINGS_MAX));
+        // Repeating an upload or a complete read is expensive, and repeating a listing is not.
+        let is_expensive = loss.is_some() || self.lane == Lane::Content;
+        self.due = now
+            + match self.failures.checked_sub(1) {
+                Some(repeats) if is_expensive => doubled(settings.audit_interval, repeats),
+                _ => doubled(settings.interval, self.failures).min(settings.audit_interval),
+            };
+        let is_same_kind = matches!(self.failure, Some(AuditFailure::Lost(_))) == loss.is_some();
+        self.failures = if is_same_kind { self.failures.saturating_add(1) } else { 1 };
+        self.failure = Some(failure);
+        loss
+    }
+}

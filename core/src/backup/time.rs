@@ -1,0 +1,68 @@
+//! The two kinds of time that label the entries and objects of a backup.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::time::WallTime;
+
+/// A wall-clock time, with the range of the clocks that contradict it and could not be outvoted.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Stamp {
+    /// The most plausible time.
+    pub time: WallTime,
+    /// At most `time`.
+    pub earliest: WallTime,
+    /// At least `time`.
+    pub latest: WallTime,
+}
+
+impl Stamp {
+    /// A time that no clock contradicts.
+    #[must_use]
+    pub const fn certain(time: WallTime) -> Self {
+        Self { time, earliest: time, latest: time }
+    }
+
+    /// Whether no clock contradicts the time.
+    #[must_use]
+    pub fn is_certain(self) -> bool {
+        self.earliest == self.latest
+    }
+}
+
+impl std::ops::Add<Duration> for Stamp {
+    type Output = Self;
+
+    fn add(self, elapsed: Duration) -> Self {
+        let add = |time: WallTime| WallTime(time.0.saturating_add(micros(elapsed)));
+        Self { time: add(self.time), earliest: add(self.earliest), latest: add(self.latest) }
+    }
+}
+
+/// For how many microseconds a timeline has been backed up, by the monotonic clocks of its owners.
+///
+/// Each owner continues from the last value that it finds, so time without a running owner does
+/// not count, and no wall clock has any influence.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Uptime(pub u64);
+
+impl Uptime {
+    /// The time elapsed since `earlier`, or zero if `earlier` is later.
+    #[must_use]
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
+    }
+}
+
+impl std::ops::Add<Duration> for Uptime {
+    type Output = Self;
+
+    fn add(self, elapsed: Duration) -> Self {
+        Self(self.0.saturating_add(micros(elapsed)))
+    }
+}
+
+pub(super) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}

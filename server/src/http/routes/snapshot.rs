@@ -1,0 +1,46 @@
+//! `POST /db/{db}/snapshot`: stores a snapshot of a shard in the continuous backup.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quorate_core::backup::SnapshotFailure;
+use quorate_core::configuration::MAIN;
+use quorate_core::{Command, CommandError, Reply};
+use quorate_io::backup::format_time;
+
+use super::sql::ShardParam;
+use crate::api::backup::{SnapshotBody, SnapshotView};
+use crate::http::body::JsonBodyOrDefault;
+use crate::http::{App, error_response, unavailable};
+
+/// Default and maximum time to wait for the upload.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+pub(crate) async fn snapshot(
+    State(app): State<App>,
+    Path(database): Path<String>,
+    Query(ShardParam { shard }): Query<ShardParam>,
+    JsonBodyOrDefault(body): JsonBodyOrDefault<SnapshotBody>,
+) -> Response {
+    let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
+    let command = Command::BackupSnapshot { database, shard: shard.clone(), timeout };
+    match app.handle.command(command).await {
+        Ok(Reply::BackupSnapshot(name)) => {
+            let shard = shard.unwrap_or_else(|| MAIN.to_owned());
+            let (lsn, time) = (name.at.index.0, format_time(name.taken.time));
+            Json(SnapshotView { shard, lsn, time }).into_response()
+        }
+        Ok(Reply::Failed(error @ CommandError::Refused(_))) => {
+            error_response(StatusCode::NOT_FOUND, &error.to_string())
+        }
+        Ok(Reply::Failed(error @ CommandError::BackupSnapshot(SnapshotFailure::Disabled))) => {
+            error_response(StatusCode::CONFLICT, &error.to_string())
+        }
+        Ok(Reply::Failed(error)) => unavailable(error),
+        _ => unavailable(CommandError::Stopping),
+    }
+}
