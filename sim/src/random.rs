@@ -42,6 +42,10 @@ pub(crate) enum RngStream {
     Backup = 30,
     /// The plan for small session tables and memory budgets.
     Overload = 45,
+    /// Which limits are small.
+    Knobs = 57,
+    /// The plan for clients that contend for one table.
+    Contention = 58,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

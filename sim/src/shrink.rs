@@ -1,5 +1,5 @@
-//! Minimizes a failing run. The shrinker removes scheduled actions, hosts, clients and random
-//! faults, in that order, and repeats until nothing more can be removed.
+//! Minimizes a failing run. The shrinker removes small limits, scheduled actions, hosts, clients
+//! and random faults, in that order, and repeats until nothing more can be removed.
 //!
 //! The schedule is minimized with *ddmin* (Zeller and Hildebrandt, *Simplifying and isolating
 //! failure-inducing input*, 2002). Any removal changes later random draws, so a smaller case is a
@@ -69,6 +69,7 @@ pub(crate) fn shrink(
     shrinker.accept_first_failing(vec![truncated]);
     loop {
         let size = size(&shrinker.best);
+        shrinker.shrink_small_limits();
         shrinker.shrink_schedule();
         shrinker.shrink_hosts();
         shrinker.shrink_clients();
@@ -83,10 +84,10 @@ pub(crate) fn shrink(
 }
 
 /// A signature of the case's size, used to detect progress.
-fn size(case: &Case) -> [usize; 5] {
+fn size(case: &Case) -> [usize; 6] {
     let left_out = [&case.without_hosts, &case.without_clients, &case.without_apps];
     let [hosts, clients, apps] = left_out.map(BTreeSet::len);
-    [case.schedule.len(), hosts, clients, apps, case.without.len()]
+    [case.schedule.len(), hosts, clients, apps, case.without.len(), case.small_limits.len()]
 }
 
 impl Shrinker<'_> {
@@ -155,6 +156,20 @@ impl Shrinker<'_> {
             if !self.accept_first_failing(candidates) {
                 return;
             }
+        }
+    }
+
+    /// Restores the limits' usual values: all at once, then in ever smaller groups.
+    fn shrink_small_limits(&mut self) {
+        let mut size = self.best.small_limits.len();
+        while size > 0 {
+            let names: Vec<String> = self.best.small_limits.keys().cloned().collect();
+            for group in names.chunks(size) {
+                let mut case = self.best.clone();
+                case.small_limits.retain(|name, _| !group.contains(name));
+                self.accept_first_failing(vec![case]);
+            }
+            size /= 2;
         }
     }
 

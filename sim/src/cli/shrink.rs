@@ -135,6 +135,9 @@ impl Shrink {
                 self.seconds
             );
         }
+        for (name, value) in &case.small_limits {
+            println!("  {name} is {value}");
+        }
         let mut sorted: Vec<&ScheduledAction> = case.schedule.iter().collect();
         sorted.sort_by_key(|scheduled| scheduled.at);
         for scheduled in sorted {

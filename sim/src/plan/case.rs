@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AddressKnowledge, Plan, Profile, ScheduledAction, schedule};
+use super::{AddressKnowledge, Plan, Profile, ScheduledAction, SmallLimits, knobs, schedule};
 
 /// A run derived from a seed, with parts omitted or edited.
 ///
@@ -31,6 +31,9 @@ pub struct Case {
     /// The names of the [`RANDOM_FAULTS`] that are disabled.
     #[serde(default)]
     pub without: BTreeSet<String>,
+    /// The limits that are small, with their values.
+    #[serde(default)]
+    pub small_limits: SmallLimits,
     /// The faults and operator requests.
     pub schedule: Vec<ScheduledAction>,
 }
@@ -80,14 +83,15 @@ pub(super) fn disable_random_fault(plan: &mut Plan, name: &str) {
 impl Case {
     /// Creates the complete case for a seed.
     pub fn of(seed: u64, profile: Profile) -> Self {
-        Self { seed, profile, schedule: schedule(&profile.plan(seed)), ..Self::default() }
+        let plan = profile.plan(seed);
+        Self { seed, profile, schedule: schedule(&plan), small_limits: plan.small_limits, ..Self::default() }
     }
 
     /// Parses a case from JSON.
     ///
     /// # Errors
-    /// Returns a message if the JSON is invalid or refers to a host, client or fault that does not
-    /// exist.
+    /// Returns a message if the JSON is invalid or refers to a host, client, fault or limit that
+    /// does not exist.
     pub fn parse(text: &str) -> Result<Self, String> {
         let case: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let plan = case.profile.plan(case.seed);
@@ -113,6 +117,7 @@ impl Case {
                 ));
             }
         }
+        knobs::validate(&case.small_limits)?;
         let host = case.schedule.iter().find_map(|scheduled| {
             scheduled.action.last_host().filter(|host| *host >= plan.hosts.len())
         });
@@ -157,6 +162,7 @@ impl Case {
         plan.failover = plan.failover.filter(|failover| !failover.apps.is_empty());
         self.without.iter().for_each(|name| disable_random_fault(&mut plan, name));
         plan.idle_clients.clone_from(&self.without_clients);
+        plan.small_limits.clone_from(&self.small_limits);
         plan.schedule = Some(self.schedule.clone());
         plan
     }
@@ -195,6 +201,10 @@ mod tests {
         );
         let unknown = parse_error(|case| case.without.extend(["los".to_owned()]));
         assert!(unknown.contains("'los'") && unknown.contains("loss"), "{unknown}");
+        let limit = parse_error(|case| case.small_limits.extend([("raft.read".to_owned(), 1)]));
+        assert!(limit.contains("'raft.read'") && limit.contains("raft.reads_max"), "{limit}");
+        let zero = parse_error(|case| case.small_limits.extend([("raft.reads_max".to_owned(), 0)]));
+        assert!(zero.contains("at least 1"), "{zero}");
         let bad_host = parse_error(|case| {
             let action = crate::plan::Action::Pause { host: 77, lasts: 1 };
             case.schedule.push(ScheduledAction { at: 1, action });

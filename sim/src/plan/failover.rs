@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::client::{ClientConfig, ReadConsistency, Strategy};
+use quorate_core::client::{ClientConfig, ClientLimits, ReadConsistency, ServiceLimits, Strategy};
 use quorate_core::configuration::{MAIN, QuorumRule};
 
 use self::AppWorkload::{Appends, Bank, Counters, Registers};
@@ -79,6 +79,10 @@ pub struct AppPlan {
 pub struct FailoverPlan {
     /// The clients.
     pub apps: Vec<AppPlan>,
+    /// The limits of every client.
+    pub client_limits: ClientLimits,
+    /// The servers' limits for each connection.
+    pub service_limits: ServiceLimits,
     /// The mean interval between client faults in milliseconds, or 0 for none.
     pub fault_every_ms: u64,
     /// The relative weights of [`FailoverPlan::FAULTS`].
@@ -186,6 +190,7 @@ impl FailoverPlan {
             after_close_ppm: rng.pick(&[0, 500_000, 1_000_000]),
             register_max: rng.pick(&[12, 24, 40]),
             linearizable,
+            ..Self::default()
         }
     }
 }

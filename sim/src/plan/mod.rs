@@ -9,6 +9,7 @@ mod case;
 mod databases;
 mod failover;
 mod hosts;
+mod knobs;
 mod merges;
 mod partition_shapes;
 mod profile;
@@ -24,6 +25,7 @@ pub use case::{Case, RANDOM_FAULTS, RandomFault};
 pub use databases::{ClientPlan, ClientWorkload, DatabasePlan, IsolatedHost};
 pub use failover::{AppPlan, AppWorkload, FailoverPlan};
 pub use hosts::{AddressKnowledge, Credentials, HostPlan};
+pub use knobs::SmallLimits;
 pub use merges::MergePlan;
 pub use profile::Profile;
 pub use schedule::{ScheduledAction, schedule};
@@ -34,6 +36,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_core::configuration::Defaults;
+use quorate_core::node::NodeLimits;
 use quorate_core::{Limits, Timings};
 
 use crate::network::MS;
@@ -165,6 +168,10 @@ pub struct Plan {
     pub timings: Timings,
     /// The Raft batch and snapshot limits of the nodes.
     pub limits: Limits,
+    /// The limits on the nodes' own tables and queues.
+    pub node_limits: NodeLimits,
+    /// Values that replace limits in the rest of the plan when the run starts.
+    pub small_limits: SmallLimits,
     /// The cluster defaults with which a node bootstraps.
     pub defaults: Defaults,
     /// The time in nanoseconds at which faults stop and the fault-free phase begins.
@@ -289,6 +296,8 @@ impl Plan {
             seed,
             timings,
             limits: limits(&mut rng),
+            node_limits: NodeLimits::default(),
+            small_limits: knobs::draw(seed),
             defaults,
             faults_until,
             initial_partition,
@@ -347,6 +356,7 @@ impl Plan {
         plan.hosts = (0..hosts).map(HostPlan::plain).collect();
         plan.timings = Timings::default();
         plan.limits = Limits::default();
+        plan.small_limits.clear();
         plan.defaults = Defaults::default();
         plan.faults_until = duration_ms * MS;
         plan.initial_partition = None;
@@ -477,6 +487,7 @@ impl fmt::Display for Plan {
         }
         writeln!(f, "  {:?}", self.timings)?;
         writeln!(f, "  {:?}", self.limits)?;
+        writeln!(f, "  overridden by small limits: {:?}", self.small_limits)?;
         writeln!(f, "  {:?}", self.defaults)?;
         writeln!(f, "  {:?}", self.network)?;
         writeln!(f, "  {:?}", self.disks)?;

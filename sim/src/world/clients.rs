@@ -89,6 +89,8 @@ pub(crate) struct DirectClients {
     pub requests: BTreeMap<u64, PendingRequest>,
     /// Requests that a node forwarded to an owner, by the sender's link id and the request id.
     forwarded: BTreeMap<(LinkId, u64), IssuedRequest>,
+    /// The fragments of the message that is being sent, by the sender's link id.
+    pub(super) fragments: BTreeMap<LinkId, Vec<u8>>,
     pub(super) watermarks: Watermarks,
     pub(super) snapshots: SnapshotReads,
     /// Sessions and their exactly-once operations.
@@ -154,6 +156,7 @@ impl DirectClients {
     /// Forgets the requests forwarded over a link that has closed.
     pub(super) fn forget_link(&mut self, link: LinkId) {
         self.forwarded.extract_if((link, 0)..=(link, u64::MAX), |_, _| true).for_each(drop);
+        self.fragments.remove(&link);
     }
 }
 

@@ -116,7 +116,9 @@ impl World {
             }
         }
         let behind = ranges.values().map(|(first, last)| last - first).max();
-        let entries_per_round = limits.append_count_max * limits.in_flight_max;
+        // An entry has a few hundred bytes.
+        let entries_per_append = limits.append_count_max.min(limits.append_bytes_max / 300).max(1);
+        let entries_per_round = entries_per_append * limits.in_flight_max;
         let rounds = behind.unwrap_or(0) / u64::try_from(entries_per_round).unwrap_or(1).max(1);
         let round_us = 2 * network.latency_max_us()
             + self.plan.disks.sync_max_us

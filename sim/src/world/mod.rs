@@ -129,6 +129,7 @@ pub(crate) struct World {
 impl World {
     /// Creates the initial state of a run.
     pub(crate) fn new(plan: Plan, fingerprint: Fingerprint, trace: Trace) -> Self {
+        let plan = plan.with_small_limits_applied();
         let seed = plan.seed;
         let mut rng = RngStreams::new(seed);
         let mut queue = Queue::default();

@@ -68,6 +68,13 @@ const UNCHECKED_PACKET_TAGS: [u8; 6] = [2, 5, 11, 13, 14, 15];
 /// The time that the transport takes to report its traffic counters.
 const TRAFFIC_REPORT_DELAY: u64 = MS / 10;
 
+fn decode_sent(host: usize, bytes: &[u8]) -> Result<Packet, Violation> {
+    wire::decode_packet(bytes).map_err(|error| {
+        let detail = format!("host {host} sends a packet that cannot be decoded: {error}");
+        Violation::new("sent-undecodable", detail)
+    })
+}
+
 impl World {
     pub(super) fn execute_output(
         &mut self,
@@ -411,10 +418,7 @@ impl World {
         side: Side,
         bytes: &Bytes,
     ) -> Result<(bool, Option<MessageId>), Violation> {
-        let packet = wire::decode_packet(bytes).map_err(|error| {
-            let detail = format!("host {host} sends a packet that cannot be decoded: {error}");
-            Violation::new("sent-undecodable", detail)
-        })?;
+        let packet = decode_sent(host, bytes)?;
         let Some(link_state) = self.network.links.get(link) else { return Ok((false, None)) };
         let to = link_state.nodes[1 - side];
         let other = link_state.ends[1 - side];
@@ -686,6 +690,13 @@ impl World {
         packet: &Packet,
     ) -> CheckResult {
         match packet {
+            Packet::Fragment { last, bytes } => {
+                let fragments = &mut self.clients.fragments;
+                fragments.entry(link.id(side)).or_default().extend_from_slice(bytes);
+                if *last && let Some(message) = fragments.remove(&link.id(side)) {
+                    self.track_forwarded_packet(host, link, side, &decode_sent(host, &message)?)?;
+                }
+            }
             Packet::Sql { id, log, kind, .. } => {
                 self.clients.record_forward(link.id(side), *id, (*log, *kind, self.now));
             }

@@ -148,7 +148,7 @@ impl World {
         let request_memory = self.plan.databases.as_ref().and_then(|plan| plan.request_memory);
         NodeConfig {
             limits: Limits { window: self.window(), ..self.plan.limits },
-            node_limits: quorate_core::node::NodeLimits::default(),
+            node_limits: self.plan.node_limits,
             shards: self.plan.databases.as_ref().map(|plan| plan.limits),
             request_memory: request_memory.map(MemoryBudget::new).unwrap_or_default(),
             name: host_state.plan.name.clone(),

@@ -284,6 +284,7 @@ impl World {
             dial_stagger: plan.idle_timeout / 5,
             backoff_max: plan.backoff_max,
             replay_bytes_max: REPLAY_BYTES_MAX,
+            limits: self.plan.failover.as_ref().map(|plan| plan.client_limits).unwrap_or_default(),
             ..ClientConfig::new(seeds)
         };
         app.client = Some(Client::new(config, seed, app.clock.local(self.now)));

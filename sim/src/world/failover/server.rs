@@ -100,8 +100,9 @@ impl World {
             return;
         }
         let (welcome, layout) = (greeting(node.id()), node.layout());
+        let limits = self.plan.failover.as_ref().map(|plan| plan.service_limits);
         if let Some(state) = self.host_connections(host) {
-            state.services.insert(conn, Service::default());
+            state.services.insert(conn, Service::new(limits.unwrap_or_default()));
         }
         let copies =
             self.host_connections(host).map(|state| state.copies.clone()).unwrap_or_default();
