@@ -57,7 +57,7 @@ impl RecordedStep {
 pub(super) enum SnapshotState {
     #[default]
     NotRequested,
-    /// The demotion waits for it until this time.
+    /// The demotion waits for it until this time, and then goes ahead without it.
     Opening(SnapshotKey, Time),
     Open(SnapshotKey),
     /// It could not be opened or was lost. Reads take the write lock instead.

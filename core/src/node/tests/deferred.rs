@@ -101,6 +101,48 @@ fn demoted_transaction_cannot_overwrite_a_later_update() {
 }
 
 #[test]
+fn reads_that_were_too_large_to_record_conflict_with_any_write() {
+    let (mut world, _, _, at) = cluster();
+    let txn = begin(&mut world, at, true);
+    let select = sql("SELECT v FROM t WHERE k = ?", &[1]).statements()[0].clone();
+    assert!(step(&mut world, at, txn, Transaction::new(vec![select; 5_000])).is_ok());
+    assert_done(&write(&mut world, at, set(2, 7)));
+    assert_eq!(step(&mut world, at, txn, set(1, 2)), Err(517));
+}
+
+/// Demotes a reader in favor of another transaction before the reader's snapshot has opened.
+fn demote_before_snapshot(world: &mut World, owner: usize) -> (TransactionId, TransactionId) {
+    let reader = begin(world, owner, true);
+    assert_reads(world, owner, reader, (1, 1));
+    world.machines[owner].snapshot_latency = SECOND * 2;
+    let writer = begin(world, owner, false);
+    world.machines[owner].snapshot_latency = Duration::ZERO;
+    (reader, writer)
+}
+
+#[test]
+fn snapshot_that_opens_after_the_demotion_is_used_if_nothing_has_changed() {
+    let (mut world, _, owner, _) = cluster();
+    let (reader, writer) = demote_before_snapshot(&mut world, owner);
+    world.run(SECOND * 2);
+    assert_eq!(step(&mut world, owner, writer, set(1, 7)), Ok(None));
+    assert_done(&commit(&mut world, owner, writer));
+    assert_reads(&mut world, owner, reader, (1, 1));
+}
+
+#[test]
+fn snapshot_that_opens_after_another_write_is_discarded() {
+    let (mut world, log, owner, _) = cluster();
+    let (reader, writer) = demote_before_snapshot(&mut world, owner);
+    assert_eq!(step(&mut world, owner, writer, set(1, 7)), Ok(None));
+    assert_done(&commit(&mut world, owner, writer));
+    world.run(SECOND * 2);
+    assert_eq!(world.shard(owner, log).snapshot_count(), 0);
+    let select = sql("SELECT v FROM t WHERE k = ?", &[1]);
+    assert_eq!(step(&mut world, owner, reader, select), Err(517));
+}
+
+#[test]
 fn transaction_that_is_immediate_or_has_written_is_not_demoted() {
     for deferred in [false, true] {
         let (mut world, _, _, at) = cluster();

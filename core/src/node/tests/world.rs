@@ -55,6 +55,8 @@ pub(super) struct Machine {
     pub sync_latency: Duration,
     /// How long an engine call takes.
     pub engine: Duration,
+    /// How much longer a query in a snapshot takes.
+    pub snapshot_latency: Duration,
     /// Simulates a full disk: databases open, but every write fails.
     pub disk_full: bool,
     /// Copies that fail to open with an I/O error.
@@ -670,7 +672,10 @@ impl World {
             }
             Output::Engine { log, call } => {
                 self.engine_calls += 1;
-                let at = self.now + self.machines[number].engine;
+                let mut at = self.now + self.machines[number].engine;
+                if matches!(call.kind, EngineCallKind::QuerySnapshot(..)) {
+                    at = at + self.machines[number].snapshot_latency;
+                }
                 self.schedule(at, number, WorldEvent::Engine(log, call));
             }
             Output::ReadLog { log, read } => self.post(number, WorldEvent::ReadLog(log, read)),

@@ -30,7 +30,7 @@ use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
 const MARKER: &str = "BEGIN DEFERRED";
-/// How long a demotion waits for its snapshot.
+/// The longest that a demotion waits for its snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long after a deferred transaction has read and then written, others are expected to.
 const UPGRADE_MEMORY: Duration = Duration::from_secs(10);
@@ -223,7 +223,7 @@ impl Shard {
         let number = u64::MAX - self.writer.demoted.snapshots_opened;
         let (id, key, deadline) =
             (RequestId(number), SnapshotKey(number), self.now + SNAPSHOT_TIMEOUT);
-        reads.snapshot = SnapshotState::Opening(key, deadline);
+        reads.snapshot = SnapshotState::Opening(key, deadline.min(self.now + self.limits.demotion_delay));
         self.writer.demoted.queries.insert(id, SnapshotQuery::Open(key));
         let snapshot = Some(SnapshotAccess::Open(SnapshotId { holder: self.raft.node(), key }));
         let (transaction, consistency) = (Transaction::default(), Consistency::Local);
@@ -231,10 +231,13 @@ impl Shard {
         true
     }
 
+    /// Accepts a snapshot if it has the state that its transaction has read. One that was opened
+    /// only after the demotion may already contain another writer's changes.
     fn on_snapshot_opened(&mut self, key: SnapshotKey, reply: &Reply) {
-        let reads = self.writer.interactive.as_mut().and_then(|open| open.reads.as_mut());
+        let locked = self.writer.interactive.as_mut().and_then(|open| open.reads.as_mut());
+        let demoted = self.writer.demoted.open.values_mut().map(|open| &mut open.reads);
         let awaits = |reads: &&mut ReadSet| matches!(reads.snapshot, SnapshotState::Opening(k, _) if k == key);
-        if let Some(reads) = reads.filter(awaits) {
+        if let Some(reads) = locked.into_iter().chain(demoted).find(awaits) {
             if matches!(reply, Reply::Done { at, .. } if *at == reads.at) {
                 reads.snapshot = SnapshotState::Open(key);
                 return;
@@ -248,10 +251,7 @@ impl Shard {
     fn demote(&mut self) {
         let Some(open) = self.writer.interactive.take() else { return };
         let InteractiveTransaction { id, begun, idle_since, reads, waiting, .. } = open;
-        let mut reads = reads.unwrap_or_default();
-        if let SnapshotState::Opening(..) = reads.snapshot {
-            reads.snapshot = SnapshotState::Unavailable;
-        }
+        let reads = reads.unwrap_or_default();
         self.writer.demoted.open.insert(id, Demoted { begun, idle_since, reads });
         self.rollback_if(true);
         for request in waiting {
