@@ -128,6 +128,10 @@ faults! {
     CompactedIntoRun = "compacted-into-a-run",
     /// A demoted transaction writes although the data that it has read has changed.
     DemotedReadsNotValidated = "demoted-reads-not-validated",
+    /// A demoted transaction is validated although some of its reads were too large to record.
+    UnrecordedReadsValidated = "unrecorded-reads-validated",
+    /// A demoted transaction continues on a snapshot at another position than the one it has read.
+    DemotedToLaterSnapshot = "demoted-to-a-later-snapshot",
 }
 
 #[cfg(quorate_faults)]

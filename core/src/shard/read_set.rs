@@ -1,6 +1,7 @@
 //! The record of a deferred transaction's reads, with which it is validated after a demotion.
 
 use crate::engine::{Position, Rows, SqlError, Statement, Transaction, Value};
+use crate::faults::{self, Fault};
 use crate::snapshot_read::SnapshotKey;
 use crate::spool::comparable;
 use crate::time::Time;
@@ -104,7 +105,9 @@ impl ReadSet {
 
     /// Whether repeating the steps can show that they are valid at `position`.
     pub(super) fn can_validate_at(&self, position: Position) -> bool {
-        position == self.at || !self.is_incomplete
+        position == self.at
+            || !self.is_incomplete
+            || faults::active(Fault::UnrecordedReadsValidated)
     }
 
     /// The first step from index `from` on that must be repeated at `position`, and its index.

@@ -59,7 +59,7 @@ pub const RANDOM_FAULTS: [RandomFault; 15] = [
     ("clock-drift", |plan| plan.clocks.drift_ppm = 0),
     ("engine-faults", |plan| {
         if let Some(databases) = &mut plan.databases {
-            (databases.hiccup_ppm, databases.fail_ppm) = (0, 0);
+            (databases.hiccup_ppm, databases.fail_ppm, databases.busy_readers_ppm) = (0, 0, 0);
         }
     }),
     ("client-faults", |plan| {
@@ -84,7 +84,13 @@ impl Case {
     /// Creates the complete case for a seed.
     pub fn of(seed: u64, profile: Profile) -> Self {
         let plan = profile.plan(seed);
-        Self { seed, profile, schedule: schedule(&plan), small_limits: plan.small_limits, ..Self::default() }
+        Self {
+            seed,
+            profile,
+            schedule: schedule(&plan),
+            small_limits: plan.small_limits,
+            ..Self::default()
+        }
     }
 
     /// Parses a case from JSON.

@@ -11,7 +11,7 @@ use quorate_core::configuration::{
 };
 use quorate_core::shard::ShardLimits;
 
-use super::{HostPlan, SessionPlan, zero_or_up_to};
+use super::{HostPlan, SessionPlan, SmallLimits, knobs, zero_or_up_to};
 use crate::network::MS;
 use crate::random::SimRng;
 
@@ -97,6 +97,9 @@ pub struct DatabasePlan {
     pub call_max_us: u64,
     /// The probability that a call takes up to a second longer, in parts per million.
     pub hiccup_ppm: u32,
+    /// The probability that a query in a snapshot waits up to 200 ms for a reader, in parts per
+    /// million.
+    pub busy_readers_ppm: u32,
     /// The probability that a call fails, in parts per million.
     pub fail_ppm: u32,
     /// The mean interval between scheduled engine faults in milliseconds, or 0 for none.
@@ -151,6 +154,27 @@ impl DatabasePlan {
                 .map(client)
                 .to_vec(),
             ..DatabasePlan::default()
+        }
+    }
+
+    /// Adds clients whose interactive transactions contend for one table, so that deferred ones are
+    /// often demoted and then find their data changed.
+    pub(super) fn add_contention(&mut self, rng: &mut SimRng, small_limits: &mut SmallLimits) {
+        let client = ClientPlan {
+            workload: ClientWorkload::Bank,
+            database: 0,
+            shard: MAIN,
+            every_ms: 100,
+            timeout_ms: 2_000,
+            sticky: true,
+            home: 0,
+            sessions: None,
+        };
+        self.clients.extend(std::iter::repeat_n(client, 3));
+        self.limits.demotion_delay = Duration::from_millis(rng.pick(&[0, 20]));
+        self.busy_readers_ppm = rng.pick(&[100_000, 500_000]);
+        if rng.one_in(2) {
+            small_limits.extend(knobs::draw_one(rng, "shard.read_set_bytes_max"));
         }
     }
 

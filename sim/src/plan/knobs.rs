@@ -130,8 +130,15 @@ fn service(plan: &mut Plan) -> Option<&mut ServiceLimits> {
 pub(super) fn draw(seed: u64) -> SmallLimits {
     let mut rng = SimRng::new(seed, RngStream::Knobs);
     let ppm = rng.pick(&[0, 0, 0, 100_000, 250_000, 500_000]);
-    let small = |knob: &Knob| rng.chance(ppm).then(|| (knob.name.to_owned(), rng.pick(knob.values)));
+    let small =
+        |knob: &Knob| rng.chance(ppm).then(|| (knob.name.to_owned(), rng.pick(knob.values)));
     KNOBS.iter().filter_map(small).collect()
+}
+
+/// Draws a small value for the limit with this name.
+pub(super) fn draw_one(rng: &mut SimRng, name: &str) -> Option<(String, u64)> {
+    let knob = KNOBS.iter().find(|knob| knob.name == name)?;
+    Some((name.to_owned(), rng.pick(knob.values)))
 }
 
 /// Checks the small limits of a case file.

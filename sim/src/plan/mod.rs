@@ -259,6 +259,11 @@ impl Plan {
         if !sessions.one_in(3) {
             databases = databases.map(|plan| plan.with_sessions(&mut sessions));
         }
+        let mut small_limits = knobs::draw(seed);
+        let mut contention = SimRng::new(seed, RngStream::Contention);
+        if let Some(plan) = databases.as_mut().filter(|_| contention.one_in(5)) {
+            plan.add_contention(&mut contention, &mut small_limits);
+        }
         let mut clients = SimRng::new(seed, RngStream::Failover);
         let mut failover = match &mut databases {
             Some(plan) if clients.one_in(2) => Some(FailoverPlan::draw(&mut clients, plan, &hosts)),
@@ -297,7 +302,7 @@ impl Plan {
             timings,
             limits: limits(&mut rng),
             node_limits: NodeLimits::default(),
-            small_limits: knobs::draw(seed),
+            small_limits,
             defaults,
             faults_until,
             initial_partition,

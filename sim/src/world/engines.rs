@@ -57,6 +57,7 @@ impl World {
         }
         let wait = self.draw_engine_latency(host);
         if call.kind.is_for_readers() {
+            let wait = wait + self.draw_wait_for_reader(&call.kind);
             self.queue
                 .push(self.now + wait, SimEvent::Query { process, log, call: Box::new(call) });
             return Ok(());
@@ -102,6 +103,14 @@ impl World {
         let extra = if hiccup { self.rng.engine.below(1_000 * MS) } else { 0 };
         let hang = self.hosts[host].engines_hang_until.saturating_sub(self.now);
         hang + wait + extra + self.hosts[host].engine_delay
+    }
+
+    /// How long a query waits for the connection of its snapshot. The writer may overtake it.
+    fn draw_wait_for_reader(&mut self, kind: &EngineCallKind) -> u64 {
+        let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.busy_readers_ppm);
+        let may_wait =
+            matches!(kind, EngineCallKind::QuerySnapshot(..)) && self.fault_free.is_none();
+        if may_wait && self.rng.engine.chance(ppm) { self.rng.engine.below(200 * MS) } else { 0 }
     }
 
     /// Closes the engine of a copy, discarding any open transaction.

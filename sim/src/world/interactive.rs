@@ -5,15 +5,16 @@
 //! inserts a unique key that shows whether it was committed.
 //!
 //! Half of the transfers are deferred, so they may be demoted between any two steps. Each reads its
-//! accounts again in the step that writes them: a different balance would be a lost update.
+//! accounts again in the step that writes them: a different balance would be a lost update. Half
+//! of the transfers also read the whole table with each account, and it must not change in between.
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::Statement;
-use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId, deferred_begin};
+use quorate_core::engine::{Rows, Statement};
+use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, TransactionId, deferred_begin};
 
 use super::World;
-use super::workload::{append, draw_transfer, read_balances, write_balances};
+use super::workload::{append, draw_transfer, read_balances, read_bank, write_balances};
 use crate::checks::ShardKey;
 use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
@@ -42,6 +43,10 @@ struct Transfer {
     amount: i64,
     /// The balances that were read.
     balances: Vec<i64>,
+    /// Whether each read includes the whole table.
+    reads_table: bool,
+    /// The table as it was first read.
+    table: Option<Rows>,
     /// The unique key that the transfer inserts.
     key: i64,
     key_inserted: bool,
@@ -90,7 +95,9 @@ impl World {
                 return Some((Operation::Step, SqlKind::Begin, statements));
             }
             Stage::Read => {
-                vec![read_balances(transfer.accounts).swap_remove(transfer.balances.len())]
+                let account = read_balances(transfer.accounts).swap_remove(transfer.balances.len());
+                let table = transfer.reads_table.then(|| read_bank(Consistency::Local).1);
+                [vec![account], table.unwrap_or_default()].concat()
             }
             Stage::Write => {
                 let writes = write_balances(transfer.accounts, &transfer.balances, transfer.amount);
@@ -123,6 +130,8 @@ impl World {
             accounts,
             amount,
             balances: Vec::new(),
+            reads_table: self.rng.client.one_in(2),
+            table: None,
             key: self.clients.unique(),
             key_inserted: false,
             begun_at: 0,
@@ -148,6 +157,12 @@ impl World {
                 self.counts.add(Count::InteractiveBegun);
             }
             (Stage::Read, Some(Reply::Stepped { rows, error: None })) => {
+                if let Some(table) = rows.get(1) {
+                    let first = transfer.table.get_or_insert_with(|| table.clone());
+                    ensure(first == table, "non-repeatable-read", || {
+                        format!("client {client_index} read {first:?} and then {table:?}")
+                    })?;
+                }
                 match rows.first().and_then(first_integer) {
                     Some(balance) => transfer.balances.push(balance),
                     None => transfer.stage = Stage::Ended,

@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 51] = [
+const FAULTS: [&str; 53] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -62,6 +62,8 @@ const FAULTS: [&str; 51] = [
     "run-not-replayed",
     "compacted-into-a-run",
     "demoted-reads-not-validated",
+    "unrecorded-reads-validated",
+    "demoted-to-a-later-snapshot",
 ];
 
 /// Returns the exit code, and standard output followed by standard error.
@@ -104,6 +106,15 @@ fn every_deliberate_fault_is_found() {
         let line = table.lines().find(|line| line.starts_with(fault));
         let line = line.unwrap_or_else(|| panic!("{fault} was not tried:\n{table}"));
         assert!(!line.to_lowercase().contains("not found"), "{line}");
+    }
+}
+
+/// These need a small limit or a slow reader, and writers that contend with a deferred transaction.
+#[test]
+fn faults_in_demotion_are_found_within_400_seeds() {
+    for fault in ["unrecorded-reads-validated", "demoted-to-a-later-snapshot"] {
+        let arguments = ["mutants", "--fault", fault, "--seeds", "0..400"];
+        println!("{}", run(simulator_with_faults(), &arguments).assert(0, &[fault]));
     }
 }
 

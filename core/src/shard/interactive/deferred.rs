@@ -223,7 +223,8 @@ impl Shard {
         let number = u64::MAX - self.writer.demoted.snapshots_opened;
         let (id, key, deadline) =
             (RequestId(number), SnapshotKey(number), self.now + SNAPSHOT_TIMEOUT);
-        reads.snapshot = SnapshotState::Opening(key, deadline.min(self.now + self.limits.demotion_delay));
+        reads.snapshot =
+            SnapshotState::Opening(key, deadline.min(self.now + self.limits.demotion_delay));
         self.writer.demoted.queries.insert(id, SnapshotQuery::Open(key));
         let snapshot = Some(SnapshotAccess::Open(SnapshotId { holder: self.raft.node(), key }));
         let (transaction, consistency) = (Transaction::default(), Consistency::Local);
@@ -238,7 +239,8 @@ impl Shard {
         let demoted = self.writer.demoted.open.values_mut().map(|open| &mut open.reads);
         let awaits = |reads: &&mut ReadSet| matches!(reads.snapshot, SnapshotState::Opening(k, _) if k == key);
         if let Some(reads) = locked.into_iter().chain(demoted).find(awaits) {
-            if matches!(reply, Reply::Done { at, .. } if *at == reads.at) {
+            let accepts_any = faults::active(Fault::DemotedToLaterSnapshot);
+            if matches!(reply, Reply::Done { at, .. } if *at == reads.at || accepts_any) {
                 reads.snapshot = SnapshotState::Open(key);
                 return;
             }
