@@ -12,6 +12,7 @@ use quorate_core::shard::ShardLimits;
 use quorate_core::{Limits, Window};
 
 use super::Plan;
+use crate::hash::mix;
 use crate::random::{RngStream, SimRng};
 
 /// The values of the limits that a run makes small, by name.
@@ -128,10 +129,13 @@ fn service(plan: &mut Plan) -> Option<&mut ServiceLimits> {
 
 /// Draws no, a few or many small limits. One that throttles requests can hide the others.
 pub(super) fn draw(seed: u64) -> SmallLimits {
-    let mut rng = SimRng::new(seed, RngStream::Knobs);
-    let ppm = rng.pick(&[0, 0, 0, 100_000, 250_000, 500_000]);
-    let small =
-        |knob: &Knob| rng.chance(ppm).then(|| (knob.name.to_owned(), rng.pick(knob.values)));
+    let ppm = SimRng::new(seed, RngStream::Knobs).pick(&[0, 0, 0, 100_000, 250_000, 500_000]);
+    let small = |knob: &Knob| {
+        // Each knob has its own stream, so that adding one does not change the others.
+        let salted = knob.name.bytes().map(u64::from).fold(seed, mix);
+        let mut rng = SimRng::new(salted, RngStream::Knobs);
+        rng.chance(ppm).then(|| (knob.name.to_owned(), rng.pick(knob.values)))
+    };
     KNOBS.iter().filter_map(small).collect()
 }
 
