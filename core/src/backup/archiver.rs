@@ -87,6 +87,8 @@ pub(crate) struct Archiver {
     chain_after_upload: Chain,
     /// The snapshots in the store. Retention bounds their number.
     snapshots: BTreeSet<SnapshotName>,
+    /// When the comparison for the next snapshot was requested.
+    comparison: Option<Time>,
     /// The last restore entry that the local copy has applied.
     restored: Index,
     /// The index before which objects are being deleted.
@@ -128,6 +130,7 @@ impl Archiver {
             chain: Chain::Unknown,
             chain_after_upload: Chain::Unknown,
             snapshots: BTreeSet::new(),
+            comparison: None,
             restored: Index::ZERO,
             pruning: Index::ZERO,
             upload: Attempts::default(),
@@ -378,7 +381,10 @@ impl Archiver {
         };
         let is_requested = self.requested.is_pending() && shard.applied() >= self.requested.commit;
         let snapshot_due = snapshot_due || is_requested;
-        let live = shard.generation().filter(|_| snapshot_due && shard.is_open());
+        let is_ready = snapshot_due && shard.is_open() && !shard.is_disputed();
+        self.comparison = self.comparison.filter(|_| is_ready);
+        let live = shard.generation().filter(|_| is_ready);
+        let live = live.and_then(|live| Some((live, self.confirmation(now, shard)?)));
         // Pruning goes first, so that continuous snapshots cannot starve it.
         let op = match self.prunable(now, wall) {
             Some(keep) if live.is_none() || !is_requested && self.maintenance.error().is_none() => {
@@ -386,15 +392,35 @@ impl Archiver {
                 BackupOp::Prune(self.timeline.clone(), keep)
             }
             _ => {
-                let live = live?;
+                let (live, is_confirmed) = live?;
+                self.comparison = None;
                 if is_requested {
                     self.requested.serving = self.requested.last;
                 }
-                BackupOp::PutSnapshot(self.timeline.clone(), live, wall, self.uptime(now))
+                BackupOp::PutSnapshot(
+                    self.timeline.clone(),
+                    live,
+                    wall,
+                    self.uptime(now),
+                    is_confirmed,
+                )
             }
         };
         self.maintenance.begin();
         Some(op)
+    }
+
+    /// Has the copy compared for a snapshot. Returns whether that confirmed it, or `None` until the
+    /// comparison has ended. The snapshot after a restore does not wait: every copy has just
+    /// installed the same file, and no later point is restorable without it.
+    fn confirmation(&mut self, now: Time, shard: &mut Shard) -> Option<bool> {
+        let newest = self.snapshots.last().map_or(Index::ZERO, |newest| newest.at.index);
+        if newest < self.restored {
+            return Some(false);
+        }
+        let since = *self.comparison.get_or_insert(now);
+        shard.request_comparison(since);
+        shard.confirmed_since(since)
     }
 
     /// Whether the store has every committed entry, and neither a snapshot nor pruning is due.
@@ -430,7 +456,7 @@ impl Archiver {
                     by_wall.min(self.uptime(now).since(snapshot.uptime))
                 }
             };
-            age >= self.settings.retention && !self.losses.has(snapshot)
+            age >= self.settings.retention && snapshot.is_confirmed && !self.losses.has(snapshot)
         };
         let keep = self.snapshots.iter().rfind(is_old)?;
         (self.snapshots.first()?.at.index < keep.at.index).then_some(*keep)

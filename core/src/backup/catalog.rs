@@ -36,6 +36,9 @@ pub struct SnapshotName {
     pub uptime: Uptime,
     /// When it was taken, which is after all of its writes were committed.
     pub taken: Stamp,
+    /// Whether a comparison of the copies confirmed the owner's just before. Nothing is pruned on
+    /// account of an unconfirmed snapshot.
+    pub is_confirmed: bool,
 }
 
 /// Identifies a segment within a timeline.
@@ -191,6 +194,7 @@ mod tests {
     /// A catalog in which the segments that end at `restores` end with a restore entry.
     fn catalog(snapshots: &[u64], segments: &[(u64, u64)], restores: &[u64]) -> Catalog {
         let snapshot = |index: &u64| SnapshotName {
+            is_confirmed: true,
             at: at(*index),
             uptime: Uptime(*index),
             taken: Stamp::certain(WallTime(*index)),

@@ -118,7 +118,8 @@ pub enum BackupOp {
     PutSegment(Timeline, Segment),
     /// Store a snapshot of this generation of the local copy. Its name has these times of the
     /// current input, plus the monotonic time that passes until its content is fixed.
-    PutSnapshot(Timeline, Generation, Stamp, Uptime),
+    /// The flag is [`SnapshotName::is_confirmed`].
+    PutSnapshot(Timeline, Generation, Stamp, Uptime, bool),
     /// Read this snapshot and, if it is intact, delete the objects that [`Catalog::before`] returns
     /// for its index, snapshots first.
     Prune(Timeline, SnapshotName),

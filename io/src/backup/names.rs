@@ -8,6 +8,7 @@ use quorate_core::{ClusterId, Index, LogId, Term, WallTime};
 const SNAPSHOT_SUFFIX: &str = ".sqlite.zst";
 const SEGMENT_SUFFIX: &str = ".log.zst";
 const RESTORE_SUFFIX: &str = ".restore";
+const UNCONFIRMED_SUFFIX: &str = ".unconfirmed";
 const NO_TIME: &str = "none";
 
 fn timestamp(time: WallTime) -> Timestamp {
@@ -48,19 +49,28 @@ pub(super) fn parse_timeline_id(text: &str) -> Option<(ClusterId, LogId)> {
     Some((ClusterId::parse(cluster)?, LogId(log.parse().ok()?)))
 }
 
-pub(super) fn snapshot_file(SnapshotName { at, uptime, taken }: SnapshotName) -> String {
+pub(super) fn snapshot_file(name: SnapshotName) -> String {
+    let SnapshotName { at, uptime, taken, is_confirmed } = name;
+    let unconfirmed = if is_confirmed { "" } else { UNCONFIRMED_SUFFIX };
     let times = [taken.time, taken.earliest, taken.latest].map(compact_time);
     let times = if taken.is_certain() { times[0].clone() } else { times.join("-") };
-    format!("{:020}-{}-{}-{times}{SNAPSHOT_SUFFIX}", at.index.0, at.term, uptime.0)
+    format!("{:020}-{}-{}-{times}{unconfirmed}{SNAPSHOT_SUFFIX}", at.index.0, at.term, uptime.0)
 }
 
 pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
     let stem = file.strip_suffix(SNAPSHOT_SUFFIX)?;
+    let is_confirmed = !stem.ends_with(UNCONFIRMED_SUFFIX);
+    let stem = stem.strip_suffix(UNCONFIRMED_SUFFIX).unwrap_or(stem);
     let certain = fields(stem).map(|[index, term, uptime, t]| [index, term, uptime, t, t, t]);
     let [index, term, uptime, times @ ..] = certain.or_else(|| fields(stem))?;
     let [time, earliest, latest] = times.map(parse_time);
     let taken = Stamp { time: time?, earliest: earliest?, latest: latest? };
-    Some(SnapshotName { at: position(index, term)?, uptime: Uptime(uptime.parse().ok()?), taken })
+    Some(SnapshotName {
+        at: position(index, term)?,
+        uptime: Uptime(uptime.parse().ok()?),
+        taken,
+        is_confirmed,
+    })
 }
 
 pub(super) fn segment_file(name: SegmentName) -> String {
@@ -110,12 +120,12 @@ mod tests {
         let uptime = Uptime(7_300_000_000);
         assert_eq!(hour_folder(uptime), "000002");
         let at = Position { index: Index(42), term: Term(3) };
-        let snapshot = SnapshotName { at, uptime, taken: Stamp::certain(time) };
+        let snapshot = SnapshotName { at, uptime, taken: Stamp::certain(time), is_confirmed: true };
         let file = "00000000000000000042-3-7300000000-20260301T120005.250000Z.sqlite.zst";
         assert_eq!(snapshot_file(snapshot), file);
         assert_eq!(parse_snapshot_file(file), Some(snapshot));
         let taken = Stamp { time, earliest: WallTime(1), latest: time };
-        let doubted = SnapshotName { taken, ..snapshot };
+        let doubted = SnapshotName { taken, is_confirmed: false, ..snapshot };
         assert_eq!(parse_snapshot_file(&snapshot_file(doubted)), Some(doubted));
         for (ends_with_restore, first_committed) in [(false, None), (true, Some(time))] {
             let (first, committed) = (Index(7), WallTime(0));

@@ -28,7 +28,7 @@ fn timeline(cluster: u128, log: u64) -> Timeline {
 
 fn put_snapshot(generation: u64) -> BackupOp {
     let wall = Stamp::certain(wall_clock());
-    BackupOp::PutSnapshot(timeline(1, 1), Generation(generation), wall, Uptime(0))
+    BackupOp::PutSnapshot(timeline(1, 1), Generation(generation), wall, Uptime(0), true)
 }
 
 /// A copy whose every write becomes one segment.
@@ -238,6 +238,7 @@ fn large_snapshot_is_transferred_in_parts() {
 fn timeline_is_selected_only_if_it_is_unambiguous() {
     let history = |cluster, log, times: [u64; 2]| {
         let snapshot = |time| SnapshotName {
+            is_confirmed: true,
             at: Position::default(),
             uptime: Uptime(time),
             taken: Stamp::certain(WallTime(time)),

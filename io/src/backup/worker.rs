@@ -129,10 +129,16 @@ impl Shared {
             BackupOp::List(timeline) => {
                 return store.recent_catalog(&timeline).await.map(BackupOutput::Listed);
             }
-            BackupOp::PutSnapshot(timeline, live, wall, uptime) => {
+            BackupOp::PutSnapshot(timeline, live, wall, uptime, is_confirmed) => {
                 let shared = self.clone();
-                let upload =
-                    move || shared.put_snapshot(id, &timeline, live, (input_at, wall, uptime));
+                let upload = move || {
+                    shared.put_snapshot(
+                        id,
+                        &timeline,
+                        (live, is_confirmed),
+                        (input_at, wall, uptime),
+                    )
+                };
                 let name = tokio::task::spawn_blocking(upload).await;
                 return match name.map_err(std::io::Error::other)? {
                     Err(BackupError::Engine(fault @ Fault::Corrupt(_))) => {
@@ -191,7 +197,7 @@ impl Shared {
         &self,
         id: u64,
         timeline: &Timeline,
-        live: Generation,
+        (live, is_confirmed): (Generation, bool),
         (input_at, wall, uptime): (Instant, Stamp, Uptime),
     ) -> Result<SnapshotName, BackupError> {
         // A corrupt snapshot cannot be restored, and would cause the intact ones to be pruned.
@@ -203,7 +209,8 @@ impl Shared {
         let running = || !self.is_stopping();
         let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;
         let (at, elapsed) = (source.position(), input_at.elapsed());
-        let name = SnapshotName { at, uptime: uptime + elapsed, taken: wall + elapsed };
+        let name =
+            SnapshotName { at, uptime: uptime + elapsed, taken: wall + elapsed, is_confirmed };
         let path = self.store.snapshot_path(timeline, name);
         let mut upload = SnapshotUpload { shared: self, source };
         let mut multipart = None;

@@ -106,7 +106,7 @@ impl World {
         let (Some(plan), Some(dir)) = (self.plan.backup, self.hosts[host].dir) else { return };
         let (process, time, id) = (self.process_of(host), self.true_time(), call.id);
         let mut snapshot = None;
-        if let BackupOp::PutSnapshot(timeline, live, taken, uptime) = &call.op {
+        if let BackupOp::PutSnapshot(timeline, live, taken, uptime, is_confirmed) = &call.op {
             let files = self.disks.get_mut(dir).files(timeline.log);
             if files.corrupt.contains(live) {
                 let fault = Fault::Corrupt("database disk image is malformed".to_owned());
@@ -118,7 +118,12 @@ impl World {
             let Some(copy) = file.and_then(|file| MemoryEngine::from_file(&file)) else {
                 return self.reply_from_store(process, id, Err("the copy is unreadable".into()));
             };
-            let name = SnapshotName { at: copy.position(), uptime: *uptime, taken: *taken };
+            let name = SnapshotName {
+                at: copy.position(),
+                uptime: *uptime,
+                taken: *taken,
+                is_confirmed: *is_confirmed,
+            };
             snapshot = Some((name, (time, copy)));
         }
         let outage = (self.now / MS).checked_div(plan.outage_ms).is_some_and(|n| n % 3 == 2);

@@ -8,7 +8,7 @@ use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_wit
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// The names of the deliberate faults.
-const FAULTS: [&str; 53] = [
+const FAULTS: &[&str] = &[
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
@@ -181,5 +181,5 @@ fn normal_builds_contain_no_deliberate_fault() {
     // Control: the same search finds the names in the build that has the faults.
     let bytes = std::fs::read(simulator_with_faults()).expect("the binary can be read");
     let is_present = |fault: &str| bytes.windows(fault.len()).any(|w| w == fault.as_bytes());
-    assert!(FAULTS.into_iter().all(is_present));
+    assert!(FAULTS.iter().copied().all(is_present));
 }

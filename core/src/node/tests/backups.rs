@@ -54,9 +54,9 @@ impl TestStore {
             {
                 output = BackupOutput::CorruptCopy(live, Fault::Corrupt("malformed".into()));
             }
-            BackupOp::PutSnapshot(timeline, live, taken, uptime) => {
+            BackupOp::PutSnapshot(timeline, live, taken, uptime, is_confirmed) => {
                 let copy = &machine.files[&timeline.log].generations[&live];
-                let name = SnapshotName { at: copy.position(), uptime, taken };
+                let name = SnapshotName { at: copy.position(), uptime, taken, is_confirmed };
                 self.snapshots.insert(name, copy.to_file());
                 output = BackupOutput::Snapshot(name);
             }
@@ -419,4 +419,32 @@ fn wrong_clock_of_a_lone_server_prunes_nothing_and_is_noticed_by_a_restore() {
             );
         }
     }
+}
+
+#[test]
+fn only_a_snapshot_that_a_second_server_confirms_lets_others_be_pruned() {
+    let (mut world, log) = backed_up(3, |machine| {
+        let settings = machine.config.backup.as_mut().unwrap();
+        (settings.snapshot_interval, settings.retention) = (SECOND * 2, SECOND * 4);
+    });
+    let (first, mut keys) = (owner(&world, log), 0..);
+    let mut write_for = |world: &mut World, seconds| {
+        for key in keys.by_ref().take(seconds) {
+            assert_done(&write(world, first, insert(key)));
+            world.run(SECOND);
+        }
+    };
+    // The second copy descends from the owner's, so only the third can confirm either.
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    write_for(&mut world, 3);
+    [second, third].into_iter().for_each(|at| world.kill(at));
+    world.start_without_files(second);
+    world.wait(SECOND * 20, |w| w.shard(first, log).is_owner() && w.shard(second, log).is_open());
+    write_for(&mut world, 15);
+    let confirmed =
+        |world: &World| Vec::from_iter(world.store.snapshots.keys().map(|s| s.is_confirmed));
+    assert_matches!(confirmed(&world)[..], [true, false, false, false, false, ..]);
+    world.start(third);
+    write_for(&mut world, 15);
+    assert!(confirmed(&world).iter().all(|is_confirmed| *is_confirmed), "{:?}", confirmed(&world));
 }
