@@ -70,6 +70,7 @@ pub mod raft;
 mod recover;
 pub mod shard;
 pub mod snapshot_read;
+pub mod space;
 pub mod spool;
 pub mod stats;
 mod storage;

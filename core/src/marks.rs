@@ -74,6 +74,14 @@ marks! {
     DuplicateInBatch = "duplicate-in-the-batch",
     /// A request arrives for an expired session.
     SessionExpired = "session-expired",
+    /// A write does not fit on a disk, and waits for space to be reclaimed.
+    WriteAwaitsSpace = "write-awaits-space",
+    /// A write is refused because it does not fit on a disk.
+    WriteRefusedForSpace = "write-refused-for-space",
+    /// A follower has no room for entries.
+    EntriesDeclined = "entries-declined",
+    /// A log is compacted early to free disk space.
+    RetentionGaveWay = "retention-gave-way",
     /// An owner evicts a session from a full table.
     SessionEvicted = "session-evicted",
     /// A forwarded request does not fit in the node's memory budget.

@@ -142,6 +142,8 @@ fn other_samples() -> Vec<Packet> {
             message: quorate_core::backup::BackupMessage::Reports(vec![(log, Default::default())]),
         },
         Packet::Conditions(Vec::new()),
+        Packet::DiskSpace { space: Default::default(), level: Default::default(), answered: 1 },
+        Packet::ReclaimSpace { number: 1 },
     ]);
     all
 }

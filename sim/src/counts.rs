@@ -22,6 +22,10 @@ counts! {
     Datagrams = "datagrams",
     /// A datagram was lost or corrupted in transit.
     DatagramsDamaged = "datagrams-damaged",
+    /// Another program took space on a finite disk.
+    SpaceTaken = "space-taken",
+    /// A write was refused for lack of disk space.
+    RequestsWithoutSpace = "requests-without-space",
     /// A packet was delivered to a host.
     Packets = "packets",
     /// A snapshot was stored in the continuous backup.

@@ -46,6 +46,8 @@ pub(crate) enum RngStream {
     Knobs = 57,
     /// The plan for clients that contend for one table.
     Contention = 58,
+    /// The size of the disks, and what other programs take of them.
+    Space = 61,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

@@ -189,3 +189,21 @@ fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
         assert!(report.counts["probes"] >= 3, "seed {seed}: every node accepts writes");
     }
 }
+
+/// Retention would fill these disks several times, and one of them has no room at all.
+#[test]
+fn writes_succeed_while_a_quorum_has_room() {
+    for host in 0..3 {
+        let take = Action::TakeSpace { host, leaves: 15, lasts: 60_000_000_000 };
+        let mut plan = Plan::fault_free(7, 3, 60_000).with_database();
+        plan.script = vec![at(8_000, take)];
+        let (unlimited, _) = run_plan(plan.clone(), Options::default());
+        plan.databases.as_mut().expect("a database").disk_bytes = Some(48_000);
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "host {host}: {:?}", report.violation);
+        let count = |name: &str| report.counts.get(name).copied().unwrap_or_default();
+        assert_eq!((count("space-taken"), count("requests-without-space")), (1, 0));
+        let expected = unlimited.counts["requests-done"] * 8 / 10;
+        assert!(count("requests-done") > expected, "host {host}: {:?}", report.counts);
+    }
+}

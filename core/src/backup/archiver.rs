@@ -85,6 +85,8 @@ pub(crate) struct Archiver {
     chain: Chain,
     /// The chain once the segment in flight is stored.
     chain_after_upload: Chain,
+    /// Whether the chain last ended because the log was compacted.
+    was_compacted: bool,
     /// The snapshots in the store. Retention bounds their number.
     snapshots: BTreeSet<SnapshotName>,
     /// When the comparison for the next snapshot was requested.
@@ -129,6 +131,7 @@ impl Archiver {
             settings,
             chain: Chain::Unknown,
             chain_after_upload: Chain::Unknown,
+            was_compacted: false,
             snapshots: BTreeSet::new(),
             comparison: None,
             restored: Index::ZERO,
@@ -176,6 +179,7 @@ impl Archiver {
         if let Chain::Open(end) = self.chain {
             report.archived = end.index;
         }
+        report.is_interrupted = self.was_compacted;
         report.audit = self.audit_failure().cloned();
         report.current_until = match report.audit {
             Some(AuditFailure::Lost(_)) => None,
@@ -272,7 +276,7 @@ impl Archiver {
         let base = raft.snapshot().index;
         if matches!(self.chain, Chain::Open(end) if end.index < base) {
             sometimes!(BackupAfterCompaction);
-            self.chain = Chain::NeedsSnapshot(base);
+            (self.chain, self.was_compacted) = (Chain::NeedsSnapshot(base), true);
         }
         if let Chain::NeedsSnapshot(index) = self.chain {
             let index = index.max(base);
@@ -280,6 +284,7 @@ impl Archiver {
             self.chain =
                 snapshot.map_or(Chain::NeedsSnapshot(index), |found| Chain::Open(found.at));
         }
+        self.was_compacted &= !matches!(self.chain, Chain::Open(_));
         // An owner that does not know yet that it was deposed also gets here.
         if let Chain::Open(end) = self.chain
             && (end.index > raft.commit() || raft.term_at(end.index) != Some(end.term))

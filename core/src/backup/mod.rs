@@ -172,6 +172,8 @@ pub struct BackupReport {
     pub time: WallTime,
     /// The last index in the store. All copies retain the later entries.
     pub archived: Index,
+    /// Whether entries were compacted before they were stored, and no snapshot has followed.
+    pub is_interrupted: bool,
     /// Every write that was acknowledged by this time is in the store.
     pub current_until: Option<WallTime>,
     /// When the newest snapshot was taken.

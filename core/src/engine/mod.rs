@@ -231,6 +231,23 @@ pub struct SqlError {
     pub statement: usize,
 }
 
+impl SqlError {
+    /// SQLite's result code for a full disk.
+    pub const SQLITE_FULL: i32 = 13;
+
+    /// The error for a transaction that a disk has no room for.
+    #[must_use]
+    pub fn disk_full(message: String) -> Self {
+        Self { kind: SqlErrorKind::Engine, code: Self::SQLITE_FULL, message, statement: 0 }
+    }
+
+    /// Whether the transaction failed for lack of disk space.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.code == Self::SQLITE_FULL
+    }
+}
+
 /// The result of each statement of a transaction, or the error that rolled it back.
 pub type Outcome = Result<Vec<Rows>, SqlError>;
 
@@ -272,6 +289,8 @@ pub struct SqlLimits {
     /// Size limit of spooled effects, in bytes. A larger transaction fails with `TooLarge`. Zero
     /// disables spooling, for a shard whose servers do not all support it.
     pub spool_bytes: u64,
+    /// Whether [`ExecuteResult::footprint`] is required. Measuring it takes time.
+    pub measures_footprint: bool,
 }
 
 impl SqlLimits {
@@ -313,6 +332,7 @@ impl Default for SqlLimits {
             result_bytes: 4 * 1024 * 1024,
             effect_bytes: 3 * 1024 * 1024,
             spool_bytes: 0,
+            measures_footprint: false,
         }
     }
 }
@@ -329,6 +349,47 @@ pub struct ExecuteResult {
     pub effects: Bytes,
     /// The number of further bytes of effects, which [`Engine::read_spool`] returns.
     pub spooled: u64,
+    /// The disk space that the changes take in a copy. Present if there are effects and
+    /// [`SqlLimits::measures_footprint`] is set, and possibly for a large transaction.
+    pub footprint: Option<Footprint>,
+}
+
+impl ExecuteResult {
+    /// The result of transactions that changed nothing.
+    #[must_use]
+    pub fn without_effects(outcomes: Vec<Outcome>) -> Self {
+        Self { outcomes, effects: Bytes::new(), spooled: 0, footprint: None }
+    }
+}
+
+/// The disk space that an open transaction takes in a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Footprint {
+    /// The size of the changed pages. The engine has written them to its WAL, where they stay until
+    /// [`Engine::trim`].
+    pub wal_bytes: u64,
+    /// By how much the database file grows. Reusing free pages does not count.
+    pub growth_bytes: u64,
+    /// Whether the file grows because it holds more data than before.
+    pub enlarges: bool,
+    /// The size of the free pages afterwards.
+    pub free_page_bytes: u64,
+}
+
+impl Footprint {
+    /// The assumed footprint of `bytes` of effects.
+    pub(crate) fn estimate(bytes: u64) -> Self {
+        Self { wal_bytes: bytes, growth_bytes: bytes, enlarges: true, free_page_bytes: 0 }
+    }
+}
+
+/// The result of [`Engine::trim`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Trimmed {
+    /// Whether the WAL is empty. A reader can prevent that.
+    pub is_complete: bool,
+    /// The size of the free pages, which later transactions reuse.
+    pub free_page_bytes: u64,
 }
 
 /// The result of [`Engine::step`].
@@ -539,6 +600,12 @@ pub trait Engine {
     /// # Errors
     /// A [`Fault`] if the engine fails.
     fn sync(&mut self) -> Result<Position, Fault>;
+
+    /// Returns the disk space of the WAL. Call after [`Engine::sync`].
+    ///
+    /// # Errors
+    /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.
+    fn trim(&mut self) -> Result<Trimmed, Fault>;
 
     /// Hashes the committed content, ignoring any open transaction.
     ///

@@ -28,6 +28,7 @@ impl Node {
         }
         if !self.stopped {
             self.run_shards();
+            self.space.drive(context!(self), &self.persist);
             self.run_imports();
             self.copies.dropped.retry_archiving(context!(self));
             self.run_copies();
@@ -221,6 +222,7 @@ impl Node {
             self.sql.next(),
             self.sql.restores.next(),
             self.stats.next(),
+            self.space.next(),
             self.backups.next(),
             self.requests.barriers.next(),
             (!self.shards.all.is_empty()).then(|| self.copies.next()).flatten(),

@@ -14,6 +14,7 @@ mod peers;
 mod persist;
 mod schedule;
 mod shards;
+mod space;
 mod status;
 mod sync;
 #[cfg(test)]
@@ -80,7 +81,7 @@ pub struct Node {
     links: peers::links::Links,
     duplicates: peers::duplicate_id::DuplicateLinks,
     local_peers: LocalPeers,
-    spare_disk: peers::disk_space::SpareDisk,
+    space: space::SpaceManager,
     sqlite_versions: peers::sqlite_versions::SqliteVersions,
     dialer: peers::dialer::Dialer,
     detector: peers::failure_detector::FailureDetector,
@@ -133,7 +134,7 @@ impl Node {
             links: peers::links::Links::new(peer_incarnations),
             local_peers,
             duplicates: peers::duplicate_id::DuplicateLinks::default(),
-            spare_disk: peers::disk_space::SpareDisk::default(),
+            space: space::SpaceManager::default(),
             sqlite_versions: peers::sqlite_versions::SqliteVersions::default(),
             dialer: peers::dialer::Dialer::default(),
             detector: peers::failure_detector::FailureDetector::default(),
@@ -278,7 +279,8 @@ impl Node {
                 | Input::LogRead { .. }
                 | Input::Copy { .. }
                 | Input::Spool { .. }
-                | Input::DiskSpace { .. }
+                | Input::DiskSpace(_)
+                | Input::SpaceReclaimed(_)
                 | Input::Traffic { .. }
                 | Input::Backup(_)
         );
@@ -314,11 +316,7 @@ impl Node {
             Input::Sql { id, request } => self.sql.on_sql(sql_context!(self), id, request),
             Input::CancelSql { id } => self.sql.on_cancel(context!(self), id),
             Input::Engine { log, epoch, answer } => {
-                let disks = answer.is_spooled().then(|| self.disks_of(log));
                 if let Some(shard) = self.shards.touch(log) {
-                    if let Some(disks) = disks {
-                        shard.set_disk_space(disks);
-                    }
                     shard.on_engine_response(self.now, epoch, answer);
                 }
             }
@@ -330,7 +328,8 @@ impl Node {
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
             Input::Spool { id, reply } => self.sql.on_shard_reply(sql_context!(self), id, reply),
-            Input::DiskSpace { spare_bytes } => self.on_disk_space(spare_bytes),
+            Input::DiskSpace(space) => self.on_disk_space(space, false),
+            Input::SpaceReclaimed(space) => self.on_disk_space(space, true),
             Input::Backup(result) => self.backups.on_result(context!(self), result),
             Input::Traffic { traffic } => {
                 let stats = self.stats(self.now, traffic);
@@ -382,7 +381,10 @@ impl Node {
         // Routine packets are most of the traffic. They change nothing that the coordinator must
         // react to before its next timer.
         let routine = match &packet {
-            Packet::Alive { .. } | Packet::DiskSpace { .. } | Packet::Conditions(_) => true,
+            Packet::Alive { .. }
+            | Packet::DiskSpace { .. }
+            | Packet::ReclaimSpace { .. }
+            | Packet::Conditions(_) => true,
             Packet::Raft { .. } => {
                 self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(peer))
             }
@@ -427,7 +429,10 @@ impl Node {
             // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.counters.messages_dropped += 1,
             Packet::PeerInfo(info) => self.on_peer_info(link, peer, &info),
-            Packet::DiskSpace { spare_bytes } => self.on_peer_disk_space(link, spare_bytes),
+            Packet::DiskSpace { space, level, answered } => {
+                self.on_peer_disk_space(peer, (space, level), answered)
+            }
+            Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
             Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
             Packet::Merge(message) => self.on_merge_message(link, peer, message),
@@ -505,7 +510,7 @@ impl Node {
 
     fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
         let Some(message) = self.shards.receive_if_idle(log, from, message) else { return };
-        if let Some(shard) = self.shards.touch(log).filter(|_| !self.spare_disk.refuses(&message)) {
+        if let Some(shard) = self.shards.touch(log) {
             shard.receive(self.now, from, message);
         } else if !(self.expects_log(log)
             && self.shards.early.hold(

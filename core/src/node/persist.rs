@@ -59,6 +59,16 @@ impl PersistQueue {
         self.ops.is_empty()
     }
 
+    /// The last batch that has been closed.
+    pub(super) fn last_id(&self) -> PersistId {
+        self.last_id
+    }
+
+    /// Whether the closed batch `id` is durable.
+    pub(super) fn is_durable(&self, id: PersistId) -> bool {
+        self.in_flight.front().is_none_or(|batch| batch.id.0 > id.0)
+    }
+
     /// Closes the batch: the node's own operations, then those of the logs.
     pub(super) fn take(&mut self, logs: Vec<LogBatch>) -> Option<(PersistId, Vec<StorageOp>)> {
         let mut ops = std::mem::take(&mut self.ops);

@@ -13,7 +13,7 @@ use super::types::{
 use crate::configuration::QuorumRule;
 use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Outcome, Pace, Position, Rows,
-    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
+    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Trimmed,
 };
 use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::protocol::Protocol;
@@ -487,6 +487,8 @@ pub enum EngineCallKind {
     ApplyChunk(Effect),
     /// [`crate::engine::Engine::sync`].
     Sync,
+    /// [`crate::engine::Engine::trim`].
+    Trim,
     /// [`crate::engine::Reader::query`].
     Query(RequestId, Transaction),
     /// Like [`EngineCallKind::Query`], on the state that the first query with this key saw. If the
@@ -543,6 +545,8 @@ pub enum EngineResponse {
     SpoolRead(Bytes),
     /// To [`EngineCallKind::Sync`]: the copy is durable up to this position.
     Synced(Position),
+    /// To [`EngineCallKind::Trim`].
+    Trimmed(Trimmed),
     /// To [`EngineCallKind::Query`].
     Queried(RequestId, Result<(Position, Outcome), Fault>),
     /// To [`EngineCallKind::Hash`]. May arrive out of order.
@@ -557,14 +561,6 @@ pub enum EngineResponse {
     },
     /// To any other call: it failed, and later calls were not run.
     Failed(Fault),
-}
-
-impl EngineResponse {
-    /// Whether the response belongs to a transaction whose effects exceed one entry.
-    #[must_use]
-    pub fn is_spooled(&self) -> bool {
-        matches!(self, Self::SpoolRead(_) | Self::Executed(ExecuteResult { spooled: 1.., .. }))
-    }
 }
 
 /// Size limits and timeouts of a shard.
@@ -608,6 +604,8 @@ pub struct ShardLimits {
     pub retain_age: Duration,
     /// Beyond this many bytes, the log retains only entries that the local copy or a hold needs.
     pub retain_bytes_max: u64,
+    /// How often a node that is short of disk space reclaims it, at least.
+    pub reclaim_interval: Duration,
     /// Maximum number of retention holds for snapshot transfers.
     pub holds_max: usize,
     /// Maximum number of sessions. Opening another evicts the least recently used one.
@@ -683,6 +681,7 @@ impl Default for ShardLimits {
             retain_bytes: 64 << 20,
             retain_age: Duration::from_secs(600),
             retain_bytes_max: 1 << 30,
+            reclaim_interval: Duration::from_secs(1),
             holds_max: 64,
             sessions_max: 65_536,
             session_time_to_live: Duration::from_secs(600),

@@ -58,6 +58,8 @@ pub(super) enum PendingEngineCall {
     Rollback,
     /// Makes the copy durable.
     Sync,
+    /// Empties the WAL.
+    Trim,
 }
 
 /// The copy's progress through the log.
@@ -339,10 +341,15 @@ impl Shard {
             state.pending_calls.iter().any(|call| matches!(call, PendingEngineCall::Sync));
         let over_bytes = state.unsynced_bytes >= self.limits.sync_after_bytes;
         let failed = self.backoff.sync_failed();
-        let due = behind >= interval || ((over_bytes || self.sealed || failed) && behind > 0);
+        let trims = self.reclaim.is_trim_due() && self.copy == CopyState::Open && !sync_pending;
+        let is_early = over_bytes || self.sealed || failed || trims;
+        let due = behind >= interval || (is_early && behind > 0);
         if self.copy == CopyState::Open && due && !sync_pending {
             self.apply_state.unsynced_bytes = 0;
             self.submit(PendingEngineCall::Sync, EngineCallKind::Sync);
+        }
+        if trims {
+            self.submit_trim();
         }
     }
 

@@ -4,7 +4,7 @@
 //! not be recovered after a crash. Beyond that, entries are retained for peers: by size and age for
 //! servers that may return, for members that are catching up, and through *holds* for snapshot
 //! transfers in flight. A peer that needs compacted entries gets a full sync, so retention for
-//! peers affects only cost.
+//! peers affects only cost, and it gives way when the disk is short of space.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,6 +16,7 @@ use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
+use crate::space::{SpaceLevel, Urgency};
 use crate::time::Time;
 
 /// The log is compacted in steps of this fraction of the retained size or age.
@@ -23,6 +24,9 @@ const COMPACTION_STEPS: u32 = 16;
 /// Total bytes that all logs on a node retain for lagging peers. Without this limit, thousands of
 /// small databases would fill every server's disk at about the same time.
 const NODE_RETAIN_BYTES: u64 = 4 << 30;
+/// The logs of a node that is short of space still retain this fraction (1/n) of its log reserve,
+/// so that a server that restarts or is a few entries behind needs no full sync.
+const TAIL_DIVISOR: u64 = 8;
 
 /// An index up to which the log could be compacted.
 #[derive(Clone, Copy, Debug)]
@@ -144,6 +148,66 @@ impl Shard {
         }
     }
 
+    /// Compacts the log further than [`Shard::compact_log`] would, to free disk space.
+    pub(super) fn shorten_log(&mut self, urgency: Urgency) {
+        let Some(index) = self.shortened_log_start(self.now, urgency) else { return };
+        sometimes!(RetentionGaveWay);
+        self.retention.points.retain(|point| point.index > index);
+        self.retention.holds.retain(|_, hold| hold.index >= index);
+        self.raft.compact_to(index);
+    }
+
+    /// The index up to which [`Shard::shorten_log`] compacts, if it compacts anything.
+    pub(super) fn shortened_log_start(&self, now: Time, urgency: Urgency) -> Option<Index> {
+        let (base, end) = (self.raft.snapshot().index, self.raft.appended_bytes());
+        let (reserve, points) = (self.disk_reserve().unwrap_or_default(), &self.retention.points);
+        // The first index after which the log has at most `bytes`.
+        let within = |bytes: u64| {
+            let first = points.iter().find(|point| end - point.bytes <= bytes);
+            first.map_or(self.raft.last_index(), |point| point.index)
+        };
+        // Entries that are being waited for are kept, but an urgent pass limits their size.
+        let needed_after = |index: Index, bytes_max: u64| match urgency {
+            Urgency::Urgent
+                if points.iter().any(|p| p.index >= index && end - p.bytes > bytes_max) =>
+            {
+                None
+            }
+            _ => (index >= base).then_some(index),
+        };
+        let share = reserve / self.policy.local_shard_count.max(1) as u64;
+        let follows = |node: &NodeId| {
+            *node != self.raft.node()
+                && self.raft.is_active(now, *node)
+                && self.admission.level(*node) < SpaceLevel::Exhausted
+        };
+        let membership = self.raft.membership();
+        let members = membership.voters().into_iter().chain(membership.learners.iter().copied());
+        let matched = members.filter(follows).filter_map(|node| self.raft.matched(node));
+        let holds = self.retention.holds.values().filter(|hold| hold.until > now);
+        let peers = matched.chain(holds.map(|hold| hold.index));
+        let backup = self.backup.hold().and_then(|index| needed_after(index, share / 2));
+        let needed = peers.filter_map(|index| needed_after(index, reserve)).chain(backup);
+        let cut = needed.fold(within(share / TAIL_DIVISOR), Index::min);
+        // The copy's own limit is exact, and so need not be a compaction point.
+        Some(cut.min(self.local_compaction_limit())).filter(|cut| *cut > base)
+    }
+
+    /// Approximately the size of the entries that have not been applied.
+    pub(super) fn unapplied_bytes(&self) -> u64 {
+        let (applied, points) = (self.apply_state.applied, &self.retention.points);
+        if applied >= self.raft.last_index() {
+            return 0;
+        }
+        let after = points.partition_point(|point| point.index <= applied);
+        let point = points.get(after.saturating_sub(1));
+        point.map_or(0, |point| self.raft.appended_bytes() - point.bytes)
+    }
+
+    fn disk_reserve(&self) -> Option<u64> {
+        self.admission.disk(self.raft.node()).map(|disk| disk.space.reserve())
+    }
+
     /// Whether the local copy no longer needs the entries up to the first compaction point.
     fn has_compactable_entries(&self) -> bool {
         let first = self.retention.points.front();
@@ -151,7 +215,7 @@ impl Shard {
     }
 
     /// A new leader does not know its followers' progress yet.
-    fn is_new_leader(&self) -> bool {
+    pub(super) fn is_new_leader(&self) -> bool {
         self.raft.is_leader() && self.now.since(self.role_since) < self.limits.grace_period
     }
 
@@ -162,7 +226,8 @@ impl Shard {
 
     fn record_compaction_point(&mut self) {
         let (now, limits) = (self.now, self.limits);
-        let step = (self.retain_bytes() / u64::from(COMPACTION_STEPS)).max(1);
+        let span = self.retain_bytes().min(self.disk_reserve().unwrap_or(u64::MAX));
+        let step = (span / u64::from(COMPACTION_STEPS)).max(1);
         let (index, bytes) = (self.raft.last_index(), self.raft.appended_bytes());
         let points = &mut self.retention.points;
         // Drop the points whose entries were truncated.

@@ -218,6 +218,9 @@ impl Shard {
             (CopyState::Broken(fault), _) => Some(fault.to_string()),
             (_, Some(index)) => Some(format!("the owner's log is compacted up to entry {index}")),
             _ if self.is_disputed() => Some(DISPUTED_MESSAGE.to_owned()),
+            _ if self.is_declining_entries() => {
+                Some("the disk has no room for further entries".to_owned())
+            }
             _ => match self.write_fault() {
                 Some(fault) => Some(format!("writes to the copy are failing: {fault}")),
                 None => self.backoff.persistent_io_fault(self.now).map(ToString::to_string),

@@ -39,6 +39,8 @@ impl Shard {
             && !self.restore.is_waiting()
             && !self.are_writes_paused(now)
             && !self.is_compaction_deferred()
+            && !self.is_reclaiming_space()
+            && !self.awaits_reclaimed_space()
             && !self.policy.preferred.is_some_and(is_successor)
     }
 

@@ -158,16 +158,20 @@ fn implicit_rollback_reason(error: &SqlError) -> String {
 }
 
 impl ShardError {
-    /// The constraint violation that rolled back the transaction, if that is why it was lost:
-    /// `ON CONFLICT ROLLBACK` or `RAISE(ROLLBACK, …)`.
+    /// The error of the statement that rolled back the transaction, if running it again would not
+    /// help: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK, …)` or a full disk.
     #[must_use]
-    pub fn rolled_back_by_constraint(&self) -> Option<SqlError> {
+    pub fn rolled_back_by_statement(&self) -> Option<SqlError> {
         const SQLITE_CONSTRAINT: i32 = 19;
         let Self::TransactionLost { reason } = self else { return None };
         let (code, message) = reason.strip_prefix(IMPLICIT_ROLLBACK)?.split_once(": ")?;
-        let code = code.parse().ok().filter(|code: &i32| code & 0xff == SQLITE_CONSTRAINT)?;
-        let (kind, message) = (SqlErrorKind::Constraint, message.to_owned());
-        Some(SqlError { kind, code, message, statement: 0 })
+        let code: i32 = code.parse().ok()?;
+        let kind = match code & 0xff {
+            SQLITE_CONSTRAINT => SqlErrorKind::Constraint,
+            SqlError::SQLITE_FULL => SqlErrorKind::Engine,
+            _ => return None,
+        };
+        Some(SqlError { kind, code, message: message.to_owned(), statement: 0 })
     }
 }
 
@@ -342,12 +346,15 @@ impl Shard {
         }
     }
 
-    pub(super) fn on_stepped(&mut self, stepped: StepResult) {
+    pub(super) fn on_stepped(&mut self, mut stepped: StepResult) {
         let Some(PendingEngineCall::Step(transaction_id, id)) =
             self.apply_state.pending_calls.pop_front()
         else {
             unreachable!("engine responses arrive in call order");
         };
+        if let Some(error) = &mut stepped.error {
+            self.on_step_error(error);
+        }
         let now = self.now;
         // If the transaction was aborted meanwhile, the request has already been answered.
         let Some(open) = self.writer.interactive.as_mut().filter(|open| open.id == transaction_id)

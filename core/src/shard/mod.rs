@@ -15,6 +15,7 @@
 //!   the batch's entry.
 //! * Any engine call may fail. The copy is then reopened and resumes from its stored position.
 
+mod admission;
 mod api;
 mod apply;
 mod backoff;
@@ -32,6 +33,7 @@ mod log_decoder;
 mod progress;
 mod read_set;
 mod reads;
+mod reclaim;
 mod recovery;
 mod replies;
 mod restore;
@@ -62,7 +64,6 @@ pub use interactive::{TransactionStep, deferred_begin};
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
 pub use restore::{RestoreInstall, RestoreState};
-pub use runs::DiskSpace;
 pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
 pub use types::{
@@ -122,6 +123,8 @@ pub struct Shard {
     apply_state: apply::ApplyState,
     catch_up: catch_up::CatchUp,
     retention: compaction::LogRetention,
+    admission: admission::Admission,
+    reclaim: reclaim::Reclaim,
     backup: backup::BackupInputs,
     reads: reads::Reads,
     progress: progress::Progress,
@@ -182,6 +185,8 @@ impl Shard {
             apply_state: apply::ApplyState::default(),
             catch_up: catch_up::CatchUp::default(),
             retention,
+            admission: admission::Admission::default(),
+            reclaim: reclaim::Reclaim::default(),
             backup: backup::BackupInputs::default(),
             reads: reads::Reads::default(),
             progress: progress::Progress::default(),
@@ -277,12 +282,15 @@ impl Shard {
     }
 
     /// Handles a Raft message from a peer.
-    pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
+    pub fn receive(&mut self, now: Time, from: NodeId, mut message: Message) {
         let has_entries = matches!(&message.body, Body::Append { entries: has_entries, .. } if !has_entries.is_empty());
         if has_entries && self.awaits_full_sync {
             return;
         }
         self.now = now;
+        if !self.keep_fitting_entries(&mut message) {
+            return;
+        }
         self.catch_up.receive(&self.raft, &message);
         self.raft.receive(now, from, message);
         self.drive();
@@ -446,6 +454,7 @@ impl Shard {
                 self.on_call_completed()
             }
             EngineResponse::Synced(position) => self.on_synced(position),
+            EngineResponse::Trimmed(trimmed) => self.on_trimmed(trimmed),
             EngineResponse::Failed(fault) => self.on_failed(fault),
         }
         self.drive();
@@ -506,6 +515,7 @@ impl Shard {
         self.apply_committed();
         self.seek_restore();
         self.resolve_batches();
+        self.check_reclaim_wait();
         self.drive_runs();
         self.propose_requested_restore();
         self.drive_interactive();
@@ -514,6 +524,7 @@ impl Shard {
         self.expire_requests();
         self.transfer_ownership_if_needed();
         self.compact_log();
+        self.drive_reclaim();
         self.fail_requests_if_broken();
         self.watch_progress();
     }
@@ -616,6 +627,7 @@ impl Shard {
         if !unwritable_for(grace_period)
             && (self.writer.interactive.is_some()
                 || self.runs.is_sending()
+                || self.is_space_unsettled()
                 || self.apply_state.blocks_transfer())
         {
             self.writer.transfer_pending = true;

@@ -165,6 +165,9 @@ impl Shard {
         if self.copy != CopyState::Open {
             return unavailable("the copy is being opened");
         }
+        if let Some(error) = self.space_rejection() {
+            return Some(ShardError::Sql(error));
+        }
         self.policy.static_owner.is_some().then(|| self.owner_only_error())
     }
 
@@ -174,6 +177,14 @@ impl Shard {
         match &self.policy.static_owner {
             Some(owner) if !owner.node.is_some_and(is_reachable) => {
                 ShardError::OwnerAway { owner: owner.name.clone() }
+            }
+            Some(owner) if self.static_owner_without_room().is_some() => {
+                ShardError::Unavailable(format!(
+                    "insert rejected: the disk of the static owner '{}' is nearly full; reads, \
+                     updates and deletes still work. Add space to it, or choose another owner with \
+                     `quorate server set-owner`",
+                    owner.name
+                ))
             }
             // The static owner is reachable and will take over soon.
             Some(_) | None => ShardError::NotOwner { owner: None },

@@ -20,30 +20,10 @@ use super::log_decoder::LogDecoder;
 use super::types::SessionRecords;
 use super::writer::ExecutedBatch;
 use super::{CopyState, EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind};
-use crate::engine::{Effect, Position, SqlError, SqlErrorKind};
+use crate::engine::{Effect, Footprint, Position, SqlError};
 use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
-
-/// The disk space that a follower needs, as a multiple of the effects: they are written to its log,
-/// its WAL and its database file.
-const FOLLOWER_DISK_FACTOR: u64 = 3;
-/// The same for the owner, which has already written its WAL.
-const OWNER_DISK_FACTOR: u64 = 2;
-
-/// SQLite's result code for a full disk.
-const SQLITE_FULL: i32 = 13;
-
-/// The disk space of a reachable server that holds a copy of the shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DiskSpace {
-    /// The server's name.
-    pub server: String,
-    /// Whether it is this server.
-    pub is_local: bool,
-    /// Its free bytes, beyond those reserved for its logs.
-    pub spare_bytes: u64,
-}
 
 /// A run whose commit entry the owner has not proposed yet.
 #[derive(Debug)]
@@ -58,6 +38,15 @@ struct OutgoingRun {
     unread: u64,
     /// The chunks proposed so far.
     proposed: Option<RunSummary>,
+    /// The effects and footprint of a batch that has not been admitted yet.
+    held: Option<(Bytes, Option<Footprint>)>,
+}
+
+impl OutgoingRun {
+    fn new(mut batch: ExecutedBatch, term: Term) -> Self {
+        let (expired, ready) = (std::mem::take(&mut batch.answered), VecDeque::new());
+        Self { batch, term, expired, ready, unread: 0, proposed: None, held: None }
+    }
 }
 
 /// The runs that this copy is sending or applying.
@@ -78,7 +67,6 @@ pub(super) struct Runs {
     scan_through: Index,
     /// The first index of a run whose commit entry has been found in this way.
     confirmed: Option<Index>,
-    disks: Vec<DiskSpace>,
 }
 
 impl Runs {
@@ -116,50 +104,33 @@ impl Runs {
         self.unfinished = true;
         self.own_start.is_some_and(|start| start.term == at.term && start.index <= at.index)
     }
-
-    /// An error if some server could not store `bytes` more of effects.
-    fn disk_error(&self, bytes: u64) -> Option<SqlError> {
-        self.disks.iter().find_map(|DiskSpace { server, is_local, spare_bytes }| {
-            let factor = if *is_local { OWNER_DISK_FACTOR } else { FOLLOWER_DISK_FACTOR };
-            let needed = bytes.saturating_mul(factor);
-            (needed > *spare_bytes).then(|| {
-                let message = format!(
-                    "not enough disk space for the transaction on server '{server}': it needs {} \
-                     MB more, and {} MB are available; no changes were made. Free up space there, \
-                     or split the transaction",
-                    needed.div_ceil(1_000_000),
-                    spare_bytes / 1_000_000
-                );
-                SqlError { kind: SqlErrorKind::Engine, code: SQLITE_FULL, message, statement: 0 }
-            })
-        })
-    }
 }
 
 impl Shard {
-    /// Reports the disk space of the shard's servers. Call before passing on an engine response for
-    /// which [`super::EngineResponse::is_spooled`] holds.
-    pub fn set_disk_space(&mut self, disks: Vec<DiskSpace>) {
-        self.runs.disks = disks;
-    }
-
     /// Starts a run for a batch whose effects are `head` followed by the engine's spool.
     pub(super) fn start_run(&mut self, batch: ExecutedBatch, mut head: Bytes) {
-        if let Some(error) = self.runs.disk_error(batch.bytes) {
-            return self.reject_batch(batch, &error);
-        }
         let (unread, mut ready) = (batch.bytes - head.len() as u64, VecDeque::new());
         while !head.is_empty() {
             ready.push_back(head.split_to(head.len().min(self.limits.run_chunk_bytes)));
         }
-        let (term, expired) = (self.raft.term(), BTreeSet::new());
-        self.runs.outgoing =
-            Some(OutgoingRun { batch, term, expired, ready, unread, proposed: None });
+        let run = OutgoingRun::new(batch, self.raft.term());
+        self.runs.outgoing = Some(OutgoingRun { ready, unread, ..run });
+    }
+
+    /// Keeps a batch's transaction open, like that of a run, until disk space has been reclaimed.
+    pub(super) fn hold_batch(
+        &mut self,
+        batch: ExecutedBatch,
+        effects: Bytes,
+        footprint: Option<Footprint>,
+    ) {
+        let run = OutgoingRun::new(batch, self.raft.term());
+        self.runs.outgoing = Some(OutgoingRun { held: Some((effects, footprint)), ..run });
     }
 
     /// Rolls back a batch and fails its transactions. This is an outcome like any other SQL error,
     /// so their sessions record it.
-    fn reject_batch(&mut self, mut batch: ExecutedBatch, error: &SqlError) {
+    pub(super) fn reject_batch(&mut self, mut batch: ExecutedBatch, error: &SqlError) {
         self.rollback_if(true);
         for (write, outcome) in batch.writes.iter().zip(&mut batch.outcomes) {
             if outcome.is_ok() && write.kind != WriteKind::OpenSession {
@@ -177,10 +148,7 @@ impl Shard {
         };
         let Some(run) = &mut self.runs.outgoing else { return };
         run.ready.push_back(bytes);
-        // Something else has used up the space that was free when the run began.
-        let remaining = run.unread.max(1);
-        let exhausted = self.runs.disks.iter().any(|disk| disk.spare_bytes == 0);
-        if let Some(error) = exhausted.then(|| self.runs.disk_error(remaining)).flatten()
+        if let Some(error) = self.run_space_error()
             && let Some(batch) = self.take_outgoing_run()
         {
             self.reject_batch(batch, &error);
@@ -190,6 +158,15 @@ impl Shard {
     /// Proposes the next chunks and finally the commit entry, or closes an abandoned run.
     pub(super) fn drive_runs(&mut self) {
         let Some(run) = &mut self.runs.outgoing else { return self.close_abandoned_run() };
+        if run.held.is_some() {
+            if let Some((effects, footprint)) = run.held.take_if(|_| !self.admission.is_waiting())
+                && let Some(batch) = self.take_outgoing_run()
+            {
+                self.admit(batch, effects, footprint);
+                self.drive_runs();
+            }
+            return;
+        }
         let uncommitted = |raft: &crate::raft::Raft| raft.last_index().0 - raft.commit().0;
         while uncommitted(&self.raft) < self.limits.run_chunks_in_flight_max
             && let Some(bytes) = run.ready.front()

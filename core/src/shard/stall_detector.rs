@@ -73,9 +73,11 @@ impl Shard {
     fn may_flush_until(&self) -> Time {
         let state = &self.apply_state;
         match state.pending_calls.front() {
-            Some(PendingEngineCall::Commit { .. } | PendingEngineCall::Sync) => {
-                state.last_response + Duration::from_secs(state.run_bytes / SLOW_DISK_RATE)
-            }
+            Some(
+                PendingEngineCall::Commit { .. }
+                | PendingEngineCall::Sync
+                | PendingEngineCall::Trim,
+            ) => state.last_response + Duration::from_secs(state.run_bytes / SLOW_DISK_RATE),
             _ => Time::ZERO,
         }
     }

@@ -13,7 +13,7 @@ use super::log_clock::LogClock;
 use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
 use super::types::SessionRecords;
-use super::{CopyState, EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind, entry};
+use super::{CopyState, EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind};
 use crate::engine::{ExecuteResult, Outcome, Position, SqlErrorKind, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
@@ -152,6 +152,7 @@ impl Shard {
             && !self.are_writes_paused(self.now)
             && !self.trust.holds_writes()
             && !self.restore.is_waiting()
+            && !self.defers_writes_for_space()
             && is_unlocked
             && !self.is_running_abandoned_call()
             && !self.runs.is_active()
@@ -183,6 +184,7 @@ impl Shard {
             self.begin_next();
         }
         if !writes.is_empty() || self.writer.interactive.is_some() {
+            self.begin_attempt();
             self.writer.clock.lock_taken(self.now, self.limits.session_time_to_live / 10);
         }
         if writes.is_empty() {
@@ -222,6 +224,7 @@ impl Shard {
             protocol: self.policy.protocol,
             effect_bytes,
             spool_bytes,
+            measures_footprint: self.admission.needs_footprints(),
             ..defaults
         }
     }
@@ -239,7 +242,8 @@ impl Shard {
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
         let slow = self.writer.slow;
         let alone = |write: &Write| write.transaction.is_indivisible() || slow == Some(write.id);
-        while picked.len() < self.limits.batch_max
+        let batch_max = if self.admission.runs_singly() { 1 } else { self.limits.batch_max };
+        while picked.len() < batch_max
             && !picked.last().is_some_and(alone)
             && let Some(write) =
                 self.writer.queue.pop_front_if(|write| picked.is_empty() || !alone(write))
@@ -353,7 +357,7 @@ impl Shard {
             unreachable!("engine responses arrive in call order");
         };
         let cancelled = writes.is_empty();
-        let ExecuteResult { mut outcomes, effects, spooled } = executed;
+        let ExecuteResult { mut outcomes, effects, spooled, footprint } = executed;
         self.writer.schema_gate.merge_errors(&writes, &mut outcomes);
         let timed_out = |outcome: &mut Outcome| {
             outcome.as_ref().is_err_and(|error| error.kind == SqlErrorKind::Timeout)
@@ -376,11 +380,7 @@ impl Shard {
         }
         let bytes = effects.len() as u64 + spooled;
         let batch = ExecutedBatch { writes, outcomes, time, bytes, answered: BTreeSet::new() };
-        if spooled > 0 {
-            self.start_run(batch, effects);
-        } else {
-            self.propose_batch(batch, |records| entry::encode(records, &effects));
-        }
+        self.admit(batch, effects, footprint);
     }
 
     /// Proposes the entry that `encode` builds for an executed batch, or rolls the batch back.

@@ -42,6 +42,15 @@ impl MemoryFiles {
         self.generations.values_mut().for_each(MemoryEngine::kill);
     }
 
+    /// The disk space of all files except the archived copies.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        let copies = self.generations.values().chain(self.staged.values());
+        let partial = self.incoming.iter().chain(self.staging.iter().map(|(_, bytes)| bytes));
+        let files = partial.chain(self.uploads.values()).map(|bytes| bytes.len() as u64);
+        copies.map(MemoryEngine::disk_bytes).chain(files).sum()
+    }
+
     /// Creates or opens a copy, as specified by [`crate::shard::EngineCallKind::Open`].
     ///
     /// # Errors

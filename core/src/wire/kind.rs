@@ -13,7 +13,7 @@ impl PacketKind {
         // An enum is encoded as its variant index, which takes one byte below 128.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
-            0..=3 | 18..=20 | 27 => Self::Links,
+            0..=3 | 18..=20 | 27 | 30 => Self::Links,
             4 => Self::of_raft_message(rest),
             5 => Self::Alive,
             6 | 7 | 21..=23 => Self::Requests,
@@ -54,7 +54,7 @@ impl Packet {
         match self {
             Self::RelayedConfig(_) => Protocol::CONFIG_RELAY,
             Self::AckWatermarks { .. } => Protocol::ACK_WATERMARKS,
-            Self::DiskSpace { .. } => Protocol::LARGE_TRANSACTIONS,
+            Self::DiskSpace { .. } | Self::ReclaimSpace { .. } => Protocol::LARGE_TRANSACTIONS,
             Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
             Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
             Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
@@ -77,6 +77,7 @@ impl Packet {
             | Self::Stale(_)
             | Self::PeerInfo(_)
             | Self::DiskSpace { .. }
+            | Self::ReclaimSpace { .. }
             | Self::LocalPeers(_)
             | Self::SqliteVersions(_)
             | Self::AckWatermarks { .. } => PacketKind::Links,

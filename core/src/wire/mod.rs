@@ -26,6 +26,7 @@ use crate::node::{Condition, LocalPeers};
 use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
 use crate::shard::{Ballot, Reply, SqlKind, VerifyMark, VerifyStep};
+use crate::space::{DiskSpace, SpaceLevel};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
 
@@ -224,8 +225,12 @@ pub enum Packet {
     },
     /// The sender's disk space. Sent on a new link and after a significant change.
     DiskSpace {
-        /// The free bytes beyond the reserve for its logs.
-        spare_bytes: u64,
+        /// The latest measurement.
+        space: DiskSpace,
+        /// How short of space the sender is.
+        level: SpaceLevel,
+        /// The number of the [`Packet::ReclaimSpace`] that this answers, or zero.
+        answered: u64,
     },
     /// A message about continuous backup.
     Backups {
@@ -237,6 +242,12 @@ pub enum Packet {
     /// The conditions that the sender has found, most urgent first; at most
     /// [`CONDITIONS_BYTES_MAX`]. Replaces the previous list on this link.
     Conditions(Vec<Condition>),
+    /// Asks the receiver to reclaim disk space for a write, and to answer with
+    /// [`Packet::DiskSpace`].
+    ReclaimSpace {
+        /// Increases with each request of the sender.
+        number: u64,
+    },
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

@@ -9,6 +9,7 @@ use quorate_core::StorageOp;
 
 use super::Options;
 use super::error::StoreError;
+use super::frame::{BLOCK, FIRST_FRAME};
 use super::item::{Batch, Change, Checkpoint, RetainedSegment};
 use super::shared::DurableState;
 
@@ -26,16 +27,31 @@ pub(super) struct CheckpointPlan {
     carried: Vec<Batch>,
 }
 
-/// Plans a checkpoint, or returns `None` if it would free too little or write more than a quarter
-/// of what it frees.
+/// What a checkpoint is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    /// A new segment begins anyway. The checkpoint may write a quarter of what it frees.
+    Routine,
+    /// Corrupt segments must be replaced, whatever that costs.
+    Repair,
+    /// The disk is short of space. The checkpoint may write nearly as much as it frees, but at most
+    /// this many bytes.
+    Reclaim(u64),
+}
+
+/// Plans a checkpoint, or returns `None` if it would free too little for its purpose.
 ///
 /// A checkpoint removes every corrupt segment, which leaves each record with two intact copies
-/// again. With `repair`, it is planned whatever it costs.
+/// again.
 pub(super) fn plan(
     shared: &DurableState,
     options: &Options,
-    repair: bool,
+    purpose: Purpose,
 ) -> Option<CheckpointPlan> {
+    let (live_quarters, carry_bytes_max) = match purpose {
+        Purpose::Routine | Purpose::Repair => (1, options.carry_bytes_max),
+        Purpose::Reclaim(bytes_max) => (3, options.carry_bytes_max.min(bytes_max)),
+    };
     let live = shared.state.live_bytes();
     let mut candidates: Vec<(bool, u64, u64, u64)> = shared
         .segments
@@ -43,7 +59,7 @@ pub(super) fn plan(
         .map(|(number, current)| {
             (!current.is_corrupt, live.get(number).copied().unwrap_or(0), *number, current.size)
         })
-        .filter(|(intact, live, _, size)| !intact || *live <= size / 4)
+        .filter(|(intact, live, _, size)| !intact || *live <= size / 4 * live_quarters)
         .collect();
     // Corrupt segments sort first and are exempt from the carry limit, but count towards the total
     // cost.
@@ -51,12 +67,20 @@ pub(super) fn plan(
     let mut cost = 0;
     candidates.retain(|(intact, live, ..)| {
         cost += if *intact { *live } else { 0 };
-        !intact || cost <= options.carry_bytes_max
+        !intact || cost <= carry_bytes_max
     });
     let freed: u64 = candidates.iter().map(|(.., size)| size).sum();
     let carried: u64 = candidates.iter().map(|(_, live, ..)| live).sum();
     let cost = carried + shared.state.metadata_bytes();
-    if !repair && (freed < options.checkpoint_bytes_min || cost > freed / 4) {
+    let is_worthwhile = match purpose {
+        Purpose::Routine => freed >= options.checkpoint_bytes_min && cost <= freed / 4,
+        Purpose::Repair => true,
+        // The new segment has headers, manifests and a seal, and is allocated in steps.
+        Purpose::Reclaim(_) => {
+            freed > options.allocation(FIRST_FRAME + cost + cost / 8 + 2 * BLOCK)
+        }
+    };
+    if !is_worthwhile {
         return None;
     }
     let mut plan = CheckpointPlan::default();
@@ -78,7 +102,7 @@ pub(super) fn plan(
     for (&number, segment) in shared.segments.iter().filter(|(n, _)| !plan.obsolete.contains(n)) {
         plan.retained.push(RetainedSegment { number, salt: segment.salt, end: segment.end });
     }
-    (repair || !plan.obsolete.is_empty()).then_some(plan)
+    (purpose == Purpose::Repair || !plan.obsolete.is_empty()).then_some(plan)
 }
 
 /// Reads the live entries of a segment into batches, verifying each checksum.

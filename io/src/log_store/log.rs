@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use quorate_core::{Identity, NodeId, Recovered, Window};
 
-use super::checkpoint::CheckpointPlan;
+use super::checkpoint::{CheckpointPlan, Purpose};
 use super::error::{StoreError, check_format};
 use super::finding::CorruptionFinding;
 use super::frame::{
@@ -154,8 +154,9 @@ impl SegmentedLog {
         if let Some(mut last) = shared.segments.last_entry() {
             last.get_mut().end = header.first_frame;
         }
-        let repair = has_new_damage && !shared.state.damaged;
-        let plan = checkpoint::plan(&shared, &options, repair);
+        let repairs = has_new_damage && !shared.state.damaged;
+        let purpose = if repairs { Purpose::Repair } else { Purpose::Routine };
+        let plan = checkpoint::plan(&shared, &options, purpose);
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*fs, dir, header)?;
         if let Some(plan) = &plan {
@@ -210,12 +211,43 @@ impl SegmentedLog {
         self.active.segment.sync().inspect_err(|error| self.poison(error))
     }
 
+    /// Frees the space of compacted entries now, using at most `bytes_max` more meanwhile.
+    pub(super) fn reclaim(&mut self, bytes_max: u64) {
+        let size = |log: &Self| {
+            let shared = log.shared.read().unwrap_or_else(PoisonError::into_inner);
+            shared.segments.values().rev().skip(1).map(|segment| segment.size).sum::<u64>()
+                + log.active.segment.size
+        };
+        while self.poisoned_by.is_none() {
+            let (before, number) = (size(self), self.active.tail.header.number);
+            match self.roll(Purpose::Reclaim(bytes_max)) {
+                Ok(()) if size(self) < before => {}
+                Ok(()) => return,
+                Err(error) => return self.abandon_segment(number + 1, &error),
+            }
+        }
+    }
+
+    /// Handles a failure to start the segment `number`. Nothing depends on a segment that does not
+    /// have its final name yet, so the log then continues in the active one.
+    fn abandon_segment(&mut self, number: u64, error: &StoreError) {
+        let is_absent =
+            |names: Vec<String>| names.iter().all(|name| segment::parse_name(name) != Some(number));
+        if self.fs.list(&self.dir).is_ok_and(is_absent)
+            && remove_unfinished(&*self.fs, &self.dir).is_ok()
+        {
+            tracing::debug!(%error, "cannot reclaim log space");
+        } else {
+            self.poison(error);
+        }
+    }
+
     fn try_append(&mut self, group: &Batch) -> Result<(), StoreError> {
         let manifest = group.manifest();
         if self.active.end_after(group, &manifest) > self.options.segment_bytes
             && self.active.tail.offset > FIRST_FRAME
         {
-            self.roll()?;
+            self.roll(Purpose::Routine)?;
         }
         let end = self.active.end_after(group, &manifest);
         if end > self.active.segment.size {
@@ -236,8 +268,9 @@ impl SegmentedLog {
         Ok(())
     }
 
-    /// Starts the next segment, beginning with a checkpoint if one is worthwhile.
-    fn roll(&mut self) -> Result<(), StoreError> {
+    /// Starts the next segment, beginning with a checkpoint if one is worthwhile. To
+    /// reclaim space, a segment is started only then.
+    fn roll(&mut self, purpose: Purpose) -> Result<(), StoreError> {
         let mut header = SegmentHeader {
             number: self.active.tail.header.number + 1,
             first_frame: self.active.tail.number,
@@ -253,7 +286,10 @@ impl SegmentedLog {
         }
         drop(shared);
         let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
-        let plan = checkpoint::plan(&shared, &self.options, false);
+        let plan = checkpoint::plan(&shared, &self.options, purpose);
+        if plan.is_none() && purpose != Purpose::Routine {
+            return Ok(());
+        }
         header.checkpoint = plan.is_some();
         let mut new_segment = NewSegment::new(&*self.fs, &self.dir, header)?;
         if let Some(plan) = &plan {

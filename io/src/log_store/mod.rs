@@ -106,6 +106,9 @@
 //! [`Options::carry_bytes_max`] of entries. Apart from what these thresholds defer, the segments
 //! take at most four times the size of the live data.
 //!
+//! When the disk is short of space, [`Store::reclaim`] starts a new segment early, and also removes
+//! segments that are up to three quarters live.
+//!
 //! The checkpoint is written and synced under a temporary name and renamed, and the directory is
 //! synced. Only then are the obsolete segments removed, in any order. A crash leaves a temporary
 //! file or obsolete segments, which the next open removes.
@@ -296,6 +299,16 @@ impl Store {
     #[cfg(feature = "node")]
     pub(crate) fn waker(&self) -> StoreWaker {
         self.writer.waker()
+    }
+
+    /// Frees the space of the entries that completed batches have compacted, and then calls `done`
+    /// on the writer thread. Live entries are moved only if they amount to at most `bytes_max()`.
+    pub fn reclaim(
+        &self,
+        bytes_max: impl FnOnce() -> u64 + Send + 'static,
+        done: impl FnOnce() + Send + 'static,
+    ) {
+        self.writer.reclaim((Box::new(bytes_max), Box::new(done)));
     }
 
     /// Returns a reader that can be used from any thread.

@@ -35,9 +35,13 @@ impl QueuedBatch {
     }
 }
 
+/// A request to reclaim space: how many bytes that may take meanwhile, and what to call afterwards.
+type ReclaimRequest = (Box<dyn FnOnce() -> u64 + Send>, Box<dyn FnOnce() + Send>);
+
 #[derive(Default)]
 struct Queue {
     batches: VecDeque<QueuedBatch>,
+    reclaims: Vec<ReclaimRequest>,
     /// No further batches are accepted, and the thread exits once the queue is empty.
     closing: bool,
     /// The thread has exited.
@@ -101,6 +105,11 @@ impl Writer {
         Ok(())
     }
 
+    pub(super) fn reclaim(&self, request: ReclaimRequest) {
+        self.shared.lock().reclaims.push(request);
+        self.shared.work_available.notify_one();
+    }
+
     #[cfg(feature = "node")]
     pub(super) fn waker(&self) -> StoreWaker {
         StoreWaker(Arc::clone(&self.shared))
@@ -150,18 +159,19 @@ impl WriterQueue {
         lock(&self.queue)
     }
 
-    /// Waits for batches. Returns an empty group when closing.
-    fn next_group(&self, spin_wait: &mut SpinWait) -> Vec<QueuedBatch> {
+    /// Waits for batches or a request to reclaim space. Returns `None` once closed and drained.
+    fn next_group(&self, spin_wait: &mut SpinWait) -> Option<Vec<QueuedBatch>> {
         let start = Instant::now();
         spin_wait.spin(start, || (!self.lock().batches.is_empty()).then_some(()));
         let mut queue = self.lock();
-        while queue.batches.is_empty() && !queue.closing {
+        while queue.batches.is_empty() && queue.reclaims.is_empty() && !queue.closing {
             queue = self.work_available.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
         let group = queue.take_group(&self.options);
+        let is_drained = queue.closing && group.is_empty();
         drop(queue);
         spin_wait.finish_wait(start);
-        group
+        (!is_drained).then_some(group)
     }
 }
 
@@ -179,10 +189,12 @@ fn run(shared: &WriterQueue, mut log: SegmentedLog, mut complete: impl FnMut(Com
     let mut spin_wait = SpinWait::default();
     let mut merged = Batch::default();
     loop {
-        let group = shared.next_group(&mut spin_wait);
-        if group.is_empty() {
-            break;
+        let reclaims = std::mem::take(&mut shared.lock().reclaims);
+        for (bytes_max, done) in reclaims {
+            log.reclaim(bytes_max());
+            done();
         }
+        let Some(group) = shared.next_group(&mut spin_wait) else { break };
         write_group(&mut log, group, &mut merged, &mut complete);
     }
     if let Err(error) = log.sync_seal() {

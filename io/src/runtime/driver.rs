@@ -8,8 +8,10 @@ use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use quorate_core::configuration::Addresses;
+use quorate_core::engine::{Outcome, SqlError};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{self, SqlKind};
+use quorate_core::shard::{self, EngineResponse, SqlKind};
+use quorate_core::space::DiskSpace;
 use quorate_core::{
     CommandId, Event, Generation, Input, LogId, Node, NodeId, Output, Reply, StopReason, Term, Time,
 };
@@ -17,6 +19,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::disk::{self, DiskGauge};
 use super::engines::{Dispatch, Engines, TaggedResponse};
 use super::event_logger::EventLogger;
 use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, SqlResponse};
@@ -27,6 +30,7 @@ use super::usage::{CommitTimer, UsageProbe};
 use crate::backup::BackupWorker;
 use crate::log_store::{Completion, Store, StoreWaker};
 use crate::net::{NetEvent, NetNotice, Outbox, Transport};
+use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 
 /// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
@@ -34,8 +38,8 @@ use crate::spool::Spooler;
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The driver of a running node, shared by the threads that deliver inputs.
-#[derive(Default)]
 pub(super) struct SharedDriver {
+    pub(super) disk: DiskGauge,
     /// `None` before the node runs and after it has stopped.
     driver: Mutex<Option<Driver>>,
     threads: OnceLock<(WorkerPool, StoreWaker)>,
@@ -60,6 +64,10 @@ struct Wakeups {
 }
 
 impl SharedDriver {
+    pub(super) fn new(disk: DiskGauge) -> Self {
+        Self { disk, driver: Mutex::default(), threads: OnceLock::new(), changed: Notify::new() }
+    }
+
     pub(super) fn install(&self, driver: Driver) {
         self.threads.get_or_init(|| (driver.engines.pool(), driver.store.waker()));
         *crate::lock(&self.driver) = Some(driver);
@@ -137,7 +145,12 @@ impl SharedDriver {
     }
 
     pub(super) fn on_engine_response(&self, (log, epoch, answer): TaggedResponse) {
+        let ran_out = |outcome: &Outcome| outcome.as_ref().is_err_and(SqlError::is_disk_full);
+        let concerns_space = matches!(&answer, EngineResponse::Executed(executed)
+            if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out));
+        let space = concerns_space.then(|| self.disk.measure()).flatten();
         self.with(|driver| {
+            driver.inputs.extend(space);
             driver.commit_timer.on_response(log, &answer);
             driver.deliver(Input::Engine { log, epoch, answer });
         });
@@ -148,7 +161,8 @@ impl SharedDriver {
             Ok(()) => Input::Persisted { id },
             Err(error) => Input::StorageFailed { reason: error.to_string() },
         };
-        self.with(|driver| driver.deliver(input));
+        let space = self.disk.measure_change();
+        self.with(|driver| driver.inputs.extend(space.into_iter().chain([input])));
     }
 
     /// Closes the files of idle copies.
@@ -172,6 +186,7 @@ pub(super) struct Driver {
     pub(super) engines: Engines,
     pub(super) spooler: Spooler,
     pub(super) spool_reply_tx: mpsc::UnboundedSender<SpoolReply>,
+    pub(super) reclaimed_tx: mpsc::UnboundedSender<DiskSpace>,
     pub(super) entry_reader: EntryReader,
     pub(super) transfers: Transfers,
     pub(super) backup: Option<BackupWorker>,
@@ -402,6 +417,10 @@ impl Driver {
                     if let Some(backup) = &mut self.backup {
                         backup.call(call);
                     }
+                }
+                Output::ReclaimSpace { spare_bytes } => {
+                    let reply_to = (self.runtime.clone(), self.reclaimed_tx.clone());
+                    disk::reclaim(&self.store, CopyFiles::new(&self.data), spare_bytes, reply_to);
                 }
                 Output::CountTraffic => {
                     self.inputs.push_back(Input::Traffic { traffic: self.transport.traffic() });

@@ -7,6 +7,7 @@ use quorate_core::configuration::{
     Absorption, Configuration, Registration, Rejection, Role, Server, ServerStatus,
 };
 use quorate_core::shard::{CopyHash, Verdict};
+use quorate_core::space::{DiskSpace, SpaceLevel};
 use quorate_core::{Event, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
@@ -44,6 +45,11 @@ impl EventLogger {
                 warn!(reason = %rejection, "join request rejected; retrying");
             }
             Event::NoQuorum(no_quorum) => log_no_quorum(no_quorum),
+            Event::DiskLevel { level, space: DiskSpace { free_bytes, .. } } => match level {
+                SpaceLevel::Exhausted => error!(free_bytes, "disk is full; no writes fit"),
+                SpaceLevel::Full => warn!(free_bytes, "disk is nearly full; databases cannot grow"),
+                SpaceLevel::Low | SpaceLevel::Ample => info!(free_bytes, "disk has room again"),
+            },
             Event::QuorumRestored => info!("quorum restored"),
             Event::Split { other, conflict } => error!(
                 %other, reason = conflict.as_ref().map(ToString::to_string),

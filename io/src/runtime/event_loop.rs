@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::backup::BackupResult;
 use quorate_core::configuration::Configuration;
+use quorate_core::space::DiskSpace;
 use quorate_core::{Input, Node, NodeConfig, NodeId, StopReason, Time};
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -14,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::disk::DiskGauge;
 use super::driver::{Clock, Driver, SharedDriver, SpoolReply, addresses};
 use super::engines::Engines;
 use super::event_logger::EventLogger;
@@ -113,7 +115,7 @@ impl Runtime {
             result_bytes_max,
             backup,
         } = setup;
-        let shared = Arc::<SharedDriver>::default();
+        let shared = Arc::new(SharedDriver::new(DiskGauge::new(dir.path())));
         let (for_store, for_engines) = (Arc::clone(&shared), Arc::clone(&shared));
         let complete = move |completion| for_store.on_persisted(completion);
         ensure_temp_dir(dir.path());
@@ -126,8 +128,7 @@ impl Runtime {
             |store| BackupWorker::start(store, CopyFiles::new(dir.path()), backup_tx);
         let backup = backup.map(start_backup).transpose().map_err(RuntimeError::Thread)?;
         // Free disk space first, so that a node that stopped on a full disk can restart unattended.
-        let files = CopyFiles::new(dir.path());
-        files.reserve_log_space();
+        CopyFiles::new(dir.path()).reserve_log_space();
         let (store, recovered) = dir.open(Options::default(), complete)?;
         let (entries_tx, entries) = mpsc::unbounded_channel();
         let entry_reader =
@@ -135,6 +136,7 @@ impl Runtime {
         let id = recovered.identity.node;
         let spooler = Spooler::new(id, &data, result_bytes_max);
         let (spool_reply_tx, spool_replies) = mpsc::unbounded_channel();
+        let (reclaimed_tx, reclaimed) = mpsc::unbounded_channel();
         let respond = move |response| for_engines.on_engine_response(response);
         let mut engines =
             Engines::new(&data, spooler.clone(), respond).map_err(RuntimeError::Thread)?;
@@ -164,6 +166,7 @@ impl Runtime {
             engines,
             spooler,
             spool_reply_tx,
+            reclaimed_tx,
             entry_reader,
             transfers,
             backup,
@@ -184,7 +187,7 @@ impl Runtime {
             entries,
             copy_responses,
             backup_results,
-            files,
+            reclaimed,
             next_disk_check: Time::ZERO,
             next_idle_check: Time::ZERO,
         };
@@ -276,7 +279,7 @@ struct EventLoop {
     entries: mpsc::UnboundedReceiver<LogReadResponse>,
     copy_responses: mpsc::UnboundedReceiver<CopyResponse>,
     backup_results: mpsc::UnboundedReceiver<BackupResult>,
-    files: CopyFiles,
+    reclaimed: mpsc::UnboundedReceiver<DiskSpace>,
     next_disk_check: Time,
     next_idle_check: Time,
 }
@@ -325,6 +328,9 @@ impl EventLoop {
                 Some(result) = self.backup_results.recv() => {
                     RuntimeEvent::Input(Input::Backup(result))
                 }
+                Some(space) = self.reclaimed.recv() => {
+                    RuntimeEvent::Input(Input::SpaceReclaimed(space))
+                }
                 Some(SeedUpdate { addrs, sources, join_targets }) = self.seeds.recv() => {
                     RuntimeEvent::Input(Input::Seeds { addrs, sources, join_targets })
                 }
@@ -357,9 +363,8 @@ impl EventLoop {
         let now = self.clock.now();
         if now >= self.next_disk_check {
             self.next_disk_check = now + DISK_CHECK_INTERVAL;
-            if let Some(spare_bytes) = self.files.spare_bytes() {
-                self.deliver(|_| Some(Input::DiskSpace { spare_bytes }));
-            }
+            let space = self.shared.disk.measure();
+            self.deliver(|_| space);
         }
         if now >= self.next_idle_check {
             self.next_idle_check = now + IDLE_CHECK_INTERVAL;

@@ -16,6 +16,7 @@
 //! ```
 
 mod activity;
+mod disk;
 mod driver;
 mod engines;
 mod event_logger;

@@ -4,12 +4,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{Builder, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Engine as _, ExecuteResult, Fault, Outcome, Pace, Position, SqlError,
-    SqlErrorKind, SqlLimits, StepResult, Transaction,
+    ContentHash, Engine as _, ExecuteResult, Fault, Pace, Position, SqlError, SqlErrorKind,
+    SqlLimits, StepResult, Transaction,
 };
 use quorate_core::shard::{EngineCallKind, EngineResponse};
 use quorate_core::{Generation, LogId};
@@ -25,15 +24,8 @@ use crate::sqlite::{
     check_copy_integrity, panic_to_fault,
 };
 
-/// When disk space for the logs runs low, the owner reports a write fault for this long so that
-/// another server can take over the shard. After that it rejects writes and keeps serving
-/// everything else.
-const HANDOVER_PERIOD: Duration = Duration::from_secs(3);
 /// Time limit of the background integrity check of a suspect copy: one day.
 const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 86_400_000;
-/// After this long without a write hitting low disk space, the next one starts a new handover
-/// period.
-const LOW_SPACE_RESET: Duration = Duration::from_secs(60);
 
 /// The fault for a call that arrives while the copy is not open.
 const NOT_OPEN: Fault = Fault::Misuse { call: "on the writer", state: "the copy is not open" };
@@ -61,8 +53,6 @@ pub(super) struct Writer {
     had_disk_fault: bool,
     /// The background integrity check, started after SQLite reported corruption.
     integrity_check: Option<JoinHandle<Result<Position, Fault>>>,
-    /// When a write first and most recently found too little disk space for the logs.
-    low_space: Option<(Instant, Instant)>,
 }
 
 impl Writer {
@@ -89,7 +79,6 @@ impl Writer {
             failed_epoch: None,
             had_disk_fault: false,
             integrity_check: None,
-            low_space: None,
         }
     }
 
@@ -207,8 +196,7 @@ impl Writer {
         let damage = DamageWatch::start();
         Ok(match kind {
             EngineCallKind::Execute(batch, limits) => {
-                let executed = self.execute(&batch, &limits)?;
-                EngineResponse::Executed(self.check_disk_space(executed)?)
+                EngineResponse::Executed(self.execute(&batch, &limits)?)
             }
             EngineCallKind::Begin(limits) => {
                 engine.begin(&limits).map(|()| EngineResponse::Begun)?
@@ -236,7 +224,7 @@ impl Writer {
                     }
                     executed => executed?,
                 };
-                EngineResponse::Executed(self.check_disk_space(executed)?)
+                EngineResponse::Executed(executed)
             }
             EngineCallKind::Commit(at, records) => {
                 engine.commit(at, &records)?;
@@ -254,6 +242,7 @@ impl Writer {
                 engine.apply_chunk(&chunk).map(|()| EngineResponse::Applied)?
             }
             EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
+            EngineCallKind::Trim => EngineResponse::Trimmed(engine.trim()?),
             EngineCallKind::Open { .. }
             | EngineCallKind::Query(..)
             | EngineCallKind::QuerySnapshot(..)
@@ -323,38 +312,6 @@ impl Writer {
         Ok(SqlError { message, ..error })
     }
 
-    /// Returns `executed` if the logs have enough disk space, and otherwise rolls it back and fails
-    /// its transactions. A full disk would stop the node, and then not even a database could be
-    /// dropped to free space.
-    fn check_disk_space(&mut self, executed: ExecuteResult) -> Result<ExecuteResult, Fault> {
-        // The shard checks the space for spooled effects, without handing over.
-        let is_entry = !executed.effects.is_empty() && executed.spooled == 0;
-        if !is_entry || self.files.log_space_shortage().is_none() {
-            return Ok(executed);
-        }
-        self.files.reserve_log_space();
-        let Some(message) = self.files.log_space_shortage() else { return Ok(executed) };
-        let now = Instant::now();
-        let ongoing =
-            self.low_space.filter(|(_, last)| now.duration_since(*last) < LOW_SPACE_RESET);
-        let since = ongoing.map_or(now, |(since, _)| since);
-        self.low_space = Some((since, now));
-        if now.duration_since(since) < HANDOVER_PERIOD {
-            return Err(Fault::Full(message));
-        }
-        let Some(engine) = &mut self.engine else { return Err(NOT_OPEN) };
-        engine.rollback()?;
-        let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
-        let rejected = |outcome: Outcome| outcome.and(Err(error.clone()));
-        let mut outcomes: Vec<Outcome> = executed.outcomes.into_iter().map(rejected).collect();
-        if outcomes.is_empty() {
-            // The batch produced only preparatory work. Fail its first transaction, or it would be
-            // retried forever.
-            outcomes.push(Err(error));
-        }
-        Ok(ExecuteResult { outcomes, effects: Bytes::new(), spooled: 0 })
-    }
-
     /// Scrubs the current content on a separate thread. Returns a response if the engine has failed.
     pub(super) fn hash(
         &mut self,
@@ -409,5 +366,5 @@ impl Writer {
 
 /// The result of a single transaction that failed and has no effects.
 fn rejected(error: SqlError) -> ExecuteResult {
-    ExecuteResult { outcomes: vec![Err(error)], effects: Bytes::new(), spooled: 0 }
+    ExecuteResult::without_effects(vec![Err(error)])
 }

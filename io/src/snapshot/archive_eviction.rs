@@ -122,22 +122,27 @@ impl CopyFiles {
     /// dropped databases accumulate on all servers alike, and a node that cannot write its log
     /// stops.
     pub(crate) fn reserve_log_space(&self) {
-        if let Err(fault) = self.restore_log_reserve() {
+        self.evict_archives(0);
+    }
+
+    /// Evicts the oldest archives until the disk has `spare_bytes` beyond the logs' reserve.
+    pub(crate) fn evict_archives(&self, spare_bytes: u64) {
+        if let Err(fault) = self.try_evict_archives(spare_bytes) {
             warn!(%fault, "cannot evict archived copies to free disk space for the logs");
         }
     }
 
-    fn restore_log_reserve(&self) -> Result<(), Fault> {
+    fn try_evict_archives(&self, spare_bytes: u64) -> Result<(), Fault> {
         let data = &self.data;
-        if disk_space::missing(data, 0)? == 0 {
+        if disk_space::missing(data, spare_bytes)? == 0 {
             return Ok(());
         }
         let mut guard = lock_eviction();
-        if disk_space::missing(data, 0)? == 0 {
+        if disk_space::missing(data, spare_bytes)? == 0 {
             return Ok(());
         }
         let reason = "the disk is almost full and the logs need space";
-        evict(&mut guard, evictable_archives(data, None, data)?, (data, 0), reason)
+        evict(&mut guard, evictable_archives(data, None, data)?, (data, spare_bytes), reason)
     }
 
     /// The shard's name in the backup directory, if it has a copy in the shards directory.

@@ -11,27 +11,27 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::Fault;
+use quorate_core::space::DiskSpace;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::retry_on_intr;
 
 use crate::sqlite::io_fault;
 
-/// The reserve is this fraction (1/n) of the disk, up to [`RESERVE_BYTES_MAX`].
-const RESERVE_DIVISOR: u64 = 16;
-const RESERVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
-
 /// How long to wait for the space of deleted files to become free.
 pub(super) const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Measures the file system of `dir`.
+pub(super) fn measure(dir: &Path) -> Result<DiskSpace, Fault> {
+    let disk = rustix::fs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    #[cfg(test)]
+    let free_bytes = FREE.get().unwrap_or(free_bytes);
+    Ok(DiskSpace { free_bytes, total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize) })
+}
+
 /// The free bytes on the file system of `dir`, and the size of its reserve.
 fn free_and_reserve(dir: &Path) -> Result<(u64, u64), Fault> {
-    let disk = rustix::fs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    #[cfg(test)]
-    let free = FREE.get().unwrap_or(free);
-    let reserve =
-        (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
-    Ok((free, reserve))
+    measure(dir).map(|space| (space.free_bytes, space.reserve()))
 }
 
 /// How many more free bytes the file system of `dir` needs to hold `bytes` plus the reserve.
@@ -41,29 +41,11 @@ pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
     Ok(bytes.saturating_add(reserve).saturating_sub(free))
 }
 
-/// Whether the file system of `dir` can hold `bytes` of dispensable data. Such data must leave twice
-/// the reserve free, because writes are refused once the reserve is reached.
+/// Whether the file system of `dir` can hold `bytes` of dispensable data. Such data must leave the
+/// reserves for the logs and for deletes free.
 pub(crate) fn has_spare_space(dir: &Path, bytes: u64) -> Result<bool, Fault> {
     let (free, reserve) = free_and_reserve(dir)?;
     Ok(free >= bytes.saturating_add(2 * reserve))
-}
-
-/// The free bytes on the file system of `dir` beyond its reserve. `None` if unknown.
-pub(super) fn spare(dir: &Path) -> Option<u64> {
-    free_and_reserve(dir).ok().map(|(free, reserve)| free.saturating_sub(reserve))
-}
-
-/// Returns a message if the free space for the logs in `dir` is below the reserve. `None` if it is
-/// sufficient or unknown.
-pub(super) fn reserve_shortage(dir: &Path) -> Option<String> {
-    let (free, reserve) = free_and_reserve(dir).ok().filter(|(free, reserve)| free < reserve)?;
-    Some(format!(
-        "the disk of this server is nearly full: {} MB are free, and {} MB are reserved for its \
-         logs, without which it would stop. Free up space in {}",
-        free / 1_000_000,
-        reserve.div_ceil(1_000_000),
-        dir.display()
-    ))
 }
 
 /// Checks that the file system of `dir` can hold `bytes` more and keep its reserve.

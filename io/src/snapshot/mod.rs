@@ -34,6 +34,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_core::engine::Fault;
+use quorate_core::space::DiskSpace;
 use quorate_core::{Generation, LogId};
 
 pub use backup::{BACKUPS_MAX, archive_copy};
@@ -69,15 +70,9 @@ impl CopyFiles {
         self.data.join("shards")
     }
 
-    /// Returns a message if client writes must be refused to preserve disk space for the node's
-    /// logs.
-    pub(crate) fn log_space_shortage(&self) -> Option<String> {
-        disk_space::reserve_shortage(&self.data.join(crate::log_store::LOG))
-    }
-
-    /// The free bytes on the disk of the node's logs, beyond their reserve. `None` if unknown.
-    pub(crate) fn spare_bytes(&self) -> Option<u64> {
-        disk_space::spare(&self.data.join(crate::log_store::LOG))
+    /// Measures the disk of the node's logs. `None` if that fails.
+    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
+        disk_space::measure(&self.data.join(crate::log_store::LOG)).ok()
     }
 
     /// Whether `dir` is on the same file system as the node's logs.

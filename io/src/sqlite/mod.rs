@@ -67,6 +67,7 @@ mod errors;
 mod execute;
 mod ffi;
 mod files;
+mod footprint;
 pub mod lexer;
 mod replicate;
 mod summary;
@@ -81,7 +82,7 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use quorate_core::engine::{
     ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, Position, SqlLimits,
-    StepResult, Transaction,
+    StepResult, Transaction, Trimmed,
 };
 use rusqlite::Connection;
 
@@ -387,6 +388,7 @@ impl SqliteEngine {
         let result = output.and_then(|output| {
             let output = self.normalize(output, requests)?;
             let executed = self.publish(output, limits)?;
+            let executed = self.with_footprint(executed, limits)?;
             self.state = EngineState::Open;
             if executed.effects.is_empty() {
                 self.state = EngineState::Idle;
@@ -395,6 +397,16 @@ impl SqliteEngine {
             Ok(executed)
         });
         self.fail_on_fault(result)
+    }
+
+    /// Rolls back the open transaction, whichever connection has it.
+    fn discard_transaction(&mut self) -> Result<(), Fault> {
+        (self.interactive, self.spool) = (None, None);
+        if self.staged.take().is_some() {
+            return self.applier.rollback();
+        }
+        self.executor.rollback()?;
+        self.executor.reset_after_rollback(self.meta.foreign_keys)
     }
 
     fn commit_at(&mut self, at: Position, records: &[MetadataRecord]) -> Result<(), Fault> {
@@ -491,7 +503,7 @@ impl Engine for SqliteEngine {
         self.require_state("execute", EngineState::Idle)?;
         let batch = self.rebuild_before(batch, limits);
         let batch = self.fail_on_fault(batch)?;
-        self.syncer.note_wal_size();
+        self.begin_footprint();
         self.fail_on_damage(|engine| {
             let output = engine.executor.execute_batch(batch, limits);
             engine.conclude(output, batch, limits)
@@ -500,7 +512,7 @@ impl Engine for SqliteEngine {
 
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
         self.require_state("begin", EngineState::Idle)?;
-        self.syncer.note_wal_size();
+        self.begin_footprint();
         let result = DamageWatch::start().check(self.executor.begin_interactive(limits));
         self.interactive = Some(self.fail_on_fault(result)?);
         self.state = EngineState::Interactive;
@@ -570,16 +582,7 @@ impl Engine for SqliteEngine {
         if matches!(self.state, EngineState::Idle | EngineState::Failed) {
             return self.require_state("rollback", EngineState::Idle);
         }
-        (self.interactive, self.spool) = (None, None);
-        let foreign_keys = self.meta.foreign_keys;
-        let result = match self.staged.take() {
-            Some(_) => self.applier.rollback(),
-            None => self
-                .executor
-                .rollback()
-                .and_then(|()| self.executor.reset_after_rollback(foreign_keys)),
-        };
-        let result = result.and_then(|()| self.syncer.reclaim_wal());
+        let result = self.discard_transaction().and_then(|()| self.syncer.reclaim_wal());
         self.fail_on_fault(result)?;
         self.state = EngineState::Idle;
         Ok(())
@@ -604,6 +607,12 @@ impl Engine for SqliteEngine {
             let bounded = self.run_pending_vacuum().and_then(|()| self.syncer.bound_wal());
             result = bounded.and(adjusted).and(result);
         }
+        self.fail_on_fault(result)
+    }
+
+    fn trim(&mut self) -> Result<Trimmed, Fault> {
+        self.require_state("trim", EngineState::Idle)?;
+        let result = self.trim_wal();
         self.fail_on_fault(result)
     }
 

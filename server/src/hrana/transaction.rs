@@ -136,7 +136,7 @@ impl StreamExecutor<'_> {
             Err(error) => error,
         };
         if let BackendError::Shard(error) = &error
-            && let Some(violation) = error.rolled_back_by_constraint()
+            && let Some(violation) = error.rolled_back_by_statement()
         {
             self.stream.transaction = match self.stream.sees_autocommit {
                 true => TransactionState::Autocommit,

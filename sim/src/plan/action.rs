@@ -237,6 +237,9 @@ pub enum Action {
     Reset { host: usize, one_in: u64 },
     /// Makes a host's engines run out of disk space.
     FillDisk { host: usize, lasts: u64 },
+    /// Makes another program fill a host's finite disk. It `leaves` this many sixteenths of the log
+    /// reserve free.
+    TakeSpace { host: usize, leaves: u64, lasts: u64 },
     /// Adds the delay `extra` to each engine call of a host.
     SlowEngines { host: usize, extra: u64, lasts: u64 },
     /// Makes all engine and file calls of a host hang, at most until the fault-free phase.
@@ -314,6 +317,7 @@ impl Action {
             | Self::SlowLinks { host, .. }
             | Self::Reset { host, .. }
             | Self::FillDisk { host, .. }
+            | Self::TakeSpace { host, .. }
             | Self::SlowEngines { host, .. }
             | Self::HangEngines { host, .. }
             | Self::PoisonEntry { host }

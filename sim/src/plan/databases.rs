@@ -89,6 +89,8 @@ pub struct DatabasePlan {
     pub limits: ShardLimits,
     /// Each node's memory budget for requests in bytes, if it is not the default.
     pub request_memory: Option<usize>,
+    /// The size of each disk, if it is finite.
+    pub disk_bytes: Option<u64>,
     /// How much of each shard log is kept in memory.
     pub window: Window,
     /// The minimum duration of an engine call, in microseconds.

@@ -288,6 +288,16 @@ impl Plan {
             // An eighth of it is for tiny requests, which have about 200 bytes.
             plan.request_memory = Some(overload.pick(&[4_000, 16_000]));
         }
+        let mut space = SimRng::new(seed, RngStream::Space);
+        if let Some(plan) = databases.as_mut().filter(|_| space.one_in(4)) {
+            plan.disk_bytes = Some(space.pick(&[48_000, 96_000, 256_000]));
+            if space.one_in(2) {
+                // Only a lack of space makes these logs short.
+                let defaults = quorate_core::shard::ShardLimits::default();
+                plan.limits.retain_bytes = defaults.retain_bytes;
+                plan.limits.retain_bytes_max = defaults.retain_bytes_max;
+            }
+        }
         if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;

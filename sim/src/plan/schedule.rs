@@ -50,6 +50,7 @@ pub fn schedule(plan: &Plan) -> Vec<ScheduledAction> {
     generator.reseed(0x7077, RngStream::Faults).log_corruptions();
     generator.reseed(0xa3b5, RngStream::Faults).triggers();
     generator.reseed(0x3159, RngStream::Faults).misplacements();
+    generator.reseed(0x5bac, RngStream::Space).space_takers();
     generator.reseed(1, RngStream::Merges).merges();
     generator.actions
 }
@@ -358,6 +359,19 @@ impl<'a> ActionGenerator<'a> {
         request.sent_to(host, u8::try_from(number).unwrap_or(0))
     }
 
+    /// Makes other programs take space on finite disks, in two of three runs that have them.
+    fn space_takers(&mut self) {
+        let is_finite = self.plan.databases.as_ref().is_some_and(|plan| plan.disk_bytes.is_some());
+        if is_finite && self.plan.script.is_empty() {
+            let every_ms = self.rng.pick(&[0, 2_000, 8_000]);
+            self.repeat(every_ms, |this, at| {
+                let (host, leaves) = (this.host(), this.rng.pick(&[15, 18, 24, 30, 40]));
+                let lasts = this.rng.between(500, 20_000) * MS;
+                this.push(at, Action::TakeSpace { host, leaves, lasts });
+            });
+        }
+    }
+
     fn engine_fault(&mut self, databases: &DatabasePlan) -> Action {
         let host = self.host();
         match DatabasePlan::FAULTS[self.rng.weighted(&databases.fault_weights)] {
@@ -411,7 +425,7 @@ mod tests {
         assert_eq!(text(5), text(5));
         let all: String = (0..200).map(text).collect();
         let kinds = "Partition Pause Crash CrashAt Wipe BackUp Restore Clone FailDisk SlowDisk \
-                     Drift Jump SlowLinks Reset Request FillDisk SlowEngines HangEngines \
+                     Drift Jump SlowLinks Reset Request FillDisk TakeSpace SlowEngines HangEngines \
                      CorruptCopy DamageCopy CorruptLog Trigger Configure AddShard DropShard SetOwner \
                      SetOffline BackUp( Restore( Sync(";
         for kind in kinds.split(' ') {

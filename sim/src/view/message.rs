@@ -138,7 +138,7 @@ impl From<&Packet> for MessageInfo {
             Packet::Barrier { .. } => Self::of(43),
             Packet::BarrierReached { .. } => Self::of(44),
             Packet::Merge(_) => Self::of(45),
-            Packet::DiskSpace { .. } => Self::of(46),
+            Packet::DiskSpace { .. } | Packet::ReclaimSpace { .. } => Self::of(46),
             Packet::Backups { .. } => Self::of(47),
             Packet::Conditions(list) => Self { count: Some(list.len()), ..Self::of(48) },
         }

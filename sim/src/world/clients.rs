@@ -352,6 +352,7 @@ impl World {
             return unexpected("it was sent to another process");
         }
         self.check_reply_time(&request, reply)?;
+        self.check_space_refusal(&request, reply)?;
         let (log, kind) = (request.record.log, request.kind);
         self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(kind), reply.clone()));
         self.expect_confirmation((log, kind, request.at), reply);

@@ -151,6 +151,12 @@ impl World {
         };
         self.fingerprint.word(0x300 + host as u64);
         trace_host!(self, host, Copies(log), "host {host} {log:?} engine returns {answer:?}");
+        if matches!(&answer, EngineResponse::Executed(executed) if executed.footprint.is_some()) {
+            self.report_space(host)?;
+            if !self.is_alive(process) {
+                return Ok(());
+            }
+        }
         self.deliver(host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
@@ -179,6 +185,9 @@ impl World {
         if self.hosts[host].disk_full && writes {
             self.counts.add(Count::EngineFaults);
             return Some((Fault::Full("no space left on device".to_owned()), false));
+        }
+        if let Some(fault) = self.engine_space_fault(host, kind) {
+            return Some((fault, false));
         }
         if !self.draw_io_failure() {
             return None;
@@ -551,6 +560,7 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
             memory.apply(entries, metadata)?;
             EngineResponse::Applied
         }
+        EngineCallKind::Trim => EngineResponse::Trimmed(memory.trim()?),
         EngineCallKind::Sync => EngineResponse::Synced(memory.sync()?),
         EngineCallKind::Open { .. } => {
             EngineResponse::Opened(memory.position(), memory.metadata()?)

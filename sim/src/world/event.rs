@@ -65,6 +65,12 @@ pub(crate) enum SimEvent {
     Failover(FailoverEvent),
     /// A host's disk has free space again.
     DiskSpaceFreed(usize),
+    /// The finite disks are measured.
+    MeasureDisks,
+    /// Another program frees the space that it took on a host's finite disk.
+    SpaceReturned { host: usize, bytes: u64 },
+    /// The log store has removed the compacted entries.
+    SpaceReclaimed(ProcessId),
     /// A host's engines return to normal speed.
     EnginesRecovered(usize),
     /// A read of log entries from disk completes.

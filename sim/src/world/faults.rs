@@ -62,6 +62,7 @@ impl World {
                 self.hosts[host].disk_full = true;
                 self.schedule_in(lasts, SimEvent::DiskSpaceFreed(host));
             }
+            Action::TakeSpace { host, leaves, lasts } => self.take_space(host, leaves, lasts),
             Action::SlowEngines { host, extra, lasts } => {
                 self.hosts[host].engine_delay = extra;
                 self.schedule_in(lasts, SimEvent::EnginesRecovered(host));

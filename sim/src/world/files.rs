@@ -138,6 +138,8 @@ impl World {
             Some(Fault::Corrupt("database disk image is malformed".to_owned()))
         } else if self.hosts[host].disk_full && writes {
             Some(Fault::Full("no space left on device".to_owned()))
+        } else if let Some(fault) = self.file_space_fault(host, log, call) {
+            Some(fault)
         } else if fails {
             self.counts.add(Count::EngineFaults);
             Some(Fault::Io("input/output error".to_owned()))

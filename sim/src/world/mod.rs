@@ -29,6 +29,7 @@ mod recovery;
 mod restores;
 mod sessions;
 mod snapshot_reads;
+mod space;
 mod stale_directories;
 mod streams;
 mod triggers;
@@ -152,6 +153,9 @@ impl World {
         for client in (0..direct_clients.len()).filter(|i| !plan.idle_clients.contains(i)) {
             queue.push(2_000_000_000, SimEvent::ClientTurn(client));
         }
+        if plan.databases.as_ref().is_some_and(|plan| plan.disk_bytes.is_some()) {
+            queue.push(0, SimEvent::MeasureDisks);
+        }
         queue.push(plan.faults_until, SimEvent::EndFaults);
         Self {
             schedule,
@@ -263,6 +267,7 @@ impl World {
             | SimEvent::LogRead { process, .. }
             | SimEvent::StoreReply { process, .. }
             | SimEvent::Traffic(process)
+            | SimEvent::SpaceReclaimed(process)
             | SimEvent::AddressAssigned(process)
             | SimEvent::ProviderRecovered(process)
                 if !self.is_alive(process) => {}
@@ -296,6 +301,9 @@ impl World {
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,
+            SimEvent::MeasureDisks => self.measure_disks()?,
+            SimEvent::SpaceReturned { host, bytes } => self.return_space(host, bytes),
+            SimEvent::SpaceReclaimed(process) => self.finish_reclaiming(process)?,
             SimEvent::EnginesRecovered(host) => self.hosts[host].engine_delay = 0,
             SimEvent::Traffic(process) => self.report_traffic(process)?,
             SimEvent::LogRead { dir, process, log, read } => {

@@ -158,6 +158,7 @@ impl World {
                 self.observe_final_segment(host, &call.op)?;
                 self.call_store(host, call);
             }
+            Output::ReclaimSpace { .. } => self.start_reclaiming(host),
             Output::CountTraffic => {
                 let process = self.process_of(host);
                 self.schedule_in(TRAFFIC_REPORT_DELAY, SimEvent::Traffic(process));
@@ -332,7 +333,8 @@ impl World {
             return self.crash_if_due(process.host);
         }
         trace_host!(self, process.host, Disk, "host {} batch {} is durable", process.host, id.0);
-        self.deliver(process.host, Input::Persisted { id }, false)
+        self.deliver(process.host, Input::Persisted { id }, false)?;
+        self.report_space(process.host)
     }
 
     /// Delivers traffic counters to a node. They cover the node of every host, as a transport that

@@ -114,18 +114,21 @@ fn killing_the_owner_during_replication_leaves_all_or_nothing() {
 }
 
 #[test]
-fn small_disk_of_a_follower_or_the_owner_fails_the_transaction_and_stops_no_node() {
+fn small_disk_of_both_followers_or_the_owner_fails_the_transaction_and_stops_no_node() {
     let lab = Lab::loopback();
     let disks = [1, 2, 3].map(|number| SmallDisk::mount(&lab.node(number).data, 200));
     let mut nodes = with_database(&lab, 3);
     let owner = owner(&nodes);
-    let follower = (owner + 1) % 3;
-    // The owner learns of the follower's disk space with a delay.
-    disks[follower].fill_except(20 << 20);
-    let expected = format!("disk space for the transaction on server '{}'", nodes[follower].name);
+    let followers = [1, 2].map(|offset| &disks[(owner + offset) % 3]);
+    followers.iter().for_each(|disk| disk.fill_except(30 << 20));
+    eventually("the owner knows the followers' disks", SETTLE_TIMEOUT, || {
+        let (_, output) = nodes[owner].run(&["status"]);
+        if output.matches("is short of disk space").count() == 2 { Ok(()) } else { Err(output) }
+    });
+    let expected = "disk space for the transaction on server";
     await_insert(&nodes[owner], 1, SETTLE_TIMEOUT);
-    run(&nodes[owner], &insert_rows(2_000)).assert(1, &[&expected, "no changes were made"]);
-    disks[follower].free();
+    run(&nodes[owner], &insert_rows(2_000)).assert(1, &[expected, "no changes were made"]);
+    followers.iter().for_each(|disk| disk.free());
 
     disks[owner].fill_except(30 << 20);
     let free = disks[owner].space().0;

@@ -31,6 +31,7 @@ mod driver_urls;
 mod dumps;
 mod examples;
 mod expected_size;
+mod full_disks;
 mod full_sync;
 mod hrana;
 mod http;

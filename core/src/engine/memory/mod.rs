@@ -21,14 +21,18 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, Outcome, Position, Reader,
-    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Value, WriteRights,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, Footprint, MetadataRecord, Outcome,
+    Position, Reader, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Trimmed, Value,
+    WriteRights,
 };
 use crate::snapshot_read::SnapshotKey;
 pub use flaw::Flaw;
 use interactive::Interactive;
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
+
+/// The disk space that each row and each table is assumed to take.
+const ROW_BYTES: u64 = 32;
 
 /// One replicated change. A table's rows are deleted before it is dropped, so that every change is
 /// reversible.
@@ -70,6 +74,10 @@ pub struct MemoryEngine {
     chunks: Option<Vec<u8>>,
     /// Committed since the last sync, oldest first.
     unsynced: Vec<Commit>,
+    /// The size of the imagined database file, which never shrinks.
+    file_bytes: u64,
+    /// The size of the imagined WAL, without the open transaction.
+    wal_bytes: u64,
     /// Frozen copies that serve read snapshots.
     snapshots: BTreeMap<SnapshotKey, MemoryEngine>,
     /// A fault to inject into the next call, other than a query.
@@ -169,7 +177,25 @@ impl MemoryEngine {
                 checksum = checksum.wrapping_add(digest(table, Some((*key, value))));
             }
         }
-        rest.is_empty().then(|| Self { at, tables, metadata, checksum, flaw, ..Self::default() })
+        let copy = Self { at, tables, metadata, checksum, flaw, ..Self::default() };
+        rest.is_empty().then(|| Self { file_bytes: copy.used_bytes(), ..copy })
+    }
+
+    /// The disk space that the copy would take as a file and a WAL.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.file_bytes + self.wal_bytes + self.open.as_deref().map_or(0, changed_bytes)
+    }
+
+    /// The part of [`MemoryEngine::disk_bytes`] that [`Engine::trim`] frees.
+    #[must_use]
+    pub fn wal_bytes(&self) -> u64 {
+        self.wal_bytes
+    }
+
+    /// The size of the content, including uncommitted changes.
+    fn used_bytes(&self) -> u64 {
+        self.tables.values().map(|rows| (1 + rows.len() as u64) * ROW_BYTES).sum()
     }
 
     /// The committed metadata records.
@@ -295,7 +321,14 @@ impl MemoryEngine {
         let spools = limits.spool_bytes > 0 && effects.len() > limits.effect_bytes;
         self.spool = spools.then(|| effects.split_off(limits.effect_bytes));
         let spooled = self.spool.as_ref().map_or(0, |spool| spool.len() as u64);
-        ExecuteResult { outcomes, effects, spooled }
+        let measured = self.open.as_deref().filter(|_| limits.measures_footprint);
+        let footprint = measured.map(|changes| Footprint {
+            wal_bytes: changed_bytes(changes),
+            growth_bytes: self.used_bytes().saturating_sub(self.file_bytes),
+            enlarges: self.used_bytes() > self.file_bytes,
+            free_page_bytes: self.file_bytes.saturating_sub(self.used_bytes()),
+        });
+        ExecuteResult { outcomes, effects, spooled, footprint }
     }
 
     /// Commits `changes`, which must already be applied to `tables`.
@@ -303,6 +336,8 @@ impl MemoryEngine {
         for change in &changes {
             self.checksum = self.checksum.wrapping_add(checksum_delta(change));
         }
+        self.file_bytes = self.file_bytes.max(self.used_bytes());
+        self.wal_bytes += changed_bytes(&changes);
         let records = &mut self.metadata;
         let previous = metadata.iter().map(|MetadataRecord { key, value }| {
             let value = Some(value.clone()).filter(|value| !value.is_empty());
@@ -460,6 +495,14 @@ impl Engine for MemoryEngine {
         Ok(self.at)
     }
 
+    fn trim(&mut self) -> Result<Trimmed, Fault> {
+        self.take_fault()?;
+        self.require_no_transaction("trim")?;
+        self.wal_bytes = 0;
+        let free_page_bytes = self.file_bytes.saturating_sub(self.used_bytes());
+        Ok(Trimmed { is_complete: true, free_page_bytes })
+    }
+
     fn content_hash(&mut self) -> Result<ContentHash, Fault> {
         self.take_fault()?;
         Ok(self.hash())
@@ -494,6 +537,10 @@ impl Reader for MemoryEngine {
         };
         Ok((self.at, outcome))
     }
+}
+
+fn changed_bytes(changes: &[Change]) -> u64 {
+    changes.len() as u64 * ROW_BYTES
 }
 
 fn encode(changes: &Vec<Change>) -> Bytes {

@@ -8,12 +8,20 @@ use crate::configuration::{Configuration, Rejection};
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::node::{LocalPeers, NoQuorum, State};
 use crate::shard::CopyHash;
+use crate::space::{DiskSpace, SpaceLevel};
 use crate::transfer::CopyReport;
 use crate::wire::StaleReason;
 
 /// A notable event, for logs and clients.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
+    /// This node's disk has become full, or has room again.
+    DiskLevel {
+        /// The new level.
+        level: SpaceLevel,
+        /// The measurement.
+        space: DiskSpace,
+    },
     /// A new configuration version was committed and applied on this node.
     Configuration(Arc<Configuration>),
     /// The node's lifecycle state changed.

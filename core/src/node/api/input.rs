@@ -12,6 +12,7 @@ use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, Per
 use crate::node::SeedSource;
 use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, Reply as SqlReply, RequestId, SqlKind, TransactionId};
+use crate::space::DiskSpace;
 use crate::stats::Traffic;
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
@@ -165,11 +166,11 @@ pub enum Input {
         /// The reply for the client.
         reply: SqlReply,
     },
-    /// A measurement of the disk that holds the logs and copies. Send one whenever it changes.
-    DiskSpace {
-        /// The free bytes beyond the reserve for the logs.
-        spare_bytes: u64,
-    },
+    /// A measurement of the disk that holds the logs and copies. Send one whenever it changes,
+    /// and before an engine response that has a [`Footprint`](crate::engine::Footprint).
+    DiskSpace(DiskSpace),
+    /// The measurement that answers [`Output::ReclaimSpace`](super::Output::ReclaimSpace).
+    SpaceReclaimed(DiskSpace),
     /// The result of an [`Output::Backup`](super::Output::Backup) call.
     Backup(BackupResult),
     /// The result of [`Output::CountTraffic`](super::Output::CountTraffic).

@@ -225,6 +225,13 @@ pub enum Output {
     /// Run an operation on the backup store, then always send
     /// [`Input::Backup`](super::Input::Backup). Calls may complete in any order.
     Backup(BackupCall),
+    /// Return the disk space of compacted log entries. If the disk then has fewer than
+    /// `spare_bytes` beyond the log reserve, evict archived copies. Then always send
+    /// [`Input::SpaceReclaimed`](super::Input::SpaceReclaimed).
+    ReclaimSpace {
+        /// The space that matters more than archived copies.
+        spare_bytes: u64,
+    },
     /// Read the traffic counters of all links, then always send
     /// [`Input::Traffic`](super::Input::Traffic).
     CountTraffic,

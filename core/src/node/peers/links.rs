@@ -36,8 +36,6 @@ pub(crate) struct Link {
     pub welcomed: bool,
     pub info: Option<PeerInfo>,
     pub info_sent: Option<PeerInfo>,
-    /// The peer's last reported free disk space, beyond the reserve for its logs.
-    pub spare_disk_bytes: Option<u64>,
     /// Whether the peer has been sent the current `LocalPeers` table.
     pub local_peers_sent: bool,
     /// The latest configuration version relayed to this peer after its removal.
@@ -190,7 +188,6 @@ impl Node {
             info: None,
             info_sent: None,
             local_peers_sent: false,
-            spare_disk_bytes: None,
             config_sent: ConfigVersion::ZERO,
             opened_at: self.now,
             last_heard: self.now,
@@ -208,6 +205,7 @@ impl Node {
         self.requests_link_down(link);
         self.sql.link_down(sql_context!(self), link);
         self.stats.link_down(link);
+        self.on_disk_link_down(closed.peer);
         self.schedule.dial_at(self.now);
         if let Some(addr) = closed.dialed {
             self.dialer.on_link_lost(self.now, addr, closed.opened_at, self.config.timings.redial);
@@ -376,7 +374,7 @@ impl Node {
         }
         self.detector.record_heard(peer, self.now);
         self.send_info(id);
-        self.send_disk_space(id);
+        self.space.send_report(context!(self), id, 0);
         let now = self.now;
         if let Some(raft) = &mut self.raft {
             raft.link_open(now, peer);

@@ -2,7 +2,6 @@
 
 pub(crate) mod admission;
 pub(crate) mod dialer;
-pub(crate) mod disk_space;
 pub(crate) mod duplicate_id;
 pub(crate) mod failure_detector;
 pub(crate) mod links;

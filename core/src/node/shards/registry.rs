@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
+use std::sync::Arc;
 
 use super::early_messages::EarlyMessages;
 use super::idle::IdleShards;
@@ -23,6 +24,7 @@ use crate::node::sync::restore;
 use crate::node::{Event, Node, NodeLimits, Output, StopReason};
 use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
 use crate::shard::{Shard, ShardId, ShardPolicy, StaticOwner};
+use crate::space::Disks;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::transfer::CopyState;
@@ -54,6 +56,8 @@ pub(crate) struct ShardRegistry {
     pub(crate) owners: BTreeMap<LogId, (NodeId, Term)>,
     /// The wall-clock time of the current input, if this node backs up its shards.
     pub(crate) wall: Option<Stamp>,
+    /// The disks of this node and its peers, which each shard gets when it is touched.
+    pub(crate) disks: Arc<Disks>,
     /// The time of the current input.
     pub(crate) now: Time,
     /// The number of calls of [`ShardRegistry::touch`].
@@ -83,6 +87,7 @@ impl ShardRegistry {
     pub(crate) fn touch(&mut self, log: LogId) -> Option<&mut Shard> {
         let shard = self.all.get_mut(&log)?;
         shard.set_wall_clock(self.wall);
+        shard.set_disks(&self.disks);
         if shard.is_idle() {
             shard.wake(self.now, self.idle.remove(log));
             self.awake.insert(log);
@@ -406,8 +411,7 @@ impl Node {
     }
 
     fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
-        let mut eligible =
-            shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         let holders = shard.shard.copies.keys().filter(|node| **node != self.id());
         let incarnations = holders.filter_map(|node| shard.config.last_incarnation(*node));
         ShardPolicy {
@@ -415,7 +419,7 @@ impl Node {
             protocol: incarnations.map(|start| start.protocol).fold(self.config.protocol, Ord::min),
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
-            preferred: eligible.next(),
+            preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.all.len(),
@@ -587,8 +591,12 @@ impl Node {
             let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
             let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
             let ballots: Vec<_> = iter::from_fn(|| shard.next_ballot()).collect();
+            let short_of_space = shard.take_reclaim_request(self.space.next_request());
             let deadline = shard.next_timeout();
             self.shards.set_due(log, deadline);
+            if let Some(servers) = short_of_space {
+                self.space.send_request(context!(self), &servers);
+            }
             if let Some(index) = restored {
                 self.backups.on_restored(self.now, log, index);
             }

@@ -85,6 +85,12 @@ causes! {
     /// Server: it has left entries from `owner` unacknowledged for `seconds`.
     FollowerBehind { owner: String, entries: u64, seconds: u64 }
         => Kind::new(Warning, "follower_behind", "BEHIND");
+    /// Server: its disk has only `free` bytes, so it retains less of its logs than configured.
+    DiskLow { free: u64 }
+        => Kind::new(Warning, "disk_low", "DISK").delayed();
+    /// Server: its disk has only `free` bytes, and needs `missing` more before databases can grow.
+    DiskFull { free: u64, missing: u64 }
+        => Kind::new(Critical, "disk_full", "DISK");
 
     // Shards.
 
@@ -115,6 +121,9 @@ causes! {
     /// Shard: the copy of its `owner` cannot be written, because of `fault`.
     OwnerCopyFailing { owner: String, fault: String }
         => Kind::new(Critical, "owner_copy_failing", "WRITES").blocking(&[Writes]);
+    /// Shard: it needs `servers` whose disks are full. It `admits_deletes` if they have a reserve.
+    ShardOutOfSpace { servers: Vec<String>, admits_deletes: bool }
+        => Kind::new(Critical, "shard_out_of_space", "WRITES").blocking(&[Writes]);
     /// Shard: its `owner` has not finished taking it over or handing it on.
     OwnerNotReady { owner: String, reason: String }
         => Kind::new(Critical, "owner_not_ready", "WRITES").blocking(&[Writes]).delayed();
@@ -130,6 +139,9 @@ causes! {
     /// Shard: its static `owner` is unreachable.
     StaticOwnerAway { owner: String }
         => Kind::new(Critical, "static_owner_away", "INSERTS").blocking(&[Inserts]);
+    /// Shard: its static `owner` has handed it to a caretaker, because its disk is full.
+    StaticOwnerFull { owner: String }
+        => Kind::new(Critical, "static_owner_full", "INSERTS").blocking(&[Inserts]);
     /// Shard: it is placed on `servers` that have not joined.
     ServersAwaited { servers: Vec<String> }
         => Kind::new(Info, "servers_awaited", "AWAITED").unshared();
@@ -157,6 +169,9 @@ causes! {
     /// Shard: its backup reports `error`.
     BackupFailing { error: String }
         => Kind::new(Warning, "backup_failing", "BACKUP FAILING").unshared();
+    /// Shard: its log was compacted before the backup had stored it.
+    BackupInterrupted
+        => Kind::new(Warning, "backup_interrupted", "BACKUP GAP").unshared();
     /// Shard: the store has suffered `loss`, and no audit has passed since.
     BackupLost { loss: Loss }
         => Kind::new(Warning, "backup_lost", "BACKUP FAILING").unshared();

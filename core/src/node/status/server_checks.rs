@@ -12,6 +12,7 @@ use crate::node::context::view;
 use crate::node::lifecycle::discovery;
 use crate::node::{BootstrapBlocker, Node, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::Latency;
+use crate::space::{Disk, SpaceLevel};
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
@@ -22,6 +23,7 @@ impl Node {
         own.extend(advice::is_damaged(view!(self), self.id()).then_some(Cause::LogDamaged));
         self.check_membership(&mut own);
         self.check_discovery(&mut own);
+        own.extend(self.disk_shortage());
         if self.config.backup.is_none() && self.backups.reports().next().is_some() {
             own.push(Cause::BackupOff);
         }
@@ -50,6 +52,16 @@ impl Node {
     /// Whether `node` is reachable and does not abstain, as far as this node knows.
     pub(super) fn can_vote(&self, node: NodeId) -> bool {
         self.detector.is_reachable(view!(self), node) && !advice::is_damaged(view!(self), node)
+    }
+
+    fn disk_shortage(&self) -> Option<Cause> {
+        let Disk { space, level, .. } = self.shards.disks.get(&self.id())?;
+        let (free, missing) = (space.free_bytes, space.missing_bytes());
+        match level {
+            SpaceLevel::Ample => None,
+            SpaceLevel::Low => Some(Cause::DiskLow { free }),
+            SpaceLevel::Full | SpaceLevel::Exhausted => Some(Cause::DiskFull { free, missing }),
+        }
     }
 
     fn check_membership(&self, own: &mut Vec<Cause>) {

@@ -12,6 +12,7 @@ use crate::node::Node;
 use crate::node::context::view;
 use crate::raft::{Quorum, Raft};
 use crate::shard::{Obstacle, Shard, ShardError};
+use crate::space::SpaceLevel;
 use crate::transfer::{CopyReport, CopyState};
 
 impl Node {
@@ -33,7 +34,8 @@ impl Node {
                 }
             });
             // A store that cannot be written usually cannot be read either.
-            if let Some(cause) = failing.or(audit) {
+            let gap = report.is_interrupted.then_some(Cause::BackupInterrupted);
+            for cause in failing.or(audit).into_iter().chain(gap) {
                 found.push(Condition { subject: Subject::Shard(shard.into()), cause });
             }
         }
@@ -203,6 +205,19 @@ impl ShardCheck<'_> {
             (ShardError::NotOwner { .. }, _) => return None,
             _ if local.holds_writes() || local.is_disputed() => Cause::CopiesInDoubt { owner },
             (_, Some(fault)) => Cause::OwnerCopyFailing { owner, fault: fault.to_string() },
+            (ShardError::Sql(error), None) if error.is_disk_full() => {
+                let servers = local.servers_without_room();
+                let has_reserve = |node: &NodeId| self.node.space_level(*node) == SpaceLevel::Full;
+                let admits_deletes = servers.iter().any(has_reserve)
+                    && self.node.space_level(self.node.id()) < SpaceLevel::Exhausted;
+                Cause::ShardOutOfSpace { servers: self.names(servers), admits_deletes }
+            }
+            (_, None)
+                if local.is_owner()
+                    && let Some(owner) = local.static_owner_without_room() =>
+            {
+                Cause::StaticOwnerFull { owner: owner.to_owned() }
+            }
             (ShardError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
             (error, None) => Cause::OwnerNotReady { owner, reason: error.to_string() },
         })

@@ -134,6 +134,22 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             ),
             format!("Check the disk of {subject} and its link to {owner}"),
         ),
+        Cause::DiskLow { free } => (
+            format!("{subject} is short of disk space ({} free), and keeps short logs", bytes(*free)),
+            "Add space to its disk or remove other programs' files, before it is full".to_owned(),
+        ),
+        Cause::DiskFull { free, missing } => (
+            format!(
+                "the disk of {subject} is nearly full ({} free), so its databases cannot grow and \
+                 it yields its shards to servers with room",
+                bytes(*free)
+            ),
+            format!(
+                "Add at least {} to its disk or remove other programs' files, or run `quorate db \
+                 drop` for a database that you do not need",
+                bytes(*missing)
+            ),
+        ),
         Cause::ShardStuck { details } => (details.problem(), details.choices()),
         Cause::ShardUnserved { servers } => (
             format!("{subject}: all servers with a copy are down: {}", servers.join(", ")),
@@ -176,6 +192,17 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                  take over"
             ),
         ),
+        Cause::ShardOutOfSpace { servers, admits_deletes } => (
+            unwritable(format!("the disk is nearly full on {}", servers.join(", "))),
+            match admits_deletes {
+                true => "Add disk space there, or delete data: DELETE and DROP TABLE still work, \
+                         and later writes reuse the space"
+                    .to_owned(),
+                false => "Add disk space there, or run `quorate db drop` for a database that you \
+                          do not need"
+                    .to_owned(),
+            },
+        ),
         Cause::OwnerNotReady { owner, reason } => (
             unwritable(format!("its owner {owner} is not ready: {reason}")),
             format!("If this persists, check the disks of {owner} and of the other voters"),
@@ -194,6 +221,13 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                  updates and deletes still work"
             ),
             format!("Start {owner}, or run `quorate server set-owner {subject} --none`"),
+        ),
+        Cause::StaticOwnerFull { owner } => (
+            format!(
+                "{subject} rejects inserts: the disk of its static owner '{owner}' is full; reads, \
+                 updates and deletes still work"
+            ),
+            format!("Add disk space to {owner}, or run `quorate server set-owner {subject} --none`"),
         ),
         Cause::ServersAwaited { servers } => (
             format!("{subject} is placed on servers that have not joined: {}", servers.join(", ")),
@@ -243,6 +277,15 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("the backup of {subject} is failing: {error}"),
             "Check the backup store; writes continue, and the owner keeps trying. If the owner's \
              copy is corrupt and no other server has an intact one, run `quorate restore`"
+                .to_owned(),
+        ),
+        Cause::BackupInterrupted => (
+            format!(
+                "the log of {subject} was compacted before the backup had stored it, so no later \
+                 point can be restored until the next snapshot"
+            ),
+            "The owner takes a snapshot as soon as the backup store works; check the store and the \
+             free disk space"
                 .to_owned(),
         ),
         Cause::BackupLost { loss } => (

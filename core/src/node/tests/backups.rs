@@ -1,5 +1,6 @@
 //! Continuous backup on complete nodes.
 
+use super::space::has_condition;
 use super::*;
 use crate::backup::{
     AuditFailure, BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, Catalog,
@@ -165,8 +166,10 @@ fn unreachable_store_holds_a_bounded_log_and_then_gets_a_new_snapshot() {
     world.run(SECOND * 120);
     assert!(world.shard(0, log).log().snapshot().index > archived);
     assert!(world.store.calls - calls < 40, "retries back off");
+    assert!(has_condition(&world, 0, "backup_interrupted"));
     world.store.unreachable = false;
     world.run(SECOND * 20);
+    assert!(!has_condition(&world, 0, "backup_interrupted"));
     insert_keys(&mut world, 0, 100..101);
     world.run(SECOND * 2);
     assert_eq!(world.store.catalog().ranges().len(), 2);

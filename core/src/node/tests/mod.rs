@@ -42,6 +42,7 @@ mod restore;
 mod seeds;
 mod shard_moves;
 mod snapshot_reads;
+mod space;
 mod spools;
 mod sqlite_versions;
 mod stats;

@@ -59,6 +59,8 @@ pub(super) struct Machine {
     pub snapshot_latency: Duration,
     /// Simulates a full disk: databases open, but every write fails.
     pub disk_full: bool,
+    /// Set if the disk is finite.
+    pub small_disk: Option<super::space::SmallDisk>,
     /// Copies that fail to open with an I/O error.
     pub unopenable: BTreeSet<(LogId, Generation)>,
     /// Copies whose corruption only reads detect.
@@ -106,6 +108,7 @@ enum WorldEvent {
     Copy(LogId, CopyCall),
     Copied(LogId, CopyResult),
     Traffic,
+    SpaceReclaimed,
     Spool(crate::shard::RequestId),
     Backup(BackupCall),
 }
@@ -203,6 +206,7 @@ impl Machine {
                     None => engine.apply(entries, metadata).map(|()| EngineResponse::Applied),
                 }
             }
+            EngineCallKind::Trim => engine.trim().map(EngineResponse::Trimmed),
             EngineCallKind::Sync => engine.sync().map(EngineResponse::Synced),
             EngineCallKind::Query(id, _) if self.corrupt_on_read.contains(&(log, live)) => {
                 Ok(EngineResponse::Queried(*id, Err(Fault::Corrupt("malformed".to_owned()))))
@@ -329,6 +333,7 @@ impl World {
             sync_latency: STEP,
             engine: STEP,
             disk_full: false,
+            small_disk: None,
             unopenable: BTreeSet::new(),
             corrupt_on_read: BTreeSet::new(),
             poisoned: None,
@@ -524,6 +529,9 @@ impl World {
             }
             WorldEvent::Failed(addr, error) => Input::DialFailed { addr, error },
             WorldEvent::Refused(from) => Input::PeerRefused { from },
+            WorldEvent::SpaceReclaimed => {
+                Input::SpaceReclaimed(self.machines[due.to].disk_space().unwrap())
+            }
             WorldEvent::Traffic => {
                 let peers =
                     (0..self.machines.len()).filter(|n| self.link_between(due.to, *n).is_some());
@@ -571,7 +579,17 @@ impl World {
                 Input::Backup(self.store.execute(&self.machines[due.to], call))
             }
         };
+        self.report_disk_space(due.to);
         self.input(due.to, input);
+    }
+
+    fn report_disk_space(&mut self, number: usize) {
+        let space = self.machines[number].disk_space();
+        if let (Some(space), Some(disk)) = (space, &mut self.machines[number].small_disk)
+            && disk.reported.replace(space) != Some(space)
+        {
+            self.input(number, Input::DiskSpace(space));
+        }
     }
 
     fn can_deliver(&self, from: usize, to: usize) -> bool {
@@ -693,6 +711,7 @@ impl World {
                 self.post(number, WorldEvent::Backup(call));
             }
             Output::Backup(call) => self.post(number, WorldEvent::Backup(call)),
+            Output::ReclaimSpace { .. } => self.post(number, WorldEvent::SpaceReclaimed),
             Output::CountTraffic => self.post(number, WorldEvent::Traffic),
             Output::Event(event) => self.machines[number].events.push(event),
             Output::Stop(reason) => {

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use std::sync::Arc;
+
 use super::super::*;
 use super::world::*;
 use crate::engine::{Engine as _, SqlErrorKind, Transaction};
 use crate::marks::reaches;
 use crate::protocol::Protocol;
+use crate::space::{Disk, DiskSpace, SpaceLevel};
 
 const ROWS: usize = 40;
 
@@ -181,19 +184,27 @@ fn run_is_abandoned_when_its_client_is_gone() {
 }
 
 #[test]
-fn run_is_rejected_when_a_server_lacks_disk_space() {
-    let disk = |spare_bytes| vec![DiskSpace { server: "b".into(), is_local: false, spare_bytes }];
+fn run_is_rejected_when_the_owner_lacks_disk_space() {
     for midway in [false, true] {
         let (mut world, owner) = with_small_entries();
+        let set_free_bytes = |world: &mut World, free_bytes| {
+            let space = DiskSpace { free_bytes, total_bytes: 1 << 20 };
+            // The server has already reclaimed what it can.
+            let disk = Disk { server: "a".into(), space, level: SpaceLevel::Low, answered: 1 };
+            world.with(owner, |shard, _| shard.set_disks(&Arc::new([(owner, disk)].into())));
+        };
         let id = match midway {
             true => start_run(&mut world, owner, WriteKind::Plain),
             false => world.write(owner, large()),
         };
-        world.with(owner, |shard, _| shard.set_disk_space(disk(if midway { 0 } else { 100 })));
+        set_free_bytes(&mut world, 1 << 16);
+        world.settle();
+        let asked = world.with(owner, |shard, _| shard.take_reclaim_request(1));
+        assert_eq!(asked, (!midway).then(|| vec![owner]));
         assert_rows(&mut world, 0);
-        assert!(
-            world.error(id).to_string().contains("disk space for the transaction on server 'b'")
-        );
+        let error = world.error(id).to_string();
+        assert!(error.contains("disk space for the transaction on server 'a'"), "{error}");
+        set_free_bytes(&mut world, 1 << 20);
         world.write_ok(owner, insert(1));
     }
 }

@@ -716,6 +716,7 @@ fn run_engine_call(
             engine.apply(&entries, &metadata).map(|()| EngineResponse::Applied)?
         }
         EngineCallKind::Sync if host.sync_fails => return Err(Fault::Io("injected".to_owned())),
+        EngineCallKind::Trim => EngineResponse::Trimmed(engine.trim()?),
         EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
         EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
             unreachable!("snapshots are tested with whole nodes")

@@ -176,3 +176,22 @@ fn bounded_read_returns_what_fits_and_at_least_one_entry() {
     };
     assert_eq!([count(1), count(3000), count(8000), count(usize::MAX)], [1, 1, 2, 17]);
 }
+
+#[test]
+fn reclaiming_frees_compacted_entries_without_another_write() {
+    let fs = SimFs::new();
+    let options = Options { segment_bytes: 1 << 20, ..small() };
+    let on_disk = || segments(&fs).iter().map(|path| fs.content(path).len()).sum::<usize>();
+    let mut opened = open(&fs, &options).unwrap();
+    write(&mut opened, 1..101, 10);
+    let (before, entries) = (on_disk(), all_entries(&opened, BUSY));
+    opened.log.reclaim(4096);
+    assert_eq!(on_disk(), before, "the live entries exceed what may be moved");
+    opened.log.reclaim(u64::MAX);
+    assert!(on_disk() < before / 4, "{} of {before} bytes remain", on_disk());
+    let written = fs.bytes_written();
+    opened.log.reclaim(u64::MAX);
+    assert_eq!(fs.bytes_written(), written, "nothing is left to reclaim");
+    let reopened = open(&fs, &options).unwrap();
+    assert_eq!((all_entries(&reopened, BUSY), &reopened.findings[..]), (entries, &[][..]));
+}

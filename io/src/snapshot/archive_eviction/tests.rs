@@ -121,12 +121,12 @@ fn archives_are_evicted_to_restore_the_log_reserve() {
     let needed = disk_space::missing(server.dir.path(), 0).unwrap();
     for (missing, expected) in [(0, &[0, 1, 2, 3, 4, 5, 6][..]), (1, &[1, 2, 3, 4, 5, 6])] {
         disk_space::FREE.set(Some(needed - missing));
-        server.files.restore_log_reserve().unwrap();
+        server.files.try_evict_archives(0).unwrap();
         assert_eq!(server.remaining(), expected);
     }
     // The last archive of a shard that is still here and the operator's files are never evicted.
     disk_space::FREE.set(Some(0));
-    server.files.restore_log_reserve().unwrap();
+    server.files.try_evict_archives(0).unwrap();
     disk_space::FREE.set(None);
     assert_eq!(server.remaining(), [2, 4, 5, 6]);
 }
@@ -155,7 +155,7 @@ fn no_wait_for_free_space_if_nothing_was_evicted() {
     let dir = TempDir::new().unwrap();
     disk_space::FREE.set(Some(0));
     let start = std::time::Instant::now();
-    (0..10).for_each(|_| CopyFiles::new(dir.path()).restore_log_reserve().unwrap());
+    (0..10).for_each(|_| CopyFiles::new(dir.path()).try_evict_archives(0).unwrap());
     disk_space::FREE.set(None);
     assert!(start.elapsed() < 5 * disk_space::FREE_SPACE_TIMEOUT, "{:?}", start.elapsed());
 }

@@ -45,3 +45,15 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     debug_assert_eq!(rc, ffi::SQLITE_OK);
     rc != ffi::SQLITE_OK || current != 0
 }
+
+/// The number of pages that the connection has written to its WAL before committing them, since the
+/// last call.
+pub(super) fn take_spilled_pages(conn: &Connection) -> u64 {
+    let (mut current, mut highest): (c_int, c_int) = (0, 0);
+    let op = ffi::SQLITE_DBSTATUS_CACHE_SPILL;
+    // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
+    let rc =
+        unsafe { ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, 1) };
+    debug_assert_eq!(rc, ffi::SQLITE_OK);
+    u64::from(current.cast_unsigned())
+}

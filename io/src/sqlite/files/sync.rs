@@ -31,7 +31,7 @@ use rusqlite::Connection;
 
 use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, with_suffix};
 use super::pins::{EndedReader, WalPins};
-use super::temp::{data_space_shortage, data_spare_bytes};
+use super::temp::{data_disk, data_spare_bytes};
 use super::wal_limit::WalContext;
 use crate::sqlite::checksum::damage;
 use crate::sqlite::errors::fault;
@@ -49,8 +49,9 @@ const REMAINDER_PAGES: i64 = 64;
 /// reads, because it can restart only when no reader uses its frames.
 pub(crate) const WAL_BYTES_MAX: u64 = 64 << 20;
 
-/// A checkpoint may grow the database file by this much however little disk space is left.
-const UNCHECKED_GROWTH_BYTES: u64 = 16 << 20;
+/// A checkpoint that grows the database file by at most this much may borrow half of the space that
+/// is reserved for the logs. Truncating the WAL returns it.
+const SMALL_GROWTH_BYTES: u64 = 16 << 20;
 
 /// How long one attempt to truncate the WAL waits for readers while it blocks writes.
 const READER_WAIT: Duration = Duration::from_millis(100);
@@ -279,17 +280,18 @@ impl Syncer {
     /// Whether the database file can take the new pages of a large transaction without using the
     /// space reserved for the logs. Until it can, they stay in the WAL.
     fn has_space_to_checkpoint(&self) -> Result<bool, Fault> {
-        if self.wal_bytes() <= UNCHECKED_GROWTH_BYTES {
+        let Some(disk) = data_disk().filter(|disk| disk.spare() < self.wal_bytes()) else {
             return Ok(true);
-        }
+        };
         let sql = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size";
         let bytes: i64 = self.conn.query_row(sql, [], |row| row.get(0)).map_err(fault)?;
         let file_bytes = self.path.metadata().map_or(0, |file| file.len());
         let growth = bytes.cast_unsigned().saturating_sub(file_bytes);
-        Ok(growth <= UNCHECKED_GROWTH_BYTES || data_space_shortage(growth).is_none())
+        let borrowed = disk.free_bytes.saturating_sub(disk.reserve() / 2).min(SMALL_GROWTH_BYTES);
+        Ok(growth <= disk.spare().max(borrowed))
     }
 
-    fn wal_bytes(&self) -> u64 {
+    pub(crate) fn wal_bytes(&self) -> u64 {
         self.wal_file.metadata().map_or(0, |wal| wal.len())
     }
 

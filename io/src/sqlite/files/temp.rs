@@ -7,12 +7,16 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use quorate_core::space::DiskSpace;
 use rustix::fs::{Access, access};
 use tracing::warn;
 
 use crate::log_store::TEMP;
 use crate::snapshot::CopyFiles;
 use crate::sqlite::ffi::temp;
+
+const ADVICE: &str =
+    "the disk of this server is nearly full. Split the transaction, or add disk space";
 
 /// The temporary directory, and the data directory of the first node in this process. Other nodes
 /// in the process are assumed to share its disk.
@@ -48,19 +52,19 @@ fn create_fallback_dir(dir: PathBuf) -> PathBuf {
 
 /// The free bytes in the data directory beyond the reserve for the node's logs, if known.
 pub(super) fn data_spare_bytes() -> Option<u64> {
-    DIRECTORIES.get()?.1.spare_bytes()
+    data_disk().map(DiskSpace::spare)
 }
 
 /// Returns a reason if writing `bytes` to the data directory would use the space reserved for the
 /// node's logs.
 pub(crate) fn data_space_shortage(bytes: u64) -> Option<String> {
-    let (_, files) = DIRECTORIES.get()?;
-    let spare = files.spare_bytes().filter(|spare| *spare < bytes)?;
-    Some(format!(
-        "not enough disk space for the transaction: the disk of this server is nearly full, with \
-         {} MB free beyond the reserve for its logs. Free up space, or split the transaction",
-        spare / 1_000_000
-    ))
+    data_disk().filter(|space| space.spare() < bytes)?;
+    Some(format!("not enough disk space for the transaction: {ADVICE}"))
+}
+
+/// Measures the disk of the data directory. `None` if no node runs in this process.
+pub(crate) fn data_disk() -> Option<DiskSpace> {
+    DIRECTORIES.get()?.1.disk_space()
 }
 
 /// Returns a reason if further writes to such a file would use the space reserved for the node's
@@ -70,8 +74,8 @@ fn space_shortage(kind: temp::FileKind) -> Option<String> {
         return data_space_shortage(1);
     }
     let (dir, files) = DIRECTORIES.get()?;
-    let shortage = files.log_space_shortage().filter(|_| files.shares_disk_with_logs(dir))?;
-    Some(format!("not enough disk space for the statement's temporary files: {shortage}"))
+    data_disk().filter(|space| space.spare() == 0 && files.shares_disk_with_logs(dir))?;
+    Some(format!("not enough disk space for the statement's temporary files: {ADVICE}"))
 }
 
 fn is_usable(dir: &Path) -> bool {

@@ -34,14 +34,15 @@ impl SqliteEngine {
             let total = spool.len();
             self.spool = Some(SpoolReader { spool, offset: 0 });
             let effects = self.next_chunk(HEAD_BYTES.min(limits.effect_bytes))?;
-            return Ok(ExecuteResult { outcomes, spooled: total - effects.len() as u64, effects });
+            let spooled = total - effects.len() as u64;
+            return Ok(ExecuteResult { outcomes, effects, spooled, footprint: None });
         }
         let mut bytes = spool.into_vec().map_err(|error| io_fault(&self.path, &error))?;
         if has_checksums {
             bytes = effects::gather_stored_checksums(&bytes)
                 .map_err(|DecodeError(reason)| Fault::Io(reason.to_owned()))?;
         }
-        Ok(ExecuteResult { outcomes, effects: bytes.into(), spooled: 0 })
+        Ok(ExecuteResult { outcomes, effects: bytes.into(), spooled: 0, footprint: None })
     }
 
     pub(crate) fn next_chunk(&mut self, bytes: usize) -> Result<Bytes, Fault> {

@@ -351,6 +351,7 @@ impl CopySet {
             }
             if result.lost {
                 return ExecuteResult {
+                    footprint: None,
                     outcomes: Vec::new(),
                     effects: Vec::new().into(),
                     spooled: 0,

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, SqlErrorKind};
+use quorate_core::engine::{Fault, SqlError, SqlErrorKind};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::limits::Limit;
@@ -167,10 +167,12 @@ fn copy_back(
 
 fn failure(cause: &Fault) -> ExecError {
     let message = match cause {
-        Fault::Full(text) => format!(
-            "not enough disk space for VACUUM, which needs twice the size of the data; no changes \
-             were made. {text}"
-        ),
+        Fault::Full(text) => {
+            return ExecError::Sql(SqlError::disk_full(format!(
+                "not enough disk space for VACUUM, which needs twice the size of the data; no \
+                 changes were made. {text}"
+            )));
+        }
         Fault::Io(text) => format!("VACUUM failed and made no changes: {text}"),
         other => format!("VACUUM failed and made no changes: {other}"),
     };

@@ -225,11 +225,10 @@ impl Capture {
             Some(self.limits.too_large())
         } else if self.may_spool && self.effects.tail.len() > threshold {
             let shortage = data_space_shortage(self.effects.tail.len() as u64);
-            let failure =
-                shortage.or_else(|| Some(self.effects.spill(&self.dir).err()?.to_string()));
-            failure.map(|reason| {
+            shortage.map(SqlError::disk_full).or_else(|| {
+                let reason = self.effects.spill(&self.dir).err()?;
                 let message = format!("cannot spool the transaction's changes to disk: {reason}");
-                SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 }
+                Some(SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 })
             })
         } else {
             None

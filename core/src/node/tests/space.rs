@@ -1,0 +1,201 @@
+//! Nodes on small disks.
+
+use super::*;
+use crate::space::{DiskSpace, SpaceLevel};
+
+/// A small disk, which holds a machine's shard logs and copies.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SmallDisk {
+    /// The bytes that another program takes.
+    foreign_bytes: u64,
+    /// The last measurement that the node got.
+    pub reported: Option<DiskSpace>,
+}
+
+const RESERVE: u64 = 2_000;
+
+impl Machine {
+    pub(super) fn disk_space(&self) -> Option<DiskSpace> {
+        let logs = self.disk.logs.iter().filter(|(log, _)| **log != LogId::CONFIGURATION);
+        let entries = logs.flat_map(|(_, log)| &log.entries).map(crate::raft::size_of_entry);
+        let files: u64 = self.files.values().map(|files| files.disk_bytes()).sum();
+        let used = entries.sum::<usize>() as u64 + files + self.small_disk?.foreign_bytes;
+        let free_bytes = (16 * RESERVE).checked_sub(used).expect("no node fills its disk");
+        Some(DiskSpace { free_bytes, total_bytes: 16 * RESERVE })
+    }
+}
+
+fn on_small_disks(count: usize, settings: &Settings) -> (World, LogId) {
+    let mut world = with_database(count, &Defaults::default(), settings);
+    world.machines.iter_mut().for_each(|machine| machine.small_disk = Some(SmallDisk::default()));
+    world.run(SECOND * 6);
+    let log = log(&world, 0, "demo");
+    (world, log)
+}
+
+/// Makes another program take all but `free_bytes` of a disk.
+fn leave_free(world: &mut World, at: usize, free_bytes: u64) {
+    let foreign_bytes = world[at].disk_space().unwrap().free_bytes - free_bytes;
+    world[at].small_disk = Some(SmallDisk { foreign_bytes, reported: None });
+}
+
+pub(super) fn has_condition(world: &World, at: usize, code: &str) -> bool {
+    world.status(at).conditions.iter().any(|condition| condition.kind().code == code)
+}
+
+fn update(value: i64) -> Transaction {
+    sql("UPDATE t SET v = ? WHERE k = ?", &[value, 0])
+}
+
+fn delete(keys: std::ops::Range<i64>) -> Transaction {
+    let delete = |key| Statement::with("DELETE FROM t WHERE k = ?", [Value::Integer(key)]);
+    Transaction::new(keys.map(delete).collect())
+}
+
+#[track_caller]
+fn refusal(reply: SqlReply) -> String {
+    match reply {
+        SqlReply::Failed(ShardError::Sql(error)) if error.is_disk_full() => error.message,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Inserts rows until the disks are full, and returns their number.
+fn fill_disks(world: &mut World) -> i64 {
+    let is_refused = |key: &i64| !is_success(&write(world, 0, insert(*key)));
+    (0..2_000).find(is_refused).expect("the disks fill up")
+}
+
+fn interactively(world: &mut World, statements: Transaction) -> SqlReply {
+    let began = world.query(0, "demo", SqlKind::Begin, Transaction::default());
+    let SqlReply::Began { transaction } = began else { panic!("{began:?}") };
+    let stepped = world.query(0, "demo", SqlKind::Step(transaction), statements);
+    assert_matches!(stepped, SqlReply::Stepped { error: None, .. });
+    world.query(0, "demo", SqlKind::Finish(transaction, None), Transaction::default())
+}
+
+#[test]
+fn retention_gives_way_to_writes() {
+    reaches!(RetentionGaveWay);
+    for servers in [1, 3] {
+        let (mut world, log) = on_small_disks(servers, &Settings::default());
+        insert_keys(&mut world, 0, 0..1);
+        (2..1_500).for_each(|value| assert_done(&write(&mut world, 0, update(value))));
+        assert!((0..servers).all(|at| world.generation(at, log) == Some(Generation(1))));
+    }
+}
+
+#[test]
+fn idle_shard_gives_up_its_log_when_another_program_takes_the_space() {
+    let (mut world, log) = on_small_disks(1, &Settings::default());
+    insert_keys(&mut world, 0, 0..1);
+    (2..100).for_each(|value| assert_done(&write(&mut world, 0, update(value))));
+    world.run(SECOND * 3);
+    assert!(world.shard(0, log).is_idle());
+    leave_free(&mut world, 0, RESERVE);
+    world.wait(SECOND, |w| w[0].disk_space().unwrap().free_bytes > 3 * RESERVE);
+}
+
+#[test]
+fn large_write_waits_until_retention_has_given_way() {
+    reaches!(WriteAwaitsSpace);
+    for is_interactive in [false, true] {
+        let (mut world, _) = on_small_disks(3, &Settings::default());
+        insert_keys(&mut world, 0, 0..1);
+        for value in 2..1_000 {
+            if world[0].disk_space().unwrap().free_bytes < 5 * RESERVE {
+                break;
+            }
+            assert_done(&write(&mut world, 0, update(value)));
+        }
+        let rows = (1..120).flat_map(|key| insert(key).into_statements());
+        let rows = Transaction::new(rows.collect());
+        assert_done(&match is_interactive {
+            true => interactively(&mut world, rows),
+            false => write(&mut world, 0, rows),
+        });
+    }
+}
+
+#[test]
+fn server_without_room_neither_owns_nor_stops_the_shard_and_catches_up_later() {
+    reaches!(EntriesDeclined);
+    let (mut world, log) = on_small_disks(3, &Settings::default());
+    let short = owner(&world, log);
+    let other = (short + 1) % 3;
+    leave_free(&mut world, short, RESERVE / 2);
+    insert_keys(&mut world, other, 0..1);
+    let term = world.shard(other, log).log().term();
+    for key in 1..30 {
+        world.run(SECOND);
+        insert_keys(&mut world, other, key..key + 1);
+    }
+    assert_ne!(owner(&world, log), short);
+    assert_eq!(world.shard(other, log).log().term(), term, "the shard has moved only once");
+    assert!(keys(&world, short, log).len() < 30);
+    assert!(has_condition(&world, other, "disk_full"));
+    world[short].small_disk = Some(SmallDisk::default());
+    world.wait(SECOND * 20, |w| w.leads(short, log) && keys(w, short, log) == rows(0..30));
+}
+
+#[test]
+fn full_disks_admit_deletes_and_then_reuse_the_free_pages() {
+    reaches!(WriteRefusedForSpace);
+    let (mut world, log) = on_small_disks(3, &Settings::default());
+    let count = fill_disks(&mut world);
+    assert!(count > 800, "{count}");
+    world.run(SECOND * 12);
+    // Each server may have had room for a few more rows.
+    let count = (count..count + 50).find(|key| !is_success(&write(&mut world, 0, insert(*key))));
+    let count = count.expect("the disks are full");
+    assert!(refusal(write(&mut world, 0, insert(count))).contains("DELETE and DROP TABLE"));
+    world.run(SECOND * 8);
+    for at in 0..3 {
+        assert!(has_condition(&world, at, "shard_out_of_space"));
+        assert!(world.node(at).readiness(ReadyFor::Write, None).is_err());
+        assert_eq!(world.node(at).readiness(ReadyFor::Read, None), Ok(()));
+    }
+    assert!(refusal(write(&mut world, 0, delete(0..500))).contains("of its 500 rows would fit"));
+    for first in (0..200).step_by(20) {
+        assert_done(&write(&mut world, 0, delete(first..first + 10)));
+        assert_done(&interactively(&mut world, delete(first + 10..first + 20)));
+    }
+    insert_keys(&mut world, 0, 0..100);
+    world.run(SECOND * 6);
+    assert_eq!(world.shard(owner(&world, log), log).write_rejection(), None);
+    for at in 0..3 {
+        assert_eq!(keys(&world, at, log), [rows(0..100), rows(200..count)].concat());
+        assert_eq!(world.generation(at, log), Some(Generation(1)));
+    }
+}
+
+#[test]
+fn delete_is_not_refused_with_an_insert_in_its_batch() {
+    let (mut world, _) = on_small_disks(1, &Settings::default());
+    let count = fill_disks(&mut world);
+    let inserts = (count..count + 3).flat_map(|key| insert(key).into_statements());
+    let inserts = Transaction::new(inserts.collect());
+    let ids = [inserts.clone(), inserts, delete(0..1)]
+        .map(|transaction| world.sql(0, "demo", SqlKind::Write, transaction));
+    let [first, second, third] = ids.map(|id| await_reply(&mut world, 0, id));
+    assert!([first, second].map(refusal).iter().all(|message| message.contains("nearly full")));
+    assert_done(&third);
+}
+
+#[test]
+fn static_owner_yields_only_when_it_cannot_write_at_all() {
+    let settings = Settings { owner: Some("n1".to_owned()), ..places(&["n0", "n1", "n2"]) };
+    let (mut world, log) = on_small_disks(3, &settings);
+    insert_keys(&mut world, 0, 0..1);
+    leave_free(&mut world, 1, RESERVE * 3 / 2);
+    world.run(SECOND * 10);
+    assert_eq!(world.node(0).space_level(world.id(1)), SpaceLevel::Full);
+    assert_eq!(owner(&world, log), 1);
+    world[1].small_disk = Some(SmallDisk::default());
+    leave_free(&mut world, 1, RESERVE / 2);
+    world.wait(SECOND * 10, |w| w.leads(0, log) || w.leads(2, log));
+    assert_done(&write(&mut world, 0, update(7)));
+    let SqlReply::Failed(error) = write(&mut world, 0, insert(1)) else { panic!("inserted") };
+    assert!(error.to_string().contains("server set-owner"), "{error}");
+    assert!(has_condition(&world, 0, "static_owner_full"));
+}

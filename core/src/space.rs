@@ -1,0 +1,161 @@
+//! Disk space: the thresholds of a disk, and what the servers know about each other's disks.
+//!
+//! A node stops if it cannot write its log, so the last part of a disk is the *log reserve*. Above
+//! it lies the *delete reserve*, of the same size, which only transactions that do not enlarge the
+//! database may use. They return it when their log entries and WAL frames are reclaimed.
+//!
+//! | Free space, in log reserves | [`SpaceLevel`] | Consequence |
+//! |---|---|---|
+//! | 4 or more | `Ample` | None |
+//! | Less than 4 | `Low` | Logs and WALs are reclaimed continuously |
+//! | Less than 2 | `Full` | No database grows; shards move to servers with room |
+//! | About 1 or less | `Exhausted` | No writes; followers lag |
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::NodeId;
+
+/// The log reserve is this fraction (1/n) of the disk, up to [`RESERVE_BYTES_MAX`].
+const RESERVE_DIVISOR: u64 = 16;
+const RESERVE_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// A measurement of the disk that holds a node's logs and copies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DiskSpace {
+    /// The bytes that the node could still write.
+    pub free_bytes: u64,
+    /// The size of the disk.
+    pub total_bytes: u64,
+}
+
+impl DiskSpace {
+    /// The size of the log reserve, and also of the delete reserve.
+    #[must_use]
+    pub fn reserve(self) -> u64 {
+        (self.total_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
+    }
+
+    /// The free bytes beyond the log reserve.
+    #[must_use]
+    pub fn spare(self) -> u64 {
+        self.free_bytes.saturating_sub(self.reserve())
+    }
+
+    /// The spare bytes with which a disk stops being [`SpaceLevel::Full`].
+    #[must_use]
+    pub fn spare_to_recover(self) -> u64 {
+        self.reserve() + self.margin()
+    }
+
+    /// The bytes to add to a full disk so that databases can grow again.
+    pub(crate) fn missing_bytes(self) -> u64 {
+        // Enlarging a disk may also enlarge its reserves.
+        let missing = (self.reserve() + self.spare_to_recover()).saturating_sub(self.free_bytes);
+        missing + missing / 4
+    }
+
+    /// Leaving a level takes this much more space than entering it, so that shards do not move back
+    /// and forth.
+    fn margin(self) -> u64 {
+        self.reserve() / 8
+    }
+
+    /// The level that this measurement indicates for a disk that is at `current`.
+    pub(crate) fn level(self, current: SpaceLevel) -> SpaceLevel {
+        let reserve = self.reserve();
+        let thresholds = [
+            (SpaceLevel::Exhausted, reserve / 16),
+            (SpaceLevel::Full, reserve),
+            (SpaceLevel::Low, 3 * reserve),
+        ];
+        let is_reached = |(level, spare): &(SpaceLevel, u64)| {
+            self.spare() < spare + if current >= *level { self.margin() } else { 0 }
+        };
+        thresholds.into_iter().find(is_reached).map_or(SpaceLevel::Ample, |(level, _)| level)
+    }
+}
+
+/// How short of space a server is. It enters `Full` or `Exhausted` only after it has reclaimed
+/// everything that it can.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum SpaceLevel {
+    /// Logs are retained as configured.
+    #[default]
+    Ample,
+    /// Retention gives way, and all writes are accepted.
+    Low,
+    /// Only the delete reserve is left.
+    Full,
+    /// Only the log reserve is left.
+    Exhausted,
+}
+
+/// How much of the logs' retention gives way.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Urgency {
+    /// What is kept in case a server returns.
+    Routine,
+    /// Also what lagging servers, snapshot transfers and the backup are waiting for, because a
+    /// write would otherwise be refused.
+    Urgent,
+}
+
+/// What a node knows about the disk of one server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Disk {
+    /// The server's name.
+    pub server: String,
+    pub space: DiskSpace,
+    pub level: SpaceLevel,
+    /// The last of this node's requests to reclaim space that needs no further wait.
+    pub answered: u64,
+}
+
+impl Disk {
+    /// The bytes that a transaction may use, depending on whether it enlarges the database.
+    pub(crate) fn room(&self, enlarges: bool) -> u64 {
+        match (self.level, enlarges) {
+            (SpaceLevel::Exhausted, _) | (SpaceLevel::Full, true) => 0,
+            // The last write before the disk counts as full may take part of the delete reserve.
+            (_, true) => self.space.spare().saturating_sub(self.space.reserve() / 2),
+            (_, false) => self.space.spare(),
+        }
+    }
+}
+
+/// The disks of a node and of its connected peers. One that is not listed is assumed to have room.
+pub(crate) type Disks = BTreeMap<NodeId, Disk>;
+
+/// Formats a size for a message.
+pub(crate) fn megabytes(bytes: u64) -> String {
+    format!("{}.{} MB", bytes / 1_000_000, bytes / 100_000 % 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SpaceLevel::{Ample, Exhausted, Full, Low};
+    use super::*;
+
+    #[test]
+    fn leaving_a_level_takes_more_space_than_entering_it() {
+        let mut level = Ample;
+        let steps = [
+            (3200, Ample),
+            (3199, Low),
+            (1600, Low),
+            (1599, Full),
+            (1699, Full),
+            (849, Exhausted),
+            (949, Exhausted),
+            (950, Full),
+            (1700, Low),
+            (3300, Ample),
+        ];
+        for (free_bytes, expected) in steps {
+            level = DiskSpace { free_bytes, total_bytes: 16 * 800 }.level(level);
+            assert_eq!(level, expected, "{free_bytes} bytes are free");
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Finite disks. Shard logs, copies, WALs and partial files take space, and so does another program.
+//!
+//! The checks: a node never fills its disk, and a shard refuses writes for lack of space only if
+//! servers that it needs would lack room even without any retention.
+
+use quorate_core::engine::Fault;
+use quorate_core::raft::size_of_entry;
+use quorate_core::shard::{EngineCallKind, Reply, Shard, ShardError, SqlKind};
+use quorate_core::space::{DiskSpace, SpaceLevel};
+use quorate_core::transfer::CopyCall;
+use quorate_core::{Index, Input, LogId, Node, NodeId};
+
+use super::clients::PendingRequest;
+use super::{ProcessId, SimEvent, World};
+use crate::checks::quorum::is_quorum;
+use crate::counts::Count;
+use crate::network::MS;
+use crate::outcome::{CheckResult, ensure};
+
+/// The interval between periodic measurements.
+const MEASURE_INTERVAL: u64 = 100 * MS;
+/// How long a node may act on a shortage that has ended. Its report can be lost with a link.
+const STALE_FOR: u64 = 30_000 * MS;
+/// The size to which an operator enlarges the disks when faults end.
+const AMPLE_BYTES: u64 = 1 << 40;
+
+/// The state of a host's finite disk.
+#[derive(Debug, Default)]
+pub(crate) struct HostSpace {
+    /// The bytes that another program takes.
+    foreign_bytes: u64,
+    /// The size of the log store, which includes compacted entries until they are reclaimed.
+    store_bytes: u64,
+    /// The size of the entries in the logs at the last measurement.
+    entry_bytes: u64,
+    /// The last measurement that was delivered, and the process that got it.
+    delivered: Option<(u32, DiskSpace)>,
+    /// When the disk last lacked room for reasons other than retention.
+    last_tight: Option<u64>,
+}
+
+impl World {
+    /// The size of every disk, if they are finite.
+    fn disk_bytes(&self) -> Option<u64> {
+        let bytes = self.plan.databases.as_ref()?.disk_bytes?;
+        Some(if self.fault_free.is_some() { AMPLE_BYTES } else { bytes })
+    }
+
+    /// Measures a host's disk, if it is finite.
+    fn measure(&mut self, host: usize) -> Option<DiskSpace> {
+        let (total_bytes, directory) = (self.disk_bytes()?, self.disks.get(self.hosts[host].dir?));
+        let (mut entry_bytes, mut needed_entry_bytes) = (0, 0);
+        let node = self.hosts[host].node.as_ref();
+        for (log, stored) in directory.durable.logs.range(LogId(LogId::CONFIGURATION.0 + 1)..) {
+            let shard = node.and_then(|node| node.shard(*log));
+            let synced = shard.map_or(Index::ZERO, |shard| shard.synced().index);
+            for entry in &stored.entries {
+                let bytes = size_of_entry(entry) as u64;
+                entry_bytes += bytes;
+                needed_entry_bytes += if entry.index > synced { bytes } else { 0 };
+            }
+        }
+        let files: u64 = directory.copy_files.values().map(|files| files.store.disk_bytes()).sum();
+        let shards = directory.durable_shards.len() as u64;
+        let reserve = DiskSpace { free_bytes: 0, total_bytes }.reserve();
+        let space = &mut self.hosts[host].space;
+        space.store_bytes += entry_bytes.saturating_sub(space.entry_bytes);
+        space.entry_bytes = entry_bytes;
+        let others = space.foreign_bytes + files;
+        // Two reserves, a margin for the largest write, and what each log keeps for a follower.
+        if others + needed_entry_bytes + (3 + shards) * reserve > total_bytes {
+            space.last_tight = Some(self.now);
+        }
+        let free_bytes = total_bytes.saturating_sub(others + space.store_bytes);
+        Some(DiskSpace { free_bytes, total_bytes })
+    }
+
+    /// Tells a node about its disk, if that is finite and has changed.
+    pub(super) fn report_space(&mut self, host: usize) -> CheckResult {
+        let Some(space) = self.measure(host) else { return Ok(()) };
+        let state = &mut self.hosts[host];
+        let delivered = Some((state.boot, space));
+        if !state.is_up() || std::mem::replace(&mut state.space.delivered, delivered) == delivered {
+            return Ok(());
+        }
+        ensure(space.free_bytes > 0, "disk-filled", || {
+            format!("host {host} has used up its disk, and could not write its log")
+        })?;
+        self.deliver(host, Input::DiskSpace(space), false)
+    }
+
+    /// Measures all disks and checks the shards that refuse writes. Repeats itself.
+    pub(super) fn measure_disks(&mut self) -> CheckResult {
+        self.schedule_in(MEASURE_INTERVAL, SimEvent::MeasureDisks);
+        (0..self.hosts.len()).try_for_each(|host| self.report_space(host))?;
+        for (host, node) in self.running().filter(|(host, _)| !self.hosts[*host].paused) {
+            let mut owned = node.shards().filter(|(_, shard)| shard.log().is_leader());
+            owned.try_for_each(|(log, shard)| self.check_shortage((host, node), log, shard))?;
+        }
+        Ok(())
+    }
+
+    /// Makes another program take all but `sixteenths` of a reserve from a host's disk.
+    pub(super) fn take_space(&mut self, host: usize, sixteenths: u64, lasts: u64) {
+        let Some(space) = self.measure(host).filter(|_| self.fault_free.is_none()) else { return };
+        let bytes = space.free_bytes.saturating_sub(space.reserve() * sixteenths / 16);
+        self.hosts[host].space.foreign_bytes += bytes;
+        self.counts.add(Count::SpaceTaken);
+        self.schedule_in(lasts, SimEvent::SpaceReturned { host, bytes });
+    }
+
+    pub(super) fn return_space(&mut self, host: usize, bytes: u64) {
+        self.hosts[host].space.foreign_bytes -= bytes;
+    }
+
+    /// Starts to carry out [`quorate_core::Output::ReclaimSpace`].
+    pub(super) fn start_reclaiming(&mut self, host: usize) {
+        let delay = self.hosts[host].disk_busy_until.saturating_sub(self.now) + MS;
+        self.schedule_in(delay, SimEvent::SpaceReclaimed(self.process_of(host)));
+    }
+
+    pub(super) fn finish_reclaiming(&mut self, process: ProcessId) -> CheckResult {
+        self.measure(process.host);
+        let state = &mut self.hosts[process.host].space;
+        state.store_bytes = state.entry_bytes;
+        let Some(space) = self.measure(process.host) else { return Ok(()) };
+        self.hosts[process.host].space.delivered = Some((process.boot, space));
+        self.deliver(process.host, Input::SpaceReclaimed(space), false)
+    }
+
+    /// The fault of an engine call that would write into the second half of the log reserve.
+    pub(super) fn engine_space_fault(
+        &mut self,
+        host: usize,
+        kind: &EngineCallKind,
+    ) -> Option<Fault> {
+        let EngineCallKind::Apply(entries, _) = kind else { return None };
+        let bytes: u64 = entries.iter().map(|entry| 2 * entry.effects.len() as u64).sum();
+        let space = self.measure(host).filter(|_| bytes > 0)?;
+        (space.free_bytes < bytes + space.reserve() / 2).then(no_space)
+    }
+
+    /// The fault of a file operation that would write into the log reserve.
+    pub(super) fn file_space_fault(
+        &mut self,
+        host: usize,
+        log: LogId,
+        call: &CopyCall,
+    ) -> Option<Fault> {
+        let creates_file = matches!(
+            call,
+            CopyCall::Write { .. }
+                | CopyCall::Finish { .. }
+                | CopyCall::Import { .. }
+                | CopyCall::StageUpload { .. }
+                | CopyCall::FinishStage { .. }
+                | CopyCall::InstallStaged { .. }
+        );
+        let space = creates_file.then(|| self.measure(host)).flatten()?;
+        // The new file is assumed to be as large as the largest copy of the shard.
+        let files = self.disks.iter().filter_map(|(_, directory)| directory.copy_files.get(&log));
+        let copies = files.flat_map(|files| files.store.generations.values());
+        let bytes = copies.map(|copy| copy.disk_bytes() - copy.wal_bytes()).max();
+        (space.spare() <= bytes.unwrap_or_default()).then(no_space)
+    }
+
+    fn was_tight(&self, host: usize, since: u64) -> bool {
+        // A stalled process or disk has not reclaimed what it could.
+        let state = &self.hosts[host];
+        let is_stalled = state.paused
+            || state.disk_failed
+            || state.resumed_at + STALE_FOR > since && state.resumed_at > 0;
+        state.space.last_tight.is_some_and(|at| is_stalled || at + STALE_FOR >= since)
+    }
+
+    /// Checks that a write was not refused while every disk had room.
+    pub(super) fn check_space_refusal(
+        &mut self,
+        request: &PendingRequest,
+        reply: &Reply,
+    ) -> CheckResult {
+        if !matches!(reply, Reply::Failed(ShardError::Sql(error)) if error.is_disk_full()) {
+            return Ok(());
+        }
+        self.counts.add(Count::RequestsWithoutSpace);
+        // A session repeats the answer to an earlier attempt.
+        let is_new = matches!(request.kind, SqlKind::Write | SqlKind::Finish(_, None));
+        let is_justified = (0..self.hosts.len()).any(|host| self.was_tight(host, request.at));
+        ensure(!is_new || is_justified, "refused-despite-room", || {
+            format!("{reply:?}, but only retention fills the disks")
+        })
+    }
+
+    /// Checks that an owner that reports a lack of space has no quorum with room.
+    fn check_shortage(
+        &self,
+        (host, node): (usize, &Node),
+        log: LogId,
+        shard: &Shard,
+    ) -> CheckResult {
+        let lacking = shard.servers_without_room();
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        for (host, _) in self.running().filter(|(_, other)| lacking.contains(&other.id())) {
+            ensure(self.was_tight(host, self.now), "refused-despite-room", || {
+                format!("{log:?} refuses writes because of host {host}, which only retention fills")
+            })?;
+        }
+        let membership = shard.log().membership();
+        let now = self.hosts[host].clock.local(self.now);
+        let has_room = |id: NodeId| !lacking.contains(&id) && shard.log().is_active(now, id);
+        let voters = membership.voters();
+        let rule = node.latest_config().and_then(|config| config.shard_of(log));
+        let needed = rule.map_or(usize::MAX, |shard| shard.write_quorum().copies(voters.len()));
+        let could_write = node.space_level(node.id()) < SpaceLevel::Full
+            && !membership.is_joint()
+            && is_quorum(membership, &has_room)
+            && voters.iter().filter(|id| has_room(**id)).count() >= needed;
+        ensure(!could_write, "refused-despite-quorum", || {
+            format!("{log:?} refuses writes because of {lacking:?}, but a quorum has room")
+        })
+    }
+}
+
+fn no_space() -> Fault {
+    Fault::Full("no space left on device".to_owned())
+}
