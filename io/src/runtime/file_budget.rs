@@ -4,7 +4,7 @@
 //! closes the files of the least recently used idle copies. Doing so on the same thread keeps new
 //! connections from outrunning the closing of old ones.
 
-use std::sync::{Mutex, Weak};
+use std::sync::{Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::Fault;
@@ -21,8 +21,15 @@ const TARGET_DIVISOR: u64 = 4;
 const RESERVE_DIVISOR: u64 = 16;
 /// How long a count of the open files is trusted while descriptors are plentiful.
 const COUNT_LIFETIME: Duration = Duration::from_millis(100);
-/// How long a thread waits for busy copies to become idle.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// A thread gives up after this long if no other gets a permit either.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// It gives up after this long in any case.
+const WAIT_MAX: Duration = Duration::from_secs(15);
+/// This many threads make room at a time. The others wait in order of arrival, so that they do not
+/// take the descriptors that these have freed.
+const CONCURRENT_CLOSERS: u64 = 8;
+/// A thread closes this many copies for its own, if there are any, which restores the target.
+const CLOSED_PER_PERMIT: u32 = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A copy whose files can be closed and reopened on demand.
@@ -40,6 +47,15 @@ pub(super) trait FileUser: Send + Sync {
 pub(super) struct FileBudget {
     users: Mutex<Vec<Weak<dyn FileUser>>>,
     count: Mutex<Count>,
+    queue: Mutex<Queue>,
+    queue_moved: Condvar,
+}
+
+/// The number of threads that have begun and finished making room.
+#[derive(Default)]
+struct Queue {
+    arrived: u64,
+    left: u64,
 }
 
 #[derive(Default)]
@@ -49,6 +65,7 @@ struct Count {
     counted_at: Option<Instant>,
     /// The descriptors of the permits that exist.
     promised: u64,
+    granted_at: Option<Instant>,
 }
 
 /// The right to open some files. Drop it once they are open.
@@ -76,23 +93,41 @@ impl FileBudget {
     /// [`Fault::FileLimit`] if the descriptors stay in use.
     pub(super) fn acquire(&self, files: u64) -> Result<FilePermit<'_>, Fault> {
         let (limit, start) = (open_files::limit(), Instant::now());
+        if let Some(permit) = self.try_acquire(files, limit / TARGET_DIVISOR) {
+            return Ok(permit);
+        }
+        let mut queue = lock(&self.queue);
+        let ticket = queue.arrived;
+        queue.arrived += 1;
+        let is_behind = |queue: &mut Queue| ticket >= queue.left + CONCURRENT_CLOSERS;
+        drop(self.queue_moved.wait_while(queue, is_behind).unwrap_or_else(PoisonError::into_inner));
+        let permit = self.make_room(files, limit, start);
+        lock(&self.queue).left += 1;
+        self.queue_moved.notify_all();
+        permit
+            .ok_or_else(|| Fault::FileLimit(format!("nearly all of the {limit} files are in use")))
+    }
+
+    /// Closes idle copies, or waits for some, until there is a permit or the wait that began at
+    /// `start` has timed out.
+    fn make_room(&self, files: u64, limit: u64, start: Instant) -> Option<FilePermit<'_>> {
+        let mut closed = 0;
         loop {
-            if let Some(permit) = self.try_acquire(files, limit / TARGET_DIVISOR) {
-                return Ok(permit);
+            let has_closed = self.close_least_recent();
+            closed += u32::from(has_closed);
+            let can_close_more = has_closed && closed < CLOSED_PER_PERMIT;
+            let divisor = if can_close_more { TARGET_DIVISOR } else { RESERVE_DIVISOR };
+            if let Some(permit) = self.try_acquire(files, limit / divisor) {
+                return Some(permit);
             }
-            let is_late = start.elapsed() >= WAIT_MAX;
-            if !is_late && self.close_least_recent() {
-                continue;
+            let progress = lock(&self.count).granted_at.map_or(start, |at| at.max(start));
+            let is_late = progress.elapsed() >= STALL_TIMEOUT || start.elapsed() >= WAIT_MAX;
+            if is_late && !can_close_more {
+                return None;
             }
-            if let Some(permit) = self.try_acquire(files, limit / RESERVE_DIVISOR) {
-                return Ok(permit);
+            if !has_closed {
+                std::thread::sleep(POLL_INTERVAL);
             }
-            if is_late {
-                return Err(Fault::FileLimit(format!(
-                    "nearly all of the {limit} files are in use"
-                )));
-            }
-            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -107,6 +142,7 @@ impl FileBudget {
         (count.free >= files + keep_free).then(|| {
             count.free -= files;
             count.promised += files;
+            count.granted_at = Some(Instant::now());
             FilePermit { budget: self, files }
         })
     }
