@@ -159,7 +159,7 @@ impl Node {
         self.shards.shard_batches(self.now, &mut batches);
         let is_empty = batches.is_empty() && self.persist.is_empty();
         if !is_empty
-            && let Some((id, ops)) = self.persist.take(batches)
+            && let Some((id, ops)) = self.persist.take(self.now, batches)
             && !self.stopped
         {
             self.out.push_back(Output::Persist { id, ops });

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId, PersistId};
 use crate::raft::Ticket;
 use crate::storage::StorageOp;
+use crate::time::Time;
 
 /// An action to run when one of the node's own writes is durable. Raft holds back its own messages
 /// separately.
@@ -32,6 +33,7 @@ pub(super) struct LogBatch {
 #[derive(Debug)]
 struct InFlightBatch {
     id: PersistId,
+    issued: Time,
     /// The configuration log's commit index that this batch persists.
     commit: Index,
     tickets: Vec<(LogId, Ticket)>,
@@ -70,7 +72,11 @@ impl PersistQueue {
     }
 
     /// Closes the batch: the node's own operations, then those of the logs.
-    pub(super) fn take(&mut self, logs: Vec<LogBatch>) -> Option<(PersistId, Vec<StorageOp>)> {
+    pub(super) fn take(
+        &mut self,
+        now: Time,
+        logs: Vec<LogBatch>,
+    ) -> Option<(PersistId, Vec<StorageOp>)> {
         let mut ops = std::mem::take(&mut self.ops);
         let mut tickets = Vec::with_capacity(logs.len());
         for LogBatch { log, ticket, ops: log_ops } in logs {
@@ -83,8 +89,19 @@ impl PersistQueue {
         self.last_id = PersistId(self.last_id.0 + 1);
         let actions = std::mem::take(&mut self.actions);
         let commit = ops.iter().filter_map(config_commit_in).max().unwrap_or_default();
-        self.in_flight.push_back(InFlightBatch { id: self.last_id, commit, tickets, actions });
+        self.in_flight.push_back(InFlightBatch {
+            id: self.last_id,
+            issued: now,
+            commit,
+            tickets,
+            actions,
+        });
         Some((self.last_id, ops))
+    }
+
+    /// When the oldest batch that is not durable yet was issued.
+    pub(super) fn waiting_since(&self) -> Option<Time> {
+        self.in_flight.front().map(|batch| batch.issued)
     }
 
     /// Completes batch `id`. Returns its Raft tickets and the actions to run.

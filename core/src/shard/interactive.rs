@@ -102,6 +102,10 @@ pub(super) struct InteractiveTransaction {
 }
 
 impl InteractiveTransaction {
+    pub(super) fn begun(&self) -> Time {
+        self.begun
+    }
+
     fn is_idle(&self) -> bool {
         self.running.is_none() && self.waiting.is_empty()
     }

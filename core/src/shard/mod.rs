@@ -48,6 +48,7 @@ mod tests;
 mod trust;
 mod types;
 mod verify;
+mod write_wait;
 mod writer;
 
 use std::collections::VecDeque;
@@ -71,6 +72,7 @@ pub use types::{
     Obstacle, SessionId, SessionRecords, ShardId, StageId, TransactionId, TrustReport, Upload,
     Verdict, VerifyMark, VerifyStep, WriteKind,
 };
+pub use write_wait::WriteWait;
 
 use crate::engine::{Fault, Position};
 use crate::ids::{Generation, Index, NodeId, Term};

@@ -11,6 +11,7 @@ use crate::backup::Loss;
 use crate::configuration::Rejection;
 use crate::ids::ClusterId;
 use crate::node::{NoQuorum, RecoveryAdvice, State, StuckShard};
+use crate::shard::WriteWait;
 
 /// Declares each cause together with its kind, so that [`Cause::KINDS`] is always complete.
 macro_rules! causes {
@@ -82,6 +83,9 @@ causes! {
     /// Server: it is recorded as down. It `is_removable` if no log needs it for a quorum.
     ServerAway { is_removable: bool }
         => Kind::new(Warning, "server_away", "AWAY").unshared();
+    /// Server: a write to its log has not become durable within `seconds`.
+    DiskSlow { seconds: u64 }
+        => Kind::new(Warning, "disk_slow", "SLOW DISK");
     /// Server: it has left entries from `owner` unacknowledged for `seconds`.
     FollowerBehind { owner: String, entries: u64, seconds: u64 }
         => Kind::new(Warning, "follower_behind", "BEHIND");
@@ -130,6 +134,9 @@ causes! {
     /// Shard: a copy contradicts that of its `owner`, which runs no writes until a comparison ends.
     CopiesInDoubt { owner: String }
         => Kind::new(Critical, "copies_in_doubt", "WRITES").blocking(&[Writes]).delayed();
+    /// Shard: writes are queued at its `owner`, behind something that has lasted for `seconds`.
+    WritesWaiting { owner: String, behind: WriteWait, seconds: u64 }
+        => Kind::new(Warning, "writes_waiting", "WAITING");
     /// Shard: it is being created or imported, and has no complete copy yet.
     ShardStarting
         => Kind::new(Info, "shard_starting", "UNSERVED").blocking(&[Writes, Reads]).unshared();

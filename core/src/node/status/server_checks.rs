@@ -1,6 +1,7 @@
 //! Finds the conditions of this node, of the other servers and of the cluster.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::advice;
 use super::cause::Cause;
@@ -14,13 +15,15 @@ use crate::node::{BootstrapBlocker, Node, SeedSource, SeedSourceKind, SeedSource
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
 
-const MICROS_PER_SECOND: u64 = 1_000_000;
-
 impl Node {
     /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
     pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
         let mut own = Vec::new();
         own.extend(advice::is_damaged(view!(self), self.id()).then_some(Cause::LogDamaged));
+        let waited = self.persist.waiting_since().map(|since| self.now.since(since));
+        if let Some(waited) = waited.filter(|waited| self.is_long(*waited)) {
+            own.push(Cause::DiskSlow { seconds: waited.as_secs() });
+        }
         self.check_membership(&mut own);
         self.check_discovery(&mut own);
         own.extend(self.disk_shortage());
@@ -62,6 +65,11 @@ impl Node {
             SpaceLevel::Low => Some(Cause::DiskLow { free }),
             SpaceLevel::Full | SpaceLevel::Exhausted => Some(Cause::DiskFull { free, missing }),
         }
+    }
+
+    /// Whether a wait is longer than an election could explain.
+    pub(super) fn is_long(&self, waited: Duration) -> bool {
+        waited >= self.config.timings.election_max * 2
     }
 
     fn check_membership(&self, own: &mut Vec<Cause>) {
@@ -185,14 +193,15 @@ impl Node {
         let mut late: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let awake = self.shards.awake_shards();
         for (node, latency) in awake.flat_map(|(_, shard)| shard.log().followers(self.now)) {
-            if latency.waiting_us >= MICROS_PER_SECOND {
+            if self.is_long(Duration::from_micros(latency.waiting_us)) {
                 let total = late.entry(node).or_default();
                 *total = total.combine(latency);
             }
         }
         late.retain(|node, _| self.detector.is_reachable(view!(self), *node));
         for (node, Latency { behind, waiting_us, .. }) in late {
-            let (owner, seconds) = (self.server_name(), waiting_us / MICROS_PER_SECOND);
+            let (owner, seconds) =
+                (self.server_name(), Duration::from_micros(waiting_us).as_secs());
             let cause = Cause::FollowerBehind { owner, entries: behind, seconds };
             found.push(Condition { subject: Subject::Server(config.name_of(node)), cause });
         }

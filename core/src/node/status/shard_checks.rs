@@ -129,7 +129,7 @@ impl ShardCheck<'_> {
     /// Why the shard has no owner, or why this node refuses writes as its owner.
     fn ownership(&self) -> Option<Cause> {
         if let Some(local) = self.local().filter(|local| local.log().is_leader()) {
-            return self.refusal(local);
+            return self.refusal(local).or_else(|| self.long_wait(local));
         }
         let node = self.node;
         let Some(raft) = node.replica_of(self.shard) else { return self.estimated_quorum_loss() };
@@ -220,6 +220,15 @@ impl ShardCheck<'_> {
             }
             (ShardError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
             (error, None) => Cause::OwnerNotReady { owner, reason: error.to_string() },
+        })
+    }
+
+    fn long_wait(&self, local: &Shard) -> Option<Cause> {
+        let (behind, waited) = local.write_wait(self.node.now)?;
+        self.node.is_long(waited).then(|| Cause::WritesWaiting {
+            owner: self.node.server_name(),
+            behind,
+            seconds: waited.as_secs(),
         })
     }
 

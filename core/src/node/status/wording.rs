@@ -3,6 +3,7 @@
 use super::cause::{Cause, MissingVoters};
 use super::condition::Subject;
 use crate::node::{NoQuorum, State};
+use crate::shard::WriteWait;
 
 /// The maximum number of peer addresses in a message.
 const ADDRESSES_NAMED: usize = 8;
@@ -127,6 +128,10 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 false => "Start it".to_owned(),
             },
         ),
+        Cause::DiskSlow { seconds } => (
+            format!("{subject} has been waiting for {seconds} s for a write to its log"),
+            format!("Check the disk of {subject}, or stop that server if the others have a quorum"),
+        ),
         Cause::FollowerBehind { owner, entries, seconds } => (
             format!(
                 "{subject} has not acknowledged {entries} entries from {owner}; the oldest is \
@@ -206,6 +211,20 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::OwnerNotReady { owner, reason } => (
             unwritable(format!("its owner {owner} is not ready: {reason}")),
             format!("If this persists, check the disks of {owner} and of the other voters"),
+        ),
+        Cause::WritesWaiting { owner, behind: WriteWait::Transaction, seconds } => (
+            format!(
+                "writes to {subject} are queued on {owner} behind a transaction that has been open \
+                 for {seconds} s"
+            ),
+            "Commit or roll back that transaction, or stop its client".to_owned(),
+        ),
+        Cause::WritesWaiting { owner, behind: WriteWait::Engine, seconds } => (
+            format!("writes to {subject} are queued on {owner}, which has been busy for {seconds} s"),
+            format!(
+                "If a long statement is running, wait for it or stop its client; otherwise check \
+                 the disk of {owner}"
+            ),
         ),
         Cause::ShardStarting => (
             format!("{subject} is being created or imported"),

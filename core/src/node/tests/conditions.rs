@@ -82,3 +82,26 @@ fn a_shard_whose_voters_were_replaced_names_the_server_to_recover() {
         assert_eq!(report.run_on.as_deref(), Some("n0"), "n{at}: {report}");
     }
 }
+
+#[test]
+fn a_disk_that_hangs_is_named_on_every_server() {
+    let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
+    world[2].sync_latency = SECOND * 30;
+    insert_keys(&mut world, 0, 0..1);
+    for at in 0..3 {
+        assert_eq!(await_condition(&mut world, at, "disk_slow").server.as_deref(), Some("n2"));
+    }
+}
+
+#[test]
+fn writes_behind_a_long_statement_are_reported_but_take_no_node_out_of_service() {
+    let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
+    world[0].engine = SECOND * 15;
+    for key in 0..2 {
+        world.sql(0, "demo", SqlKind::Write, insert(key));
+        world.run(SECOND / 10);
+    }
+    let report = await_condition(&mut world, 1, "writes_waiting");
+    assert!(report.message.contains("demo/main are queued on n0"), "{report}");
+    assert_eq!(world.node(1).readiness(ReadyFor::Write, None), Ok(()));
+}

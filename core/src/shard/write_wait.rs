@@ -1,0 +1,32 @@
+//! Explains why writes stay queued at an owner that accepts them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Shard;
+use crate::time::Time;
+
+/// What queued writes are waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WriteWait {
+    /// An interactive transaction holds the write lock.
+    Transaction,
+    /// The engine has not finished a call: a statement runs for long, or the disk hangs.
+    Engine,
+}
+
+impl Shard {
+    /// If writes are queued: what keeps them from running, and how long that has lasted.
+    #[must_use]
+    pub fn write_wait(&self, now: Time) -> Option<(WriteWait, Duration)> {
+        if self.writer.queue.is_empty() {
+            return None;
+        }
+        match &self.writer.interactive {
+            Some(open) => Some((WriteWait::Transaction, now.since(open.begun()))),
+            None if self.apply_state.pending_calls.is_empty() => None,
+            None => Some((WriteWait::Engine, now.since(self.apply_state.last_response))),
+        }
+    }
+}
