@@ -157,6 +157,28 @@ fn interactive_keys_kill_and_restart_nodes() {
 }
 
 #[test]
+fn without_quorum_the_screen_says_why_writes_wait_and_shows_no_owner() {
+    let lab = Lab::loopback();
+    let mut command = lab.command(1, &["playground"]);
+    command.env("TMPDIR", scratch(&lab));
+    let mut screen = Pty::start(command, (80, 24));
+    screen.wait_for_screen("became the owner");
+    screen.send("2k1k");
+    screen.wait_for_screen(
+        "Writes wait: demo/main is not writable: no owner, because it has no quorum",
+    );
+    screen.wait_for_screen("n1    killed");
+    let text = screen.screen();
+    let killed = Vec::from_iter(text.lines().filter(|line| line.contains("    killed")));
+    assert!(killed.len() == 2 && killed.iter().all(|row| !row.contains("ONLINE")), "{text}");
+    assert!(!text.contains(" X "), "{text}");
+    screen.send("s");
+    screen.wait_for_screen(" X ");
+    screen.send("q");
+    screen.wait_for_exit();
+}
+
+#[test]
 fn explicit_directory_is_kept_and_must_be_empty() {
     let lab = Lab::loopback();
     let dir = lab.path_string("kept");
