@@ -56,6 +56,8 @@ faults! {
     OfflineCopyLosesVote = "offline-copy-loses-vote",
     /// A shard's log is bootstrapped again although it exists in the log store.
     ShardBootstrappedTwice = "shard-bootstrapped-twice",
+    /// A server keeps its conditions to itself.
+    ConditionsNotShared = "conditions-not-shared",
     /// An unavailable static owner is replaced in the cluster configuration.
     StaticOwnerReassigned = "static-owner-reassigned",
     /// Replicas count towards the write quorum.

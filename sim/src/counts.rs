@@ -48,6 +48,8 @@ counts! {
     Resets = "resets",
     /// A handshake was refused.
     Refusals = "refusals",
+    /// A node through which writes were failing reported the reason.
+    RefusalsExplained = "refusals-explained",
     /// A batch of storage operations became durable.
     Syncs = "syncs",
     /// A process was started.

@@ -5,6 +5,7 @@
 //! voters, and no change left in progress. Whether convergence is impossible is decided from the
 //! disks, not from the status that nodes report.
 
+mod conditions;
 pub(crate) mod electability;
 mod health;
 mod shards;
@@ -100,6 +101,9 @@ pub(crate) fn assess(world: &World) -> Assessment {
             stale.iter().any(|old| old.status.cluster.is_some() && (none_joined || hides(old)));
         check_stale_nodes(stale, &running, &mut assessment);
         check_credential_group(world, &running, mixed_credentials, awaits_stale, &mut assessment);
+    }
+    if assessment.problems.is_empty() {
+        conditions::check_no_false_alarm(world, &mut assessment);
     }
     assessment
 }

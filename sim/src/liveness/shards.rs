@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 
 use quorate_core::configuration::{Configuration, CopyStatus, Role, ShardRef};
-use quorate_core::node::StuckShard;
+use quorate_core::node::{Cause, StuckShard};
 use quorate_core::raft::Membership;
 use quorate_core::shard::Shard;
 use quorate_core::{ClusterId, Index, LogId, NodeId};
 
+use super::conditions::blocks_writes;
 use super::electability::{can_elect, can_elect_one_of};
 use super::{Assessment, RunningNode};
 use crate::checks::quorum::copies_needed;
@@ -104,6 +105,7 @@ impl ShardCheck<'_> {
                 "shard-quorum-lost"
             });
             self.check_no_leader(assessment);
+            self.check_reported(assessment);
             return;
         }
         // A server that is refused because its name was taken holds the log but never learns of
@@ -262,6 +264,24 @@ impl ShardCheck<'_> {
         !self.has_intact_copy(member) || lacks
     }
 
+    /// Checks that every server gives a specific reason why the shard is not writable.
+    fn check_reported(&self, assessment: &mut Assessment) {
+        let name = self.shard.into();
+        for member in self.members.iter().filter(|m| self.shard.config.servers.contains_key(&m.id))
+        {
+            let conditions = &member.status.conditions;
+            let mut reasons = conditions.iter().filter(|c| blocks_writes(c, &name));
+            if reasons.all(|c| {
+                matches!(c.cause, Cause::ShardNoOwner { .. } | Cause::OwnerNotReady { .. })
+            }) {
+                let (name, host) = (&self.name, member.host);
+                assessment.fail(format!(
+                    "{name} is not writable, but host {host} reports only {conditions:?}"
+                ));
+            }
+        }
+    }
+
     /// Checks that no node acts as established leader of a shard that has no quorum.
     fn check_no_leader(&self, assessment: &mut Assessment) {
         for member in self.members {
@@ -387,6 +407,7 @@ impl ShardCheck<'_> {
         let needed = copies_needed(rule, voter_set.voters.len());
         if voter_set.voters.iter().filter(is_live).count() < needed {
             assessment.excuse("write-quorum-away");
+            self.check_reported(assessment);
             return false;
         }
         let servers = &self.shard.config.servers;
@@ -404,6 +425,7 @@ impl ShardCheck<'_> {
         };
         if owner.is_some_and(|owner| !is_running(owner)) {
             assessment.excuse("owner-away");
+            self.check_reported(assessment);
             return false;
         }
         let is_ineligible = |name: &String| {

@@ -353,6 +353,7 @@ impl World {
         }
         self.check_reply_time(&request, reply)?;
         self.check_space_refusal(&request, reply)?;
+        self.check_refusal(&request, reply)?;
         let (log, kind) = (request.record.log, request.kind);
         self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(kind), reply.clone()));
         self.expect_confirmation((log, kind, request.at), reply);

@@ -26,6 +26,7 @@ mod probes;
 mod process;
 mod read_watermark;
 mod recovery;
+mod refusals;
 mod restores;
 mod sessions;
 mod snapshot_reads;
@@ -111,6 +112,7 @@ pub(crate) struct World {
     poison: Option<poison::Poison>,
     /// The probe writes of the fault-free phase.
     probes: Probes,
+    refusals: refusals::Refusals,
     /// Set once the fault-free phase has begun.
     fault_free: Option<FaultFreePhase>,
     queue: Queue<SimEvent>,
@@ -173,6 +175,7 @@ impl World {
             store: backups::BackupStore::new(seed),
             poison: None,
             probes: Probes::default(),
+            refusals: refusals::Refusals::default(),
             fault_free: None,
             queue,
             fingerprint,
@@ -246,6 +249,7 @@ impl World {
         if !self.triggers.is_empty() {
             self.fire_triggers()?;
         }
+        self.sample_conditions();
         self.fingerprint.word(self.rng_hash());
         self.fingerprint.end_event();
         if self.fingerprint.events().is_multiple_of(SWEEP_EVERY) {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::cause::Cause;
 use super::condition::{Condition, Subject};
+use crate::faults::{self, Fault};
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::{Context, View, context, view};
 use crate::node::{Node, Output};
@@ -48,6 +49,9 @@ impl Monitor {
         let since = |key: Key| (key.clone(), self.since.get(&key).copied().unwrap_or(cx.now));
         self.since = delayed.map(since).collect();
         own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
+        if faults::active(Fault::ConditionsNotShared) {
+            own.clear();
+        }
         keep_most_urgent(&mut own, CONDITIONS_BYTES_MAX);
         if own != self.shared {
             self.shared = own;

@@ -1,0 +1,35 @@
+//! Checks that the conditions which nodes report agree with the state that the run converged to.
+
+use quorate_core::node::{Blocked, Cause, Condition, ShardName, Subject};
+
+use super::Assessment;
+use crate::world::World;
+
+/// Whether `condition` says that `shard` rejects writes or inserts.
+pub(super) fn blocks_writes(condition: &Condition, shard: &ShardName) -> bool {
+    matches!(&condition.subject, Subject::Shard(name) if name == shard)
+        && (condition.blocks(Blocked::Writes) || condition.blocks(Blocked::Inserts))
+}
+
+/// Checks that no node calls a writable shard unwritable, and that the nodes of a run with no known
+/// reason for being degraded report nothing.
+pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
+    for (host, node) in world.running() {
+        let probed = assessment.probes.iter().filter(|(through, ..)| *through == host);
+        let writable = probed.filter_map(|(.., log)| node.configuration()?.shard_of(*log));
+        let writable: Vec<ShardName> = writable.map(ShardName::from).collect();
+        let is_false = |condition: &Condition| {
+            writable.iter().any(|shard| blocks_writes(condition, shard))
+                || assessment.degraded.is_empty() && !is_configured(&condition.cause)
+        };
+        if let Some(condition) = node.conditions().into_iter().find(is_false) {
+            let problem = format!("host {host} is healthy but reports {condition:?}");
+            assessment.problems_after_probes.push(problem);
+        }
+    }
+}
+
+/// Whether the cause follows from a run's settings, which may name servers that never start.
+fn is_configured(cause: &Cause) -> bool {
+    matches!(cause, Cause::ServersAwaited { .. } | Cause::ServersExpected { .. })
+}

@@ -1,0 +1,198 @@
+//! Checks that a node through which writes keep failing reports a condition that explains it.
+//!
+//! Refusals are judged from the replies to clients and from the ledger. A condition counts only if
+//! it concerns the shard or a server, and if the faults in force bear it out.
+
+use std::collections::BTreeMap;
+
+use quorate_core::Index;
+use quorate_core::engine::SqlErrorKind;
+use quorate_core::node::{Blocked, Cause, Condition, ShardName, Subject};
+use quorate_core::shard::{Reply, ShardError, SqlKind};
+
+use super::clients::PendingRequest;
+use super::host::Host;
+use super::{ProcessId, World};
+use crate::checks::ShardKey;
+use crate::counts::Count;
+use crate::network::MS;
+use crate::outcome::{CheckResult, ensure};
+
+/// How long writes may fail without an explanation.
+const UNEXPLAINED_MAX: u64 = 5_000 * MS;
+/// Failures belong to one outage if no more than this passes without a write in flight.
+const GAP_MAX: u64 = 1_000 * MS;
+/// An outage is forgotten this long after its last failure. Exceeds every client's timeout.
+const FORGET_AFTER: u64 = 15_000 * MS;
+/// How often the nodes with an outage are asked for their conditions.
+const SAMPLE_INTERVAL: u64 = 250 * MS;
+
+/// Consecutive failed writes to one shard through one process, during which the shard did not change.
+#[derive(Debug)]
+struct Outage {
+    /// The shard's last entry with content.
+    content: Index,
+    last_failure: u64,
+    /// When the outage began or was last explained.
+    unexplained_since: u64,
+}
+
+/// The outages in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Refusals {
+    outages: BTreeMap<(ProcessId, ShardKey), Outage>,
+    next_sample: u64,
+}
+
+/// Whether an error is the shard's failure, and not the answer to this particular request.
+fn is_refusal(error: &ShardError) -> bool {
+    match error {
+        ShardError::Sql(error) => error.kind == SqlErrorKind::Timeout,
+        ShardError::NotOwner { .. }
+        | ShardError::OwnerAway { .. }
+        | ShardError::NoQuorum { .. }
+        | ShardError::OutcomeUnknown
+        | ShardError::Busy
+        | ShardError::TimedOut
+        | ShardError::Unavailable(_) => true,
+        _ => false,
+    }
+}
+
+impl World {
+    /// Records the reply to a request, and checks the outage that it prolongs.
+    pub(super) fn check_refusal(&mut self, request: &PendingRequest, reply: &Reply) -> CheckResult {
+        if !matches!(request.kind, SqlKind::Write | SqlKind::IdempotentWrite(_) | SqlKind::Begin) {
+            return Ok(());
+        }
+        let (cluster, log, now) = (request.record.cluster, request.record.log, self.now);
+        let key = (request.process, (cluster, log));
+        let error = match reply {
+            Reply::Failed(error) if is_refusal(error) => error,
+            _ => {
+                self.refusals.outages.remove(&key);
+                return Ok(());
+            }
+        };
+        let ledger = self.checks.shard(cluster, log);
+        let content = ledger.map_or(Index::ZERO, |ledger| ledger.content.position().index);
+        let begun = || Outage { content, last_failure: now, unexplained_since: now };
+        let outage = self.refusals.outages.entry(key).or_insert_with(begun);
+        if outage.content != content || request.at > outage.last_failure + GAP_MAX {
+            *outage = begun();
+        }
+        outage.last_failure = now;
+        let (host, unexplained) = (request.process.host, now - outage.unexplained_since);
+        ensure(unexplained <= UNEXPLAINED_MAX, "refusal-unexplained", || {
+            format!(
+                "writes to {log:?} through host {host} have failed for {} ms, lately with \
+                 \"{error}\", but it reports only {:?}",
+                unexplained / MS,
+                self.node(host).map(quorate_core::Node::conditions).unwrap_or_default()
+            )
+        })
+    }
+
+    /// Asks the nodes with an outage for their conditions, if that is due.
+    pub(super) fn sample_conditions(&mut self) {
+        if self.refusals.outages.is_empty() || self.now < self.refusals.next_sample {
+            return;
+        }
+        self.refusals.next_sample = self.now + SAMPLE_INTERVAL;
+        let mut outages = std::mem::take(&mut self.refusals.outages);
+        outages.retain(|(process, (_, log)), outage| {
+            let host = &self.hosts[process.host];
+            // A paused process answers neither writes nor requests for its status.
+            let node = host.node.as_ref().filter(|_| host.boot == process.boot && !host.paused);
+            let Some(node) = node else { return false };
+            let Some(shard) = node.configuration().and_then(|config| config.shard_of(*log)) else {
+                return false;
+            };
+            let name = ShardName::from(shard);
+            if node.conditions().iter().any(|c| self.explains(process.host, &name, c)) {
+                outage.unexplained_since = self.now;
+                self.counts.add(Count::RefusalsExplained);
+            }
+            self.now - outage.last_failure < FORGET_AFTER
+        });
+        self.refusals.outages = outages;
+    }
+
+    /// Whether `condition`, as listed on `host`, is a true reason why writes to `shard` fail there.
+    fn explains(&self, host: usize, shard: &ShardName, condition: &Condition) -> bool {
+        let Condition { subject, cause } = condition;
+        if subject.shard().is_some_and(|other| other != shard) {
+            return false;
+        }
+        let all_cut_off = |names: &[String]| names.iter().all(|name| self.is_cut_off(name));
+        match cause {
+            Cause::ShardUnserved { servers } => all_cut_off(servers),
+            Cause::ShardNoQuorum { voters } => all_cut_off(&voters.unreachable),
+            Cause::WriteQuorumUnmet { missing, .. } => all_cut_off(missing) || self.has_slow_disk(),
+            // These only tell the operator to look at the network and the disks.
+            Cause::ShardNoOwner { .. } | Cause::FollowerBehind { .. } => {
+                self.has_bad_network() || self.has_slow_disk()
+            }
+            Cause::OwnerNotReady { .. } => {
+                self.has_bad_network() || self.has_slow_disk() || self.has_bad_engine()
+            }
+            Cause::DiskSlow { .. } => self.has_slow_disk(),
+            Cause::WritesWaiting { .. } => true,
+            // The node itself is out of service.
+            Cause::NotMember { .. } | Cause::Removed { .. } | Cause::JoinRefused { .. } => true,
+            // It cannot forward the write.
+            Cause::ServerUnreachable { .. } => self.node(host).is_some_and(|node| {
+                let config = node.configuration();
+                let log = config.and_then(|config| config.shard(&shard.database, &shard.shard));
+                let named = subject.server().zip(config).and_then(|(name, c)| c.by_name(name));
+                let owner = self.running().find(|(_, other)| {
+                    let local = log.and_then(|shard| other.shard(shard.shard.log));
+                    other.cluster() == node.cluster() && local.is_some_and(|s| s.log().is_leader())
+                });
+                owner.is_some_and(|(_, owner)| named.is_some_and(|(id, _)| id == owner.id()))
+            }),
+            _ => {
+                matches!(subject, Subject::Shard(_))
+                    && (condition.blocks(Blocked::Writes) || condition.blocks(Blocked::Inserts))
+            }
+        }
+    }
+
+    /// Whether the server may be out of reach: the network is at fault, or the server is not an
+    /// active member of a cluster with the name.
+    fn is_cut_off(&self, name: &str) -> bool {
+        let is_member = |(_, node): &(usize, &quorate_core::Node)| {
+            let listed = node.configuration().and_then(|config| config.servers.get(&node.id()));
+            node.state() == quorate_core::State::Member && listed.is_some_and(|s| s.name == name)
+        };
+        let clusters = self.running().filter_map(|(_, node)| node.cluster());
+        self.has_bad_network()
+            || !self.running().any(|running| is_member(&running))
+            || std::collections::BTreeSet::from_iter(clusters).len() > 1
+    }
+
+    /// Whether messages are blocked or delayed, or a process does not read them.
+    fn has_bad_network(&self) -> bool {
+        let (network, hosts) = (&self.network, 0..self.hosts.len());
+        let is_lossy = !network.fault_free && network.plan.retransmit_ppm > 0;
+        is_lossy
+            || hosts.clone().any(|one| {
+                self.hosts[one].paused
+                    || network.slow[one] > 0
+                    || hosts.clone().any(|other| !network.can_connect(one, other))
+            })
+    }
+
+    fn has_slow_disk(&self) -> bool {
+        let is_slow = |host: &Host| {
+            host.disk_failed || host.disk_delay > 0 || host.disk_busy_until > self.now + 100 * MS
+        };
+        self.hosts.iter().any(is_slow)
+    }
+
+    fn has_bad_engine(&self) -> bool {
+        let is_bad =
+            |h: &Host| h.disk_full || h.engine_delay > 0 || h.engines_hang_until > self.now;
+        self.hosts.iter().any(is_bad)
+    }
+}
