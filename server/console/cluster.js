@@ -100,7 +100,7 @@ function serverRow({ status, role }, server) {
     h("td", {}, server.address),
     h("td", {}, `${owned} of ${shards.filter(holds).length}`),
     h("td", { class: "muted" }, notes.filter(Boolean).join(", ")),
-    h("td", { class: "actions" }, role === "admin"
+    h("td", { class: "actions" }, role === "admin" && !status.no_quorum
       && h("button", { "data-action": "remove", "data-name": server.name, "aria-label": `Remove ${server.name}` }, "Remove")));
 }
 

@@ -61,9 +61,12 @@ impl Timeline {
     async fn follow_conditions(self, handle: Handle) {
         let mut previous = ActiveConditions::new();
         while let Ok(conditions) = handle.conditions().await {
-            let current = active(conditions);
-            self.record(unix_ms(), condition_changes(&previous, &current));
-            previous = current;
+            // A node that is still looking for its cluster has no events.
+            if handle.configuration().is_some() {
+                let current = active(conditions);
+                self.record(unix_ms(), condition_changes(&previous, &current));
+                previous = current;
+            }
             tokio::time::sleep(CONDITIONS_INTERVAL).await;
         }
     }
