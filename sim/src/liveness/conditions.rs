@@ -14,6 +14,9 @@ pub(super) fn blocks_writes(condition: &Condition, shard: &ShardName) -> bool {
 /// Checks that no node calls a writable shard unwritable, and that the nodes of a run with no known
 /// reason for being degraded report nothing.
 pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
+    // Without engines, the nodes never open the copies of the databases that operators create.
+    let is_simulated =
+        |c: &Condition| world.plan.databases.is_some() || c.subject.shard().is_none();
     for (host, node) in world.running() {
         let probed = assessment.probes.iter().filter(|(through, ..)| *through == host);
         let writable = probed.filter_map(|(.., log)| node.configuration()?.shard_of(*log));
@@ -22,7 +25,7 @@ pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
             writable.iter().any(|shard| blocks_writes(condition, shard))
                 || assessment.degraded.is_empty() && !is_configured(&condition.cause)
         };
-        if let Some(condition) = node.conditions().into_iter().find(is_false) {
+        if let Some(condition) = node.conditions().into_iter().filter(is_simulated).find(is_false) {
             let problem = format!("host {host} is healthy but reports {condition:?}");
             assessment.problems_after_probes.push(problem);
         }

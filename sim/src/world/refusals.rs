@@ -47,7 +47,7 @@ pub(crate) struct Refusals {
 /// Whether an error is the shard's failure, and not the answer to this particular request.
 fn is_refusal(error: &ShardError) -> bool {
     match error {
-        ShardError::Sql(error) => error.kind == SqlErrorKind::Timeout,
+        ShardError::Sql(error) => error.kind == SqlErrorKind::Timeout || error.is_disk_full(),
         ShardError::NotOwner { .. }
         | ShardError::OwnerAway { .. }
         | ShardError::NoQuorum { .. }
@@ -158,12 +158,15 @@ impl World {
         }
     }
 
-    /// Whether the server may be out of reach: the network is at fault, or the server is not an
-    /// active member of a cluster with the name.
+    /// Whether the server may be out of reach: the network is at fault, no voting member has the
+    /// name, or several clusters may use it.
     fn is_cut_off(&self, name: &str) -> bool {
         let is_member = |(_, node): &(usize, &quorate_core::Node)| {
             let listed = node.configuration().and_then(|config| config.servers.get(&node.id()));
-            node.state() == quorate_core::State::Member && listed.is_some_and(|s| s.name == name)
+            let abstains = node.configuration_log().is_some_and(|raft| raft.abstains());
+            !abstains
+                && node.state() == quorate_core::State::Member
+                && listed.is_some_and(|s| s.name == name)
         };
         let clusters = self.running().filter_map(|(_, node)| node.cluster());
         self.has_bad_network()

@@ -13,6 +13,7 @@ use super::condition::{Condition, Subject};
 use crate::faults::{self, Fault};
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::{Context, View, context, view};
+use crate::node::peers::links::Link;
 use crate::node::{Node, Output};
 use crate::time::Time;
 use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
@@ -60,7 +61,12 @@ impl Monitor {
         let (links, mut packet) = (cx.links, None);
         self.sent.retain(|link, _| links.all.contains_key(link));
         self.received.retain(|link, _| links.all.contains_key(link));
-        for link in links.matching(|link| link.usable() && cx.is_server(link.peer)) {
+        // A node that is behind does not know the servers that joined meanwhile.
+        let is_member = |link: &Link| {
+            let cluster = link.info.as_ref().and_then(|info| info.cluster);
+            cluster.is_some() && cluster == cx.identity.known_cluster()
+        };
+        for link in links.matching(|link| link.usable() && is_member(link)) {
             // A new link starts with an empty list.
             if !self.sent.get(&link).copied().unwrap_or(self.shared.is_empty()) {
                 let encode =

@@ -176,6 +176,7 @@ impl Node {
         let is_removable = has_coordinator && !found.iter().any(lacks_servers);
         for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
             let cause = match (server.status, self.detector.is_reachable(view!(self), *node)) {
+                (_, true) if advice::is_damaged(view!(self), *node) => Cause::LogDamaged,
                 (ServerStatus::Online, true) => continue,
                 (ServerStatus::Online, false) => {
                     Cause::ServerUnreachable { from: self.server_name() }

@@ -187,7 +187,10 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
                 unwritable(format!(
                     "{needed} of its {voters} voting copies are required; missing: {missing}"
                 )),
-                format!("Start {missing}, or check the network between there and {owner}"),
+                format!(
+                    "Start {missing} if down; otherwise see the other conditions, or check the \
+                     network between there and {owner}"
+                ),
             )
         }
         Cause::OwnerCopyFailing { owner, fault } => (

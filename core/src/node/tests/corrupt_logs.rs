@@ -77,6 +77,21 @@ fn damaged_node_with_the_only_copy_of_a_shard_stays() {
 }
 
 #[test]
+fn damaged_node_is_not_called_down_by_a_server_that_joined_later() {
+    let (mut world, _) = with_needed_server();
+    let new = world.launch("n3", Defaults::default());
+    world.run(SECOND * 8);
+    corrupt_log(&mut world, 2, LogId::CONFIGURATION, 0);
+    world.start(2);
+    world.wait(SECOND * 5, |w| {
+        let mut conditions = w.node(new).conditions();
+        conditions.retain(|condition| condition.subject == Subject::Server("n2".to_owned()));
+        conditions.iter().any(|condition| condition.cause == Cause::LogDamaged)
+            && !conditions.iter().any(|c| matches!(c.cause, Cause::ServerAway { .. }))
+    });
+}
+
+#[test]
 fn damaged_log_is_not_compacted() {
     let (mut world, log) = with_needed_server();
     corrupt_log(&mut world, 2, log, 0);
