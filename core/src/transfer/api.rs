@@ -350,6 +350,13 @@ pub enum CopyCall {
 /// The result of a [`CopyCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyResult {
+    /// A download of the copy by a client has met damage. This answers no call.
+    Damaged {
+        /// The generation that was being read.
+        live: Generation,
+        /// A [`Fault::Corrupt`].
+        fault: Fault,
+    },
     /// The snapshot is still being created and has grown. Reported about once a second.
     Exporting {
         /// Export ID.

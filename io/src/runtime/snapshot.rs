@@ -56,8 +56,13 @@ impl Snapshot {
 }
 
 /// Sends all chunks of `source`, stopping early if the consumer is gone.
-pub(super) fn stream_chunks(mut source: SnapshotSource, chunks: &Sender<Result<Bytes, Fault>>) {
+pub(super) fn stream_chunks(
+    mut source: SnapshotSource,
+    chunks: &Sender<Result<Bytes, Fault>>,
+    on_fault: impl FnOnce(&Fault),
+) {
     if let Err(fault) = try_stream_chunks(&mut source, chunks) {
+        on_fault(&fault);
         // The consumer may be gone.
         let _ = chunks.blocking_send(Err(fault));
     }

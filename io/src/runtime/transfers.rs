@@ -118,7 +118,14 @@ impl Transfers {
     ) {
         let (files, number) = (self.files.clone(), self.next_local_id);
         self.next_local_id -= 1;
+        let responses = self.responses.clone();
         let run = move || {
+            let report_damage = |fault: &Fault| {
+                if let Fault::Corrupt(_) = fault {
+                    let _ =
+                        responses.send((log, CopyResult::Damaged { live, fault: fault.clone() }));
+                }
+            };
             let is_wanted = || !reply_tx.is_closed();
             let source = match SnapshotSource::pin(
                 &files,
@@ -127,13 +134,15 @@ impl Transfers {
                 number,
                 EvictionPolicy::Keep,
                 is_wanted,
-            ) {
+            )
+            .inspect_err(report_damage)
+            {
                 Ok(source) => source,
                 Err(fault) => return drop(reply_tx.send(Err(SnapshotError::Failed(fault)))),
             };
             let (snapshot, chunks) = Snapshot::from_source(&source);
             if reply_tx.send(Ok(snapshot)).is_ok() {
-                stream_chunks(source, &chunks);
+                stream_chunks(source, &chunks, report_damage);
             }
         };
         if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(run) {

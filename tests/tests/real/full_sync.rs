@@ -76,14 +76,22 @@ fn damaged_page_of_a_donor_is_not_copied() {
     };
     // A fresh copy has all its pages in the file, and none in the WAL.
     full_sync(donor);
-    let path = donor.copy_dirs().remove(0).join("copy.sqlite");
-    let file = std::fs::OpenOptions::new().write(true).open(path).expect("opened");
-    file.write_all_at(&[0xff; 4096], 100 * 4096).expect("written");
+    let damage = || {
+        let file = std::fs::OpenOptions::new().write(true).open(donor.newest_copy());
+        file.and_then(|file| file.write_all_at(&[0xff; 4096], 100 * 4096)).expect("written");
+    };
+    damage();
     eventually("the backup reports the damage", SETTLE_TIMEOUT, || {
         let (code, output) = back_up(donor);
         if code == 1 && output.contains("damaged page") { Ok(()) } else { Err(output) }
     });
+    eventually("the damaged copy is replaced", SETTLE_TIMEOUT, || {
+        let archived = donor.archived_copies();
+        if archived.len() == 2 { Ok(()) } else { Err(format!("{archived:?}")) }
+    });
+    await_listed_online(&nodes[0], 3, SETTLE_TIMEOUT);
 
+    damage();
     full_sync(receiver);
     // Check the file itself, because a query would find the damage and replace the copy.
     eventually("the receiver's copy is intact", SETTLE_TIMEOUT, || match back_up(receiver) {

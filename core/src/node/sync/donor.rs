@@ -138,6 +138,13 @@ impl Exports {
 
     pub(super) fn on_export_answer(&mut self, cx: &mut Context, log: LogId, answer: CopyResult) {
         match answer {
+            CopyResult::Damaged { live, fault } => {
+                if let Some(local) = cx.shards.touch(log)
+                    && local.generation() == Some(live)
+                {
+                    local.record_corruption(fault);
+                }
+            }
             CopyResult::Exporting { export } => {
                 if let Some((_, donor)) = self.outgoing.get_mut(&export) {
                     donor.on_progress(cx.now);

@@ -203,7 +203,8 @@ impl Node {
 
     pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyResult) {
         match answer {
-            CopyResult::Exporting { .. }
+            CopyResult::Damaged { .. }
+            | CopyResult::Exporting { .. }
             | CopyResult::Exported { .. }
             | CopyResult::Read { .. }
             | CopyResult::ExportFailed { .. } => {
