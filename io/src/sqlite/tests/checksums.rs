@@ -242,9 +242,10 @@ fn wal_with_a_hole_after_the_checkpointed_frame_is_recovered() {
 fn spilled_and_rolled_back_pages_are_sealed_and_survive_recovery() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     copies.owner.executor.conn.execute_batch("PRAGMA cache_size = 20").unwrap();
+    copies.run(&[FILL]);
     let outcomes = copies.batch(&[
         transaction(&[
-            FILL,
+            "UPDATE t SET a = upper(a) || 'x' WHERE rowid % 9 = 0",
             "UPDATE t SET a = lower(a) WHERE rowid % 9 = 0",
             "DELETE FROM t WHERE rowid > 2000",
         ]),
