@@ -3,6 +3,7 @@
 //! All calls are synchronous and made by one thread (see [`super::writer`]). Other threads read
 //! through [`DurableState`].
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -119,6 +120,22 @@ impl SegmentedLog {
         expected: Option<NodeId>,
         options: Options,
     ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
+        match Self::try_open(Arc::clone(&fs), dir, expected, options.clone(), true) {
+            // Without the space to rewrite a corrupt segment, leave that to a later checkpoint.
+            Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
+                Self::try_open(fs, dir, expected, options, false)
+            }
+            opened => opened,
+        }
+    }
+
+    fn try_open(
+        fs: Arc<dyn FileSystem>,
+        dir: &Path,
+        expected: Option<NodeId>,
+        options: Options,
+        may_repair: bool,
+    ) -> Result<Option<(Self, Vec<CorruptionFinding>)>, StoreError> {
         let Some(mut scanned) = scan(&*fs, dir)? else { return Ok(None) };
         if scanned.node.is_some() {
             check_format(dir, expected, scanned.node)?;
@@ -154,7 +171,7 @@ impl SegmentedLog {
         if let Some(mut last) = shared.segments.last_entry() {
             last.get_mut().end = header.first_frame;
         }
-        let repairs = has_new_damage && !shared.state.damaged;
+        let repairs = may_repair && has_new_damage && !shared.state.damaged;
         let purpose = if repairs { Purpose::Repair } else { Purpose::Routine };
         let plan = checkpoint::plan(&shared, &options, purpose);
         header.checkpoint = plan.is_some();

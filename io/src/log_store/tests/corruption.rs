@@ -10,7 +10,7 @@ use quorate_core::raft::{Entry, Index, Payload, Snapshot};
 use quorate_core::{ClusterId, LogId, Recovered, StorageOp, Term, Window};
 
 use super::model::{HistoryStep, batches, history, materialize};
-use super::sim_fs::SimFs;
+use super::sim_fs::{Faults, SimFs};
 use super::{Opened, StoreError, append, entries_op, find_run, log_dir, open, segments, small};
 use crate::log_store::Loss;
 use crate::log_store::directory::open_log;
@@ -287,6 +287,21 @@ fn lost_entry_keeps_its_place_until_it_is_repaired() {
     let entry = intact[&LogId(1)].entries[0].clone();
     append(&mut opened.log, &[StorageOp::Repair { log: LogId(1), entry }]).unwrap();
     assert_eq!(open(&fs, &small()).unwrap().recovered.logs, intact);
+}
+
+#[test]
+fn corrupt_segment_stays_in_use_if_there_is_no_space_to_rewrite_it() {
+    let fs = SimFs::new();
+    let options = super::Options { segment_bytes: 1 << 20, ..small() };
+    let mut log = open(&fs, &options).unwrap().log;
+    append(&mut log, &entry(1, 1, 0x51)).unwrap();
+    append(&mut log, &[entries_op(1, 2..=2, 0x52, 200_000)]).unwrap();
+    corrupt_entry(&fs, 0x51);
+    let path = segments(&fs)[0].clone();
+    let space = Some(fs.content(&path).len() + 100_000);
+    fs.set_faults(Faults { space, ..Faults::default() });
+    assert_eq!(lost(&open(&fs, &options).unwrap(), 1), [1]);
+    assert!(segments(&fs).contains(&path));
 }
 
 #[test]
