@@ -10,8 +10,8 @@ use std::sync::{Mutex, RwLock};
 use std::time::Duration;
 
 use quorate_tests::{
-    CheckOutput as _, Lab, Node, Running, await_rows, eventually, files_under, under_load,
-    with_database_on,
+    CheckOutput as _, Lab, Node, Running, await_rows, edit_copy, eventually, files_under,
+    under_load, with_database_on,
 };
 use serde_json::{Value, json};
 
@@ -131,11 +131,14 @@ fn live_byte(node: &Node, target: Target, seed: u64) -> Option<(PathBuf, usize)>
         Target::Log => {
             let is_segment = |path: &PathBuf| path.extension().is_some_and(|it| it == "seg");
             let segments = files_under(&node.data.join("log")).into_iter().filter(is_segment);
-            // Space is allocated ahead of the writes, and reads as zeros.
-            let used =
-                |path: PathBuf| Some((fs::read(&path).ok()?.iter().rposition(|b| *b != 0)?, path));
-            let (last, path) = pick(&Vec::from_iter(segments.filter_map(used)), seed)?;
-            Some((path, within(last + 1)?))
+            // Zeros are mostly padding, and space that is allocated ahead of the writes.
+            let used = |path: PathBuf| {
+                let bytes = fs::read(&path).ok()?.into_iter().enumerate();
+                let offsets =
+                    Vec::from_iter(bytes.filter(|(_, byte)| *byte != 0).map(|(at, _)| at));
+                Some((path, pick(&offsets, random(&[seed, 1]))?))
+            };
+            pick(&Vec::from_iter(segments.filter_map(used)), seed)
         }
     }
 }
@@ -176,20 +179,29 @@ fn run_flip(
 ) -> (Target, &'static str, &'static str) {
     let owner = await_healthy(nodes);
     let target = pick(&[Target::Database, Target::Wal, Target::Log], number).expect("a target");
-    let (hits_owner, while_stopped) = ((number / 3).is_multiple_of(2), seed.is_multiple_of(2));
+    let (mut hits_owner, while_stopped) = ((number / 3).is_multiple_of(2), seed.is_multiple_of(2));
     let mut all = nodes.write().expect("a lock");
     let candidates: Vec<usize> =
         (0..3).filter(|at| (all[*at].name == owner) == hits_owner).collect();
     let at = pick(&candidates, random(&[seed, 2])).expect("a node");
+    if target == Target::Database {
+        // At this rate of writes, every page would stay in the WAL for many minutes.
+        all[at].kill();
+        edit_copy(all[at].newest_copy(), "");
+        all[at].start();
+        drop(all);
+        let owner = await_healthy(nodes);
+        all = nodes.write().expect("a lock");
+        hits_owner = all[at].name == owner;
+    }
     let logged = all[at].log().len();
     all[at].freeze();
     let found = live_byte(&all[at], target, random(&[seed, 3]));
     let Some((path, offset)) = found else {
-        // The WAL has just been truncated, or has every page. Further writes change that.
+        // The WAL has just been truncated. The next write changes that.
         all[at].thaw();
         drop(all);
-        let other = if target == Target::Database { number + 1 } else { number };
-        return run_flip(nodes, other, random(&[seed]));
+        return run_flip(nodes, number, random(&[seed]));
     };
     flip_bit(&path, offset, random(&[seed, 4]) % 8);
     if while_stopped {

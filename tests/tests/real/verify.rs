@@ -30,7 +30,9 @@ fn verify_compares_at_one_lsn_under_load_and_detects_a_modified_copy() {
             assert_eq!(report[0]["equal"], true, "{output}");
             let copies = report[0]["copies"].as_object().expect("copies").clone();
             assert_eq!(copies.len(), 3, "{output}");
-            assert!(copies.values().all(|copy| *copy == copies["n1"]), "{output}");
+            assert!(copies.values().all(|copy| copy["hash"] == copies["n1"]["hash"]), "{output}");
+            assert!(copies.values().all(|copy| copy["lsn"] == copies["n1"]["lsn"]), "{output}");
+            assert_eq!(copies["n1"]["agrees_with"], json!(["n2", "n3"]), "{output}");
             lsns.push(copies["n1"]["lsn"].as_u64().expect("a number"));
         }
         assert!(
