@@ -316,13 +316,18 @@ impl StoreFile for SimFile {
             return Err(io::Error::other("input/output error"));
         }
         let offset = usize::try_from(offset).expect("files are small");
-        let used: usize = disk.inodes.iter().map(|inode| inode.current.len()).sum();
         let len = disk.inodes[self.inode].current.len();
         let mut count = buf.len();
         if disk.faults.short && count > 1 {
             count = count.div_ceil(2);
         }
         if let Some(space) = disk.faults.space {
+            let named = disk.dirs.iter().flat_map(|names| names.current.values());
+            let size = |node: &Node| match node {
+                Node::File(inode) => disk.inodes[*inode].current.len(),
+                Node::Dir(_) => 0,
+            };
+            let used: usize = named.map(size).sum();
             let end = (len + space.saturating_sub(used)).max(len);
             count = count.min(end.saturating_sub(offset));
             if count == 0 {
