@@ -180,7 +180,7 @@ fn bounded_read_returns_what_fits_and_at_least_one_entry() {
 #[test]
 fn reclaiming_frees_compacted_entries_without_another_write() {
     let fs = SimFs::new();
-    let options = Options { segment_bytes: 1 << 20, ..small() };
+    let options = Options { segment_bytes: 1 << 20, carry_bytes_max: 1 << 20, ..small() };
     let on_disk = || segments(&fs).iter().map(|path| fs.content(path).len()).sum::<usize>();
     let mut opened = open(&fs, &options).unwrap();
     write(&mut opened, 1..101, 10);
