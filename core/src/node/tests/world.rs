@@ -334,6 +334,7 @@ impl World {
             engine: STEP,
             disk_full: false,
             small_disk: None,
+            snapshot_latency: Duration::ZERO,
             unopenable: BTreeSet::new(),
             corrupt_on_read: BTreeSet::new(),
             poisoned: None,
