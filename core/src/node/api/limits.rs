@@ -34,7 +34,7 @@ pub struct NodeLimits {
     pub commands_max: usize,
     /// Maximum number of log entries with waiting requesters on the coordinator.
     pub awaited_entries_max: usize,
-    /// Maximum number of pending SQL requests.
+    /// Maximum number of pending SQL requests. A shard that has none may add a tiny one.
     pub sql_requests_max: usize,
     /// How many more SQL requests may be pending if they are
     /// [essential](crate::shard::SqlKind::is_essential).

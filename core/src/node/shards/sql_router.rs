@@ -289,9 +289,14 @@ impl SqlRouter {
     ) -> Option<Reservation> {
         let is_essential = kind.is_essential(transaction);
         let limits = &cx.config.node_limits;
-        if self.pending.len()
-            >= limits.sql_requests_max + usize::from(is_essential) * limits.essential_reserve
-        {
+        // Each shard may always have one request, if it is tiny. Otherwise the requests that wait
+        // for one shard could starve all others, and two full nodes could wait for each other.
+        let is_exempt = || {
+            transaction.bytes() <= TINY_BYTES_MAX
+                && self.pending.values().all(|pending| pending.log != log)
+        };
+        let reserve = usize::from(is_essential) * limits.essential_reserve;
+        if self.pending.len() >= limits.sql_requests_max + reserve && !is_exempt() {
             return None;
         }
         let (budget, bytes) = (&cx.config.request_memory, transaction.bytes());
@@ -299,12 +304,8 @@ impl SqlRouter {
             // A listener has admitted it, but this copy stays even if the client disconnects.
             SqlRequester::Local { .. } => Some(budget.charge(bytes)),
             SqlRequester::Peer { .. } => {
-                // Each shard may always have one tiny request. Otherwise the requests that wait for
-                // an unavailable shard could starve all others.
-                let is_first = || self.pending.values().all(|pending| pending.log != log);
-                let admitted = budget.admit(bytes, is_essential).ok().or_else(|| {
-                    (bytes <= TINY_BYTES_MAX && is_first()).then(|| budget.charge(bytes))
-                });
+                let admitted = budget.admit(bytes, is_essential).ok();
+                let admitted = admitted.or_else(|| is_exempt().then(|| budget.charge(bytes)));
                 sometimes!(admitted.is_none(), ForwardedRequestRefused);
                 admitted
             }

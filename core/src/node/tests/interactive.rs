@@ -243,3 +243,17 @@ fn shard_is_not_starved_by_memory_that_other_shards_hold() {
     let _held = budget.charge(100);
     assert_done(&write(&mut world, other, insert(1)));
 }
+
+#[test]
+fn node_with_a_full_request_table_admits_one_request_per_shard() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    world.machines[owner].config.node_limits.sql_requests_max = 0;
+    world.restart(owner);
+    world.run(SECOND * 10);
+    assert_eq!(super::owner(&world, log), owner);
+    let txn = begin(&mut world, other);
+    let first = world.sql(other, "demo", SqlKind::Write, insert(1));
+    assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(ShardError::Busy));
+    assert_done(&finish(&mut world, other, txn, None));
+    assert_done(&await_reply(&mut world, other, first));
+}
