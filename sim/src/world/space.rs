@@ -4,7 +4,7 @@
 //! servers that it needs would lack room even without any retention.
 
 use quorate_core::engine::Fault;
-use quorate_core::raft::size_of_entry;
+use quorate_core::raft::{Payload, size_of_entry};
 use quorate_core::shard::{EngineCallKind, Reply, Shard, ShardError, SqlKind};
 use quorate_core::space::{DiskSpace, SpaceLevel};
 use quorate_core::transfer::CopyCall;
@@ -23,6 +23,9 @@ const MEASURE_INTERVAL: u64 = 100 * MS;
 const STALE_FOR: u64 = 30_000 * MS;
 /// The size to which an operator enlarges the disks when faults end.
 const AMPLE_BYTES: u64 = 1 << 40;
+/// The size of an entry without data, scaled down with the disks. The log reserve exists for these
+/// entries, and holds over a thousand of them on a real disk of 64 MiB.
+const CONTROL_ENTRY_BYTES: u64 = 8;
 
 /// The state of a host's finite disk.
 #[derive(Debug, Default)]
@@ -37,6 +40,15 @@ pub(crate) struct HostSpace {
     delivered: Option<(u32, DiskSpace)>,
     /// When the disk last lacked room for reasons other than retention.
     last_tight: Option<u64>,
+    /// The log whose engine reply directly follows the measurement that is being delivered.
+    reply_follows: Option<LogId>,
+}
+
+impl HostSpace {
+    /// Whether the engine of `log` has a reply that waits for the delivery of a measurement.
+    pub(super) fn delays_reply(&self, log: LogId) -> bool {
+        self.reply_follows == Some(log)
+    }
 }
 
 impl World {
@@ -55,7 +67,10 @@ impl World {
             let shard = node.and_then(|node| node.shard(*log));
             let synced = shard.map_or(Index::ZERO, |shard| shard.synced().index);
             for entry in &stored.entries {
-                let bytes = size_of_entry(entry) as u64;
+                let bytes = match entry.payload {
+                    Payload::Data(_) => size_of_entry(entry) as u64,
+                    Payload::Empty | Payload::Membership(_) => CONTROL_ENTRY_BYTES,
+                };
                 entry_bytes += bytes;
                 needed_entry_bytes += if entry.index > synced { bytes } else { 0 };
             }
@@ -87,6 +102,14 @@ impl World {
             format!("host {host} has used up its disk, and could not write its log")
         })?;
         self.deliver(host, Input::DiskSpace(space), false)
+    }
+
+    /// Delivers the measurement that precedes an engine reply with a footprint.
+    pub(super) fn report_space_before_reply(&mut self, host: usize, log: LogId) -> CheckResult {
+        self.hosts[host].space.reply_follows = Some(log);
+        let result = self.report_space(host);
+        self.hosts[host].space.reply_follows = None;
+        result
     }
 
     /// Measures all disks and checks the shards that refuse writes. Repeats itself.
