@@ -202,7 +202,8 @@ impl SpaceManager {
     pub(super) fn send_request(&mut self, cx: &mut Context, servers: &[NodeId]) {
         self.last_request += 1;
         for node in servers.iter().copied() {
-            match cx.links.usable(node) {
+            let link = cx.links.usable(node);
+            match link.filter(|link| cx.links.supports(*link, Protocol::LARGE_TRANSACTIONS)) {
                 _ if node == cx.id() => self.on_request(node, self.last_request),
                 Some(link) => {
                     cx.send_packet(link, &Packet::ReclaimSpace { number: self.last_request });
