@@ -69,6 +69,20 @@ impl ShardCheck<'_> {
         member.directory.lost_entries(self.log()).any(|lost| lost > commit)
     }
 
+    /// Whether every voter's copy is stuck at an unreadable entry that no copy's position covers.
+    /// If the entry has no content, only an owner with an open copy could move them past it.
+    fn is_unreadable_for_all_voters(&self, leader: &ShadowLog) -> bool {
+        let copies = self.members.iter().filter_map(|member| self.local(member));
+        let best = copies.filter_map(Shard::servable_index).max();
+        let votes = |id| leader.membership().is_some_and(|membership| membership.is_voter(id));
+        let mut voters = self.members.iter().filter(|member| votes(member.id)).peekable();
+        voters.peek().is_some()
+            && voters.all(|member| {
+                let needed = self.local(member).and_then(Shard::needs_full_sync);
+                self.is_behind_unreadable_entry(member) && needed > best
+            })
+    }
+
     /// Whether a member's copy is behind an entry that it cannot read.
     fn is_behind_unreadable_entry(&self, member: &RunningNode<'_>) -> bool {
         let applied = self.local(member).map_or(Index::ZERO, Shard::applied);
@@ -145,6 +159,10 @@ impl ShardCheck<'_> {
         };
         let Some(log) = self.shadow(leader) else { return };
         assessment.hash = crate::hash::mix(assessment.hash, log.hard.term.0 + leader.host as u64);
+        if self.is_unreadable_for_all_voters(log) {
+            assessment.excuse("shard-entry-lost");
+            return;
+        }
         let damaged = self.members.iter().any(|member| {
             !self.has_intact_copy(member)
                 || self.has_lost_records()
