@@ -614,7 +614,7 @@ pub struct ShardLimits {
     pub session_time_to_live: Duration,
     /// Maximum bytes of cached responses per session.
     pub session_bytes_max: usize,
-    /// Maximum number of cached responses per session.
+    /// Maximum number of cached responses per session, apart from that to its oldest request.
     pub session_responses_max: usize,
     /// Maximum bytes of cached responses across all sessions.
     pub all_sessions_bytes_max: usize,

@@ -185,12 +185,15 @@ impl SessionTable {
         if let Some(cached) = session.responses.get(&key.sequence) {
             return DedupResult::Duplicate(cached.at, cached_outcome(cached));
         }
-        if key.sequence <= session.acknowledged.max(key.acknowledged) {
+        let acknowledged = session.acknowledged.max(key.acknowledged);
+        if key.sequence <= acknowledged {
             sometimes!(Superseded);
             return DedupResult::Refused(ShardError::Superseded);
         }
         let unacknowledged = session.responses.range(key.acknowledged.saturating_add(1)..);
-        if unacknowledged.count() >= limits.session_responses_max {
+        // The client can acknowledge nothing more until the oldest request has been answered.
+        let is_oldest = key.sequence - 1 == acknowledged;
+        if !is_oldest && unacknowledged.count() >= limits.session_responses_max {
             return DedupResult::Refused(ShardError::Busy);
         }
         DedupResult::New

@@ -35,6 +35,26 @@ fn retry_gets_the_cached_response_without_running_again() {
 }
 
 #[test]
+fn full_session_accepts_the_request_that_holds_back_its_acknowledgements() {
+    let (mut world, _, _) = with_session();
+    world.limits.session_responses_max = 2;
+    let owner = world.restart_and_elect();
+    let session = world.session(owner);
+    for sequence in [2, 3] {
+        let id = world.send_and_settle(owner, add(1, 1), idempotent(session, sequence, 0));
+        world.assert_done(id);
+    }
+    let refused = world.send_and_settle(owner, add(1, 1), idempotent(session, 4, 0));
+    assert_eq!(world.error(refused), ShardError::Busy);
+    for (sequence, acknowledged) in [(1, 0), (4, 3)] {
+        let kind = idempotent(session, sequence, acknowledged);
+        let id = world.send_and_settle(owner, add(1, 1), kind);
+        world.assert_done(id);
+    }
+    assert_eq!(value(&world, 1), Some(Value::Integer(5)));
+}
+
+#[test]
 fn new_owner_deduplicates_requests_of_the_previous_owner() {
     let (mut world, owner, session) = with_session();
     let first = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
