@@ -102,6 +102,8 @@ pub struct DatabasePlan {
     /// The probability that a query in a snapshot waits up to 200 ms for a reader, in parts per
     /// million.
     pub busy_readers_ppm: u32,
+    /// Whether most interactive transfers are deferred and read for a long time before they write.
+    pub has_long_readers: bool,
     /// The probability that a call fails, in parts per million.
     pub fail_ppm: u32,
     /// The mean interval between scheduled engine faults in milliseconds, or 0 for none.
@@ -166,7 +168,7 @@ impl DatabasePlan {
             workload: ClientWorkload::Bank,
             database: 0,
             shard: MAIN,
-            every_ms: 100,
+            every_ms: 50,
             timeout_ms: 2_000,
             sticky: true,
             home: 0,
@@ -175,7 +177,8 @@ impl DatabasePlan {
         self.clients.extend(std::iter::repeat_n(client, 3));
         self.limits.demotion_delay = Duration::from_millis(rng.pick(&[0, 20]));
         self.busy_readers_ppm = rng.pick(&[100_000, 500_000]);
-        if rng.one_in(2) {
+        self.has_long_readers = true;
+        if !rng.one_in(3) {
             small_limits.extend(knobs::draw_one(rng, "shard.read_set_bytes_max"));
         }
     }

@@ -7,6 +7,7 @@
 //! Half of the transfers are deferred, so they may be demoted between any two steps. Each reads its
 //! accounts again in the step that writes them: a different balance would be a lost update. Half
 //! of the transfers also read the whole table with each account, and it must not change in between.
+//! In runs with long readers, nearly all transfers do both, and they repeat their first read.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +44,11 @@ struct Transfer {
     amount: i64,
     /// The balances that were read.
     balances: Vec<i64>,
+    is_deferred: bool,
     /// Whether each read includes the whole table.
     reads_table: bool,
+    /// How many more times the first read is repeated.
+    repeats: u32,
     /// The table as it was first read.
     table: Option<Rows>,
     /// The unique key that the transfer inserts.
@@ -86,12 +90,11 @@ impl World {
         }
         let limit = self.plan.databases.as_ref()?.limits.interactive_timeout;
         let abandons = self.rng.client.one_in(6);
-        let is_deferred = self.rng.client.one_in(2);
         let now = self.now;
         let transfer = self.clients.transactions.0.get_mut(&client_index)?;
         let statements = match transfer.stage {
             Stage::Begin | Stage::Ended => {
-                let statements = is_deferred.then(deferred_begin).into_iter().collect();
+                let statements = transfer.is_deferred.then(deferred_begin).into_iter().collect();
                 return Some((Operation::Step, SqlKind::Begin, statements));
             }
             Stage::Read => {
@@ -123,6 +126,9 @@ impl World {
 
     fn begin_transfer(&mut self, client_index: usize, shard: ShardKey) {
         let (accounts, amount) = draw_transfer(&mut self.rng.client);
+        let has_long_readers =
+            self.plan.databases.as_ref().is_some_and(|plan| plan.has_long_readers);
+        let is_long = has_long_readers && !self.rng.client.one_in(8);
         let transfer = Transfer {
             shard,
             stage: Stage::Begin,
@@ -130,7 +136,9 @@ impl World {
             accounts,
             amount,
             balances: Vec::new(),
-            reads_table: self.rng.client.one_in(2),
+            is_deferred: is_long || self.rng.client.one_in(2),
+            reads_table: is_long || self.rng.client.one_in(2),
+            repeats: if is_long { self.rng.client.pick(&[0, 2, 5]) } else { 0 },
             table: None,
             key: self.clients.unique(),
             key_inserted: false,
@@ -164,6 +172,7 @@ impl World {
                     })?;
                 }
                 match rows.first().and_then(first_integer) {
+                    Some(_) if transfer.repeats > 0 => transfer.repeats -= 1,
                     Some(balance) => transfer.balances.push(balance),
                     None => transfer.stage = Stage::Ended,
                 }
