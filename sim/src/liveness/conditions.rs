@@ -23,7 +23,7 @@ pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
         let writable: Vec<ShardName> = writable.map(ShardName::from).collect();
         let is_false = |condition: &Condition| {
             writable.iter().any(|shard| blocks_writes(condition, shard))
-                || assessment.degraded.is_empty() && !is_configured(&condition.cause)
+                || assessment.degraded.is_empty() && !is_configured(world, &condition.cause)
         };
         if let Some(condition) = node.conditions().into_iter().filter(is_simulated).find(is_false) {
             let problem = format!("host {host} is healthy but reports {condition:?}");
@@ -32,7 +32,14 @@ pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
     }
 }
 
-/// Whether the cause follows from a run's settings, which may name servers that never start.
-fn is_configured(cause: &Cause) -> bool {
-    matches!(cause, Cause::ServersAwaited { .. } | Cause::ServersExpected { .. })
+/// Whether the cause follows from a run's settings, which may name servers that never start and
+/// leave a wall clock wrong.
+fn is_configured(world: &World, cause: &Cause) -> bool {
+    match cause {
+        Cause::ServersAwaited { .. } | Cause::ServersExpected { .. } => true,
+        Cause::ClockWrong { .. } => {
+            (0..world.hosts.len()).any(|host| world.wall_clock(host) != world.true_time())
+        }
+        _ => false,
+    }
 }

@@ -23,12 +23,12 @@ pub(super) struct WrongClockState {
 
 impl World {
     /// The true time of day.
-    pub(super) fn true_time(&self) -> WallTime {
+    pub(crate) fn true_time(&self) -> WallTime {
         WallTime(EPOCH_MICROS + self.now / 1_000)
     }
 
     /// The wall clock of a host.
-    pub(super) fn wall_clock(&self, host: usize) -> WallTime {
+    pub(crate) fn wall_clock(&self, host: usize) -> WallTime {
         let plan = self.plan.backup.and_then(|plan| plan.wrong_clock);
         let ahead = plan.filter(|plan| plan.host == host).map_or(0, |plan| {
             // The last offset stays, even after the other faults have ended.
