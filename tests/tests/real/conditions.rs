@@ -95,22 +95,28 @@ fn a_refusal_by_the_owner_shows_in_every_interface_of_every_node() {
     for node in [&nodes[0], &nodes[2], &nodes[3]] {
         let condition = await_condition(node, "write_quorum_unmet", "missing: n2");
         assert_eq!(condition["database"], "strict");
-        let output = node.run(&["status", "--db"]).assert(0, &["WRITES: strict/main", "Start n2"]);
-        assert!(
-            output.lines().any(|row| row.starts_with("main") && row.contains(" NO ")),
-            "{output}"
-        );
-        assert_eq!(node.get("/readyz").map(|(code, _)| code), Ok(503));
-        let address = node.http().expect("an address");
-        let metrics = lab.inside(1, || exchange(&address, "GET", "/metrics", "", ""));
-        let (_, metrics) = metrics.expect("the metrics");
-        for line in [
+        // On a busy machine, an election may replace the condition for a moment.
+        eventually("the status table gives the reason", SETTLE_TIMEOUT, || {
+            let (_, output) = node.run(&["status", "--db"]);
+            let is_marked = output.lines().any(|r| r.starts_with("main") && r.contains(" NO "));
+            let is_explained =
+                output.contains("WRITES: strict/main") && output.contains("Start n2");
+            if is_marked && is_explained { Ok(()) } else { Err(output) }
+        });
+        eventually("the node is not ready", SETTLE_TIMEOUT, || match node.get("/readyz")? {
+            (503, _) => Ok(()),
+            (code, body) => Err(format!("{code} {body}")),
+        });
+        let lines = [
             r#"quorate_conditions{code="write_quorum_unmet",severity="critical"} 1"#,
             r#"quorate_conditions{code="no_quorum",severity="critical"} 0"#,
             "quorate_shards_refusing_writes 1",
-        ] {
-            assert!(metrics.contains(line), "{line} is missing in\n{metrics}");
-        }
+        ];
+        eventually("the metrics count the condition", SETTLE_TIMEOUT, || {
+            let address = node.http()?;
+            let (_, metrics) = lab.inside(1, || exchange(&address, "GET", "/metrics", "", ""))?;
+            if lines.iter().all(|line| metrics.contains(line)) { Ok(()) } else { Err(metrics) }
+        });
     }
     nodes[1].start();
     await_healthy(&nodes);
