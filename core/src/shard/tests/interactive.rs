@@ -396,10 +396,10 @@ fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
     world.host(owner).engine.fail = io_fault();
     let step = world.step(owner, txn, insert(2));
     world.settle();
-    assert_lost(&world, step, "had to reopen its copy");
+    assert_lost(&world, step, crate::interruption::COPY_FAILED);
     let finish = world.finish(owner, txn, None);
     world.run(300);
-    assert_lost(&world, finish, "had to reopen its copy");
+    assert_lost(&world, finish, crate::interruption::COPY_FAILED);
     assert!(matches!(world.replies[&begin], Reply::Began { .. }), "{:?}", world.replies[&begin]);
     assert!(world.keys(owner).is_empty());
 }
