@@ -89,6 +89,9 @@ impl Profile {
             if !is(&[Self::Churn, Self::Disk]) {
                 (databases.restore_every_ms, databases.sync_every_ms) = (0, 0);
             }
+            if !is(&[Self::Disk]) {
+                databases.disk_bytes = None;
+            }
             if !is(&[Self::Crash, Self::Disk]) {
                 databases.swap_crash_every_ms = 0;
             }
