@@ -75,7 +75,9 @@ impl Shard {
         let has_long_transaction = self.writer.interactive.is_some() || self.runs.is_active();
         let trims_soon =
             self.reclaim.is_trim_due && self.copy == CopyState::Open && !has_long_transaction;
-        if !trims_soon && !self.is_trimming() && !self.is_new_leader() {
+        let calls = &self.apply_state.pending_calls;
+        let is_syncing = calls.iter().any(|call| matches!(call, PendingEngineCall::Sync));
+        if !trims_soon && !is_syncing && !self.is_trimming() && !self.is_new_leader() {
             self.finish_reclaiming_space();
         }
     }

@@ -126,6 +126,10 @@ impl Shard {
     ) {
         let run = OutgoingRun::new(batch, self.raft.term());
         self.runs.outgoing = Some(OutgoingRun { held: Some((effects, footprint)), ..run });
+        // The log can be compacted only as far as the copy is durable.
+        if self.apply_state.synced.index < self.apply_state.position.index {
+            self.submit(PendingEngineCall::Sync, EngineCallKind::Sync);
+        }
     }
 
     /// Rolls back a batch and fails its transactions. This is an outcome like any other SQL error,
