@@ -52,7 +52,8 @@ fn nearly_full_disk_rejects_growth_but_allows_reads_and_drops() {
     disk.fill_except(12 << 20);
     eventually("further growth is rejected", Duration::from_secs(60), || {
         let (code, output) = node.sql("demo", grow);
-        if code != 0 && output.contains("nearly full") { Ok(()) } else { Err(output) }
+        let is_refused = output.contains("disk") && output.contains("no changes were made");
+        if code != 0 && is_refused { Ok(()) } else { Err(output) }
     });
     eventually("reads still work", SETTLE_TIMEOUT, || {
         node.sql("demo", "SELECT count(*) > 3 FROM big").check(0, &[])

@@ -26,7 +26,7 @@ fn insert(rows: u32) -> String {
 /// Runs a write, and returns the message if it is refused for lack of space.
 #[track_caller]
 fn refusal(node: &Node, sql: &str) -> Option<String> {
-    let body = json!({ "sql": sql, "timeoutMs": 60_000 });
+    let body = json!({ "sql": sql, "timeout_ms": 60_000 });
     let (status, reply) = node.post("/db/demo/execute", &body).expect("a response");
     assert!(status == 200 || reply["code"] == SQLITE_FULL, "{sql}: {status} {reply}");
     let message = reply["error"].as_str()?;

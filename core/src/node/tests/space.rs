@@ -155,7 +155,7 @@ fn full_disks_admit_deletes_and_then_reuse_the_free_pages() {
         assert!(world.node(at).readiness(ReadyFor::Write, None).is_err());
         assert_eq!(world.node(at).readiness(ReadyFor::Read, None), Ok(()));
     }
-    assert!(refusal(write(&mut world, 0, delete(0..500))).contains("of its 500 rows would fit"));
+    assert!(refusal(write(&mut world, 0, delete(0..56))).contains("of its 56 rows would fit"));
     for first in (0..200).step_by(20) {
         assert_done(&write(&mut world, 0, delete(first..first + 10)));
         assert_done(&interactively(&mut world, delete(first + 10..first + 20)));
