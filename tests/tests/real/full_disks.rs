@@ -40,16 +40,23 @@ fn write(node: &Node, sql: &str) {
 }
 
 /// Runs a statement as ORMs do, with `BEGIN` and `COMMIT` in requests of their own.
+/// Only a change of owner, which a busy machine can cause, is a reason to try again.
 #[track_caller]
 fn write_in_transaction(node: &Node, sql: &str) {
-    let mut baton = Value::Null;
-    for sql in ["BEGIN", sql, "COMMIT"] {
-        let requests = [json!({ "type": "execute", "stmt": { "sql": sql } })];
-        let body = json!({ "baton": baton, "requests": requests });
-        let reply = node.post_ok("/db/demo/v2/pipeline", &body).expect("a response");
-        assert_eq!(reply["results"][0]["type"], "ok", "{sql}: {reply}");
-        baton = reply["baton"].clone();
-    }
+    eventually("the transaction commits", SETTLE_TIMEOUT, || {
+        let mut baton = Value::Null;
+        for sql in ["BEGIN", sql, "COMMIT"] {
+            let requests = [json!({ "type": "execute", "stmt": { "sql": sql } })];
+            let body = json!({ "baton": baton, "requests": requests });
+            let reply = node.post_ok("/db/demo/v2/pipeline", &body).expect("a response");
+            if reply["results"][0]["error"]["code"] == "TRANSACTION_LOST" {
+                return Err(reply.to_string());
+            }
+            assert_eq!(reply["results"][0]["type"], "ok", "{sql}: {reply}");
+            baton = reply["baton"].clone();
+        }
+        Ok(())
+    });
 }
 
 fn owner(asked: &Node, nodes: &[Node]) -> Result<usize, String> {
@@ -118,8 +125,13 @@ fn server_without_room_hands_over_its_shard_and_catches_up_later() {
     let short = eventually("the shard has an owner", SETTLE_TIMEOUT, || owner(&nodes[0], &nodes));
     let other = (short + 1) % 3;
     disks[short].fill_except(5 << 19);
+    write(&nodes[other], &insert(1));
+    eventually("the new owner is reported", SETTLE_TIMEOUT, || {
+        let owner = owner(&nodes[other], &nodes)?;
+        if owner == short { Err(nodes[owner].name.clone()) } else { Ok(()) }
+    });
     // Write for longer than the interval at which a shard returns to its preferred owner.
-    let (start, mut rows) = (std::time::Instant::now(), 0);
+    let (start, mut rows) = (std::time::Instant::now(), 1);
     while rows < 2_000 || start.elapsed().as_secs() < 12 {
         let count = if rows < 2_000 { 100 } else { 1 };
         write(&nodes[other], &insert(count));
@@ -152,7 +164,8 @@ fn full_disks_admit_deletes_and_return_the_space() {
     let rows = node.query("demo", "SELECT count(*) FROM t").expect("rows")[0][0].as_u64();
     assert!(rows > Some(12_000), "three quarters of the disk hold rows: {rows:?}");
 
-    let message = refusal(node, "DELETE FROM t WHERE id > 0").expect("a refusal");
+    // Like a delete, this does not enlarge the database, but it changes every page.
+    let message = refusal(node, REWRITE).expect("a refusal");
     assert!(message.contains("would fit"), "{message}");
     write(node, "DELETE FROM t WHERE id <= 250");
     for last in (500..=3_000).step_by(250) {
