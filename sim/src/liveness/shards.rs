@@ -25,7 +25,8 @@ pub(super) fn check(
     assessment: &mut Assessment,
 ) -> bool {
     if world.plan.databases.is_none() {
-        return true;
+        // Without engines, no node opens the shards that operators create.
+        return config.shards().next().is_none();
     }
     let mut all_served = true;
     // `members` includes removed servers that are still running, because they may still vote in

@@ -309,7 +309,10 @@ impl World {
                 self.checks.check_rejoin(&self.disks, self.disks.get(dir))?;
                 self.counts.add(Count::NodeReplacements);
                 self.disks.get_mut(dir).retire();
-                self.new_directory(host);
+                // As in the server, the new node keeps even a generated name.
+                let mut new = Recovered::fresh(NodeId(self.rng.node.bits128()));
+                new.identity.name.clone_from(&self.disks.get(dir).durable.identity.name);
+                self.hosts[host].dir = Some(self.disks.add(Directory::new(new)));
                 self.hosts[host].merge_targets = addresses;
                 self.start_in(host, 1, 50);
             }
