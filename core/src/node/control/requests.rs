@@ -172,7 +172,7 @@ impl Node {
                 self.reply(id, Reply::Syncing { shards });
             }
             Command::BackupSnapshot { database, shard, timeout } => {
-                self.backups.request_snapshot(context!(self), id, (database, shard), timeout)?;
+                self.backups.request_snapshot(view!(self), id, (database, shard), timeout)?;
             }
             change => {
                 let change = self.to_config_command(change)?;

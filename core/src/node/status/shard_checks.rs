@@ -44,7 +44,9 @@ impl Node {
     /// The local replica of the shard's log, if it is a member and so hears from the leader.
     pub(super) fn replica_of(&self, shard: ShardRef<'_>) -> Option<&Raft> {
         let (raft, me) = (self.shard(shard.shard.log)?.log(), self.id());
-        (shard.shard.copies.contains_key(&me) && raft.membership().contains(me)).then_some(raft)
+        // An offline copy may have been excluded from the log without ever receiving that entry.
+        let is_in_service = shard.shard.copies.get(&me).is_some_and(|s| *s != CopyStatus::Offline);
+        (is_in_service && raft.membership().contains(me)).then_some(raft)
     }
 }
 

@@ -7,7 +7,7 @@ use super::{Backups, send};
 use crate::backup::{BackupMessage, SnapshotFailure, SnapshotName, SnapshotTicket};
 use crate::configuration::{MAIN, Rejection};
 use crate::ids::{CommandId, LinkId, LogId, Term};
-use crate::node::context::Context;
+use crate::node::context::{Context, View};
 use crate::node::{CommandError, Reply};
 use crate::time::Time;
 
@@ -62,7 +62,7 @@ impl Backups {
     /// Starts [`Command::BackupSnapshot`](crate::node::Command::BackupSnapshot).
     pub(crate) fn request_snapshot(
         &mut self,
-        cx: &Context,
+        cx: &View,
         id: CommandId,
         (database, shard): (String, Option<String>),
         timeout: Duration,
