@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_core::Index;
 use quorate_core::engine::SqlErrorKind;
 use quorate_core::node::{Blocked, Cause, Condition, ShardName, Subject};
-use quorate_core::shard::{Reply, ShardError, SqlKind};
+use quorate_core::shard::{Reply, ShardError, ShardLimits, SqlKind};
 
 use super::clients::PendingRequest;
 use super::host::Host;
@@ -67,7 +67,13 @@ impl World {
         }
         let (cluster, log, now) = (request.record.cluster, request.record.log, self.now);
         let key = (request.process, (cluster, log));
+        // A session with too many unacknowledged responses gets the same error as a locked shard.
+        let has_small_sessions = self.plan.databases.as_ref().is_some_and(|plan| {
+            plan.limits.session_responses_max < ShardLimits::default().session_responses_max
+        });
+        let is_in_session = matches!(request.kind, SqlKind::IdempotentWrite(_));
         let error = match reply {
+            Reply::Failed(ShardError::Busy) if is_in_session && has_small_sessions => return Ok(()),
             Reply::Failed(error) if is_refusal(error) => error,
             _ => {
                 self.refusals.outages.remove(&key);
