@@ -57,6 +57,17 @@ pub fn edit_copy(path: impl AsRef<Path>, sql: &str) {
     fs::write(path, bytes).expect("written");
 }
 
+/// Creates a database with page checksums at `path`, and runs `sql` on it.
+pub fn create_copy(path: &Path, sql: &str) {
+    run_and_checkpoint(path, "PRAGMA page_size = 4096; PRAGMA user_version = 0; VACUUM");
+    let mut page = fs::read(path).expect("one page");
+    // The reserved bytes of each page, and the start of the first page's empty cell content area.
+    page[20] = 4;
+    page[105..107].copy_from_slice(&4092_u16.to_be_bytes());
+    fs::write(path, page).expect("written");
+    edit_copy(path, sql);
+}
+
 fn run_and_checkpoint(path: &Path, sql: &str) {
     let conn = Connection::open(path).expect("a database");
     conn.execute_batch(sql).expect("the statements succeed");

@@ -64,10 +64,13 @@ impl SmallDisk {
 
     /// Uses up all free space except `left` bytes.
     pub fn fill_except(&self, left: u64) {
-        let filler_bytes = self.space().0.checked_sub(left).expect("enough free space");
+        let filler_bytes = self.space().0.saturating_sub(left);
         let filler_bytes = usize::try_from(filler_bytes).expect("a small disk");
-        fs::write(self.0.join("lost+found"), vec![1; filler_bytes])
-            .expect("the filler file is written");
+        let filler =
+            fs::OpenOptions::new().create(true).append(true).open(self.0.join("lost+found"));
+        let written = filler
+            .and_then(|mut file| std::io::Write::write_all(&mut file, &vec![1; filler_bytes]));
+        written.expect("the filler file is written");
     }
 
     /// Changes the size of the disk.

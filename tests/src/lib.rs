@@ -40,7 +40,7 @@ mod watchdog;
 
 pub use binary::{quorate, tool_path};
 pub use cli::CheckOutput;
-pub use damage::{Checksum, damage_copy, edit_copy};
+pub use damage::{Checksum, create_copy, damage_copy, edit_copy};
 pub use demo::*;
 pub use files::{SmallDisk, copy_dir, files_under, list_dir};
 pub use http::RESPONSE_TIMEOUT;

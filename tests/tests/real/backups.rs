@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use quorate_tests::{CheckOutput as _, Lab, Process, eventually, list_dir};
+use quorate_tests::{CheckOutput as _, Lab, Process, create_copy, eventually, list_dir};
 
 /// Starts `quorate backup` on `host`, downloading from `listener`.
 fn start_backup(lab: &Lab, host: usize, listener: &TcpListener, file: &Path) -> Process {
@@ -70,11 +70,7 @@ fn concurrent_backups_do_not_interfere() {
     // Each download is a different database. Returns it, and a function that sends its second half.
     let start = |name: &str, table: &str| {
         let source = lab.path(table);
-        let conn = rusqlite::Connection::open(&source).expect("a database");
-        conn.execute_batch(&format!(
-            "CREATE TABLE {table} (a); INSERT INTO {table} VALUES ('{table}')"
-        ))
-        .expect("a table");
+        create_copy(&source, &format!("CREATE TABLE {table} (a); INSERT INTO {table} VALUES (1)"));
         let body = fs::read(source).expect("the file is readable");
         let child = start_backup(&lab, 1, &listener, &dir.join(name));
         let (mut stream, rest) =

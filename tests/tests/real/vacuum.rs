@@ -2,7 +2,7 @@
 
 use quorate_tests::{
     CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_verified, eventually,
-    with_database,
+    files_under, with_database,
 };
 use serde_json::json;
 
@@ -72,7 +72,17 @@ fn vacuum_without_disk_space_fails_on_the_owner_and_waits_on_a_follower() {
     let owner = usize::from(database["shards"]["main"]["owner"] == "n2");
     let follower = 1 - owner;
     // VACUUM needs 16 MB, and 6 MB are reserved for the logs.
-    disks.iter().for_each(|disk| disk.fill_except(18 << 20));
+    // The nodes react by reclaiming their logs and WALs, until only the database is left.
+    for (disk, node) in disks.iter().zip(&nodes) {
+        eventually("the node has reclaimed what it can", SETTLE_TIMEOUT, || {
+            disk.fill_except(18 << 20);
+            let files = ["log", "shards"].iter().flat_map(|dir| files_under(&node.data.join(dir)));
+            let others = files.filter(|file| !file.ends_with("copy.sqlite"));
+            let bytes: u64 = others.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+            if bytes < 3 << 20 { Ok(()) } else { Err(format!("{bytes} bytes")) }
+        });
+        disk.fill_except(18 << 20);
+    }
     nodes[owner].sql("demo", "VACUUM").assert(1, &["not enough disk space for VACUUM"]);
     disks[owner].free();
     nodes[owner].sql("demo", "VACUUM").assert(0, &[]);
