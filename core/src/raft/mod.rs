@@ -478,11 +478,7 @@ impl Raft {
         if data.len() > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge);
         }
-        let uncommitted = self.log.last_index().0 - self.commit.0;
-        let limits = &self.settings.limits;
-        let backlogged =
-            uncommitted >= limits.uncommitted_max || self.outbox.in_flight() >= limits.batches_max;
-        if self.is_leader() && backlogged {
+        if self.is_leader() && self.is_backlogged() {
             return Err(ProposeError::Busy);
         }
         match &self.role_state {
@@ -492,6 +488,14 @@ impl Raft {
             RoleState::Leader(_) => Ok((self.append_own(Payload::Data(data)), self.term)),
             _ => Err(ProposeError::NotLeader),
         }
+    }
+
+    /// Whether too many entries are uncommitted, or too many writes in flight, for a proposal.
+    #[must_use]
+    pub fn is_backlogged(&self) -> bool {
+        let (uncommitted, limits) =
+            (self.log.last_index().0 - self.commit.0, &self.settings.limits);
+        uncommitted >= limits.uncommitted_max || self.outbox.in_flight() >= limits.batches_max
     }
 
     /// Sends accumulated entries. Call once after each group of inputs.

@@ -194,6 +194,8 @@ impl Shard {
         } else if run.unread == 0
             && reading == 0
             && run.ready.is_empty()
+            // A refused commit entry would roll the whole transaction back.
+            && !self.raft.is_backlogged()
             && let Some(summary) = run.proposed
         {
             self.propose_run_commit(summary);

@@ -67,6 +67,17 @@ fn assert_rows(world: &mut World, rows: usize) {
 }
 
 #[test]
+fn commit_entry_of_a_run_waits_for_a_backlogged_log() {
+    let (mut world, _) = with_small_entries();
+    world.uncommitted_max = Some(1);
+    let owner = world.restart_and_elect();
+    let id = world.write(owner, large());
+    run_until(&mut world, |world| world.replies.contains_key(&id));
+    world.done_at(id);
+    assert_rows(&mut world, ROWS);
+}
+
+#[test]
 fn run_commits_on_every_copy_with_bounded_chunks_in_flight() {
     reaches!(RunApplied);
     let (mut world, owner) = with_small_entries();

@@ -60,6 +60,8 @@ pub(super) struct World {
     pub limits: ShardLimits,
     pub sql: SqlLimits,
     pub window: crate::storage::Window,
+    /// Overrides [`Limits::uncommitted_max`] from the next start.
+    pub uncommitted_max: Option<u64>,
     requests: u64,
     /// The number of completed log reads.
     pub reads: u64,
@@ -159,7 +161,9 @@ impl World {
         let (limits, now) = (self.limits, self.now);
         let host = self.hosts.get_mut(&node).expect("a host");
         host.starts += 1;
-        let settings = raft_settings(node, Limits { window: self.window, ..Limits::default() });
+        let uncommitted_max = self.uncommitted_max.unwrap_or(Limits::default().uncommitted_max);
+        let raft_limits = Limits { window: self.window, uncommitted_max, ..Limits::default() };
+        let settings = raft_settings(node, raft_limits);
         let mut seed = [0; 32];
         seed[0] = u8::try_from(node.0).unwrap();
         seed[1] = u8::try_from(host.starts % 251).unwrap();
