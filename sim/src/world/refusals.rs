@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::Index;
 use quorate_core::engine::SqlErrorKind;
-use quorate_core::node::{Blocked, Cause, Condition, ShardName, Subject};
+use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
 use quorate_core::shard::{Reply, ShardError, ShardLimits, SqlKind};
 
 use super::clients::PendingRequest;
@@ -67,13 +67,16 @@ impl World {
         }
         let (cluster, log, now) = (request.record.cluster, request.record.log, self.now);
         let key = (request.process, (cluster, log));
-        // A session with too many unacknowledged responses gets the same error as a locked shard.
+        // A full session and a full request table give the same error as a locked shard. They occur
+        // only with small limits, and say nothing about the shard.
         let has_small_sessions = self.plan.databases.as_ref().is_some_and(|plan| {
             plan.limits.session_responses_max < ShardLimits::default().session_responses_max
         });
         let is_in_session = matches!(request.kind, SqlKind::IdempotentWrite(_));
+        let is_limited = is_in_session && has_small_sessions
+            || self.plan.node_limits.sql_requests_max < NodeLimits::default().sql_requests_max;
         let error = match reply {
-            Reply::Failed(ShardError::Busy) if is_in_session && has_small_sessions => return Ok(()),
+            Reply::Failed(ShardError::Busy) if is_limited => return Ok(()),
             Reply::Failed(error) if is_refusal(error) => error,
             _ => {
                 self.refusals.outages.remove(&key);
