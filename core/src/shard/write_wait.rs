@@ -12,7 +12,7 @@ use crate::time::Time;
 pub enum WriteWait {
     /// An interactive transaction holds the write lock.
     Transaction,
-    /// The engine has not finished a call: a statement runs for long, or the disk hangs.
+    /// The engine is busy: a statement runs for long, or the disk is slow or hangs.
     Engine,
 }
 
@@ -26,7 +26,11 @@ impl Shard {
         match &self.writer.interactive {
             Some(open) => Some((WriteWait::Transaction, now.since(open.begun()))),
             None if self.apply_state.pending_calls.is_empty() => None,
-            None => Some((WriteWait::Engine, now.since(self.apply_state.last_response))),
+            None => {
+                // A slow engine keeps answering other calls, and still starts no write.
+                let silent = now.since(self.apply_state.last_response);
+                Some((WriteWait::Engine, silent.max(self.writer.unserved_for(now))))
+            }
         }
     }
 }

@@ -107,6 +107,23 @@ pub(super) struct Writer {
     /// The last request that exceeded [`SHARED_BATCH_TIMEOUT`].
     slow: Option<RequestId>,
     clock: LogClock,
+    /// When the queue was last empty, or last had writes taken for execution.
+    served: Time,
+}
+
+impl Writer {
+    /// Queues `write` behind the others.
+    pub fn enqueue(&mut self, now: Time, write: Write) {
+        if self.queue.is_empty() {
+            self.served = now;
+        }
+        self.queue.push_back(write);
+    }
+
+    /// How long the queue has held writes without any of them starting.
+    pub fn unserved_for(&self, now: Time) -> Duration {
+        now.since(self.served)
+    }
 }
 
 impl Shard {
@@ -126,7 +143,7 @@ impl Shard {
                 // begins.
                 self.writer.queue.push_front(write);
             } else {
-                self.writer.queue.push_back(write);
+                self.writer.enqueue(now, write);
             }
         }
         self.drive();
@@ -179,6 +196,7 @@ impl Shard {
             return;
         }
         let time = self.log_time();
+        self.writer.served = self.now;
         let writes = self.take_next_writes(time);
         if writes.is_empty() {
             self.begin_next();

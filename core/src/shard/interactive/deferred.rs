@@ -297,7 +297,7 @@ impl Shard {
             return self.fail(id, ShardError::Busy);
         }
         let kind = WriteKind::Resume(transaction_id);
-        self.writer.queue.push_back(Write { id, transaction, kind, deadline });
+        self.writer.enqueue(self.now, Write { id, transaction, kind, deadline });
     }
 
     fn on_snapshot_read(&mut self, step: TransactionStep, reply: Reply) {
