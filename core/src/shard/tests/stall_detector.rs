@@ -63,3 +63,19 @@ fn stalled_owner_without_a_successor_fails_waiting_requests() {
     world.run(100);
     world.assert_done(id);
 }
+
+#[test]
+fn writes_behind_a_slow_engine_are_reported_as_waiting() {
+    let (mut world, _) = World::caught_up(&[A, B, C]);
+    world.limits.calls_max = 1;
+    let owner = world.restart_and_elect();
+    world.write(owner, insert(1));
+    world.run_but(100, &[owner]);
+    world.write(owner, insert(2));
+    world.run_but(500, &[owner]);
+    // The engine answers the first call, and is then busy with the commit.
+    assert!(world.step_engine(owner));
+    world.settle_but(&[owner]);
+    let waited = std::time::Duration::from_millis(500);
+    assert_eq!(world.shard(owner).write_wait(world.now), Some((WriteWait::Engine, waited)));
+}
