@@ -82,7 +82,12 @@ impl Discovery {
         if self.sightings.len() >= cx.config.node_limits.sightings_max
             && !self.sightings.contains_key(&announce.node)
         {
-            return;
+            // Nodes that keep announcing would otherwise hide all others forever.
+            let oldest = self.sightings.iter().map(|(id, s)| (s.first_seen, *id)).min();
+            match oldest.filter(|(first_seen, _)| now.since(*first_seen) > SIGHTING_TTL) {
+                Some((_, node)) => self.sightings.remove(&node),
+                None => return,
+            };
         }
         let cluster = announce.cluster;
         let seen = self.sightings.entry(announce.node);
