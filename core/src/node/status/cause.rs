@@ -201,7 +201,7 @@ pub struct MissingVoters {
     pub total: usize,
     /// Servers that cannot be reached.
     pub unreachable: Vec<String>,
-    /// Servers that do not vote, because their log is damaged.
+    /// Servers that do not vote, because their log is damaged or has never reached them.
     pub damaged: Vec<String>,
     /// The number of voters that are no longer servers of the cluster.
     pub departed: usize,

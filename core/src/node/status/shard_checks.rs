@@ -7,7 +7,7 @@ use super::cause::{Cause, MissingVoters};
 use super::condition::{Condition, Subject};
 use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
-use crate::ids::NodeId;
+use crate::ids::{Index, NodeId};
 use crate::node::Node;
 use crate::node::context::view;
 use crate::raft::{Quorum, Raft};
@@ -139,7 +139,7 @@ impl ShardCheck<'_> {
             return None;
         }
         let (quorum, voters) = (Quorum::of(raft.membership()), raft.membership().voters());
-        let can_vote = |voter| node.can_vote(voter);
+        let can_vote = |voter| node.can_vote(voter) && !self.lacks_log(voter);
         let lost = raft.first_lost().filter(|_| quorum.is_met(can_vote));
         if quorum.is_met(can_vote) && lost.is_none() {
             return Some(Cause::ShardNoOwner {
@@ -172,6 +172,13 @@ impl ShardCheck<'_> {
             }
             None => Cause::ShardNoQuorum { voters },
         })
+    }
+
+    /// Whether another server has applied nothing although its copy works. It has then never
+    /// received the log, and does not vote.
+    fn lacks_log(&self, voter: NodeId) -> bool {
+        let is_empty = |r: CopyReport| r.state == CopyState::Healthy && r.applied == Index::ZERO;
+        voter != self.node.id() && self.report(voter).is_some_and(is_empty)
     }
 
     /// The loss of quorum as seen from outside the log. Its members report the other cases.

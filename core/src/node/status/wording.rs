@@ -376,7 +376,7 @@ fn missing_voters(voters: &MissingVoters) -> String {
     };
     let reasons = [
         list("unreachable", unreachable),
-        list("log damaged", damaged),
+        list("log damaged or missing", damaged),
         (*departed > 0).then(|| format!("removed or replaced: {departed}")),
     ];
     format!(
