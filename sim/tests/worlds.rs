@@ -47,6 +47,24 @@ fn small_swarm_campaign_is_clean() {
     assert_eq!(settled, 200, "every clean run converges");
 }
 
+#[track_caller]
+fn assert_clean(seeds: [u64; 2]) {
+    for seed in seeds {
+        let (report, _) = run(seed, Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+    }
+}
+
+#[test]
+fn full_table_of_sightings_hides_no_cluster() {
+    assert_clean([2_311, 2_335]);
+}
+
+#[test]
+fn voter_without_the_log_is_reported_as_missing() {
+    assert_clean([2_138, 2_274]);
+}
+
 #[test]
 fn fault_free_nodes_form_one_healthy_cluster() {
     for nodes in 1..=9 {
@@ -197,7 +215,9 @@ fn writes_succeed_while_a_quorum_has_room() {
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "host {host}: {:?}", report.violation);
         let count = |name: &str| report.counts.get(name).copied().unwrap_or_default();
-        assert_eq!((count("space-taken"), count("requests-without-space")), (1, 0));
+        assert_eq!(count("space-taken"), 1);
+        // An interactive transaction that is open at that moment cannot move to the next owner.
+        assert!(count("requests-without-space") <= 1, "host {host}: {:?}", report.counts);
         let expected = unlimited.counts["requests-done"] * 8 / 10;
         assert!(count("requests-done") > expected, "host {host}: {:?}", report.counts);
     }

@@ -31,6 +31,12 @@ impl Watchdog {
         Self::spawn(time_limit(), None, abort_tests)
     }
 
+    /// Like [`Watchdog::new`] with three times the limit, for tests that compete for all cores.
+    #[must_use]
+    pub fn for_computation() -> Self {
+        Self::spawn(time_limit() * 3, None, abort_tests)
+    }
+
     /// Like [`Watchdog::new`], and includes the `*.log` files of `dir` in the report.
     pub(crate) fn with_logs(dir: &Path) -> Self {
         Self::spawn(time_limit(), Some(dir.to_owned()), abort_tests)

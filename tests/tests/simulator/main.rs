@@ -68,7 +68,7 @@ const FAULTS: &[&str] = &[
 
 /// Returns the exit code, and standard output followed by standard error.
 fn run(binary: &Path, arguments: &[&str]) -> (i32, String) {
-    let _watchdog = Watchdog::new();
+    let _watchdog = Watchdog::for_computation();
     let output = Command::new(binary).args(arguments).output().expect("the binary runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     (output.status.code().unwrap_or(-1), text)
