@@ -113,7 +113,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Queues `write` behind the others.
-    pub fn enqueue(&mut self, now: Time, write: Write) {
+    pub(super) fn enqueue(&mut self, now: Time, write: Write) {
         if self.queue.is_empty() {
             self.served = now;
         }
@@ -121,7 +121,7 @@ impl Writer {
     }
 
     /// How long the queue has held writes without any of them starting.
-    pub fn unserved_for(&self, now: Time) -> Duration {
+    pub(super) fn unserved_for(&self, now: Time) -> Duration {
         now.since(self.served)
     }
 }
