@@ -96,7 +96,7 @@ impl ShardCheck<'_> {
 
     fn is_served(&self) -> bool {
         let mut copies = self.members.iter().filter_map(|member| self.local(member));
-        copies.any(|copy| copy.log().is_leader() && copy.is_open())
+        copies.any(|copy| copy.log().is_leader() && copy.is_open() && !copy.is_disputed())
     }
 
     fn check(&self, assessment: &mut Assessment) {
