@@ -149,6 +149,12 @@ impl World {
             Cause::WritesWaiting { .. } => true,
             // The node itself is out of service.
             Cause::NotMember { .. } | Cause::Removed { .. } | Cause::JoinRefused { .. } => true,
+            // It has not learned that the shard was dropped.
+            Cause::ConfigurationBehind => {
+                let cluster = self.node(host).and_then(quorate_core::Node::cluster);
+                let committed = cluster.and_then(|cluster| self.checks.config(cluster));
+                committed.is_some_and(|c| c.shard(&shard.database, &shard.shard).is_none())
+            }
             // It cannot forward the write.
             Cause::ServerUnreachable { .. } => self.node(host).is_some_and(|node| {
                 let config = node.configuration();
