@@ -96,6 +96,12 @@ impl World {
         lags: bool,
     ) -> Option<(IdempotencyKey, OperationIntent)> {
         let sessions = &mut self.clients.sessions;
+        let this = sessions.operations.get(&operation_id)?;
+        let in_session = sessions.operations.values().filter(|other| {
+            !other.completed && (other.target, other.session) == (this.target, this.session)
+        });
+        let is_oldest =
+            !this.completed && in_session.map(|op| op.sequence).min() == Some(this.sequence);
         let pending = sessions.operations.get_mut(&operation_id)?;
         let current = sessions.open.get_mut(&pending.client);
         let current = current.filter(|current| current.matches(pending.target, pending.session));
@@ -106,6 +112,10 @@ impl World {
                 current.last_sequence += 1;
                 pending.sequence = current.last_sequence;
             }
+        } else if is_oldest && pending.attempts > 64 {
+            // The client has left this session. If it never acknowledged the earlier answers, a
+            // full session would refuse the operation forever.
+            acknowledged = pending.sequence - 1;
         }
         if pending.attempts > 0 && !pending.completed {
             self.counts.add(Count::Retries);
