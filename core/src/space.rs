@@ -95,14 +95,14 @@ pub enum SpaceLevel {
 /// How much of the logs' retention gives way.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Urgency {
-    /// What is kept in case a server returns.
+    /// Entries that are kept in case a server returns.
     Routine,
     /// Also what lagging servers, snapshot transfers and the backup are waiting for, because a
     /// write would otherwise be refused.
     Urgent,
 }
 
-/// What a node knows about the disk of one server.
+/// The last known state of one server's disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Disk {
     /// The server's name.

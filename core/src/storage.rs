@@ -70,7 +70,7 @@ pub struct HardState {
     pub commit: Index,
 }
 
-/// What comparisons have established about a copy.
+/// The status of a copy after comparisons with other copies.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct CopyTrust {
     /// The server from whose file this copy descends, until a comparison has confirmed it. The two
@@ -142,7 +142,7 @@ pub enum StorageOp {
         log: LogId,
         /// The copy's directory.
         generation: Generation,
-        /// What comparisons have established about it.
+        /// Its status after comparisons.
         trust: CopyTrust,
     },
     /// Deletes a log and all of its state.
@@ -196,7 +196,7 @@ pub struct RecoveredLog {
     pub lost: BTreeSet<Index>,
     /// The live copy; `None` if none was ever completed or the log has no copy.
     pub copy: Option<Generation>,
-    /// What comparisons have established about the live copy.
+    /// The status of the live copy after comparisons.
     pub trust: CopyTrust,
     /// Whether records of the term, vote, membership or last position may be lost. The node must
     /// then abstain, because it no longer knows what it has promised.

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 
 use crate::node::Node;
 
-/// What becomes of the checksum of a damaged page.
+/// The treatment of a damaged page's checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Checksum {
     /// It no longer matches, as after a fault of the disk.

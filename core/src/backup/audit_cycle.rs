@@ -27,7 +27,7 @@ pub enum AuditFailure {
     Unreadable {
         /// The auditor, which can be the owner.
         server: NodeId,
-        /// What it found; at most [`super::BackupReport::ERROR_BYTES_MAX`] long.
+        /// The problem; at most [`super::BackupReport::ERROR_BYTES_MAX`] long.
         reason: String,
     },
 }
@@ -44,7 +44,7 @@ pub(crate) enum Lane {
 /// The verdict or the store's error. `None` if the audit did not take place or is out of date.
 pub(crate) type AuditOutcome = Option<Result<Verdict, String>>;
 
-/// What the schedule of a shard's audits depends on.
+/// The inputs that schedule a shard's audits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AuditBudget {
     pub(crate) settings: BackupSettings,

@@ -74,7 +74,7 @@ impl AgreedClock {
         let is_recent = |since: Time| now.since(since) < settings.clock_patience;
         self.dispute = self.dispute.filter(|(_, since)| is_recent(*since));
         if self.jumped.take_if(|since| !is_recent(*since)).is_some() {
-            // Nobody has objected, so the clock was probably set right.
+            // No peer disagrees, so the jump was probably a correction.
             (self.correction, self.is_confirmed) = (0, false);
         }
         let step = difference(wall, expected);

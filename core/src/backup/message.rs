@@ -31,7 +31,7 @@ pub enum BackupMessage {
         id: u64,
         /// The shard's log.
         log: LogId,
-        /// What to check.
+        /// The depth of the audit.
         audit: Audit,
     },
     /// The response to [`BackupMessage::Audit`].

@@ -25,7 +25,7 @@ const PASS_DIVISOR: u64 = 4;
 /// A pass waits for busy shards for this many [`crate::shard::ShardLimits::reclaim_interval`]s.
 const SHARD_WAIT_INTERVALS: u32 = 2;
 
-/// What a pass is waiting for.
+/// The event that a pass is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// The shards, at most until this time.

@@ -244,7 +244,7 @@ pub struct CopyHash {
     pub node: NodeId,
     /// The hash, or the reason why it is unavailable.
     pub hashed: HashResult,
-    /// What the comparison has established about the copy.
+    /// The result of the comparison for this copy.
     pub verdict: Verdict,
 }
 

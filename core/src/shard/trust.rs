@@ -1,4 +1,4 @@
-//! What a copy knows about its own integrity, and what it may do as a result.
+//! The integrity state of the local copy, and the operations that it allows.
 //!
 //! * A copy that differs from others without being outvoted is *disputed*. It keeps applying the
 //!   log, so that a later comparison can decide, but it is neither served, donated nor replaced.
@@ -30,7 +30,7 @@ pub(super) const DISPUTED_MESSAGE: &str =
 #[derive(Debug)]
 pub(super) struct Trust {
     record: CopyTrust,
-    /// What the last scrub found. The copy stays in use until another one is known to be intact.
+    /// The damage found by the last scrub. The copy stays in use until another one is known to be intact.
     damage: Option<Fault>,
     /// When the copy was last checked and compared.
     scrubbed: Option<Time>,
@@ -108,7 +108,7 @@ impl Trust {
 }
 
 impl Shard {
-    /// What peers need to know about this copy's integrity.
+    /// This copy's integrity state, as reported to peers.
     #[must_use]
     pub fn trust_report(&self, now: Time) -> TrustReport {
         let rejected = self.rejected_entry().filter(|_| self.needs_full_sync().is_none());

@@ -127,7 +127,7 @@ pub struct Ballot {
     pub donor: Option<NodeId>,
 }
 
-/// What a comparison has established about one copy.
+/// The result of a comparison for one copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Verdict {
     /// It belongs to a majority of at least two equal copies, which settles any dispute.
@@ -156,7 +156,7 @@ pub enum VerifyStep {
     End(Verdict),
 }
 
-/// What a copy tells its peers about its integrity.
+/// A copy's integrity state, as reported to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TrustReport {
     /// See [`crate::CopyTrust::donor`].

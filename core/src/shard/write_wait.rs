@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Shard;
 use crate::time::Time;
 
-/// What queued writes are waiting for.
+/// A request to reclaim space that queued writes are waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WriteWait {
     /// An interactive transaction holds the write lock.

@@ -504,6 +504,6 @@ pub struct CopyReport {
     pub applied: Index,
     /// The copy's state.
     pub state: CopyState,
-    /// What is known about the copy's integrity.
+    /// The copy's integrity state.
     pub trust: TrustReport,
 }

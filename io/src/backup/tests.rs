@@ -92,7 +92,7 @@ impl Fixture {
         self.call(BackupOp::Prune(timeline(1, 1), self.newest()))
     }
 
-    /// What an audit at each depth finds.
+    /// The result of an audit at each depth.
     fn audit(&mut self, snapshot: SnapshotName) -> [Option<Loss>; 3] {
         [AuditDepth::Probe, AuditDepth::Names, AuditDepth::Content].map(|depth| {
             let audit = Audit { snapshot, end: self.engine.position().index, depth };

@@ -27,7 +27,7 @@ pub(super) struct CheckpointPlan {
     carried: Vec<Batch>,
 }
 
-/// What a checkpoint is for.
+/// The purpose of a checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     /// A new segment begins anyway. The checkpoint may write a quarter of what it frees.

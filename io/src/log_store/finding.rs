@@ -15,11 +15,11 @@ pub struct CorruptionFinding {
     pub offset: u64,
     /// A description of the problem.
     pub problem: &'static str,
-    /// What it has destroyed.
+    /// The data that it has destroyed.
     pub loss: Loss,
 }
 
-/// What a corruption has destroyed.
+/// The data that a corruption has destroyed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Loss {
     /// Nothing, because a second copy is intact.

@@ -68,7 +68,7 @@ pub(super) enum Change {
     DropLog(LogId),
 }
 
-/// What a manifest records about an entry.
+/// The description of an entry in a manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct EntryMeta {
     pub(super) index: Index,

@@ -74,7 +74,7 @@ pub(crate) struct Host {
     pub file_calls: BTreeMap<LogId, FileCalls>,
     /// Whether engines currently fail for lack of disk space.
     pub disk_full: bool,
-    /// What takes the space of the disk, if it is finite.
+    /// The usage of the disk, if it is finite.
     pub space: super::space::HostSpace,
     /// The extra latency of each engine call, in nanoseconds.
     pub engine_delay: u64,

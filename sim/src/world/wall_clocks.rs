@@ -12,7 +12,7 @@ const EPOCH_MICROS: u64 = 1_800_000_000_000_000;
 /// How far a time that is derived from other servers' clocks may be off.
 const SLACK_MICROS: u64 = 1_000_000;
 
-/// What the node on the host with the wrong clock can know about the time.
+/// The evidence about the time that is available to the node with the wrong clock.
 #[derive(Debug, Default)]
 pub(super) struct WrongClockState {
     /// The last process on that host that has been certain of the true time.

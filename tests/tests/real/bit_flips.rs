@@ -21,7 +21,7 @@ const PAGE_BYTES: usize = 4096;
 const WAL_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 
-/// What a node logs when it detects damage, and the name of that mechanism. The first match counts.
+/// Log messages that report damage, and the name of each mechanism. The first match counts.
 const DETECTIONS: &[(&str, &str)] = &[
     ("records of the log are lost", "log checksum; rejoined under a new identity"),
     ("log entry is unreadable", "log checksum, when the entry was read"),

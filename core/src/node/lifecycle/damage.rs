@@ -27,7 +27,7 @@ struct Probe {
     commit: Index,
 }
 
-/// What this node has established for one damaged peer.
+/// This node's progress in vouching for one damaged peer.
 #[derive(Default, Debug)]
 struct Evidence {
     probes: BTreeMap<LogId, Probe>,

@@ -53,7 +53,7 @@ impl StuckShard {
         all.iter().find(|stuck| stuck.database == database && stuck.shard == shard).cloned()
     }
 
-    /// What is wrong, without a final period.
+    /// The problem, without a final period.
     #[must_use]
     pub fn problem(&self) -> String {
         let Self { database, shard, server, applied, reason, .. } = self;
@@ -64,7 +64,7 @@ impl StuckShard {
         format!("{database}/{shard} is stuck: {problem} ({server}: {reason})")
     }
 
-    /// What the operator can do, without a final period.
+    /// The operator's next step, without a final period.
     #[must_use]
     pub fn choices(&self) -> String {
         let Self { database, shard, server, applied, .. } = self;

@@ -16,7 +16,7 @@ use crate::shard::WriteWait;
 /// Declares each cause together with its kind, so that [`Cause::KINDS`] is always complete.
 macro_rules! causes {
     ($($(#[$doc:meta])* $name:ident $({ $($field:ident: $type:ty),* })? => $kind:expr;)*) => {
-        /// What is wrong, with the facts that the message needs. Servers are identified by name.
+        /// The problem, with the facts that the message needs. Servers are identified by name.
         #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "each variant describes its fields")]
         pub enum Cause {

@@ -11,13 +11,13 @@ use crate::configuration::ShardRef;
 /// Something that is wrong, or is being repaired.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Condition {
-    /// What is affected.
+    /// The affected object.
     pub subject: Subject,
-    /// What is wrong with it.
+    /// Its problem.
     pub cause: Cause,
 }
 
-/// What a condition is about. Servers are identified by name.
+/// The object that a condition describes. Servers are identified by name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Subject {
     /// The whole cluster, as the reporting node sees it.
@@ -51,7 +51,7 @@ pub enum Severity {
     Info,
 }
 
-/// What a condition prevents.
+/// The operations that a condition prevents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Blocked {
@@ -76,7 +76,7 @@ pub struct ConditionKind {
     pub title: &'static str,
     /// How urgent it is.
     pub severity: Severity,
-    /// What it prevents.
+    /// The operations that it prevents.
     pub blocks: &'static [Blocked],
     /// Whether it also occurs briefly in normal operation, and so is listed only if it persists.
     pub(super) is_delayed: bool,
@@ -119,11 +119,11 @@ pub struct ConditionReport {
     pub database: Option<String>,
     /// The shard, if the subject is a shard or a copy.
     pub shard: Option<String>,
-    /// What it prevents.
+    /// The operations that it prevents.
     pub blocks: Vec<Blocked>,
-    /// What is wrong, naming the subject. Has no final period.
+    /// The problem, naming the subject. Has no final period.
     pub message: String,
-    /// What to do about it. Has no final period.
+    /// The operator's next step. Has no final period.
     pub next_step: String,
     /// The server whose data directory `--data DIR` stands for in the next step.
     pub run_on: Option<String>,
@@ -171,7 +171,7 @@ impl ConditionReport {
         }
     }
 
-    /// What the condition is about.
+    /// The object that the condition describes.
     #[must_use]
     pub fn subject(&self) -> Subject {
         let names = self.database.clone().zip(self.shard.clone());

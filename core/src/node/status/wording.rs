@@ -8,7 +8,7 @@ use crate::shard::WriteWait;
 /// The maximum number of peer addresses in a message.
 const ADDRESSES_NAMED: usize = 8;
 
-/// What is wrong and what to do, each without a final period.
+/// The problem and the next step, each without a final period.
 pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
     let unwritable = |why: String| format!("{subject} is not writable: {why}");
     match cause {

@@ -11,7 +11,7 @@ use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};
 use crate::shard::{Ballot, HashUnavailable, Verdict};
 
-/// What a copy votes for.
+/// A copy's vote in a comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Choice {
     /// It has applied the log up to the mark, with this result.

@@ -4,7 +4,7 @@ use super::super::*;
 use super::net::*;
 use crate::marks::reaches;
 
-/// `A` leads. `B` has stored two entries that nobody else has received or knows to be committed,
+/// `A` leads. `B` has stored two entries that no other node has received or knows to be committed,
 /// and has restarted without the first of them, whose index is returned. `C` is cut off.
 fn with_lost_entry() -> (Net, Index) {
     let mut net = Net::of(&[A, B, C]);

@@ -19,7 +19,7 @@ use crate::sqlite::summary::SqlSummary;
 /// The pins of all open copies. Readers know a copy only by its path.
 static COPIES: Mutex<BTreeMap<PathBuf, Weak<WalPins>>> = Mutex::new(BTreeMap::new());
 
-/// What a reader does.
+/// The activity of a reader.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadPurpose {
     /// A client's query, or a snapshot whose last query this was.
@@ -174,7 +174,7 @@ impl WalPin {
     }
 
     /// Whether the WAL is halfway to the size at which a task is ended, so that the task should
-    /// hurry or let go of the copy.
+    /// hurry or release the copy.
     pub(crate) fn is_urgent(&self) -> bool {
         self.copy.limit().is_urgent()
     }

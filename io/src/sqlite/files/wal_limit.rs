@@ -16,7 +16,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// limit.
 const RETRY_DIVISOR: u64 = 8;
 
-/// What the limit of a WAL depends on.
+/// The inputs that determine the limit of a WAL.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WalContext {
     /// The free bytes beyond the reserve for the logs, if known.
