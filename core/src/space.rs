@@ -7,8 +7,8 @@
 //! | Free space, in log reserves | [`SpaceLevel`] | Consequence |
 //! |---|---|---|
 //! | 4 or more | `Ample` | None |
-//! | Less than 4 | `Low` | Logs and WALs are reclaimed continuously |
-//! | Less than 2 | `Full` | No database grows; shards move to servers with room |
+//! | Less than 4 | `Low` | Logs and WALs are reclaimed; shards move to servers with room |
+//! | Less than 2 | `Full` | No database grows |
 //! | About 1 or less | `Exhausted` | No writes; followers lag |
 
 use std::collections::BTreeMap;
@@ -66,25 +66,25 @@ impl DiskSpace {
     pub(crate) fn level(self, current: SpaceLevel) -> SpaceLevel {
         let reserve = self.reserve();
         let thresholds = [
-            (SpaceLevel::Exhausted, reserve / 16),
-            (SpaceLevel::Full, reserve),
-            (SpaceLevel::Low, 3 * reserve),
+            (SpaceLevel::Exhausted, reserve / 16, self.margin()),
+            (SpaceLevel::Full, reserve, self.margin()),
+            // Writes continue at this level, so the free space varies more.
+            (SpaceLevel::Low, 3 * reserve, reserve),
         ];
-        let is_reached = |(level, spare): &(SpaceLevel, u64)| {
-            self.spare() < spare + if current >= *level { self.margin() } else { 0 }
+        let is_reached = |(level, spare, margin): &(SpaceLevel, u64, u64)| {
+            self.spare() < spare + if current >= *level { *margin } else { 0 }
         };
-        thresholds.into_iter().find(is_reached).map_or(SpaceLevel::Ample, |(level, _)| level)
+        thresholds.into_iter().find(is_reached).map_or(SpaceLevel::Ample, |(level, ..)| level)
     }
 }
 
-/// How short of space a server is. It enters `Full` or `Exhausted` only after it has reclaimed
-/// everything that it can.
+/// How short of space a server is. It enters a level only if reclaiming space has not helped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum SpaceLevel {
     /// Logs are retained as configured.
     #[default]
     Ample,
-    /// Retention gives way, and all writes are accepted.
+    /// Retention has given way. Writes are accepted unless they are large.
     Low,
     /// Only the delete reserve is left.
     Full,
@@ -151,7 +151,8 @@ mod tests {
             (949, Exhausted),
             (950, Full),
             (1700, Low),
-            (3300, Ample),
+            (3999, Low),
+            (4000, Ample),
         ];
         for (free_bytes, expected) in steps {
             level = DiskSpace { free_bytes, total_bytes: 16 * 800 }.level(level);

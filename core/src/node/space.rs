@@ -70,8 +70,13 @@ impl SpaceManager {
             Some(Stage::Log(None)) => Some(Time::ZERO),
             Some(Stage::Log(Some(_)) | Stage::Driver) => None,
             None if !self.requests.is_empty() => Some(Time::ZERO),
-            None => (self.level > SpaceLevel::Ample).then_some(self.next_pass),
+            None => (self.indicated_level() > SpaceLevel::Ample).then_some(self.next_pass),
         }
+    }
+
+    /// The level that the disk will have unless a pass frees space.
+    fn indicated_level(&self) -> SpaceLevel {
+        self.measured.map_or(SpaceLevel::Ample, |space| space.level(self.level))
     }
 
     /// Starts or advances a pass.
@@ -104,10 +109,10 @@ impl SpaceManager {
     }
 
     fn start_pass_if_due(&mut self, cx: &mut Context, space: DiskSpace) {
-        let (now, indicated) = (cx.now, space.level(self.level));
+        let (now, indicated) = (cx.now, self.indicated_level());
         let has_shrunk = self.free_peak - space.free_bytes > space.reserve() / PASS_DIVISOR;
         let is_due = indicated > self.level || has_shrunk || now >= self.next_pass;
-        if self.requests.is_empty() && !(self.level > SpaceLevel::Ample && is_due) {
+        if self.requests.is_empty() && !(indicated > SpaceLevel::Ample && is_due) {
             return;
         }
         let is_urgent = !self.requests.is_empty() || indicated >= SpaceLevel::Full;
@@ -130,10 +135,12 @@ impl SpaceManager {
     fn on_measured(&mut self, cx: &mut Context, space: DiskSpace, ends_pass: bool) -> bool {
         let pass = self.pass.take_if(|_| ends_pass);
         assert_eq!(ends_pass, pass.as_ref().is_some_and(|pass| pass.stage == Stage::Driver));
-        // Until an urgent pass has failed to help, retention may be the only problem.
-        let is_settled = self.measured.is_none()
-            || pass.as_ref().is_some_and(|pass| pass.urgency == Urgency::Urgent);
-        let worst = if is_settled { SpaceLevel::Exhausted } else { SpaceLevel::Low };
+        // Until a pass has failed to help, retention may be the only problem.
+        let worst = match pass.as_ref().map(|pass| pass.urgency) {
+            None if self.measured.is_some() => SpaceLevel::Ample,
+            Some(Urgency::Routine) => SpaceLevel::Low,
+            None | Some(Urgency::Urgent) => SpaceLevel::Exhausted,
+        };
         let (before, level) = (self.level, space.level(self.level).min(worst.max(self.level)));
         (self.measured, self.level) = (Some(space), level);
         self.free_peak = self.free_peak.max(space.free_bytes);
@@ -141,7 +148,7 @@ impl SpaceManager {
             self.free_peak = space.free_bytes;
             self.next_pass = cx.now + cx.config.shards.unwrap_or_default().reclaim_interval;
         }
-        if level != before && level.max(before) >= SpaceLevel::Full {
+        if level != before {
             cx.out.push_back(Output::Event(Event::DiskLevel { level, space }));
         }
         let answers = pass.map(|pass| pass.requests).unwrap_or_default();
@@ -234,9 +241,8 @@ impl Node {
     ) {
         let Some(server) = self.links.hello(peer).map(|hello| hello.name.clone()) else { return };
         let disk = Disk { server, space, level, answered };
-        let was_full = self.space_level(peer) >= SpaceLevel::Full;
         let has_changed = self.space.record(context!(self), peer, disk);
-        self.on_disks_changed(has_changed && (was_full || level >= SpaceLevel::Full), answered > 0);
+        self.on_disks_changed(has_changed, answered > 0);
     }
 
     /// Handles a closed link to `peer`, with which a request or its answer may have been lost.
@@ -244,12 +250,12 @@ impl Node {
         if !self.shards.disks.contains_key(&peer) {
             return;
         }
-        let was_full = self.space_level(peer) >= SpaceLevel::Full;
+        let was_short = self.space_level(peer) > SpaceLevel::Ample;
         self.space.give_up_requests(context!(self), peer);
         if !self.links.all.values().any(|link| link.peer == peer) {
             Arc::make_mut(&mut self.shards.disks).remove(&peer);
         }
-        self.on_disks_changed(was_full, true);
+        self.on_disks_changed(was_short, true);
     }
 
     fn on_disks_changed(&mut self, has_new_level: bool, has_answer: bool) {
@@ -271,11 +277,9 @@ impl Node {
     /// Ranks `node` as the owner of `shard`; the lowest level is preferred. A static owner keeps a
     /// shard for as long as it can write at all, because no other server may insert.
     pub(super) fn ownership_level(&self, shard: ShardRef<'_>, node: NodeId) -> SpaceLevel {
+        let is_static_owner = shard.shard.owner.is_some() && shard.may_own(node);
         match self.space_level(node) {
-            SpaceLevel::Low => SpaceLevel::Ample,
-            SpaceLevel::Full if shard.shard.owner.is_some() && shard.may_own(node) => {
-                SpaceLevel::Ample
-            }
+            SpaceLevel::Low | SpaceLevel::Full if is_static_owner => SpaceLevel::Ample,
             level => level,
         }
     }

@@ -76,7 +76,8 @@ impl Admission {
     /// Whether some disk is so short of space that every transaction must be measured.
     pub(super) fn needs_footprints(&self) -> bool {
         let is_short = |disk: &Disk| {
-            disk.level > SpaceLevel::Ample || disk.space.spare() < UNMEASURED_BYTES_MAX
+            disk.space.level(disk.level) > SpaceLevel::Ample
+                || disk.space.spare() < UNMEASURED_BYTES_MAX
         };
         self.disks.values().any(is_short)
     }
@@ -134,14 +135,13 @@ impl Shard {
                 && self.raft.membership().incoming.voters.contains(&node)
                 && self.raft.is_caught_up(self.now, node)
         };
-        self.admission.is_waiting()
-            || own >= SpaceLevel::Full && self.policy.preferred.is_some_and(is_better)
+        self.admission.is_waiting() || self.policy.preferred.is_some_and(is_better)
     }
 
     /// Whether a leadership transfer should wait, because the running transaction may be the only
-    /// reason why the disk is full. It would fill the next owner's disk too.
+    /// reason why the disk is short of space. It would fill the next owner's disk too.
     pub(super) fn is_space_unsettled(&self) -> bool {
-        self.admission.level(self.raft.node()) >= SpaceLevel::Full
+        self.admission.level(self.raft.node()) > SpaceLevel::Ample
             && (self.apply_state.is_executing() || self.admission.is_waiting())
     }
 

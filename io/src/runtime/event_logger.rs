@@ -48,7 +48,8 @@ impl EventLogger {
             Event::DiskLevel { level, space: DiskSpace { free_bytes, .. } } => match level {
                 SpaceLevel::Exhausted => error!(free_bytes, "disk is full; no writes fit"),
                 SpaceLevel::Full => warn!(free_bytes, "disk is nearly full; databases cannot grow"),
-                SpaceLevel::Low | SpaceLevel::Ample => info!(free_bytes, "disk has room again"),
+                SpaceLevel::Low => warn!(free_bytes, "disk is short of space; keeping short logs"),
+                SpaceLevel::Ample => info!(free_bytes, "disk has room again"),
             },
             Event::QuorumRestored => info!("quorum restored"),
             Event::Split { other, conflict } => error!(

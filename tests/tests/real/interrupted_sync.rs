@@ -322,15 +322,15 @@ fn check_disk_fills_during_writes(others_write: bool) {
     nodes[0].run_ok(&["db", "create", "demo"]);
     let run = |node: &Node, sql: &str| node.execute("demo", sql);
     run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)").expect("acknowledged");
-    // Write through the node with the small disk until it rejects writes.
+    // Write through the node with the small disk until it rejects writes, or far more than fits.
     let insert = "INSERT INTO big (v) VALUES (randomblob(300000))";
     let mut acknowledged = 0;
-    eventually("the node logs that its disk is full", WAIT_TIMEOUT, || {
+    eventually("the node logs that it lacks disk space", WAIT_TIMEOUT, || {
         while run(&nodes[0], insert).is_ok() && acknowledged < 200 {
             acknowledged += 1;
         }
         let log = nodes[0].log();
-        let messages = ["No space left", "disk is full", "nearly full"];
+        let messages = ["No space left", "disk is full", "nearly full", "short of space"];
         if messages.iter().any(|message| log.contains(message)) { Ok(()) } else { Err(log) }
     });
     assert!(acknowledged > 3, "{acknowledged}: {}", nodes[0].log());

@@ -15,7 +15,7 @@ use crate::wire::StaleReason;
 /// A notable event, for logs and clients.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// This node's disk has become full, or has room again.
+    /// This node's disk has changed its level.
     DiskLevel {
         /// The new level.
         level: SpaceLevel,

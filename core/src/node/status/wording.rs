@@ -140,7 +140,11 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             format!("Check the disk of {subject} and its link to {owner}"),
         ),
         Cause::DiskLow { free } => (
-            format!("{subject} is short of disk space ({} free), and keeps short logs", bytes(*free)),
+            format!(
+                "{subject} is short of disk space ({} free), so it keeps short logs and yields its \
+                 shards to servers with room",
+                bytes(*free)
+            ),
             "Add space to its disk or remove other programs' files, before it is full".to_owned(),
         ),
         Cause::DiskFull { free, missing } => (

@@ -80,7 +80,9 @@ fn retention_gives_way_to_writes() {
     for servers in [1, 3] {
         let (mut world, log) = on_small_disks(servers, &Settings::default());
         insert_keys(&mut world, 0, 0..1);
+        let term = world.shard(0, log).log().term();
         (2..1_500).for_each(|value| assert_done(&write(&mut world, 0, update(value))));
+        assert_eq!(world.shard(0, log).log().term(), term, "retention alone moves no shard");
         assert!((0..servers).all(|at| world.generation(at, log) == Some(Generation(1))));
     }
 }
@@ -136,6 +138,17 @@ fn server_without_room_neither_owns_nor_stops_the_shard_and_catches_up_later() {
     assert!(has_condition(&world, other, "disk_full"));
     world[short].small_disk = Some(SmallDisk::default());
     world.wait(SECOND * 20, |w| w.leads(short, log) && keys(w, short, log) == rows(0..30));
+}
+
+#[test]
+fn write_that_is_too_large_for_a_short_owner_succeeds_at_the_next() {
+    let (mut world, log) = on_small_disks(3, &Settings::default());
+    let short = owner(&world, log);
+    leave_free(&mut world, short, RESERVE * 5 / 2);
+    world.run(SECOND * 5);
+    assert_eq!(world.node(short).space_level(world.id(short)), SpaceLevel::Low);
+    let rows = (0..120).flat_map(|key| insert(key).into_statements());
+    assert_done(&write(&mut world, short, Transaction::new(rows.collect())));
 }
 
 #[test]
