@@ -256,7 +256,9 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
         ..defaults
     };
     let (call_min_us, call_max_us) = rng.pick(&[(10, 100), (50, 2_000), (500, 20_000)]);
-    let fault_weights = DatabasePlan::FAULTS.map(|_| zero_or_up_to(rng, 10));
+    // A damaged value matters only if its row is used before the next comparison.
+    let max = |kind| if kind == "bad-value" { 40 } else { 10 };
+    let fault_weights = DatabasePlan::FAULTS.map(|kind| zero_or_up_to(rng, max(kind)));
     // Keep requests rare that would end the clients' workload.
     let max = |kind| if matches!(kind, "drop" | "drop-shard") { 2 } else { 10 };
     let request_weights = DatabasePlan::REQUESTS.map(|kind| zero_or_up_to(rng, max(kind)));

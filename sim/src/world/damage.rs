@@ -2,7 +2,7 @@
 
 use quorate_core::engine::Fault;
 use quorate_core::engine::memory::{Flaw, MemoryEngine};
-use quorate_core::{Generation, LogId};
+use quorate_core::{Generation, LogId, Node};
 
 use super::World;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};
@@ -14,9 +14,14 @@ use crate::trace::trace_host;
 impl World {
     /// Damages a copy, if the shard can tolerate its loss. Without a `row`, one page fails its
     /// checksum. Otherwise a value of that row changes, and only a comparison or an entry that
-    /// modifies the row reveals it.
+    /// modifies the row reveals it. Half of the damage goes to the shard's owner instead of `host`,
+    /// because only an owner can spread it.
     pub(super) fn damage_copy(&mut self, host: usize, which: usize, row: Option<usize>) {
-        let Some((dir, log, generation)) = self.expendable_copy(host, which) else { return };
+        let Some(log) = self.select_log(host, which) else { return };
+        let leads = |node: &Node| node.shard(log).is_some_and(|shard| shard.log().is_leader());
+        let owner = self.running().find(|(_, node)| leads(node)).map(|(host, _)| host);
+        let host = owner.filter(|_| which < 4).unwrap_or(host);
+        let Some((dir, log, generation)) = self.expendable_copy_of(host, log) else { return };
         let (files, value) = (self.disks.get_mut(dir).files(log), self.now | 1);
         if !files.is_intact(generation) {
             return;

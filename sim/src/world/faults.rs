@@ -145,11 +145,26 @@ impl World {
         host: usize,
         which: usize,
     ) -> Option<(DirId, LogId, Generation)> {
+        self.expendable_copy_of(host, self.select_log(host, which)?)
+    }
+
+    /// Selects one of the shards that have a copy on `host`.
+    pub(super) fn select_log(&self, host: usize, which: usize) -> Option<LogId> {
+        let logs = &self.disks.get(self.hosts[host].dir?).durable.logs;
+        let has_copy = |(log, stored): (&LogId, &RecoveredLog)| stored.copy.map(|_| *log);
+        let logs: Vec<_> = logs.iter().filter_map(has_copy).collect();
+        logs.get(which % logs.len().max(1)).copied()
+    }
+
+    /// Like [`World::expendable_copy`], for a given shard.
+    pub(super) fn expendable_copy_of(
+        &self,
+        host: usize,
+        log: LogId,
+    ) -> Option<(DirId, LogId, Generation)> {
         let dir = self.hosts[host].dir?;
         let directory = self.disks.get(dir);
-        let live = |(log, stored): (&LogId, &RecoveredLog)| Some((*log, stored.copy?));
-        let copies: Vec<_> = directory.durable.logs.iter().filter_map(live).collect();
-        let (log, generation) = copies.get(which % copies.len().max(1)).copied()?;
+        let generation = directory.durable.logs.get(&log)?.copy?;
         let ledger = directory.written_log.cluster.and_then(|c| self.checks.shard(c, log));
         let lost = directory.node;
         let is_intact = |id| {
