@@ -21,9 +21,6 @@ use crate::raft::{Entry, Raft, UnreadableEntry, size_of_entry};
 use crate::shard::Shard;
 use crate::time::{Time, WallTime};
 
-/// Maximum number of watermarks that wait for their confirmation and their entries.
-const CANDIDATES_MAX: usize = 16;
-
 const DIVERGED_MESSAGE: &str = "the backup has entries that this shard's log lacks, probably \
     because data directories were cloned or restored from a machine snapshot; give this cluster \
     another backup location";
@@ -193,9 +190,9 @@ impl Archiver {
     ///
     /// As in a linearizable read, a later heartbeat round must confirm that this node still led.
     /// Otherwise a deposed owner would declare an outdated backup to be current.
-    pub(crate) fn track_commit(&mut self, wall: Stamp, raft: &Raft) {
+    pub(crate) fn track_commit(&mut self, wall: Stamp, raft: &Raft, candidates_max: usize) {
         let Some(round) = raft.next_round().filter(|_| raft.term() == self.term) else { return };
-        if self.candidates.len() == CANDIDATES_MAX {
+        if self.candidates.len() >= candidates_max {
             self.candidates.pop_back();
         }
         self.candidates.push_back((raft.commit(), wall, round));

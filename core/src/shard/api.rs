@@ -658,6 +658,8 @@ pub struct ShardLimits {
     pub scrub_interval: Duration,
     /// Maximum number of urgent comparisons that a node leads at a time. Background ones run singly.
     pub comparisons_max: usize,
+    /// Maximum number of hash calls in flight. Prevents them from piling up behind a stalled engine.
+    pub hash_calls_max: usize,
 }
 
 impl Default for ShardLimits {
@@ -706,6 +708,7 @@ impl Default for ShardLimits {
             copy_rate_max: None,
             scrub_interval: Duration::from_secs(86_400),
             comparisons_max: 8,
+            hash_calls_max: 8,
         }
     }
 }

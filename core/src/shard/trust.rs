@@ -30,7 +30,7 @@ pub(super) const DISPUTED_MESSAGE: &str =
 #[derive(Debug)]
 pub(super) struct Trust {
     record: CopyTrust,
-    /// The damage found by the last scrub. The copy stays in use until another one is known to be intact.
+    /// The damage that the last scrub found. The copy stays in use until an intact one is known.
     damage: Option<Fault>,
     /// When the copy was last checked and compared.
     scrubbed: Option<Time>,

@@ -18,9 +18,6 @@ use crate::engine::{ContentHash, Fault, Pace};
 use crate::raft::ProposeError;
 use crate::time::Time;
 
-/// Maximum number of hash calls in flight. Prevents them from piling up behind a stalled engine.
-const HASH_CALLS_MAX: usize = 8;
-
 /// The comparison in which this copy takes part.
 #[derive(Debug, Default)]
 pub(super) struct Verification {
@@ -92,13 +89,13 @@ impl Verification {
     }
 
     /// Returns the pace at which the engine should hash the copy at `mark`, if it should.
-    fn begin_hash(&mut self, mark: VerifyMark, epoch: u64) -> Option<Pace> {
+    fn begin_hash(&mut self, mark: VerifyMark, epoch: u64, calls_max: usize) -> Option<Pace> {
         if self.in_flight.0 != epoch {
             self.in_flight = (epoch, 0);
         }
         // A mark inside a run of chunks is reached again when the run is replayed.
         self.stage_at(mark).filter(|stage| *stage == Stage::Waiting)?;
-        if self.in_flight.1 >= HASH_CALLS_MAX {
+        if self.in_flight.1 >= calls_max {
             self.answer(Err(HashUnavailable::Busy));
             return None;
         }
@@ -194,7 +191,9 @@ impl Shard {
     /// Starts hashing if `mark` is expected. All earlier entries, and no later ones, have been
     /// submitted to the engine.
     pub(super) fn on_mark_entry(&mut self, mark: VerifyMark) {
-        if let Some(pace) = self.verify.begin_hash(mark, self.apply_state.epoch) {
+        if let Some(pace) =
+            self.verify.begin_hash(mark, self.apply_state.epoch, self.limits.hash_calls_max)
+        {
             self.call(EngineCallKind::Hash(mark, pace));
         }
     }

@@ -53,6 +53,19 @@ pub struct NodeLimits {
     /// After this many rounds a copy counts as caught up, even if it applies no faster than the
     /// leader writes.
     pub catch_up_rounds_max: u32,
+    /// Maximum number of concurrent collections of the cluster's statistics.
+    pub stats_collections_max: usize,
+    /// Maximum number of requests that wait for this node's own statistics.
+    pub stats_waiters_max: usize,
+    /// Maximum number of listings and segments in flight to the backup store. Bounds their memory.
+    pub backup_uploads_max: usize,
+    /// Maximum number of backup snapshots and prunings in flight.
+    pub backup_maintenance_max: usize,
+    /// Maximum number of audits in this node's backup store. Only a store that hangs reaches it.
+    pub backup_audits_max: usize,
+    /// Maximum number of a backup's watermarks that wait for their confirmation and their entries;
+    /// at least 2.
+    pub backup_watermarks_max: usize,
 }
 
 impl Default for NodeLimits {
@@ -79,6 +92,12 @@ impl Default for NodeLimits {
             outgoing_transfers_max: 4,
             incoming_transfers_max: 4,
             catch_up_rounds_max: 10,
+            stats_collections_max: 16,
+            stats_waiters_max: 64,
+            backup_uploads_max: 16,
+            backup_maintenance_max: 4,
+            backup_audits_max: 256,
+            backup_watermarks_max: 16,
         }
     }
 }

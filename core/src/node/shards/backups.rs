@@ -20,10 +20,6 @@ use crate::protocol::Protocol;
 use crate::time::{Time, WallTime};
 use crate::wire::{LOGS_MAX, Packet};
 
-/// Maximum number of listings and segments in flight, which bounds their memory.
-const UPLOADS_MAX: usize = 16;
-/// Maximum number of snapshots and prunings in flight.
-const MAINTENANCE_MAX: usize = 4;
 /// The archivers run this many times per [`BackupSettings::interval`] or audit interval.
 const TICKS_PER_INTERVAL: u32 = 5;
 /// Watermarks are stored once per this many intervals.
@@ -264,8 +260,9 @@ impl Backups {
         let (now, is_due) = (cx.now, cx.now >= self.next_report);
         let (mut outgoing, mut advanced) = (Vec::new(), Vec::new());
         for (log, archiver) in &mut self.archivers {
+            let watermarks_max = cx.config.node_limits.backup_watermarks_max;
             let Some(shard) = cx.shards.all.get_mut(log) else { continue };
-            archiver.track_commit(wall, shard.log());
+            archiver.track_commit(wall, shard.log(), watermarks_max);
             if !shard.is_idle() || !archiver.is_up_to_date(now, wall, shard) {
                 self.uploads.push(*log);
                 self.maintenance.push(*log);
@@ -331,7 +328,7 @@ impl Backups {
     fn start_uploads(&mut self, cx: &mut Context, wall: WallTime) {
         let now = cx.now;
         while self.reading.len() + self.count_calls(|caller| matches!(caller, Caller::Upload(..)))
-            < UPLOADS_MAX
+            < cx.config.node_limits.backup_uploads_max
             && let Some(log) = self.uploads.pop()
         {
             let Some(archiver) = self.archivers.get_mut(&log) else { continue };
@@ -349,7 +346,8 @@ impl Backups {
 
     fn start_maintenance(&mut self, cx: &mut Context, wall: Stamp) {
         let now = cx.now;
-        while self.count_calls(|caller| matches!(caller, Caller::Maintenance(..))) < MAINTENANCE_MAX
+        while self.count_calls(|caller| matches!(caller, Caller::Maintenance(..)))
+            < cx.config.node_limits.backup_maintenance_max
             && let Some(log) = self.maintenance.pop()
         {
             if let Some(archiver) = self.archivers.get_mut(&log)

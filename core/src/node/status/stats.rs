@@ -12,10 +12,6 @@ use crate::stats::{NodeStats, OwnedShard, StatsUnavailable, Traffic};
 use crate::time::Time;
 use crate::wire::Packet;
 
-const COLLECTIONS_MAX: usize = 16;
-/// The maximum number of requests waiting for this node's own statistics.
-const WAITERS_MAX: usize = 64;
-
 #[derive(Debug)]
 struct StatsCollection {
     id: CommandId,
@@ -49,7 +45,7 @@ impl StatsCollector {
     /// Requests statistics from every server, and replies when all have responded or the timeout
     /// expires.
     pub(crate) fn collect(&mut self, cx: &mut Context, id: CommandId, timeout: Duration) {
-        if self.collections.len() >= COLLECTIONS_MAX {
+        if self.collections.len() >= cx.config.node_limits.stats_collections_max {
             cx.reply(id, Reply::Failed(CommandError::Busy));
             return;
         }
@@ -84,7 +80,7 @@ impl StatsCollector {
 
     fn queue(&mut self, cx: &mut Context, requester: StatsRequester) {
         // Requests above the limit are dropped and time out at the requester.
-        if self.waiters.len() < WAITERS_MAX {
+        if self.waiters.len() < cx.config.node_limits.stats_waiters_max {
             self.waiters.push(requester);
             if self.waiters.len() == 1 {
                 cx.out.push_back(Output::CountTraffic);

@@ -13,8 +13,6 @@ use crate::node::Event;
 use crate::node::context::Context;
 use crate::time::Time;
 
-/// Maximum number of audits in this node's store. Only a store that hangs reaches it.
-const CALLS_MAX: usize = 256;
 /// An audit of presence fails after this many audit intervals, or [`TIMEOUT_MIN`] if that is longer.
 const TIMEOUT_INTERVALS: u32 = 2;
 const TIMEOUT_MIN: Duration = Duration::from_secs(20);
@@ -92,7 +90,8 @@ impl Backups {
         let Some((cluster, shard)) = known.filter(|_| cx.config.backup.is_some()) else {
             return self.answer_audit(cx, link, id, None);
         };
-        if self.count_calls(|caller| matches!(caller, Caller::Audit(..))) >= CALLS_MAX {
+        let running = self.count_calls(|caller| matches!(caller, Caller::Audit(..)));
+        if running >= cx.config.node_limits.backup_audits_max {
             let error = "earlier requests to the store have not returned".to_owned();
             return self.answer_audit(cx, link, id, Some(Err(error)));
         }
