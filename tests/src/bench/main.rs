@@ -47,6 +47,8 @@ enum Command {
     ///
     /// Needs the Debian package postgresql. See docs/performance.md for the method.
     Postgres(postgres::Options),
+    /// The same workloads on this build and on another, in short alternating turns
+    Builds(postgres::builds::Options),
     /// Throughput with thousands of connections, memory under large writes, and new clients
     ///
     /// Needs the Debian package wrk.
@@ -85,6 +87,7 @@ fn main() {
         Command::Large(options) => in_lab(|lab| large::run(lab, &options)),
         Command::Compare(options) => compare::run(&options),
         Command::Postgres(options) => postgres::run(&options),
+        Command::Builds(options) => postgres::builds::run(&options),
         Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),

@@ -2,16 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use quorate_tests::{eventually, system_busy_us};
 
 use super::{Load, TIMEOUT};
 use crate::report::{Samples, ms};
 
-/// The time at the start of a run that is not measured. It equals pgbench's shortest progress
-/// interval.
-pub(super) const WARM_UP: Duration = Duration::from_secs(1);
 /// Microseconds per tick in `/proc/PID/stat`. The kernel's `USER_HZ` is 100.
 const TICK_US: u64 = 10_000;
 
@@ -122,11 +119,11 @@ impl<'a> Recorder<'a> {
     const CLIENT: &'static str = "thread-self";
 
     pub(super) fn start(load: Load, servers: &'a [u32]) -> Self {
-        let warm_until = Instant::now() + WARM_UP;
+        let warm_until = Instant::now() + load.warm_up;
         Self {
             servers,
             warm_until,
-            deadline: warm_until + Duration::from_secs(load.seconds),
+            deadline: warm_until + load.duration,
             start: Cell::new(None),
             acknowledged: Cell::new(0),
             latencies_ms: RefCell::default(),

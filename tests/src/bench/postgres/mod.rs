@@ -2,6 +2,7 @@
 //!
 //! `docs/performance.md` describes the method and its limits.
 
+pub(crate) mod builds;
 mod chart;
 mod hrana;
 mod measurement;
@@ -31,20 +32,21 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    #[command(flatten)]
-    load: Load,
+    /// Duration of each measurement, after one second of warm-up
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// Number of connections, each with one operation in flight
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=90))]
+    clients: u32,
     /// Number of measurements per result, each on a newly loaded system; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Workloads to run, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<Workload>,
-    /// Variants to run, separated by commas [default: all but scrubbing and other-build]
+    /// Variants to run, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     variants: Vec<Variant>,
-    /// The `quorate` binary of the variant other-build
-    #[arg(long, value_name = "FILE", required_if_eq("variants", "other-build"))]
-    other_build: Option<PathBuf>,
     /// Write the results to this file; in an existing file, replace the marked section
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
@@ -54,14 +56,12 @@ pub(crate) struct Options {
 }
 
 /// The load of one measurement.
-#[derive(Clone, Copy, clap::Args)]
-#[group(skip)]
+#[derive(Clone, Copy)]
 struct Load {
-    /// Duration of each measurement, after one second of warm-up
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
-    seconds: u64,
-    /// Number of connections, each with one operation in flight
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=90))]
+    /// The time at the start that is not measured. pgbench needs whole seconds.
+    warm_up: Duration,
+    duration: Duration,
+    /// The number of connections, each with one operation in flight.
     clients: u32,
 }
 
@@ -76,10 +76,6 @@ enum Variant {
     NonOwner,
     /// Quorate through `quorate proxy`
     Proxy,
-    /// Quorate at the owner, while one background scrub follows another
-    Scrubbing,
-    /// Another build of Quorate at the owner
-    OtherBuild,
     /// PostgreSQL with a round trip of 2 ms between servers
     PostgresDelayed,
     /// Quorate at the owner, with a round trip of 2 ms between servers
@@ -95,8 +91,6 @@ impl Variant {
             Self::Owner => "Quorate, owner",
             Self::NonOwner => "Quorate, non-owner",
             Self::Proxy => "Quorate, proxy",
-            Self::Scrubbing => "Quorate, scrubbing",
-            Self::OtherBuild => "Quorate, other build",
             Self::PostgresDelayed => "PostgreSQL, 2 ms",
             Self::OwnerDelayed => "Quorate, owner, 2 ms",
             Self::Sqlite => "SQLite, in process",
@@ -119,7 +113,7 @@ impl Variant {
         }
     }
 
-    fn start<'a>(self, lab: &'a Lab, options: &Options) -> Box<dyn Deployment + 'a> {
+    fn start<'a>(self, lab: &'a Lab) -> Box<dyn Deployment + 'a> {
         let delayed = self.baseline() == Self::PostgresDelayed;
         match self {
             Self::Postgres | Self::PostgresDelayed => {
@@ -127,18 +121,6 @@ impl Variant {
             }
             Self::Owner | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
                 Box::new(quorate::Cluster::start(lab, lab.nodes(3), delayed))
-            }
-            Self::Scrubbing => {
-                let nodes = lab.nodes_with(3, ["--scrub-interval", "0.1"]);
-                Box::new(quorate::Cluster::start(lab, nodes, delayed))
-            }
-            Self::OtherBuild => {
-                let binary = options.other_build.as_ref().expect("--other-build is given");
-                let binary = binary.to_string_lossy();
-                let launcher = ["sh", "-c", r#"shift; exec "$0" "$@""#, &binary];
-                let mut nodes = lab.nodes(3);
-                nodes.iter_mut().for_each(|node| node.launcher = launcher.map(String::from).into());
-                Box::new(quorate::Cluster::start(lab, nodes, delayed))
             }
             Self::Sqlite => Box::new(sqlite::Database::create(lab)),
         }
@@ -163,17 +145,16 @@ trait Deployment {
 }
 
 pub(crate) fn run(options: &Options) {
-    let (mut variants, workloads) = (selected(&options.variants), selected(&options.workloads));
-    if options.variants.is_empty() {
-        variants.retain(|variant| !matches!(variant, Variant::Scrubbing | Variant::OtherBuild));
-    }
+    let (variants, workloads) = (selected(&options.variants), selected(&options.workloads));
+    let [warm_up, duration] = [1, options.seconds].map(Duration::from_secs);
+    let load = Load { warm_up, duration, clients: options.clients };
     let mut results = Results::new(describe(options, &variants));
     for round in 1..=options.rounds {
         eprintln!("round {round} of {}", options.rounds);
         for variants in variants.chunk_by(|a, b| a.deployment() == b.deployment()) {
             in_lab(|lab| {
-                let deployment = variants[0].start(lab, options);
-                measure_all(&*deployment, variants, &workloads, options.load, &mut results);
+                let deployment = variants[0].start(lab);
+                measure_all(&*deployment, variants, &workloads, load, &mut results);
             });
         }
     }
@@ -224,7 +205,7 @@ fn measure_all(
 
 /// Describes the conditions of the run, one sentence per item.
 fn describe(options: &Options, variants: &[Variant]) -> Vec<String> {
-    let Options { rounds, load: Load { seconds, clients }, .. } = options;
+    let Options { rounds, seconds, clients, .. } = options;
     let cores = std::thread::available_parallelism().expect("the number of cores");
     let mut versions = vec![System::Quorate.describe().expect("Quorate's version")];
     if variants.iter().any(|variant| *variant == variant.baseline()) {

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use quorate_tests::Process;
 
 use super::Load;
-use super::measurement::{CpuReading, Measurement, WARM_UP};
+use super::measurement::{CpuReading, Measurement};
 use super::workload::{Parameter, Statement, Workload};
 use crate::report::Samples;
 
@@ -36,8 +36,8 @@ pub(super) fn run(
     pgbench.args([
         format!("--client={}", load.clients),
         format!("--jobs={threads}"),
-        format!("--time={}", WARM_UP.as_secs() + load.seconds),
-        format!("--progress={}", WARM_UP.as_secs()),
+        format!("--time={}", (load.warm_up + load.duration).as_secs()),
+        format!("--progress={}", load.warm_up.as_secs()),
         format!("--sampling-rate={sampling_rate}"),
     ]);
     pgbench.arg("--file").arg(script_path).arg("--log-prefix").arg(&log_prefix);

@@ -42,6 +42,10 @@ impl<'a> Cluster<'a> {
         cluster.await_row(workload::CHECK_BALANCES, &workload::BALANCED);
         cluster
     }
+
+    pub(super) fn nodes(&self) -> &[Node] {
+        &self.quorate.nodes
+    }
 }
 
 impl Deployment for Cluster<'_> {
