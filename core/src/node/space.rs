@@ -50,6 +50,8 @@ pub(crate) struct SpaceManager {
     /// `None` until the driver has measured the disk.
     measured: Option<DiskSpace>,
     level: SpaceLevel,
+    /// The level that the disk will have unless a pass frees space.
+    indicated: SpaceLevel,
     /// The spare bytes and the level that the peers know.
     reported: Option<(u64, SpaceLevel)>,
     pass: Option<Pass>,
@@ -70,13 +72,8 @@ impl SpaceManager {
             Some(Stage::Log(None)) => Some(Time::ZERO),
             Some(Stage::Log(Some(_)) | Stage::Driver) => None,
             None if !self.requests.is_empty() => Some(Time::ZERO),
-            None => (self.indicated_level() > SpaceLevel::Ample).then_some(self.next_pass),
+            None => (self.indicated > SpaceLevel::Ample).then_some(self.next_pass),
         }
-    }
-
-    /// The level that the disk will have unless a pass frees space.
-    fn indicated_level(&self) -> SpaceLevel {
-        self.measured.map_or(SpaceLevel::Ample, |space| space.level(self.level))
     }
 
     /// Starts or advances a pass.
@@ -109,7 +106,7 @@ impl SpaceManager {
     }
 
     fn start_pass_if_due(&mut self, cx: &mut Context, space: DiskSpace) {
-        let (now, indicated) = (cx.now, self.indicated_level());
+        let (now, indicated) = (cx.now, self.indicated);
         let has_shrunk = self.free_peak - space.free_bytes > space.reserve() / PASS_DIVISOR;
         let is_due = indicated > self.level || has_shrunk || now >= self.next_pass;
         if self.requests.is_empty() && !(indicated > SpaceLevel::Ample && is_due) {
@@ -142,7 +139,7 @@ impl SpaceManager {
             None | Some(Urgency::Urgent) => SpaceLevel::Exhausted,
         };
         let (before, level) = (self.level, space.level(self.level).min(worst.max(self.level)));
-        (self.measured, self.level) = (Some(space), level);
+        (self.measured, self.level, self.indicated) = (Some(space), level, space.level(level));
         self.free_peak = self.free_peak.max(space.free_bytes);
         if ends_pass {
             self.free_peak = space.free_bytes;

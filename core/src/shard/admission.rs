@@ -135,7 +135,8 @@ impl Shard {
                 && self.raft.membership().incoming.voters.contains(&node)
                 && self.raft.is_caught_up(self.now, node)
         };
-        self.admission.is_waiting() || self.policy.preferred.is_some_and(is_better)
+        self.admission.is_waiting()
+            || own > SpaceLevel::Ample && self.policy.preferred.is_some_and(is_better)
     }
 
     /// Whether a leadership transfer should wait, because the running transaction may be the only

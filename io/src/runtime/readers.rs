@@ -253,7 +253,10 @@ impl Readers {
         let mut open = cached.map_or_else(|| self.open(query), Ok)?;
         open.pin.check()?;
         let Some(reader) = &mut open.reader else { unreachable!("only an ended pin is released") };
-        open.pin.begin(ReadPurpose::Client(SqlSummary::of(&query.transaction)));
+        open.pin.begin(match query.snapshot {
+            Some(_) => ReadPurpose::Snapshot(SqlSummary::of(&query.transaction)),
+            None => ReadPurpose::Query(query.transaction.clone()),
+        });
         let limits = SqlLimits { time_ms, ..SqlLimits::default() };
         let worker = Worker::current(Some(reader.watch()));
         lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });

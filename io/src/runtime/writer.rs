@@ -20,8 +20,8 @@ use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SqliteEngine, catch_panic,
-    check_copy_integrity, panic_to_fault,
+    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SqlSummary, SqliteEngine,
+    catch_panic, check_copy_integrity, panic_to_fault,
 };
 
 /// Time limit of the background integrity check of a suspect copy: one day.
@@ -125,7 +125,8 @@ impl Writer {
         let (engine, log) = (self.engine.as_mut()?, self.log.0);
         let mut on_end = |EndedReader { purpose, age, wal_bytes }| {
             let (task, sql) = match purpose {
-                ReadPurpose::Client(sql) => (None, Some(sql.redacted())),
+                ReadPurpose::Query(query) => (None, Some(SqlSummary::of(&query).redacted())),
+                ReadPurpose::Snapshot(sql) => (None, Some(sql.redacted())),
                 ReadPurpose::Task(name) => (Some(name), None),
             };
             let ms = age.as_millis();

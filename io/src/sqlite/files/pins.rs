@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::Fault;
+use quorate_core::engine::{Fault, Transaction};
 use rusqlite::Connection;
 
 use super::wal_limit::WalLimit;
@@ -22,8 +22,10 @@ static COPIES: Mutex<BTreeMap<PathBuf, Weak<WalPins>>> = Mutex::new(BTreeMap::ne
 /// The activity of a reader.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadPurpose {
-    /// A client's query, or a snapshot whose last query this was.
-    Client(SqlSummary),
+    /// A client's running query. It is summarized only if it has to be ended.
+    Query(Transaction),
+    /// A snapshot, with its last query. It must not keep that query's parameters in memory.
+    Snapshot(SqlSummary),
     /// The named task, which reads the whole copy.
     Task(&'static str),
 }

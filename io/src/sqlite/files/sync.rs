@@ -21,6 +21,7 @@
 //! open ([`crate::sqlite::SqliteEngine::open_after_fault`]).
 
 use std::fs::File;
+use std::io::{Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
@@ -292,7 +293,8 @@ impl Syncer {
     }
 
     pub(crate) fn wal_bytes(&self) -> u64 {
-        self.wal_file.metadata().map_or(0, |wal| wal.len())
+        // This runs twice per transaction, and a seek is cheaper than a `stat`.
+        (&self.wal_file).seek(SeekFrom::End(0)).unwrap_or(0)
     }
 
     /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.

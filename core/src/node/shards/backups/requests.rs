@@ -85,6 +85,9 @@ impl Backups {
 
     /// Answers the requests whose outcome is known, and sends or fails the commands that are due.
     pub(super) fn drive_requests(&mut self, cx: &mut Context) {
+        if self.requests.accepted.is_empty() && self.requests.commands.is_empty() {
+            return;
+        }
         for request in std::mem::take(&mut self.requests.accepted) {
             let archiver = self.archivers.get(&request.log);
             let outcome = match archiver.filter(|archiver| archiver.term() == request.term) {
