@@ -511,6 +511,7 @@ impl Node {
     fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
         let Some(message) = self.shards.receive_if_idle(log, from, message) else { return };
         if let Some(shard) = self.shards.touch(log) {
+            shard.set_unwritten_bytes(self.persist.unwritten_bytes());
             shard.receive(self.now, from, message);
         } else if !(self.expects_log(log)
             && self.shards.early.hold(

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::ids::{Incarnation, Index, LinkId, LogId, NodeId, PersistId};
-use crate::raft::Ticket;
+use crate::raft::{Ticket, size_of_entry};
 use crate::storage::StorageOp;
 use crate::time::Time;
 
@@ -34,6 +34,8 @@ pub(super) struct LogBatch {
 struct InFlightBatch {
     id: PersistId,
     issued: Time,
+    /// The size of its entries.
+    entry_bytes: u64,
     /// The configuration log's commit index that this batch persists.
     commit: Index,
     tickets: Vec<(LogId, Ticket)>,
@@ -92,6 +94,7 @@ impl PersistQueue {
         self.in_flight.push_back(InFlightBatch {
             id: self.last_id,
             issued: now,
+            entry_bytes: ops.iter().map(entry_bytes_in).sum(),
             commit,
             tickets,
             actions,
@@ -104,6 +107,11 @@ impl PersistQueue {
         self.in_flight.front().map(|batch| batch.issued)
     }
 
+    /// The size of the entries that are being written, which no measurement of the disk includes.
+    pub(super) fn unwritten_bytes(&self) -> u64 {
+        self.in_flight.iter().map(|batch| batch.entry_bytes).sum()
+    }
+
     /// Completes batch `id`. Returns its Raft tickets and the actions to run.
     pub(super) fn complete(&mut self, id: PersistId) -> (Vec<(LogId, Ticket)>, Vec<AfterPersist>) {
         let batch = self.in_flight.pop_front();
@@ -113,6 +121,11 @@ impl PersistQueue {
         self.commit = self.commit.max(batch.commit);
         (batch.tickets, batch.actions)
     }
+}
+
+fn entry_bytes_in(op: &StorageOp) -> u64 {
+    let StorageOp::Append { entries, .. } = op else { return 0 };
+    entries.iter().map(|entry| size_of_entry(entry) as u64).sum()
 }
 
 /// The configuration log's commit index that `op` records, if any.

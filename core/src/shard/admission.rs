@@ -15,7 +15,7 @@ use super::{Shard, ShardError, WriteKind, entry};
 use crate::engine::{Footprint, Outcome, SqlError};
 use crate::ids::NodeId;
 use crate::marks::sometimes;
-use crate::raft::{Body, Message, Payload, Quorum};
+use crate::raft::{Body, Entry, Message, Payload, Quorum, size_of_entry};
 use crate::space::{Disk, Disks, SpaceLevel, megabytes};
 use crate::time::Time;
 
@@ -52,6 +52,8 @@ pub(super) struct Admission {
     free_page_bytes: u64,
     /// The spare bytes that this follower needs for the entry that it last declined.
     declined_bytes: u64,
+    /// The size of the entries that the node is writing, for all shards.
+    unwritten_bytes: u64,
 }
 
 impl Admission {
@@ -99,6 +101,11 @@ impl Shard {
         }
     }
 
+    /// Sets the size of the entries that the node is writing, for all shards.
+    pub(crate) fn set_unwritten_bytes(&mut self, bytes: u64) {
+        self.admission.unwritten_bytes = bytes;
+    }
+
     /// The servers that must now be sent the request to reclaim space with this `number`.
     pub(crate) fn take_reclaim_request(&mut self, number: u64) -> Option<Vec<NodeId>> {
         let wait = self.admission.wait.as_mut().filter(|wait| wait.request.is_none())?;
@@ -144,6 +151,22 @@ impl Shard {
     pub(super) fn is_space_unsettled(&self) -> bool {
         self.admission.level(self.raft.node()) > SpaceLevel::Ample
             && (self.apply_state.is_executing() || self.admission.is_waiting())
+    }
+
+    /// Fails the queued writes of sessions once half of the log reserve is used. Even their refusal
+    /// takes an entry, so clients that keep trying would fill the disk.
+    pub(super) fn refuse_unrecordable_writes(&mut self) {
+        let is_critical = |disk: &&Disk| disk.space.free_bytes < disk.space.reserve() / 2;
+        let Some(disk) = self.admission.disk(self.raft.node()).filter(is_critical) else { return };
+        let error = ShardError::Unavailable(full_disk_message(disk));
+        for write in std::mem::take(&mut self.writer.queue) {
+            match write.kind {
+                WriteKind::Idempotent(_) | WriteKind::OpenSession => {
+                    self.fail(write.id, error.clone())
+                }
+                _ => self.writer.queue.push_back(write),
+            }
+        }
     }
 
     /// Records that a batch or an interactive transaction begins.
@@ -319,12 +342,13 @@ impl Shard {
             return true;
         }
         // An entry takes space in the log, and then in the WAL.
-        let cost = |payload: &Payload| match payload {
-            Payload::Data(data) => 2 * data.len() as u64,
+        let cost = |entry: &Entry| match &entry.payload {
+            Payload::Data(data) => (size_of_entry(entry) + data.len()) as u64,
             Payload::Empty | Payload::Membership(_) => 0,
         };
-        let (backlog, space) = (2 * self.unapplied_bytes(), disk.space);
-        let total: u64 = entries.iter().map(|entry| cost(&entry.payload)).sum();
+        // Other shards take entries on the strength of the same measurement.
+        let backlog = 2 * self.unapplied_bytes().max(self.admission.unwritten_bytes);
+        let (total, space) = (entries.iter().map(cost).sum::<u64>(), disk.space);
         // Entries that were admitted before the disks filled up must still commit, and so must
         // the records of refused writes. Those may take half of the log reserve.
         let has_room = |node: NodeId| {
@@ -338,7 +362,7 @@ impl Shard {
         let fitting = entries.iter().take_while(|entry| {
             let is_stored =
                 entry.index <= last && self.raft.term_at(entry.index) == Some(entry.term);
-            let cost = if is_stored { 0 } else { cost(&entry.payload) };
+            let cost = if is_stored { 0 } else { cost(entry) };
             needed += cost;
             cost == 0 || needed <= room
         });

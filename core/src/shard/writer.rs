@@ -187,6 +187,10 @@ impl Shard {
             }
             return self.fail_queued(&error);
         }
+        self.refuse_unrecordable_writes();
+        if self.writer.queue.is_empty() {
+            return;
+        }
         // Only writes that can share a batch gain from waiting.
         let shares =
             |write: &Write| matches!(write.kind, WriteKind::Plain | WriteKind::Idempotent(_));
