@@ -603,7 +603,11 @@ impl Shard {
     fn transfer_ownership_if_needed(&mut self) {
         self.writer.transfer_pending = false;
         let now = self.now;
-        if !self.raft.is_established_leader() || self.raft.is_transferring() {
+        // A broken copy may be the reason why no entry of this term commits: a follower may need
+        // entries that only another leader can read.
+        let may_transfer =
+            self.raft.is_established_leader() || self.raft.is_leader() && self.broken().is_some();
+        if !may_transfer || self.raft.is_transferring() {
             return;
         }
         if self.copy == CopyState::Open && self.write_fault.is_none() {
@@ -619,7 +623,9 @@ impl Shard {
             self.unwritable_since.is_some_and(|since| now.since(since) >= grace_period)
         };
         let grace_period = self.limits.grace_period;
-        let successor = match self.policy.preferred {
+        // A learner cannot take over yet, and trying would delay the next attempt.
+        let is_voter = |node: &NodeId| self.raft.membership().incoming.voters.contains(node);
+        let successor = match self.policy.preferred.filter(is_voter) {
             Some(node) if node != me && self.raft.is_caught_up(now, node) => Some(node),
             _ if self.recovery.defers_handover(now) => None,
             _ if unwritable_for(grace_period * 2) => self.raft.best_successor(now, |_| true),
@@ -635,8 +641,12 @@ impl Shard {
             self.writer.transfer_pending = true;
             return;
         }
-        self.next_transfer = now + TRANSFER_RETRY_INTERVAL;
-        // Fails if the successor is not a voter, in which case this replica keeps leading.
+        // A successor with an outdated configuration hands the shard back. A caretaker soon tries
+        // again, because it refuses inserts.
+        let is_caretaker = self.policy.static_owner.is_some();
+        self.next_transfer =
+            now + if is_caretaker { grace_period * 2 } else { TRANSFER_RETRY_INTERVAL };
+        // If this fails, the replica keeps leading.
         let _ = self.raft.transfer(now, successor);
     }
 }
