@@ -17,6 +17,8 @@ use crate::time::Time;
 const REQUEST_BYTES: u64 = 64 << 10;
 /// The delay after a failure doubles this many times.
 const DOUBLINGS_MAX: u32 = 6;
+/// The owner audits by itself once its peers have declined this many times each.
+const DECLINES_PER_PEER: usize = 3;
 
 /// Why the latest audit of a shard has failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,6 +74,8 @@ pub(crate) struct AuditCycle {
     complaint: Option<(Audit, NodeId, String)>,
     failure: Option<AuditFailure>,
     failures: u32,
+    /// The consecutive audits that did not take place, for example because no peer knows the shard.
+    declines: usize,
     /// Selects the next auditor.
     turn: usize,
 }
@@ -79,7 +83,17 @@ pub(crate) struct AuditCycle {
 impl AuditCycle {
     pub(super) fn new(lane: Lane, due: Time, turn: usize) -> Self {
         let (running, complaint, failure) = (None, None, None);
-        Self { lane, due, next_listing: due, running, complaint, failure, failures: 0, turn }
+        Self {
+            lane,
+            due,
+            next_listing: due,
+            running,
+            complaint,
+            failure,
+            failures: 0,
+            declines: 0,
+            turn,
+        }
     }
 
     pub(super) fn failure(&self) -> Option<&AuditFailure> {
@@ -123,6 +137,7 @@ impl AuditCycle {
         };
         self.turn = self.turn.wrapping_add(1);
         let auditor = match self.failure {
+            _ if self.declines >= peers.len() * DECLINES_PER_PEER => None,
             // Only the server that has complained can withdraw its complaint.
             Some(AuditFailure::Unreadable { server, .. }) if peers.contains(&server) => {
                 Some(server)
@@ -142,9 +157,11 @@ impl AuditCycle {
     ) -> Option<Loss> {
         let ((audit, peer), complaint) = (self.running.take()?, self.complaint.take());
         let Some(outcome) = outcome else {
+            self.declines = self.declines.saturating_add(1);
             self.due = now + budget.settings.interval;
             return None;
         };
+        self.declines = 0;
         let failure = match (outcome, peer, complaint) {
             (Ok(Verdict::Intact { objects, bytes }), _, None) => {
                 let cost = bytes.saturating_add(objects.saturating_mul(REQUEST_BYTES));
