@@ -575,10 +575,19 @@ impl Client {
         reply: Reply,
         shard_id: Option<ShardId>,
     ) {
-        let behind = self.is_behind(connection, shard_id);
-        let Some(shard) = self.requests.pending.get(&ticket).map(|p| p.request.shard_key()) else {
-            return;
+        let Some(request) = self.requests.pending.get(&ticket).map(|p| &p.request) else { return };
+        let shard = request.shard_key();
+        // A lagging server still reads a dropped database, whose position may have been forgotten.
+        let is_dropped = |id: ShardId| {
+            self.is_behind(connection, None) && !self.layout.shards.iter().any(|s| s.log == id.log)
         };
+        let (reply, shard_id) = match (request.kind, reply) {
+            (RequestKind::Read(_), Reply::Done { .. }) if shard_id.is_some_and(is_dropped) => {
+                (Reply::Failed(ShardError::UnknownDatabase { name: shard.0.clone() }), None)
+            }
+            (_, reply) => (reply, shard_id),
+        };
+        let behind = self.is_behind(connection, shard_id);
         let is_quorum_lost = self.is_quorum_lost(&shard, connection, &reply);
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         pending.sent_on = None;
