@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 use super::Shard;
 use crate::time::Time;
 
-/// A request to reclaim space that queued writes are waiting for.
+/// The reason why queued writes do not run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WriteWait {
     /// An interactive transaction holds the write lock.
     Transaction,
     /// The engine is busy: a statement runs for long, or the disk is slow or hangs.
     Engine,
+    /// Earlier entries are not committed: the followers are slow, or are catching up.
+    Replication,
 }
 
 impl Shard {
@@ -25,7 +27,10 @@ impl Shard {
         }
         match &self.writer.interactive {
             Some(open) => Some((WriteWait::Transaction, now.since(open.begun()))),
-            None if self.apply_state.pending_calls.is_empty() => None,
+            None if self.apply_state.pending_calls.is_empty() => {
+                let is_replicating = self.raft.commit() < self.raft.last_index();
+                is_replicating.then(|| (WriteWait::Replication, self.writer.unserved_for(now)))
+            }
             None => {
                 // A slow engine keeps answering other calls, and still starts no write.
                 let silent = now.since(self.apply_state.last_response);

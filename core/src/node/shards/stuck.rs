@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::registry::ShardRegistry;
+use crate::configuration::CopyStatus;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::node::Node;
 use crate::node::context::{View, view};
@@ -128,8 +129,13 @@ pub(super) fn stuck_shard(
     };
     let shard = cx.cluster_config.filter(|_| suspect)?.shard_of(log)?;
     let me = cx.id();
-    let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) = (shard.shard.copies.keys())
-        .partition(|node| **node == me || cx.links.usable(**node).is_some());
+    // A server that has moved to another cluster is still connected, but sends no reports.
+    let is_member = |node: NodeId| {
+        let cluster = cx.links.info(node).and_then(|info| info.cluster);
+        cx.links.usable(node).is_some() && cluster == Some(shard.config.cluster)
+    };
+    let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
+        shard.shard.copies.keys().partition(|node| **node == me || is_member(**node));
     let reports =
         reachable.into_iter().map(|node| Some((node, copies.report_of(cx, shards, log, node)?)));
     let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
@@ -140,11 +146,19 @@ pub(super) fn stuck_shard(
     let (node, report) = (reports.iter().filter(|(_, report)| report.trust.obstacle.is_some()))
         .max_by_key(|(node, report)| (!has_applied_log(report), report.applied, *node == me))?;
     let CopyState::NeedsSnapshot(reason) = &report.state else { return None };
-    let may_advance = |(_, report): &(NodeId, CopyReport)| match report.state {
+    let is_deployed = |node: &NodeId| {
+        matches!(shard.shard.copies.get(node), Some(CopyStatus::Online | CopyStatus::Synchronizing))
+    };
+    let stopped_at = report.applied;
+    let may_advance = |(node, report): &(NodeId, CopyReport)| match report.state {
         CopyState::NeedsSnapshot(_) => false,
-        // An empty copy may never be deployed, and cannot repair the others.
-        CopyState::Healthy => report.applied > Index::ZERO,
-        CopyState::Opening | CopyState::Receiving(_) => true,
+        // An empty or outdated copy may never be deployed, and cannot repair the others.
+        CopyState::Healthy => {
+            report.applied > Index::ZERO && (is_deployed(node) || report.applied >= stopped_at)
+        }
+        CopyState::Opening => true,
+        // Until it knows the size, it may be asking a donor that will refuse.
+        CopyState::Receiving(progress) => progress.total > 0,
     };
     if reports.iter().any(may_advance) {
         return None;

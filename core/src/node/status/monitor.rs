@@ -5,6 +5,7 @@
 //! servers about changes. Requests never pay for them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -15,11 +16,20 @@ use crate::ids::{LinkId, NodeId};
 use crate::node::context::{Context, View, context, view};
 use crate::node::peers::links::Link;
 use crate::node::{Node, Output};
+use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
 
 /// Identifies a condition while its details change.
 type Key = (&'static str, Subject);
+
+/// The code of [`Cause::ShardNoOwner`].
+const NO_OWNER: &str = "shard_no_owner";
+
+/// How long a delayed condition must last before it is listed.
+fn delay(cx: &View) -> Duration {
+    cx.config.timings.election_max * 2
+}
 
 fn key(condition: &Condition) -> Key {
     (condition.kind().code, condition.subject.clone())
@@ -28,7 +38,8 @@ fn key(condition: &Condition) -> Key {
 /// The age of this node's delayed conditions, and the conditions exchanged with peers.
 #[derive(Default, Debug)]
 pub(crate) struct Monitor {
-    since: BTreeMap<Key, Time>,
+    /// When each began, and when it was last found.
+    since: BTreeMap<Key, (Time, Time)>,
     /// The conditions that peers should know.
     shared: Vec<Condition>,
     /// The links that were sent a list, and whether that list is still current.
@@ -39,16 +50,20 @@ pub(crate) struct Monitor {
 
 impl Monitor {
     fn is_listed(&self, cx: &View, condition: &Condition) -> bool {
-        let has_persisted =
-            |since: &Time| cx.now.since(*since) >= cx.config.timings.election_max * 2;
+        let has_persisted = |(since, _): &(Time, Time)| cx.now.since(*since) >= delay(cx);
         !condition.kind().is_delayed || self.since.get(&key(condition)).is_some_and(has_persisted)
     }
 
     /// Records the current result of the checks, and sends it to the servers that lack it.
     fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
-        let delayed = own.iter().filter(|condition| condition.kind().is_delayed).map(key);
-        let since = |key: Key| (key.clone(), self.since.get(&key).copied().unwrap_or(cx.now));
-        self.since = delayed.map(since).collect();
+        let (now, delay) = (cx.now, delay(cx));
+        for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
+            self.since.entry(key(condition)).or_insert((now, now)).1 = now;
+        }
+        // A shard whose owners last only a moment is no better off than one that has none.
+        self.since.retain(|(code, _), (_, found)| {
+            *found == now || *code == NO_OWNER && now.since(*found) < delay
+        });
         own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
         if faults::active(Fault::ConditionsNotShared) {
             own.clear();
@@ -142,10 +157,12 @@ impl Node {
             let is_credible = |condition: &Condition| {
                 let Some(name) = condition.subject.shard() else { return true };
                 let Some(shard) = config.shard(&name.database, &name.shard) else { return false };
-                // A member of the log knows its owner. Any other server may be the one cut off.
+                // A member of the log that knows its owner believes only that: any other server may
+                // be the one cut off.
+                let owner = self.replica_of(shard).and_then(Raft::leader);
                 condition.subject.server().is_some()
                     || condition.kind().blocks.is_empty()
-                    || self.replica_of(shard).is_none_or(|raft| raft.leader() == Some(*peer))
+                    || owner.is_none_or(|owner| owner == *peer)
             };
             let news = reported.iter().filter(|c| is_credible(c) && !known.contains(&key(c)));
             all.extend(news.cloned());

@@ -26,7 +26,15 @@ impl Node {
         }
         for (log, report) in self.backups.reports() {
             let Some(shard) = view!(self).listed_shard(log) else { continue };
-            let failing = report.error.clone().map(|error| Cause::BackupFailing { error });
+            // A restore rejects the same entry as the copies that made the shard stuck.
+            let stuck = self.stuck_shard(log).map(|stuck| {
+                format!(
+                    "the copies differ, so points after entry {} may not restore",
+                    stuck.applied
+                )
+            });
+            let failing =
+                report.error.clone().or(stuck).map(|error| Cause::BackupFailing { error });
             let audit = report.audit.clone().map(|failure| match failure {
                 AuditFailure::Lost(loss) => Cause::BackupLost { loss },
                 AuditFailure::Unreadable { server, reason } => {
@@ -142,11 +150,30 @@ impl ShardCheck<'_> {
         let can_vote = |voter| node.can_vote(voter) && !self.lacks_log(voter);
         let lost = raft.first_lost().filter(|_| quorum.is_met(can_vote));
         if quorum.is_met(can_vote) && lost.is_none() {
-            return Some(Cause::ShardNoOwner {
+            // An abstaining node would not hear from an owner.
+            return (!raft.abstains()).then(|| Cause::ShardNoOwner {
                 seen_by: node.server_name(),
                 voters: self.names(voters),
             });
         }
+        let voters = self.missing_voters(&voters, &can_vote, &|is_up| quorum.is_met(is_up));
+        Some(match lost {
+            Some(entry) => {
+                let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };
+                Cause::ShardEntryLost { seen_by: node.server_name(), entry: entry.0, voters }
+            }
+            None => Cause::ShardNoQuorum { voters },
+        })
+    }
+
+    /// Describes those of the `voters` that cannot vote, and the way out.
+    fn missing_voters(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        can_vote: &dyn Fn(NodeId) -> bool,
+        is_quorum: &dyn Fn(&dyn Fn(NodeId) -> bool) -> bool,
+    ) -> MissingVoters {
+        let node = self.node;
         let is_server = |voter: &NodeId| self.shard.config.servers.contains_key(voter);
         let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
         let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
@@ -157,21 +184,14 @@ impl ShardCheck<'_> {
             Some((voters.contains(server) && can_vote(*server), applied, *server))
         });
         let (config, survivor) = (self.shard.config, survivor.max());
-        let voters = MissingVoters {
+        MissingVoters {
             total: voters.len(),
             unreachable: self.names(missing().filter(is_unreachable)),
             damaged: self.names(missing().filter(|voter| self.reachable.contains(voter))),
             departed: missing().filter(|voter| !is_server(voter)).count(),
-            may_return: quorum.is_met(|voter| can_vote(voter) || is_unreachable(&voter)),
+            may_return: is_quorum(&|voter| can_vote(voter) || is_unreachable(&voter)),
             recovery: survivor.map(|(.., node)| (config.name_of(node), config.cluster.short())),
-        };
-        Some(match lost {
-            Some(entry) => {
-                let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };
-                Cause::ShardEntryLost { seen_by: node.server_name(), entry: entry.0, voters }
-            }
-            None => Cause::ShardNoQuorum { voters },
-        })
+        }
     }
 
     /// Whether another server has applied nothing although its copy works. It has then never
@@ -183,19 +203,15 @@ impl ShardCheck<'_> {
 
     /// The loss of quorum as seen from outside the log. Its members report the other cases.
     fn estimated_quorum_loss(&self) -> Option<Cause> {
-        if self.has_quorum(|node| self.reachable.contains(&node)) {
+        let can_vote = |node| self.node.can_vote(node);
+        if self.has_quorum(can_vote) {
             return None;
         }
-        let missing = self.expected_voters().filter(|node| !self.reachable.contains(node));
-        let voters = MissingVoters {
-            total: self.expected_voters().count(),
-            unreachable: self.names(missing),
-            damaged: Vec::new(),
-            departed: 0,
-            may_return: true,
-            recovery: None,
-        };
-        Some(Cause::ShardNoQuorum { voters })
+        let voters = self.expected_voters().collect();
+        let voters = self.missing_voters(&voters, &can_vote, &|is_up| self.has_quorum(is_up));
+        // The estimate is no basis for a recovery while the missing servers may still return.
+        let recovery = voters.recovery.filter(|_| !voters.may_return);
+        Some(Cause::ShardNoQuorum { voters: MissingVoters { recovery, ..voters } })
     }
 
     /// Why the leader `local` refuses writes, if it does.

@@ -15,8 +15,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         Cause::LogDamaged => (
             format!("part of the log of {subject} is unreadable, so it does not vote"),
             "Keep its data directory: it rejoins by itself once the other servers have a quorum in \
-             every log. If this persists, they have none: follow the advice of the condition that \
-             says so, or see `quorate recover --help`"
+             every log. If this persists, they have none, and `quorate status` on an undamaged \
+             server names the next step; if there is no such server, see `quorate recover --help`"
                 .to_owned(),
         ),
         Cause::Removed { needed_by } => (
@@ -81,7 +81,7 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         }
         Cause::ConfigurationBehind => (
             format!("{subject} is catching up with the cluster configuration"),
-            "If this persists, check that it can reach the coordinator".to_owned(),
+            "If this persists and its log is not damaged, check that it can reach the coordinator".to_owned(),
         ),
         Cause::MergePending => (
             format!("{subject} is joining another cluster, which may replace its databases"),
@@ -226,6 +226,13 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             ),
             "Commit or roll back that transaction, or stop its client".to_owned(),
         ),
+        Cause::WritesWaiting { owner, behind: WriteWait::Replication, seconds } => (
+            format!(
+                "writes to {subject} are queued on {owner}, which has waited {seconds} s for a \
+                 quorum to store earlier ones"
+            ),
+            "Start any servers that are down, and check the others' disks and links".to_owned(),
+        ),
         Cause::WritesWaiting { owner, behind: WriteWait::Engine, seconds } => (
             format!("writes to {subject} are queued on {owner}, which has been busy for {seconds} s"),
             format!(
@@ -278,8 +285,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::CopyNeedsSync { reason } => (
             format!("{subject} needs a full sync: {reason}"),
-            "It starts as soon as a donor is available; if this persists, check that server's disk \
-             and start any servers that are down"
+            "It starts as soon as a donor is available and the copy fits on the disk; if this \
+             persists, check that server's free space and disk, and start any servers that are down"
                 .to_owned(),
         ),
         Cause::CopySyncing { donor, done, total, rate, seconds_left } => (
@@ -301,8 +308,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::BackupFailing { error } => (
             format!("the backup of {subject} is failing: {error}"),
-            "Check the backup store; writes continue, and the owner keeps trying. If the owner's \
-             copy is corrupt and no other server has an intact one, run `quorate restore`"
+            "Check the backup store, and any condition of the owner's copy; writes continue, and \
+             the owner keeps trying"
                 .to_owned(),
         ),
         Cause::BackupInterrupted => (
