@@ -83,7 +83,8 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
             let (into, data) = (recovery.into.short(), data.display());
             println!("\nRecovered as cluster {into}. Start the node: quorate start --data {data}");
             println!(
-                "Restart every other server with an empty data directory, or with --new-identity."
+                "Restart every other server with an empty data directory, or with --new-identity.\n\
+                 A running server whose log is damaged rejoins by itself."
             );
             Ok(())
         }

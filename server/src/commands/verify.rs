@@ -61,7 +61,7 @@ pub(crate) fn run(args: &Verify) -> Result<(), Failure> {
     }
     let copies = || comparisons.iter().flat_map(|shard| shard.copies.values());
     let consequence = if copies().any(|copy| copy.disputed) {
-        "No majority decides, so nothing is replaced; `quorate status` names the choices"
+        "No majority has applied the whole log, so nothing is replaced; `quorate status` names the choices"
     } else if copies().any(|copy| copy.outvoted) {
         "The outvoted copies are being archived and replaced"
     } else {
