@@ -21,9 +21,18 @@ pub(super) fn check_no_false_alarm(world: &World, assessment: &mut Assessment) {
         let probed = assessment.probes.iter().filter(|(through, ..)| *through == host);
         let writable = probed.filter_map(|(.., log)| node.configuration()?.shard_of(*log));
         let writable: Vec<ShardName> = writable.map(ShardName::from).collect();
+        // A static server stays listed when its host returns with another identity and name.
+        let is_gone = |condition: &Condition| {
+            let config = condition.subject.server().zip(node.configuration());
+            let server = config.and_then(|(name, config)| config.by_name(name));
+            matches!(condition.cause, Cause::ServerAway { .. })
+                && server.is_some_and(|(id, _)| world.running().all(|(_, other)| other.id() != id))
+        };
         let is_false = |condition: &Condition| {
             writable.iter().any(|shard| blocks_writes(condition, shard))
-                || assessment.degraded.is_empty() && !is_configured(world, &condition.cause)
+                || assessment.degraded.is_empty()
+                    && !is_configured(world, &condition.cause)
+                    && !is_gone(condition)
         };
         if let Some(condition) = node.conditions().into_iter().filter(is_simulated).find(is_false) {
             let problem = format!("host {host} is healthy but reports {condition:?}");

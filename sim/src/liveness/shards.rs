@@ -209,6 +209,15 @@ impl ShardCheck<'_> {
     /// Whether injected flaws have left no majority of independent copies that agree and have
     /// applied the log, and a node says so.
     fn awaits_operator(&self) -> bool {
+        let is_reported = |member: &&RunningNode<'_>| {
+            StuckShard::find(&member.status.stuck, self.shard.database_name, self.shard.name)
+                .is_some()
+        };
+        self.is_undecidable() && self.members.iter().any(is_reported)
+    }
+
+    /// Whether a value has been damaged, and no majority of the shard's copies can agree.
+    fn is_undecidable(&self) -> bool {
         let voters = self.members.iter().filter_map(|member| self.shadow(member)?.membership());
         let mut holders: BTreeSet<NodeId> =
             voters.flat_map(|membership| membership.voters()).collect();
@@ -223,11 +232,7 @@ impl ShardCheck<'_> {
             self.members.iter().filter(is_independent).map(|m| self.flaw(m)).collect();
         let count = |flaw| flaws.iter().filter(|other| *other == flaw).count();
         let has_majority = flaws.iter().any(|flaw| count(flaw) * 2 > holders.len().max(2));
-        let is_reported = |member: &&RunningNode<'_>| {
-            StuckShard::find(&member.status.stuck, self.shard.database_name, self.shard.name)
-                .is_some()
-        };
-        self.world.has_damaged_values() && !has_majority && self.members.iter().any(is_reported)
+        self.world.has_damaged_values() && !has_majority
     }
 
     /// Checks that scrubs have left no difference between the copies in use.
@@ -324,6 +329,11 @@ impl ShardCheck<'_> {
         let host = member.host;
         if *status == CopyStatus::Offline {
             assessment.excuse("copy-offline");
+            return;
+        }
+        // The other copies missed the verdict, and the one that differed has not returned.
+        if self.local(member).is_some_and(|local| local.is_disputed()) && self.is_undecidable() {
+            assessment.excuse("copy-disputed");
             return;
         }
         if !self.has_intact_copy(member) {

@@ -143,9 +143,10 @@ impl DirectClients {
         i64::try_from(self.next()).unwrap_or(i64::MAX)
     }
 
-    /// Records a request that a node forwards over `link`.
+    /// Records a request that a node forwards over `link`. A node may repeat a request that is
+    /// still unanswered, and the reply may then belong to the first attempt.
     pub(super) fn record_forward(&mut self, link: LinkId, id: u64, request: IssuedRequest) {
-        self.forwarded.insert((link, id), request);
+        self.forwarded.entry((link, id)).or_insert(request);
     }
 
     /// Removes a forwarded request that is being answered. `link` is the forwarding node's link id.

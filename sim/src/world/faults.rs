@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::raft::Membership;
 use quorate_core::shard::CopyIdentity;
+use quorate_core::space::DiskSpace;
 use quorate_core::{Generation, LogId, Node, RecoveredLog};
 
 use super::{Host, PendingCrash, SimEvent, World};
@@ -210,6 +211,7 @@ impl World {
         let config = self.committed_config(dir);
         let Some(origin) = config.map(|config| config.origin) else { return Ok(()) };
         let identity = CopyIdentity::new(origin, log).to_record().value;
+        let room = self.measure(host).map_or(u64::MAX, DiskSpace::spare);
         let others: Vec<MemoryEngine> = self
             .disks
             .iter()
@@ -220,6 +222,7 @@ impl World {
             // A copy that was never written to has no shard name, so it would not count as
             // misplaced.
             .filter(|copy| name(copy).is_some_and(|name| name != identity))
+            .filter(|copy| copy.disk_bytes() <= room)
             .collect();
         let Some(other) = others.get(other % others.len().max(1)) else { return Ok(()) };
         self.disks.get_mut(dir).files(log).misplace(generation, other.clone());

@@ -59,7 +59,7 @@ impl World {
     }
 
     /// Measures a host's disk, if it is finite.
-    fn measure(&mut self, host: usize) -> Option<DiskSpace> {
+    pub(super) fn measure(&mut self, host: usize) -> Option<DiskSpace> {
         let (total_bytes, directory) = (self.disk_bytes()?, self.disks.get(self.hosts[host].dir?));
         let (mut entry_bytes, mut needed_entry_bytes) = (0, 0);
         let node = self.hosts[host].node.as_ref();
@@ -225,8 +225,14 @@ impl World {
         if lacking.is_empty() {
             return Ok(());
         }
-        for (host, _) in self.running().filter(|(_, other)| lacking.contains(&other.id())) {
-            ensure(self.was_tight(host, self.now), "refused-despite-room", || {
+        for (host, other) in self.running().filter(|(_, other)| lacking.contains(&other.id())) {
+            // A clone has the same id as its original.
+            let has_id = |host: &usize| {
+                self.hosts[*host].dir.is_some_and(|dir| self.disks.get(dir).node == other.id())
+            };
+            let is_tight =
+                (0..self.hosts.len()).filter(has_id).any(|h| self.was_tight(h, self.now));
+            ensure(is_tight, "refused-despite-room", || {
                 format!("{log:?} refuses writes because of host {host}, which only retention fills")
             })?;
         }
