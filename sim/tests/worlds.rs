@@ -48,7 +48,7 @@ fn small_swarm_campaign_is_clean() {
 }
 
 #[track_caller]
-fn assert_clean(seeds: [u64; 2]) {
+fn assert_clean<const N: usize>(seeds: [u64; N]) {
     for seed in seeds {
         let (report, _) = run(seed, Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
@@ -63,6 +63,66 @@ fn full_table_of_sightings_hides_no_cluster() {
 #[test]
 fn voter_without_the_log_is_reported_as_missing() {
     assert_clean([2_138, 2_274]);
+}
+
+#[test]
+fn followers_that_catch_up_do_not_fill_their_disk() {
+    assert_clean([50_000_115, 50_000_763]);
+}
+
+#[test]
+fn preferred_owner_takes_over_as_soon_as_it_votes() {
+    assert_clean([50_001_004]);
+}
+
+#[test]
+fn new_owner_with_an_unreadable_entry_hands_over() {
+    assert_clean([50_001_255]);
+}
+
+#[test]
+fn damaged_node_does_not_report_a_missing_owner() {
+    assert_clean([50_001_783]);
+}
+
+#[test]
+fn lost_quorum_is_reported_by_servers_with_an_outdated_membership() {
+    assert_clean([50_002_633, 50_002_726]);
+}
+
+#[test]
+fn repeated_read_may_be_confirmed_for_its_first_attempt() {
+    assert_clean([50_001_591]);
+}
+
+#[test]
+fn static_server_that_never_returns_is_reported_as_away() {
+    assert_clean([50_002_697]);
+}
+
+#[test]
+fn shard_is_reported_as_stuck_despite_outdated_or_departed_copies() {
+    assert_clean([50_004_319, 50_006_021, 50_008_854]);
+}
+
+#[test]
+fn lagging_server_does_not_answer_reads_of_a_dropped_database() {
+    assert_clean([50_004_467]);
+}
+
+#[test]
+fn refused_writes_of_sessions_do_not_fill_the_disk() {
+    assert_clean([50_006_783]);
+}
+
+#[test]
+fn writes_that_wait_for_a_slow_follower_are_reported() {
+    assert_clean([50_009_623]);
+}
+
+#[test]
+fn owner_audits_its_backup_if_no_peer_will() {
+    assert_clean([50_011_364, 50_012_643]);
 }
 
 #[test]
