@@ -128,7 +128,8 @@ fn server_without_room_hands_over_its_shard_and_catches_up_later() {
     write(&nodes[other], &insert(1));
     eventually("the new owner is reported", SETTLE_TIMEOUT, || {
         let owner = owner(&nodes[other], &nodes)?;
-        if owner == short { Err(nodes[owner].name.clone()) } else { Ok(()) }
+        let status = |node: &Node| node.run(&["status", "--db", "demo"]).1;
+        if owner == short { Err(nodes.iter().map(status).collect()) } else { Ok(()) }
     });
     // Write for longer than the interval at which a shard returns to its preferred owner.
     let (start, mut rows) = (std::time::Instant::now(), 1);

@@ -73,9 +73,14 @@ fn idle_snapshots_are_ended_at_the_owner_and_at_a_follower() {
     let nodes = start(&lab, 2);
     let tokens: Vec<String> = nodes.iter().map(Node::admin_token).collect();
     let streams = [0, 1].map(|index| snapshot(&lab, &nodes[index], &tokens[index]));
-    rewrite(&nodes, 300, 260);
+    rewrite(&nodes, 250, 260);
     for (node, mut stream) in nodes.iter().zip(streams) {
-        node.await_log(ENDED, SETTLE_TIMEOUT);
+        // A follower that applies several entries at once writes their pages only once.
+        eventually("the snapshot is ended", 4 * SETTLE_TIMEOUT, || {
+            rewrite(&nodes, 20, 260);
+            let log = node.log();
+            if log.contains(ENDED) { Ok(()) } else { Err(log) }
+        });
         assert_ended(stream.run(COUNT), "TRANSACTION_LOST");
         stream.run("ROLLBACK").unwrap();
         assert_eq!(stream.run(COUNT).unwrap(), "250");

@@ -79,13 +79,17 @@ fn vacuum_without_disk_space_fails_on_the_owner_and_waits_on_a_follower() {
             let files = ["log", "shards"].iter().flat_map(|dir| files_under(&node.data.join(dir)));
             let others = files.filter(|file| !file.ends_with("copy.sqlite"));
             let bytes: u64 = others.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-            if bytes < 3 << 20 { Ok(()) } else { Err(format!("{bytes} bytes")) }
+            // A removed file takes space until it is closed, which precedes this message.
+            let is_settled = bytes < 3 << 20 && node.log().contains("short of space");
+            if is_settled { Ok(()) } else { Err(format!("{bytes} bytes")) }
         });
         disk.fill_except(18 << 20);
     }
     nodes[owner].sql("demo", "VACUUM").assert(1, &["not enough disk space for VACUUM"]);
     disks[owner].free();
-    nodes[owner].sql("demo", "VACUUM").assert(0, &[]);
+    // The shard may first have to move to the server that has room again.
+    let vacuum = || nodes[owner].sql("demo", "VACUUM").check(0, &[]);
+    eventually("VACUUM succeeds", SETTLE_TIMEOUT, vacuum);
     nodes[follower].await_log("vacuum postponed", SETTLE_TIMEOUT);
     nodes[owner].sql("demo", "INSERT INTO big VALUES ('later')").assert(0, &[]);
     await_verified(&nodes[owner], "demo");
