@@ -6,6 +6,7 @@
 //!
 //! A follower without room declines entries, and lags until it has room again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,8 +43,10 @@ pub(super) struct Admission {
     reclaimed_at: Option<Time>,
     /// The first queued write has waited for space to be reclaimed.
     has_waited: bool,
-    /// The executing batch is refused if it does not fit.
+    /// The executing batch is refused if it does not fit on a server in `asked`.
     is_last_attempt: bool,
+    /// The servers that have been asked to reclaim space since effects were last admitted.
+    asked: BTreeSet<NodeId>,
     /// This many writes get a batch each, to find out which of them fit.
     singles: usize,
     /// The owner's room for changed pages when the executing transaction began.
@@ -89,6 +92,7 @@ impl Admission {
     }
 
     fn wait_for(&mut self, servers: Vec<NodeId>) {
+        self.asked.extend(&servers);
         self.wait = Some(ReclaimWait { servers, request: None });
     }
 }
@@ -212,7 +216,10 @@ impl Shard {
             self.rollback_if(bytes > 0);
             return self.requeue(batch.writes);
         }
-        if !lacking.is_empty() && !self.admission.is_last_attempt && (bytes > 0 || !finishes) {
+        // An attempt that fills the owner's disk does not reveal which followers lack room too.
+        let is_final = self.admission.is_last_attempt
+            && lacking.iter().all(|node| self.admission.asked.contains(node));
+        if !lacking.is_empty() && !is_final && (bytes > 0 || !finishes) {
             sometimes!(WriteAwaitsSpace);
             self.admission.wait_for(lacking);
             if finishes {
@@ -235,6 +242,7 @@ impl Shard {
         errors.for_each(|error| self.explain_disk_full(error));
         if bytes > 0 {
             self.admission.reclaimed_at = None;
+            self.admission.asked.clear();
         }
         if let Some(footprint) = footprint {
             self.admission.free_page_bytes = footprint.free_page_bytes;
