@@ -10,8 +10,9 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{
     ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef,
 };
+use quorate_core::node::{Cause, Condition};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, DatabaseId, LogId, NodeId};
+use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
 use quorate_io::config::DatabaseConfig;
 use serde_json::json;
 
@@ -26,8 +27,8 @@ use crate::random::random_bytes;
 
 pub(crate) async fn list(State(app): State<App>) -> Result<Response, Response> {
     let status = app.status().await?;
-    let configuration = status.configuration.ok_or_else(not_in_cluster)?;
-    Ok(Json(views(&configuration, &status.unreachable)).into_response())
+    let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
+    Ok(Json(views(&app, configuration, &status)).into_response())
 }
 
 pub(crate) async fn show(
@@ -35,9 +36,8 @@ pub(crate) async fn show(
     Path(name): Path<String>,
 ) -> Result<Response, Response> {
     let status = app.status().await?;
-    let configuration = status.configuration.ok_or_else(not_in_cluster)?;
-    let view =
-        views(&configuration, &status.unreachable).into_iter().find(|view| view.name == name);
+    let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
+    let view = views(&app, configuration, &status).into_iter().find(|view| view.name == name);
     let (Some(mut view), Some(existing)) = (view, configuration.databases.get(&name)) else {
         return Err(error_response(StatusCode::NOT_FOUND, &unknown_database(&name).to_string()));
     };
@@ -53,7 +53,8 @@ fn unknown_database(name: &str) -> Rejection {
     Rejection::UnknownDatabase { name: name.chars().take(80).collect() }
 }
 
-fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseView> {
+fn views(app: &App, configuration: &Configuration, status: &Status) -> Vec<DatabaseView> {
+    let layout = app.handle.layout();
     let view = |name: &str, id: DatabaseId, awaited_from| DatabaseView {
         name: name.to_owned(),
         id: id.to_string(),
@@ -65,7 +66,8 @@ fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseV
     for shard in configuration.shards() {
         let name = shard.database_name;
         let view = views.entry(name).or_insert_with(|| view(name, shard.database.id, None));
-        view.shards.insert(shard.name.to_owned(), shard_view(shard, unreachable));
+        let elected = layout.owners.get(&shard.shard.log).map(|(node, _)| *node);
+        view.shards.insert(shard.name.to_owned(), shard_view(shard, elected, status));
     }
     // Pending imports reserve their names, so they cannot collide with existing databases.
     for reservation in configuration.reservations.values() {
@@ -77,12 +79,22 @@ fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseV
     views.into_values().collect()
 }
 
-fn shard_view(shard: ShardRef<'_>, unreachable: &[NodeId]) -> ShardView {
-    let name = |node| shard.config.name_of(node);
+fn shard_view(shard: ShardRef<'_>, elected: Option<NodeId>, status: &Status) -> ShardView {
+    let (name, unreachable) = (|node| shard.config.name_of(node), &status.unreachable);
     let copies = shard.shard.copies.iter();
     let copies =
         copies.map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
+    // The configuration does not know that a server has yielded its shards for lack of space.
+    let has_yielded = |node: NodeId| {
+        let is_about_node = |condition: &Condition| {
+            matches!(condition.cause, Cause::DiskLow { .. } | Cause::DiskFull { .. })
+                && condition.subject.server() == Some(&name(node))
+        };
+        shard.shard.owner.is_none() && status.conditions.iter().any(is_about_node)
+    };
     let owner = shard.preferred_owner();
+    let owner =
+        owner.map(|preferred| elected.filter(|_| has_yielded(preferred)).unwrap_or(preferred));
     let caretaker = shard.preferred_leader().filter(|_| owner.is_none());
     ShardView {
         owner: owner.map(name),
