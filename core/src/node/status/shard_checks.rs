@@ -156,7 +156,7 @@ impl ShardCheck<'_> {
                 voters: self.names(voters),
             });
         }
-        let voters = self.missing_voters(&voters, &can_vote, &|is_up| quorum.is_met(is_up));
+        let voters = self.missing_voters(&voters, &can_vote, |is_up| quorum.is_met(is_up));
         Some(match lost {
             Some(entry) => {
                 let voters = MissingVoters { may_return: !voters.unreachable.is_empty(), ..voters };
@@ -171,7 +171,7 @@ impl ShardCheck<'_> {
         &self,
         voters: &BTreeSet<NodeId>,
         can_vote: &dyn Fn(NodeId) -> bool,
-        is_quorum: &dyn Fn(&dyn Fn(NodeId) -> bool) -> bool,
+        is_quorum: impl Fn(&dyn Fn(NodeId) -> bool) -> bool,
     ) -> MissingVoters {
         let node = self.node;
         let is_server = |voter: &NodeId| self.shard.config.servers.contains_key(voter);
@@ -208,7 +208,7 @@ impl ShardCheck<'_> {
             return None;
         }
         let voters = self.expected_voters().collect();
-        let voters = self.missing_voters(&voters, &can_vote, &|is_up| self.has_quorum(is_up));
+        let voters = self.missing_voters(&voters, &can_vote, |is_up| self.has_quorum(is_up));
         // The estimate is no basis for a recovery while the missing servers may still return.
         let recovery = voters.recovery.filter(|_| !voters.may_return);
         Some(Cause::ShardNoQuorum { voters: MissingVoters { recovery, ..voters } })
