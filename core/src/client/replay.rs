@@ -98,7 +98,13 @@ impl Client {
     /// once it has been replayed.
     #[must_use]
     pub fn current_transaction(&self, id: TransactionId) -> TransactionId {
-        match self.replays.journals.get(Handle::Transaction(id)).map(|journal| journal.current) {
+        let (handle, Replays { journals, calls }) = (Handle::Transaction(id), &self.replays);
+        // A pending request outlives an evicted journal.
+        let of_request = || {
+            let (ticket, _) = calls.iter().find(|(_, call)| call.handle == handle)?;
+            Some(self.requests.pending.get(ticket)?.request.target()?.0)
+        };
+        match journals.get(handle).map(|journal| journal.current).or_else(of_request) {
             Some(Handle::Transaction(current)) => current,
             Some(Handle::Snapshot(_)) | None => id,
         }

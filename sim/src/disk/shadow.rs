@@ -91,9 +91,6 @@ pub(crate) struct ShadowLog {
     base_at_start: Index,
 }
 
-/// The number of memberships that a node remembers from the compacted part of its log.
-const MEMBERSHIPS_REMEMBERED: usize = 16;
-
 impl ShadowLog {
     pub(crate) fn empty(log: LogId, cluster: Option<ClusterId>) -> Self {
         Self {
@@ -174,9 +171,9 @@ impl ShadowLog {
         self.memberships.iter().rev().find(|(at, _)| *at <= index).map(|(_, m)| m)
     }
 
-    /// The first index for which the node still knows the membership. For earlier entries it uses
-    /// the membership at this index.
-    pub(crate) fn remembered_from(&self) -> Index {
+    /// The first index for which a node that remembers `past_max` compacted memberships still knows
+    /// the membership. For earlier entries it uses the membership at this index.
+    pub(crate) fn remembered_from(&self, past_max: usize) -> Index {
         let compacted =
             self.memberships.iter().filter(|(at, _)| *at > self.base_at_start && *at <= self.base);
         let mut governing = self.membership_at(self.base_at_start);
@@ -187,7 +184,7 @@ impl ShadowLog {
                 governing = Some(membership);
             }
         }
-        changes[changes.len().saturating_sub(MEMBERSHIPS_REMEMBERED)]
+        changes.get(changes.len().saturating_sub(past_max)).copied().unwrap_or(self.base)
     }
 
     /// The membership that was in force when [`ShadowLog::begin_event`] was last called.
@@ -383,20 +380,21 @@ mod tests {
         let entries = (1..=20).flat_map(|i| [entry(2 * i - 1, 1), changed(i)]).collect();
         log.apply(&StorageOp::Append { log: LOG, entries });
         let compact = |index, node| snapshot(index, 1, node, false);
-        assert_eq!(log.remembered_from(), Index::ZERO, "nothing is compacted");
+        assert_eq!(log.remembered_from(16), Index::ZERO, "nothing is compacted");
         log.apply(&compact(31, 15));
         assert_eq!(
-            log.remembered_from(),
+            log.remembered_from(16),
             Index::ZERO,
             "the initial membership and fifteen changes"
         );
         log.apply(&compact(35, 17));
-        assert_eq!(log.remembered_from(), Index(4));
+        assert_eq!(log.remembered_from(16), Index(4));
         log.apply(&compact(40, 20));
-        assert_eq!(log.remembered_from(), Index(10));
+        assert_eq!(log.remembered_from(16), Index(10));
+        assert_eq!(log.remembered_from(0), Index(40));
         log.on_process_start();
         assert_eq!(
-            log.remembered_from(),
+            log.remembered_from(16),
             Index(40),
             "a restarted process knows only the snapshot's membership"
         );

@@ -19,7 +19,6 @@ use crate::checks::ShardKey;
 use crate::checks::copies::WriteAck;
 use crate::checks::workloads::{Operation, RequestRecord, first_integer};
 use crate::counts::Count;
-use crate::disk::ShadowLog;
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation};
 use crate::plan::ClientPlan;
@@ -471,7 +470,8 @@ impl World {
         let directory = self.hosts[host].dir.map(|dir| self.disks.get(dir));
         let written =
             directory.and_then(|directory| directory.written(log)).filter(|_| may_be_retry);
-        let known_from = written.map(ShadowLog::remembered_from).unwrap_or_default();
+        let past_max = self.plan.limits.past_memberships_max;
+        let known_from = written.map(|log| log.remembered_from(past_max)).unwrap_or_default();
         Some(WriteAck { log, at: *at, known_from, rule: shard.write_quorum(), asynchronous })
     }
 }
