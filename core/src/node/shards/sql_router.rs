@@ -3,6 +3,7 @@
 
 mod progress;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -188,12 +189,12 @@ impl SqlRouter {
         kind: SqlKind,
     ) -> Result<SqlKind, ShardError> {
         // Look the shard up lazily: writes, which are the majority, do not need it.
-        let shard = || cx.listed_shard(target.log);
-        let linearizable = || shard().is_some_and(ShardRef::reads_are_linearizable);
+        let shard = LazyCell::new(|| cx.listed_shard(target.log));
+        let linearizable = || shard.is_some_and(ShardRef::reads_are_linearizable);
         let consistency = match kind {
             SqlKind::Read(Consistency::AsConfigured) => {
                 let read_own_writes = || {
-                    shard().is_some_and(ShardRef::read_your_writes)
+                    shard.is_some_and(ShardRef::read_your_writes)
                         && !faults::active(Fault::ReadWatermarkIgnored)
                 };
                 match self.watermarks.get(target).filter(|_| read_own_writes()) {

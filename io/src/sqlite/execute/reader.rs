@@ -8,6 +8,7 @@ use quorate_core::engine::{
     ConnectionState, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits,
     Transaction,
 };
+use quorate_core::spool::split_hint;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -226,18 +227,19 @@ impl SqliteReader {
         if let Some(sql) = strip_describe(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
         }
+        let (_, sql) = split_hint(&statement.sql);
         // A reload would keep a rollback from removing the temporary objects.
-        if checks_integrity(&statement.sql) && !self.has_temp {
+        if checks_integrity(sql) && !self.has_temp {
             self.reconnect_virtual_tables()?;
         }
         let read_only = || {
             refusal(SqlErrorKind::ReadOnly, "the statement writes, but this request is read-only")
         };
-        if AlterColumn::parse(&statement.sql).is_some() {
+        if AlterColumn::parse(sql).is_some() {
             return Err(read_only());
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
-        let vacuums = VacuumCommand::parse(&statement.sql).map(|vacuum| vacuum.writes(&self.conn));
+        let vacuums = VacuumCommand::parse(sql).map(|vacuum| vacuum.writes(&self.conn));
         let vacuums = vacuums.transpose().map_err(|error| self.statements.map_error(&error))?;
         if vacuums == Some(true) || writes(&prepared, &info) {
             return Err(read_only());
