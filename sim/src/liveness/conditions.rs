@@ -47,10 +47,9 @@ fn is_configured(world: &World, cause: &Cause) -> bool {
     match cause {
         Cause::ServersAwaited { .. } | Cause::ServersExpected { .. } => true,
         Cause::ClockWrong { .. } => {
-            (0..world.hosts.len()).any(|host| {
-                // A jump of the monotonic clock looks like one of the wall clock.
-                world.wall_clock(host) != world.true_time() || world.hosts[host].jumped_at > 0
-            })
+            // A wrong monotonic clock looks like a jump of the wall clock.
+            world.disturbs_monotonic_clock(|_| true)
+                || (0..world.hosts.len()).any(|host| world.wall_clock(host) != world.true_time())
         }
         _ => false,
     }

@@ -49,7 +49,7 @@ impl World {
     }
 
     /// Whether the schedule disturbs the monotonic clock of a host that `filter` accepts.
-    pub(super) fn disturbs_monotonic_clock(&self, filter: impl Fn(usize) -> bool) -> bool {
+    pub(crate) fn disturbs_monotonic_clock(&self, filter: impl Fn(usize) -> bool) -> bool {
         self.schedule.iter().any(|due| match due.action {
             Action::Drift { host, .. } | Action::Jump { host, .. } => filter(host),
             _ => false,
