@@ -121,6 +121,26 @@ fn writes_that_wait_for_a_slow_follower_are_reported() {
 }
 
 #[test]
+fn writes_that_wait_behind_a_series_of_transactions_are_reported() {
+    assert_clean([50_015_626]);
+}
+
+#[test]
+fn drifting_clock_of_a_lone_server_may_be_reported() {
+    assert_clean([50_015_698]);
+}
+
+#[test]
+fn retry_is_judged_by_a_membership_that_the_owner_remembers() {
+    assert_clean([50_017_120]);
+}
+
+#[test]
+fn replayed_commit_is_retried_after_its_journal_was_evicted() {
+    assert_clean([50_019_247]);
+}
+
+#[test]
 fn owner_audits_its_backup_if_no_peer_will() {
     assert_clean([50_011_364, 50_012_643]);
 }

@@ -503,6 +503,7 @@ impl Shard {
     /// SQLite commit fails, the copy is reopened and applies the entry from the log.
     fn commit_open(&mut self) {
         let Some(batch) = self.writer.open.take() else { return };
+        self.writer.record_progress(self.now);
         self.apply_state.unsynced_bytes += batch.bytes;
         if self.runs.is_active() {
             self.apply_state.run_bytes += batch.bytes;

@@ -10,7 +10,7 @@ use crate::time::Time;
 /// The reason why queued writes do not run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WriteWait {
-    /// An interactive transaction holds the write lock.
+    /// Interactive transactions hold the write lock, and none commits.
     Transaction,
     /// The engine is busy: a statement runs for long, or the disk is slow or hangs.
     Engine,
@@ -25,16 +25,20 @@ impl Shard {
         if self.writer.queue.is_empty() {
             return None;
         }
-        match &self.writer.interactive {
-            Some(open) => Some((WriteWait::Transaction, now.since(open.begun()))),
-            None if self.apply_state.pending_calls.is_empty() => {
-                let is_replicating = self.raft.commit() < self.raft.last_index();
-                is_replicating.then(|| (WriteWait::Replication, self.writer.unserved_for(now)))
+        let unserved = self.writer.unserved_for(now);
+        let is_engine_idle = self.apply_state.pending_calls.is_empty();
+        match self.writer.interactive.as_ref().map(|open| now.since(open.begun())) {
+            Some(open_for) if is_engine_idle || open_for >= unserved => {
+                Some((WriteWait::Transaction, open_for.max(unserved)))
             }
-            None => {
+            None if is_engine_idle => {
+                let is_replicating = self.raft.commit() < self.raft.last_index();
+                is_replicating.then(|| (WriteWait::Replication, unserved))
+            }
+            _ => {
                 // A slow engine keeps answering other calls, and still starts no write.
                 let silent = now.since(self.apply_state.last_response);
-                Some((WriteWait::Engine, silent.max(self.writer.unserved_for(now))))
+                Some((WriteWait::Engine, silent.max(unserved)))
             }
         }
     }

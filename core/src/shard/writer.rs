@@ -107,7 +107,8 @@ pub(super) struct Writer {
     /// The last request that exceeded [`SHARED_BATCH_TIMEOUT`].
     slow: Option<RequestId>,
     clock: LogClock,
-    /// When the queue was last empty, or last had writes taken for execution.
+    /// When the queue was last empty, or a write was last executed or committed. A transaction that
+    /// only takes the lock does not count, because a series of them can starve the queue.
     served: Time,
 }
 
@@ -120,7 +121,12 @@ impl Writer {
         self.queue.push_back(write);
     }
 
-    /// How long the queue has held writes without any of them starting.
+    /// Records that a write has been started or committed.
+    pub(super) fn record_progress(&mut self, now: Time) {
+        self.served = now;
+    }
+
+    /// How long the queue has held writes without any progress.
     pub(super) fn unserved_for(&self, now: Time) -> Duration {
         now.since(self.served)
     }
@@ -200,7 +206,6 @@ impl Shard {
             return;
         }
         let time = self.log_time();
-        self.writer.served = self.now;
         let writes = self.take_next_writes(time);
         if writes.is_empty() {
             self.begin_next();
@@ -212,6 +217,7 @@ impl Shard {
         if writes.is_empty() {
             return;
         }
+        self.writer.record_progress(self.now);
         let batch =
             self.writer.schema_gate.filter_batch(&writes, self.policy.ddl_refusal.as_deref());
         let (term, limits) = (self.raft.term(), self.sql_limits(&writes));

@@ -221,8 +221,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::WritesWaiting { owner, behind: WriteWait::Transaction, seconds } => (
             format!(
-                "writes to {subject} are queued on {owner} behind a transaction that has been open \
-                 for {seconds} s"
+                "writes to {subject} are queued on {owner} behind an open transaction, and none \
+                 has committed for {seconds} s"
             ),
             "Commit or roll back that transaction, or stop its client".to_owned(),
         ),
