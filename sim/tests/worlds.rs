@@ -141,6 +141,11 @@ fn replayed_commit_is_retried_after_its_journal_was_evicted() {
 }
 
 #[test]
+fn restored_directory_fits_on_its_disk() {
+    assert_clean([50_021_137]);
+}
+
+#[test]
 fn owner_audits_its_backup_if_no_peer_will() {
     assert_clean([50_011_364, 50_012_643]);
 }

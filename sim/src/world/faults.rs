@@ -318,6 +318,7 @@ impl World {
         self.counts.add(Count::Restores);
         trace_host!(self, host, Disk, "host {host}: data directory rolled back to a backup");
         self.disks.get_mut(dir).restore(old);
+        self.make_room_for_directory(host);
         self.schedule_start(host, MS);
         Ok(())
     }

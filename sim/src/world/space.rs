@@ -133,7 +133,16 @@ impl World {
     }
 
     pub(super) fn return_space(&mut self, host: usize, bytes: u64) {
-        self.hosts[host].space.foreign_bytes -= bytes;
+        let space = &mut self.hosts[host].space;
+        space.foreign_bytes = space.foreign_bytes.saturating_sub(bytes);
+    }
+
+    /// Clears the rest of the disk if a directory that was just restored does not fit on it.
+    pub(super) fn make_room_for_directory(&mut self, host: usize) {
+        if self.measure(host).is_some_and(|space| space.spare() == 0) {
+            let space = &mut self.hosts[host].space;
+            (space.foreign_bytes, space.store_bytes) = (0, space.entry_bytes);
+        }
     }
 
     /// Starts to carry out [`quorate_core::Output::ReclaimSpace`].
