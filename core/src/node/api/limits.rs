@@ -61,7 +61,7 @@ pub struct NodeLimits {
     pub backup_uploads_max: usize,
     /// Maximum number of backup snapshots and prunings in flight.
     pub backup_maintenance_max: usize,
-    /// Maximum number of audits in this node's backup store. Only a store that hangs reaches it.
+    /// Maximum number of audits in this node's backup store. Further ones are declined.
     pub backup_audits_max: usize,
     /// Maximum number of a backup's watermarks that wait for their confirmation and their entries;
     /// at least 2.

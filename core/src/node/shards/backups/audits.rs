@@ -33,6 +33,8 @@ struct Running {
 pub(super) struct Audits {
     running: BTreeMap<u64, Running>,
     last_id: u64,
+    /// When this node last began an audit in its store, for any owner.
+    last_call: Time,
 }
 
 impl Backups {
@@ -92,9 +94,12 @@ impl Backups {
         };
         let running = self.count_calls(|caller| matches!(caller, Caller::Audit(..)));
         if running >= cx.config.node_limits.backup_audits_max {
-            let error = "earlier requests to the store have not returned".to_owned();
-            return self.answer_audit(cx, link, id, Some(Err(error)));
+            // A burst of audits says nothing about the store, so the owner asks again later.
+            let hangs = cx.now.since(self.audits.last_call) > TIMEOUT_MIN;
+            let error = || Err("earlier requests to the store have not returned".to_owned());
+            return self.answer_audit(cx, link, id, hangs.then(error));
         }
+        self.audits.last_call = cx.now;
         let (database, shard) = (shard.database_name.to_owned(), shard.name.to_owned());
         let op = BackupOp::Audit(Timeline { database, shard, cluster, log }, audit);
         self.call(cx, Caller::Audit(link, id), op);
