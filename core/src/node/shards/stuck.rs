@@ -10,6 +10,7 @@ use crate::configuration::CopyStatus;
 use crate::ids::{Generation, Index, LogId, NodeId};
 use crate::node::Node;
 use crate::node::context::{View, view};
+use crate::node::status::advice;
 use crate::node::sync::Copies;
 use crate::shard::{Obstacle, Shard};
 use crate::transfer::{CopyReport, CopyState};
@@ -136,8 +137,11 @@ pub(super) fn stuck_shard(
     };
     let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
         shard.shard.copies.keys().partition(|node| **node == me || is_member(**node));
-    let reports =
-        reachable.into_iter().map(|node| Some((node, copies.report_of(cx, shards, log, node)?)));
+    let reports = reachable.into_iter().filter_map(|node| {
+        let report = copies.report_of(cx, shards, log, node).map(|report| (node, report));
+        // A server with a damaged log creates no copies, so its report may never come.
+        (report.is_some() || !advice::is_damaged(cx, node)).then_some(report)
+    });
     let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
     let has_applied_log = |report: &CopyReport| {
         matches!(report.trust.obstacle, Some(Obstacle::Disputed | Obstacle::Outvoted))
