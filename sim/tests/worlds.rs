@@ -126,6 +126,21 @@ fn writes_that_wait_behind_a_series_of_transactions_are_reported() {
 }
 
 #[test]
+fn writes_that_wait_after_leaving_the_queue_are_reported() {
+    assert_clean([50_025_647, 50_026_136, 50_029_109]);
+}
+
+#[test]
+fn stuck_shard_is_reported_without_word_from_a_damaged_server() {
+    assert_clean([50_030_514]);
+}
+
+#[test]
+fn burst_of_audits_is_not_a_failing_store() {
+    assert_clean([50_030_377, 50_030_968]);
+}
+
+#[test]
 fn drifting_clock_of_a_lone_server_may_be_reported() {
     assert_clean([50_015_698]);
 }

@@ -21,8 +21,8 @@ impl Shard {
             // A retry of a request that is still waiting for the write quorum.
             awaiting.batch.results.extend(batch.results);
         } else {
-            let membership = governing.clone();
-            self.writer.awaiting_quorum.insert(batch.at.index, QuorumWait { batch, membership });
+            let wait = QuorumWait { batch, membership: governing.clone(), since: self.now };
+            self.writer.awaiting_quorum.insert(wait.batch.at.index, wait);
         }
     }
 

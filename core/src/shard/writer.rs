@@ -80,6 +80,8 @@ pub(super) struct QuorumWait {
     /// The membership that governs the entry. Stored here because the entry may be compacted before
     /// the quorum is reached.
     pub membership: Membership,
+    /// When the wait began.
+    pub since: Time,
 }
 
 /// The owner's pending writes, by stage.
@@ -107,15 +109,15 @@ pub(super) struct Writer {
     /// The last request that exceeded [`SHARED_BATCH_TIMEOUT`].
     slow: Option<RequestId>,
     clock: LogClock,
-    /// When the queue was last empty, or a write was last executed or committed. A transaction that
-    /// only takes the lock does not count, because a series of them can starve the queue.
+    /// When a write last arrived at an idle writer, started or committed. A transaction that only
+    /// takes the lock does not count, because a series of them can starve the queue.
     served: Time,
 }
 
 impl Writer {
     /// Queues `write` behind the others.
     pub(super) fn enqueue(&mut self, now: Time, write: Write) {
-        if self.queue.is_empty() {
+        if self.queue.is_empty() && self.open.is_none() && self.interactive.is_none() {
             self.served = now;
         }
         self.queue.push_back(write);
@@ -126,7 +128,7 @@ impl Writer {
         self.served = now;
     }
 
-    /// How long the queue has held writes without any progress.
+    /// How long writes have been pending without any progress.
     pub(super) fn unserved_for(&self, now: Time) -> Duration {
         now.since(self.served)
     }

@@ -134,7 +134,7 @@ causes! {
     /// Shard: a copy contradicts that of its `owner`, which runs no writes until a comparison ends.
     CopiesInDoubt { owner: String }
         => Kind::new(Critical, "copies_in_doubt", "WRITES").blocking(&[Writes]).delayed();
-    /// Shard: writes are queued at its `owner`, behind something that has lasted for `seconds`.
+    /// Shard: writes are pending at its `owner`, because of something that has lasted for `seconds`.
     WritesWaiting { owner: String, behind: WriteWait, seconds: u64 }
         => Kind::new(Warning, "writes_waiting", "WAITING");
     /// Shard: it is being created or imported, and has no complete copy yet.

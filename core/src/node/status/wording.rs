@@ -221,20 +221,20 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::WritesWaiting { owner, behind: WriteWait::Transaction, seconds } => (
             format!(
-                "writes to {subject} are queued on {owner} behind an open transaction, and none \
+                "writes to {subject} are waiting on {owner} behind an open transaction, and none \
                  has committed for {seconds} s"
             ),
             "Commit or roll back that transaction, or stop its client".to_owned(),
         ),
         Cause::WritesWaiting { owner, behind: WriteWait::Replication, seconds } => (
             format!(
-                "writes to {subject} are queued on {owner}, which has waited {seconds} s for a \
-                 quorum to store earlier ones"
+                "writes to {subject} are waiting on {owner}, which has needed over {seconds} s for \
+                 a quorum to store one"
             ),
             "Start any servers that are down, and check the others' disks and links".to_owned(),
         ),
         Cause::WritesWaiting { owner, behind: WriteWait::Engine, seconds } => (
-            format!("writes to {subject} are queued on {owner}, which has been busy for {seconds} s"),
+            format!("writes to {subject} are waiting on {owner}, which has been busy for {seconds} s"),
             format!(
                 "If a long statement is running, wait for it or stop its client; otherwise check \
                  the disk of {owner}"

@@ -102,6 +102,6 @@ fn writes_behind_a_long_statement_are_reported_but_take_no_node_out_of_service()
         world.run(SECOND / 10);
     }
     let report = await_condition(&mut world, 1, "writes_waiting");
-    assert!(report.message.contains("demo/main are queued on n0"), "{report}");
+    assert!(report.message.contains("demo/main are waiting on n0"), "{report}");
     assert_eq!(world.node(1).readiness(ReadyFor::Write, None), Ok(()));
 }
