@@ -15,10 +15,9 @@
 //! [`ShardBootstrap::pending_voters`]. It leaves that set permanently when the log's leader has
 //! seen it hold the log, or when it loses its placement or is removed from the cluster.
 //!
-//! There is one exception: an unplaced voter stays in the set if the log has never had a leader and
-//! the remaining voters are no quorum without it. Otherwise the log could never start after its
-//! tie-breaker crashed before writing the first entry and was removed. This is safe because the
-//! membership does not change until a leader was seen, so no voter has deleted the log.
+//! There is one exception: no voter leaves the set before the log has had a leader, because the
+//! log may not be able to start without it if others fail. This is safe because the membership does
+//! not change until a leader was seen, so no voter has deleted the log.
 //!
 //! The set alone is not enough, because a restarted node replays old configuration versions in
 //! which it is still pending. A node that deletes logs must also follow these rules:
@@ -36,7 +35,7 @@ use std::collections::BTreeSet;
 use super::cluster::Configuration;
 use super::database::{Shard, ShardBootstrap};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
-use crate::raft::{Entry, Membership, Payload, Quorum, VoterSet};
+use crate::raft::{Entry, Membership, Payload, VoterSet};
 
 impl ShardBootstrap {
     pub(super) fn new(
@@ -50,15 +49,10 @@ impl ShardBootstrap {
         Self { first, pending_voters: voters, led: false, origin: None }
     }
 
-    /// Removes the pending voters that lost their placement, unless the log could not start without
-    /// them.
+    /// Removes the pending voters that lost their placement, once the log has had a leader.
     fn remove_unplaced(&mut self, placed: &BTreeSet<NodeId>) {
-        let unplaced: Vec<NodeId> = self.pending_voters.difference(placed).copied().collect();
-        for node in unplaced {
-            let remains = |id: NodeId| id != node && self.pending_voters.contains(&id);
-            if self.led || Quorum::of(&self.first).is_met(remains) {
-                self.pending_voters.remove(&node);
-            }
+        if self.led {
+            self.pending_voters.retain(|node| placed.contains(node));
         }
     }
 }

@@ -63,11 +63,12 @@ fn voters_placed_again_cannot_form_a_second_quorum() {
 #[test]
 fn removed_or_replaced_voter_never_initializes_the_log_again() {
     let config = with_new_shard(&["a", "b", "c"]);
+    let config = after(&config, &log_initialized(&config, "notes", &[1]));
     let removed = after(&config, &remove(2, RemoveReason::Unreachable));
     let rejoined = after(&removed, &join(2, "b"));
-    assert_eq!(pending_voters(&rejoined, "notes"), nodes(&[1, 3]));
+    assert_eq!(pending_voters(&rejoined, "notes"), nodes(&[3]));
     let wiped = after(&after(&config, &away(3)), &join(9, "c"));
-    assert_eq!(pending_voters(&wiped, "notes"), nodes(&[1, 2]));
+    assert_eq!(pending_voters(&wiped, "notes"), nodes(&[2]));
 }
 
 #[test]
@@ -99,31 +100,11 @@ fn removed_voter_stays_pending_if_the_log_cannot_start_without_it() {
 }
 
 #[test]
-fn pending_voters_are_a_quorum_until_the_log_has_a_leader() {
-    // Remove and rejoin one to five voters in random order.
-    for count in 1..=5_u128 {
-        let names = ["a", "b", "c", "d", "e", "f"];
-        let config = with_new_shard(&names[..count as usize]);
-        let config = after(&config, &join(6, "f"));
-        let first = shard(&config, "notes").shard.bootstrap.clone().unwrap().first;
-        for seed in 0..200_u64 {
-            let mut state = Some(config.clone());
-            let mut random = seed;
-            for _ in 0..8 {
-                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                let server = u128::from((random >> 33) % 5 + 1);
-                let name = names[usize::try_from(server).unwrap() - 1];
-                let command = match (random >> 40) % 3 {
-                    0 if server <= count => join(server, name),
-                    _ => remove(server, RemoveReason::Unreachable),
-                };
-                let _ = apply(&mut state, &command);
-                let pending = pending_voters(state.as_ref().unwrap(), "notes");
-                let is_quorum = Quorum::of(&first).is_met(|id| pending.contains(&id));
-                assert!(is_quorum, "{pending:?} {first:?}");
-            }
-        }
-    }
+fn unplaced_voter_stays_pending_in_case_another_fails() {
+    let config = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b c")])));
+    let moved = after(&config, &configure(&rules(&[("notes", "a")])));
+    let removed = after(&moved, &remove(3, RemoveReason::Unreachable));
+    assert_eq!(pending_voters(&removed, "notes"), nodes(&[1, 2, 3]));
 }
 
 #[test]

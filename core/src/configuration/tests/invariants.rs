@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::raft::Quorum;
 
 /// A command with numeric references, resolved to databases and logs when it is applied.
 #[derive(Clone, Debug)]
@@ -278,11 +277,7 @@ fn check_bootstrap(bootstrap: &ShardBootstrap) {
         bootstrap.pending_voters.is_subset(&first.voters) && !bootstrap.pending_voters.is_empty()
     );
     assert!(first.tie_breaker.is_some_and(|tie| first.voters.contains(&tie)));
-    let is_pending = |id: NodeId| bootstrap.pending_voters.contains(&id);
-    assert!(
-        bootstrap.led || Quorum::of(&bootstrap.first).is_met(is_pending),
-        "the log can never start"
-    );
+    assert!(bootstrap.led || bootstrap.pending_voters == first.voters, "the log may never start");
 }
 
 /// Checks the invariants between two consecutive versions.
