@@ -118,10 +118,14 @@ impl Backups {
         }
     }
 
+    fn forget_departed_clocks(&mut self, view: &View) {
+        self.clock.retain_peers(|peer| view.is_server(peer) && view.is_connected(peer));
+    }
+
     fn read_clocks(&mut self, cx: &mut Context) {
         self.next_reading = Some(cx.now.after_multiple(READING_INTERVAL));
         let view = cx.view;
-        self.clock.retain_peers(|peer| view.is_server(peer) && view.is_connected(peer));
+        self.forget_departed_clocks(&view);
         let servers = view.cluster_config.iter().flat_map(|config| config.servers.keys());
         for link in servers.filter_map(|server| view.links.usable(*server)) {
             self.read_clock(cx, link);
@@ -142,7 +146,9 @@ impl Backups {
                 }
             }
             BackupMessage::Clock { sent, wall } => {
-                if let Some(settings) = &cx.config.backup {
+                // A machine that returns under a new identity must not vote twice.
+                self.forget_departed_clocks(&cx.view);
+                if let Some(settings) = cx.config.backup.as_ref().filter(|_| cx.is_server(peer)) {
                     self.clock.on_reading(peer, sent, wall, settings);
                 }
             }
