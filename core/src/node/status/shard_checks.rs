@@ -10,7 +10,7 @@ use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
 use crate::ids::{Index, NodeId};
 use crate::node::Node;
 use crate::node::context::view;
-use crate::raft::{Quorum, Raft};
+use crate::raft::{Membership, Quorum, Raft};
 use crate::shard::{Obstacle, Shard, ShardError};
 use crate::space::SpaceLevel;
 use crate::transfer::{CopyReport, CopyState};
@@ -207,7 +207,8 @@ impl ShardCheck<'_> {
         if self.has_quorum(can_vote) {
             return None;
         }
-        let voters = self.expected_voters().collect();
+        let voters = self.initial_membership().map(Membership::voters);
+        let voters = voters.unwrap_or_else(|| self.expected_voters().collect());
         let voters = self.missing_voters(&voters, &can_vote, |is_up| self.has_quorum(is_up));
         // The estimate is no basis for a recovery while the missing servers may still return.
         let recovery = voters.recovery.filter(|_| !voters.may_return);
@@ -299,14 +300,21 @@ impl ShardCheck<'_> {
     }
 
     fn has_quorum(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
-        match self.node.replica_of(self.shard) {
-            Some(raft) => Quorum::of(raft.membership()).is_met(is_up),
+        let of_replica = self.node.replica_of(self.shard).map(Raft::membership);
+        match of_replica.or(self.initial_membership()) {
+            Some(membership) => Quorum::of(membership).is_met(is_up),
             // Half is enough with the tie-breaker, which only members of the log know.
             None => {
                 let up = self.expected_voters().filter(|node| is_up(*node));
                 up.count() * 2 >= self.expected_voters().count()
             }
         }
+    }
+
+    /// The membership of a new log, which cannot change before a leader has been recorded.
+    fn initial_membership(&self) -> Option<&Membership> {
+        let bootstrap = self.shard.shard.bootstrap.as_ref();
+        bootstrap.filter(|bootstrap| !bootstrap.led).map(|bootstrap| &bootstrap.first)
     }
 
     /// Estimates the voters from the configuration: the masters, except those that are up and have
