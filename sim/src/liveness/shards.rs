@@ -224,7 +224,8 @@ impl ShardCheck<'_> {
         holders.extend(self.shard.shard.copies.keys());
         let is_independent = |member: &&&RunningNode<'_>| {
             let record = member.directory.durable.logs.get(&self.log());
-            self.has_intact_copy(member)
+            holders.contains(&member.id)
+                && self.has_intact_copy(member)
                 && self.local(member).is_some_and(|s| s.is_open() && s.needs_full_sync().is_none())
                 && record.is_some_and(|record| record.trust.donor.is_none())
         };
