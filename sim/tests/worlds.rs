@@ -137,7 +137,32 @@ fn stuck_shard_is_reported_without_word_from_a_damaged_server() {
 
 #[test]
 fn burst_of_audits_is_not_a_failing_store() {
-    assert_clean([50_030_377, 50_030_968]);
+    assert_clean([50_030_377, 50_030_968, 50_038_510]);
+}
+
+#[test]
+fn shard_that_moves_before_its_first_election_can_still_start() {
+    assert_clean([50_033_083]);
+}
+
+#[test]
+fn new_shard_without_its_tie_breaker_is_reported() {
+    assert_clean([50_037_186]);
+}
+
+#[test]
+fn copy_that_lost_its_placement_decides_no_dispute() {
+    assert_clean([50_037_131, 50_038_496]);
+}
+
+#[test]
+fn wait_outlasts_the_writes_that_time_out() {
+    assert_clean([50_040_580]);
+}
+
+#[test]
+fn clock_of_a_rejoined_server_has_one_vote() {
+    assert_clean([50_040_942]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::api::WriteOutcome;
 use super::types::SessionId;
 use super::writer::{ExecutedWrite, QuorumWait, WriteBatch};
-use super::{CopyState, EXPIRY_INTERVAL, Reply, Shard, ShardError, Write};
+use super::{CopyState, EXPIRY_INTERVAL, Reply, Shard, ShardError};
 use crate::configuration::QuorumRule;
 use crate::engine::Position;
 use crate::faults::{self, Fault};
@@ -226,10 +226,7 @@ impl Shard {
         }
         self.next_expiry_check = Some(now + EXPIRY_INTERVAL);
         let late = |deadline| now >= deadline;
-        let queue = std::mem::take(&mut self.writer.queue);
-        let (expired, kept): (Vec<Write>, Vec<Write>) =
-            queue.into_iter().partition(|write| late(write.deadline));
-        self.writer.queue = kept.into();
+        let expired = self.writer.take_expired(now);
         // A client waits for a live lock holder, but fails over after other timeouts.
         let error = if self.is_write_locked() { ShardError::Busy } else { ShardError::TimedOut };
         expired.iter().for_each(|write| self.fail(write.id, error.clone()));

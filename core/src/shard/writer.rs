@@ -22,6 +22,8 @@ use crate::protocol::Protocol;
 use crate::raft::{Membership, ProposeError};
 use crate::time::Time;
 
+/// A write that arrives this soon after another has timed out in the queue continues its wait.
+const RETRY_GAP_MAX: Duration = Duration::from_secs(1);
 /// A transaction that runs for longer than this in a batch with others is interrupted and run again
 /// alone, so that it does not keep them waiting past their deadlines.
 const SHARED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -112,15 +114,30 @@ pub(super) struct Writer {
     /// When a write last arrived at an idle writer, started or committed. A transaction that only
     /// takes the lock does not count, because a series of them can starve the queue.
     served: Time,
+    /// When a write last timed out in the queue.
+    last_expiry: Option<Time>,
 }
 
 impl Writer {
     /// Queues `write` behind the others.
     pub(super) fn enqueue(&mut self, now: Time, write: Write) {
-        if self.queue.is_empty() && self.open.is_none() && self.interactive.is_none() {
+        let is_idle = self.queue.is_empty() && self.open.is_none() && self.interactive.is_none();
+        if is_idle && self.last_expiry.is_none_or(|at| now.since(at) > RETRY_GAP_MAX) {
             self.served = now;
         }
         self.queue.push_back(write);
+    }
+
+    /// Removes the queued writes whose deadline has passed.
+    pub(super) fn take_expired(&mut self, now: Time) -> Vec<Write> {
+        let queue = std::mem::take(&mut self.queue);
+        let (expired, kept): (Vec<Write>, Vec<Write>) =
+            queue.into_iter().partition(|write| now >= write.deadline);
+        self.queue = kept.into();
+        if !expired.is_empty() {
+            self.last_expiry = Some(now);
+        }
+        expired
     }
 
     /// Records that a write has been started or committed.
