@@ -896,6 +896,10 @@ fn shard_named(
     let shard = shard.unwrap_or(MAIN);
     match (config.databases.contains_key(database), config.shard(database, shard)) {
         (_, Some(found)) => Ok(ShardId::of(found)),
+        // Its configuration stays as it is until it has rejoined.
+        _ if cx.raft.is_some_and(|raft| raft.abstains()) => Err(ShardError::Unavailable(
+            "this node's log is damaged, so it does not know recent databases".to_owned(),
+        )),
         (true, None) => Err(ShardError::UnknownShard {
             database: database.to_owned(),
             shard: shard.chars().take(80).collect(),
