@@ -1,6 +1,7 @@
 //! Detects shards that need an operator: no reachable copy can apply the log, or the copies differ
 //! and no majority decides.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -135,8 +136,12 @@ pub(super) fn stuck_shard(
         let cluster = cx.links.info(node).and_then(|info| info.cluster);
         cx.links.usable(node).is_some() && cluster == Some(shard.config.cluster)
     };
+    // Voters that have lost their placement stay until the new copies are complete.
+    let voters = shards.shard(log).into_iter().flat_map(|local| local.log().membership().voters());
+    let mut holders: BTreeSet<NodeId> = voters.filter(|node| cx.is_server(*node)).collect();
+    holders.extend(shard.shard.copies.keys());
     let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
-        shard.shard.copies.keys().partition(|node| **node == me || is_member(**node));
+        holders.into_iter().partition(|node| *node == me || is_member(*node));
     let reports = reachable.into_iter().filter_map(|node| {
         let report = copies.report_of(cx, shards, log, node).map(|report| (node, report));
         // A server with a damaged log creates no copies, so its report may never come.
