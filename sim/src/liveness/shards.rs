@@ -221,6 +221,7 @@ impl ShardCheck<'_> {
         let voters = self.members.iter().filter_map(|member| self.shadow(member)?.membership());
         let mut holders: BTreeSet<NodeId> =
             voters.flat_map(|membership| membership.voters()).collect();
+        holders.retain(|holder| self.shard.config.servers.contains_key(holder));
         holders.extend(self.shard.shard.copies.keys());
         let is_independent = |member: &&&RunningNode<'_>| {
             let record = member.directory.durable.logs.get(&self.log());

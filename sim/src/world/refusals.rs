@@ -155,6 +155,18 @@ impl World {
                 let committed = cluster.and_then(|cluster| self.checks.config(cluster));
                 committed.is_some_and(|c| c.shard(&shard.database, &shard.shard).is_none())
             }
+            // Without a coordinator, a server that should hold the shard cannot learn of it.
+            Cause::NoQuorum { details } => {
+                let config = self.node(host).and_then(quorate_core::Node::configuration);
+                let listed = config.and_then(|c| c.shard(&shard.database, &shard.shard));
+                let is_unaware = |other: &quorate_core::Node| {
+                    listed.is_some_and(|listed| {
+                        listed.shard.copies.contains_key(&other.id())
+                            && other.configuration().is_some_and(|c| c.last_log < listed.shard.log)
+                    })
+                };
+                all_cut_off(&details.missing) && self.running().any(|(_, node)| is_unaware(node))
+            }
             // It cannot forward the write.
             Cause::ServerUnreachable { .. } => self.node(host).is_some_and(|node| {
                 let config = node.configuration();
