@@ -166,6 +166,26 @@ fn clock_of_a_rejoined_server_has_one_vote() {
 }
 
 #[test]
+fn missing_coordinator_explains_a_shard_that_its_voter_does_not_know() {
+    assert_clean([50_041_519]);
+}
+
+#[test]
+fn shard_is_reported_as_stuck_while_it_moves_to_other_servers() {
+    assert_clean([5_258]);
+}
+
+#[test]
+fn damaged_node_does_not_deny_a_newer_database() {
+    assert_clean([6_216]);
+}
+
+#[test]
+fn conditions_of_a_removed_owner_are_believed() {
+    assert_clean([6_131]);
+}
+
+#[test]
 fn drifting_clock_of_a_lone_server_may_be_reported() {
     assert_clean([50_015_698]);
 }

@@ -148,21 +148,25 @@ impl Node {
     /// Adds what the reachable servers report, unless `all` already has it.
     pub(super) fn add_peer_conditions(&self, all: &mut Vec<Condition>) {
         let (cx, Some(config)) = (view!(self), &self.cluster_config) else { return };
-        for peer in config.servers.keys().filter(|peer| self.detector.is_reachable(cx, **peer)) {
+        for peer in self.links.peers().keys().filter(|peer| self.detector.is_reachable(cx, **peer))
+        {
+            let is_server = config.servers.contains_key(peer);
             let reported = self.monitor.of_peer(cx, *peer);
             if reported.is_empty() {
                 continue;
             }
             let known: BTreeSet<Key> = all.iter().map(key).collect();
             let is_credible = |condition: &Condition| {
-                let Some(name) = condition.subject.shard() else { return true };
+                let Some(name) = condition.subject.shard() else { return is_server };
                 let Some(shard) = config.shard(&name.database, &name.shard) else { return false };
                 // A member of the log that knows its owner believes only that: any other server may
                 // be the one cut off.
                 let owner = self.replica_of(shard).and_then(Raft::leader);
-                condition.subject.server().is_some()
+                let is_undisputed = condition.subject.server().is_some()
                     || condition.kind().blocks.is_empty()
-                    || owner.is_none_or(|owner| owner == *peer)
+                    || owner.is_none();
+                // A removed server may still own the shard.
+                owner == Some(*peer) || is_server && is_undisputed
             };
             let news = reported.iter().filter(|c| is_credible(c) && !known.contains(&key(c)));
             all.extend(news.cloned());
