@@ -216,7 +216,11 @@ impl<'a> RequestContext<'a> {
             DatabaseSelector::Named(name) if config.databases.contains_key(&name) => name,
             selector => {
                 let known = config.databases.keys().map(String::as_str).collect();
-                database(selector, app.hrana.default_db.as_deref(), &known)?
+                let found = database(selector, app.hrana.default_db.as_deref(), &known);
+                if found.is_err() && app.is_configuration_frozen().await {
+                    return Err(HranaRejection::unavailable(crate::http::CONFIGURATION_FROZEN));
+                }
+                found?
             }
         };
         let (backend, holder) = (Backend::Node(app.clone()), principal.into());

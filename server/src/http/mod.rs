@@ -93,6 +93,9 @@ use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
 use crate::timeouts::ClientTimeouts;
 
+/// Replaces a claim that a database does not exist, if [`App::is_configuration_frozen`].
+pub(crate) const CONFIGURATION_FROZEN: &str =
+    "this node's log is damaged, so it may not know every database; use another node";
 /// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a request that may contain a database configuration, in bytes.
@@ -192,6 +195,13 @@ impl AppState {
         self.request_stats.run(&self.handle, request, on_progress).await
     }
 
+    /// Whether the configuration log is damaged, so that this node may lack some databases.
+    pub(crate) async fn is_configuration_frozen(&self) -> bool {
+        let Ok(status) = self.handle.status().await else { return false };
+        let mut own = status.conditions.iter().filter(|c| c.subject.server() == Some(&status.name));
+        own.any(|condition| condition.cause == quorate_core::node::Cause::LogDamaged)
+    }
+
     async fn status(&self) -> Result<Status, Response> {
         self.handle.status().await.map_err(unavailable)
     }
@@ -282,7 +292,26 @@ fn router(app: App) -> Router {
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(databases)
         .layer(require(RequiredRole::Admin));
-    open.merge(view.merge(query).merge(write).merge(admin)).with_state(app)
+    let managed = view.merge(admin).layer(middleware::from_fn_with_state(app.clone(), with_doubt));
+    open.merge(managed.merge(query).merge(write)).with_state(app)
+}
+
+/// Withholds the answers that depend on knowing every database, if this node may not.
+async fn with_doubt(
+    State(app): State<App>,
+    request: axum::extract::Request,
+    next: middleware::Next,
+) -> Response {
+    let doubtful = match request.uri().path() {
+        "/db" => Some(StatusCode::OK),
+        path if path == "/status" || path.starts_with("/db/") => Some(StatusCode::NOT_FOUND),
+        _ => None,
+    };
+    let response = next.run(request).await;
+    if Some(response.status()) == doubtful && app.is_configuration_frozen().await {
+        return unavailable(CONFIGURATION_FROZEN);
+    }
+    response
 }
 
 async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {

@@ -210,6 +210,13 @@ fn two_damaged_servers_wait_for_the_advised_recovery() {
     let advice: Vec<_> = nodes.iter().map(|node| advised_recovery(node, "n3")).collect();
     assert!(advice.iter().all(|command| *command == advice[0]), "{advice:?}");
     assert_eq!(nodes.iter().map(node_id).collect::<Vec<_>>(), before);
+    // A damaged server cannot know which databases exist.
+    let pipeline = nodes[0].post("/db/other/v2/pipeline", &serde_json::json!({ "requests": [] }));
+    for answer in [nodes[0].get("/db"), nodes[0].get("/db/other"), pipeline] {
+        let (code, body) = answer.expect("a response");
+        assert!(code == 503 && body.to_string().contains("log is damaged"), "{code} {body}");
+    }
+    assert_eq!(nodes[2].get("/db/other").expect("a response").0, 404);
     recover(&mut nodes[2], &advice[0]);
     assert_serves_all_rows(&lab, &nodes);
 }
