@@ -71,11 +71,14 @@ fn writes_behind_a_slow_engine_are_reported_as_waiting() {
     let owner = world.restart_and_elect();
     world.write(owner, insert(1));
     world.run_but(100, &[owner]);
+    let waited = |ms| Some((WriteWait::Engine, std::time::Duration::from_millis(ms)));
+    assert_eq!(world.shard(owner).write_wait(world.now), waited(100), "although none is queued");
     world.write(owner, insert(2));
     world.run_but(500, &[owner]);
+    assert_eq!(world.shard(owner).write_wait(world.now), waited(600));
     // The engine answers the first call, and is then busy with the commit.
     assert!(world.step_engine(owner));
     world.settle_but(&[owner]);
-    let waited = std::time::Duration::from_millis(500);
-    assert_eq!(world.shard(owner).write_wait(world.now), Some((WriteWait::Engine, waited)));
+    world.run_but(200, &[owner]);
+    assert_eq!(world.shard(owner).write_wait(world.now), waited(200), "a commit is progress");
 }
