@@ -40,7 +40,7 @@ impl Shard {
             }
             None if is_engine_idle => {
                 let is_replicating = self.raft.commit() < self.raft.last_index();
-                is_replicating.then(|| (WriteWait::Replication, unserved))
+                is_replicating.then_some((WriteWait::Replication, unserved))
             }
             _ => {
                 // A slow engine keeps answering other calls, and still starts no write.

@@ -93,7 +93,7 @@ use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
 use crate::timeouts::ClientTimeouts;
 
-/// Replaces a claim that a database does not exist, if [`App::is_configuration_frozen`].
+/// Replaces a claim that a database does not exist, on a node with a damaged configuration log.
 pub(crate) const CONFIGURATION_FROZEN: &str =
     "this node's log is damaged, so it may not know every database; use another node";
 /// Default maximum request body size in bytes.
