@@ -317,7 +317,9 @@ impl SqliteEngine {
         if self.state != EngineState::Idle {
             return Ok(());
         }
-        let result = self.syncer.enforce_wal_limit(on_end);
+        let writers: [&Connection; 2] = [&self.executor.conn, &self.applier.conn];
+        let written_pages = writers.into_iter().map(ffi::take_written_pages).sum();
+        let result = self.syncer.enforce_wal_limit(written_pages, on_end);
         self.fail_on_fault(result)
     }
 

@@ -151,6 +151,17 @@ fn transaction_that_exceeds_the_limit_by_itself_ends_no_reader() {
     for _ in 0..25 {
         node.execute("demo", &insert_pages("big", 500)).unwrap();
     }
+    // What the inserts leave in the WAL depends on the speed of checkpoints. The rollback of a
+    // transaction that has enlarged the WAL truncates it.
+    eventually("the WAL is empty", SETTLE_TIMEOUT, || {
+        let mut writer = Stream::at(&lab, node, token);
+        for sql in ["BEGIN", "UPDATE big SET b = 4", "ROLLBACK"] {
+            writer.run(sql)?;
+        }
+        node.execute("demo", "UPDATE t SET number = 0")?;
+        let mib = wal_bytes(node) / MIB;
+        if mib <= 2 { Ok(()) } else { Err(format!("{mib} MiB")) }
+    });
     let mut stream = snapshot(&lab, node, token);
     // About 140 MiB are free, so the limit is 35 MiB.
     node.execute("demo", "UPDATE big SET b = 3").unwrap();

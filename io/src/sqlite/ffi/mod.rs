@@ -49,8 +49,16 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
 /// The number of pages that the connection has written to its WAL before committing them, since the
 /// last call.
 pub(super) fn take_spilled_pages(conn: &Connection) -> u64 {
+    take_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_SPILL)
+}
+
+/// The number of pages that the connection has written to its WAL since the last call.
+pub(super) fn take_written_pages(conn: &Connection) -> u64 {
+    take_counter(conn, ffi::SQLITE_DBSTATUS_CACHE_WRITE)
+}
+
+fn take_counter(conn: &Connection, op: c_int) -> u64 {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);
-    let op = ffi::SQLITE_DBSTATUS_CACHE_SPILL;
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc =
         unsafe { ffi::sqlite3_db_status(conn.handle(), op, &raw mut current, &raw mut highest, 1) };

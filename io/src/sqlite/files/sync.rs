@@ -215,7 +215,7 @@ impl Syncer {
     }
 
     /// Truncates the WAL if it has exceeded its limit. Call while the writer has no open
-    /// transaction.
+    /// transaction, with the number of pages that it has written since the last call.
     ///
     /// Only the writer pauses. Once the WAL is fully checkpointed, new readers use the database
     /// file alone and are not in the way, so even overlapping readers cannot prevent this.
@@ -224,10 +224,13 @@ impl Syncer {
     /// A [`Fault`], as for [`Syncer::sync`].
     pub(crate) fn enforce_wal_limit(
         &mut self,
+        written_pages: u64,
         on_end: &mut dyn FnMut(EndedReader),
     ) -> Result<(), Fault> {
         let (start, bytes) = (Instant::now(), self.wal_bytes());
+        let page_bytes = || self.conn.pragma_query_value(None, "page_size", |row| row.get(0));
         let context = || WalContext {
+            written_bytes: written_pages * page_bytes().map_or(0, |bytes: u32| u64::from(bytes)),
             spare_bytes: data_spare_bytes(),
             task_bytes: self.path.metadata().ok().filter(|_| self.pins.has_task()).map(|f| f.len()),
         };

@@ -19,6 +19,9 @@ const RETRY_DIVISOR: u64 = 8;
 /// The inputs that determine the limit of a WAL.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WalContext {
+    /// The size of the pages that the last transaction wrote. The file may have grown by less,
+    /// because a restarted WAL is overwritten from its start.
+    pub(super) written_bytes: u64,
     /// The free bytes beyond the reserve for the logs, if known.
     pub(super) spare_bytes: Option<u64>,
     /// The size of the database file, if a task is reading it.
@@ -30,7 +33,7 @@ pub(super) struct WalContext {
 pub(super) struct WalLimit {
     /// The size of the WAL after the last transaction.
     bytes: u64,
-    /// The growth by the largest transaction that would have exceeded the limit without any reader.
+    /// The size of the largest transaction that would have exceeded the limit without any reader.
     exempt_bytes: u64,
     checked_at: Option<Instant>,
     /// The size at which the WAL could not be truncated.
@@ -55,13 +58,13 @@ impl WalLimit {
             return false;
         }
         self.checked_at = Some(now);
-        let WalContext { spare_bytes, task_bytes } = context();
+        let WalContext { written_bytes, spare_bytes, task_bytes } = context();
         let spare = spare_bytes.unwrap_or(u64::MAX);
         let available = spare.saturating_add(bytes);
         let limit = (available / CLIENT_SPACE_DIVISOR).clamp(WAL_BYTES_MIN, WAL_BYTES_MAX);
-        // A transaction first overwrites the part of the file that a restart left unused.
-        if growth >= limit - limit / 4 {
-            self.exempt_bytes = self.exempt_bytes.max(growth);
+        let written = written_bytes.clamp(growth, bytes);
+        if written >= limit - limit / 4 {
+            self.exempt_bytes = self.exempt_bytes.max(written);
         }
         // With a fixed limit, a large and busy copy could never be transferred or verified.
         let for_task = |size: u64| size.max(WAL_BYTES_MAX).min(available / TASK_SPACE_DIVISOR);
@@ -97,7 +100,8 @@ mod tests {
         let (mut limit, now) = (WalLimit::default(), Instant::now());
         (first..=disk).find(|mib| {
             let (spare_bytes, task_bytes) = (Some((disk - mib) << 20), task.map(|mib| mib << 20));
-            limit.is_exceeded(now, mib << 20, || WalContext { spare_bytes, task_bytes })
+            let context = WalContext { written_bytes: 1 << 20, spare_bytes, task_bytes };
+            limit.is_exceeded(now, mib << 20, || context)
         })
     }
 
@@ -113,6 +117,19 @@ mod tests {
         assert_eq!(limit_mib(1000, 100_000, None), Some(1257));
         assert_eq!(limit_mib(100, 100_000, None), Some(257));
         assert_eq!(limit_mib(1000, 1100, None), Some(1000));
+    }
+
+    #[test]
+    fn oversized_transaction_is_recognized_in_a_restarted_wal() {
+        let (mut limit, now) = (WalLimit::default(), Instant::now());
+        let mut is_exceeded = |mib: u64, written: u64| {
+            let (written_bytes, spare_bytes) = (written << 20, Some((140 - mib) << 20));
+            let context = WalContext { written_bytes, spare_bytes, task_bytes: None };
+            limit.is_exceeded(now, mib << 20, || context)
+        };
+        assert!((1..=30).all(|mib| !is_exceeded(mib, 1)));
+        assert!(!is_exceeded(50, 50));
+        assert_eq!((51..140).find(|&mib| is_exceeded(mib, 1)), Some(86));
     }
 
     #[test]
