@@ -1,10 +1,10 @@
-//! The reasons of [`ShardError::TransactionLost`] that mean a failover: the transaction lost its
+//! The reasons of [`RequestError::TransactionLost`] that mean a failover: the transaction lost its
 //! server or its owner, as opposed to being ended on purpose or by SQLite.
 //!
 //! Clients replay only such transactions. The error's encoding is frozen and carries only text, so
 //! these strings are part of the protocol: a client does not recognize a reworded one.
 //!
-//! [`ShardError::TransactionLost`]: crate::shard::ShardError::TransactionLost
+//! [`RequestError::TransactionLost`]: crate::sql::RequestError::TransactionLost
 
 pub(crate) const OWNER_CHANGED: &str = "the shard's owner changed after the transaction began";
 pub(crate) const OWNER_CHANGED_AT_COMMIT: &str =

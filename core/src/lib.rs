@@ -72,6 +72,7 @@ pub mod shard;
 pub mod snapshot_read;
 pub mod space;
 pub mod spool;
+pub mod sql;
 pub mod stats;
 mod storage;
 mod time;

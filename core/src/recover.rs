@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use thiserror::Error;
 
 use crate::configuration::{self, ConfigCommand, Configuration, Rejection};
-use crate::engine::Position;
 use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Snapshot};
+use crate::sql::Position;
 use crate::storage::{HardState, Recovered, RecoveredLog, StorageOp};
 
 /// The gap between the survivor's last term and the new cluster's first. The abandoned servers may

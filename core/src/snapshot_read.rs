@@ -10,8 +10,8 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Rows, Statement, Value};
 use crate::ids::NodeId;
+use crate::sql::{Rows, Statement, Value};
 
 const MARKER: &str = "QUORATE_SNAPSHOT";
 

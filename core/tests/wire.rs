@@ -5,11 +5,9 @@ use std::net::SocketAddr;
 
 use proptest::prelude::*;
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
-use quorate_core::engine::Transaction;
 use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, Snapshot};
-use quorate_core::shard::{
-    Ballot, HashUnavailable, Reply, ShardError, SqlKind, Verdict, VerifyMark, VerifyStep,
-};
+use quorate_core::shard::{Ballot, HashUnavailable, Verdict, VerifyMark, VerifyStep};
+use quorate_core::sql::{Op, Reply, RequestError, Transaction};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::*;
@@ -109,7 +107,7 @@ fn config() -> Configuration {
 fn other_samples() -> Vec<Packet> {
     let (cluster, log, id) = (ClusterId(u128::MAX), LogId(u64::MAX), 1 << 50);
     let mark = VerifyMark { term: Term(1), number: 1 };
-    let (error, transaction) = (ShardError::Busy, Transaction::default());
+    let (error, transaction) = (RequestError::Busy, Transaction::default());
     let message = |body| Message { term: Term(1 << 20), body };
     let raft = |body| Packet::Raft { cluster, log, message: message(body) };
     let mut all: Vec<Packet> = bodies().into_iter().map(raft).collect();
@@ -117,7 +115,7 @@ fn other_samples() -> Vec<Packet> {
         Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
         Packet::Response { id, response: Response::Unknown },
         Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))] },
-        Packet::Sql { id, log, transaction, kind: SqlKind::Write, timeout_ms: 5 },
+        Packet::Sql { id, log, transaction, kind: Op::Write, timeout_ms: 5 },
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },
         Packet::SqlReply { id, reply: Reply::Failed(error) },

@@ -5,7 +5,8 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
+use quorate_core::engine::{Engine as _, SqlLimits};
+use quorate_core::sql::{Position, Statement, Transaction};
 use quorate_core::transfer::{ChunkData, ChunkLayout};
 use quorate_core::{Generation, Index, LogId, Term};
 use quorate_io::snapshot::{CopyFiles, EvictionPolicy, IncomingFile, SnapshotSource};

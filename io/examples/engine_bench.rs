@@ -12,9 +12,8 @@ use std::error::Error;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{
-    Effect, Engine, Position, Reader, SqlLimits, Statement, Transaction, Value,
-};
+use quorate_core::engine::{Effect, Engine, Reader, SqlLimits};
+use quorate_core::sql::{Position, Statement, Transaction, Value};
 use quorate_core::{Index, Term};
 use quorate_io::sqlite::SqliteEngine;
 

@@ -2,7 +2,7 @@
 
 #![cfg_attr(not(feature = "node"), allow(dead_code))]
 
-use quorate_core::engine::{Position, Statement, Transaction};
+use quorate_core::sql::{Position, Statement, Transaction};
 use quorate_core::{Index, Term};
 
 /// The position with the given index in term 1.

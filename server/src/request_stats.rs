@@ -6,8 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError, SqlKind};
+use quorate_core::sql::{Op, Reply, RequestError, SqlRequest};
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use quorate_io::sqlite::SqlSummary;
@@ -51,7 +50,7 @@ impl RequestStats {
         let code = match &response.reply {
             Reply::Failed(error) => Some(hrana::error_code(error)),
             Reply::Stepped { error: Some(error), .. } => {
-                Some(hrana::error_code(&ShardError::Sql(error.clone())))
+                Some(hrana::error_code(&RequestError::Sql(error.clone())))
             }
             _ => None,
         };
@@ -74,14 +73,14 @@ impl RequestStats {
     }
 }
 
-fn kind_label(kind: &SqlKind) -> &'static str {
+fn kind_label(kind: &Op) -> &'static str {
     match kind {
-        SqlKind::Read(_) => "read",
-        SqlKind::Write | SqlKind::IdempotentWrite(_) => "write",
-        SqlKind::Begin => "begin",
-        SqlKind::Step(_) => "step",
-        SqlKind::Finish(..) => "commit",
-        SqlKind::Rollback(_) => "rollback",
+        Op::Read(_) => "read",
+        Op::Write | Op::IdempotentWrite(_) => "write",
+        Op::Begin => "begin",
+        Op::Step(_) => "step",
+        Op::Finish(..) => "commit",
+        Op::Rollback(_) => "rollback",
         _ => "other",
     }
 }

@@ -13,12 +13,12 @@ use super::{
     Attempts, AuditCycle, AuditFailure, BackupOp, BackupOutput, BackupReport, BackupSettings, Lane,
     Segment, SnapshotFailure, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark, shortened,
 };
-use crate::engine::Position;
 use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Entry, Raft, UnreadableEntry, size_of_entry};
 use crate::shard::Shard;
+use crate::sql::Position;
 use crate::time::{Time, WallTime};
 
 const DIVERGED_MESSAGE: &str = "the backup has entries that this shard's log lacks, probably \

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{Segment, Stamp, Uptime};
-use crate::engine::Position;
 use crate::ids::{ClusterId, Index, LogId};
 use crate::raft::{Entry, Payload};
 use crate::shard::{commit_time, restored_stage};
+use crate::sql::Position;
 use crate::time::WallTime;
 
 /// The history of one shard in one cluster.

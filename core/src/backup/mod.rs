@@ -34,9 +34,10 @@ pub(crate) use self::clock::{AgreedClock, READING_INTERVAL, WrongClock};
 pub use self::message::{BackupMessage, SnapshotFailure};
 pub use self::replay::{ClockDoubt, Replay, ReplayEnd, RestoreTarget};
 pub use self::time::{Stamp, Uptime};
-use crate::engine::{Fault, Position};
+use crate::engine::Fault;
 use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Term};
 use crate::raft::Entry;
+use crate::sql::Position;
 use crate::time::{Time, WallTime};
 
 /// The settings of continuous backup on one node.

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use super::{Catalog, Segment, SnapshotName, Stamp};
-use crate::engine::{Effect, Engine, Fault, Position};
+use crate::engine::{Effect, Engine, Fault};
 use crate::ids::Index;
 use crate::raft::Payload;
 use crate::shard::{DecodedEntry, LogAction, LogDecoder, commit_time};
+use crate::sql::Position;
 use crate::time::WallTime;
 
 /// Commit times may go back this much when the owner changes, without any clock being wrong.

@@ -8,9 +8,10 @@ use thiserror::Error;
 
 use super::ClientLimits;
 use super::layout::Layout;
-use crate::engine::{Position, Rows, Transaction};
 use crate::ids::{LogId, NodeId};
-use crate::shard::{ConsistencyToken, Reply, ShardError, ShardId, SqlKind, TransactionId};
+use crate::sql::{
+    ConsistencyToken, Op, Position, Reply, RequestError, Rows, ShardId, Transaction, TransactionId,
+};
 use crate::transfer::CopyReport;
 
 /// Identifies a connection to a server. Assigned by the client and never reused.
@@ -121,7 +122,7 @@ pub enum RequestKind {
     /// long.
     Begin,
     /// Runs the next statements of an interactive transaction. If the transaction loses its server
-    /// and cannot be replayed, it is rolled back with [`ShardError::TransactionLost`]. After any
+    /// and cannot be replayed, it is rolled back with [`RequestError::TransactionLost`]. After any
     /// other error it stays open, and only the failed statement is rolled back.
     Step(TransactionId),
     /// Commits an interactive transaction exactly once. Takes no statements. After an error the
@@ -173,9 +174,9 @@ pub struct ClientResponse {
 #[derive(Clone, PartialEq, Debug, Error)]
 pub enum ClientError {
     /// A server reported an error. The request was not applied, unless the error says that it was,
-    /// as [`ShardError::CommittedBelowQuorum`] does.
+    /// as [`RequestError::CommittedBelowQuorum`] does.
     #[error(transparent)]
-    Shard(ShardError),
+    Shard(RequestError),
     /// The deadline passed and the request was not applied.
     #[error("request timed out and was not applied: {last}")]
     TimedOut {
@@ -215,7 +216,7 @@ pub enum ToServer {
         /// The statements to run.
         transaction: Transaction,
         /// The operation.
-        kind: SqlKind,
+        kind: Op,
         /// How long the server may take to respond, in milliseconds.
         timeout_ms: u32,
     },

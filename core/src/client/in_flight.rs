@@ -10,11 +10,12 @@ use std::time::Duration;
 use super::Client;
 use super::api::{ConnectionId, Output, RequestKind, TicketId, ToServer};
 use super::requests::{Requests, ShardKey};
-use crate::engine::{SqlLimits, Transaction};
+use crate::engine::SqlLimits;
 use crate::faults::{self, Fault};
 use crate::interruption;
 use crate::marks::sometimes;
-use crate::shard::{PROGRESS_GRACE, SqlKind};
+use crate::shard::PROGRESS_GRACE;
+use crate::sql::{Op, Transaction};
 use crate::time::Time;
 
 /// The purpose of an in-flight message: an application request, or opening a session.
@@ -49,7 +50,7 @@ impl Client {
         connection: ConnectionId,
         flight: InFlightKind,
         (database, shard): ShardKey,
-        (transaction, kind, timeout): (Transaction, SqlKind, Duration),
+        (transaction, kind, timeout): (Transaction, Op, Duration),
     ) -> u64 {
         let id = self.requests.next_wire_id();
         let deadline = self.now + timeout + max_overrun(kind) + self.config.idle_timeout;
@@ -164,11 +165,9 @@ impl Client {
 
 /// How long a request may keep running after its server-side timeout without a progress report,
 /// which servers of earlier releases do not send.
-fn max_overrun(kind: SqlKind) -> Duration {
+fn max_overrun(kind: Op) -> Duration {
     match kind {
-        SqlKind::OpenSession | SqlKind::Begin | SqlKind::Finish(..) | SqlKind::Rollback(_) => {
-            Duration::ZERO
-        }
+        Op::OpenSession | Op::Begin | Op::Finish(..) | Op::Rollback(_) => Duration::ZERO,
         _ => Duration::from_millis(SqlLimits::default().time_ms),
     }
 }

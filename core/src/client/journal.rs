@@ -11,10 +11,9 @@ use super::api::{ClientConfig, ClientError, ClientResult, Request, RequestKind, 
 use super::limits::ClientLimits;
 use super::requests::ShardKey;
 use super::session::SessionKey;
-use crate::engine::{Rows, SqlError, Transaction};
-use crate::shard::{ConsistencyToken, ShardError, TransactionId};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
 use crate::spool::comparable;
+use crate::sql::{ConsistencyToken, RequestError, Rows, SqlError, Transaction, TransactionId};
 use crate::time::Time;
 
 /// Identifies an open transaction.
@@ -82,7 +81,7 @@ impl ResultHash {
     pub(super) fn of(result: &ClientResult) -> Option<Self> {
         match result {
             Ok(response) => Self::of_outcome(Ok(&response.rows)),
-            Err(ClientError::Shard(ShardError::Sql(error))) => Self::of_outcome(Err(error)),
+            Err(ClientError::Shard(RequestError::Sql(error))) => Self::of_outcome(Err(error)),
             Err(_) => None,
         }
     }

@@ -37,13 +37,13 @@ impl Default for ClientLimits {
 }
 
 /// Limits on the requests in flight on one client connection. Further requests get
-/// [`ShardError::Busy`](crate::shard::ShardError::Busy).
+/// [`RequestError::Busy`](crate::sql::RequestError::Busy).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ServiceLimits {
     /// Maximum number of requests.
     pub in_flight_max: usize,
     /// Maximum total size. A request may exceed it if it is the only one, or is tiny and
-    /// [essential](crate::shard::SqlKind::is_essential).
+    /// [essential](crate::sql::Op::is_essential).
     pub in_flight_bytes_max: usize,
 }
 

@@ -3,7 +3,7 @@
 //! When a request fails with a reason from [`crate::interruption`], the client rolls the old
 //! transaction back, begins a new one and repeats the steps in its [`Journal`]. If every result is
 //! the same, the application cannot tell the two transactions apart, and its request is sent again
-//! in the new one. Otherwise it gets [`ShardError::TransactionLost`].
+//! in the new one. Otherwise it gets [`RequestError::TransactionLost`].
 //!
 //! The requests of a replay take the place of the application's request, one at a time, under its
 //! ticket and deadline. They are routed and retried like any other.
@@ -31,12 +31,11 @@ use super::api::{
 };
 use super::journal::{Action, Handle, Journal, Journals, Origin, ResultHash};
 use super::requests::{PendingRequest, ShardKey};
-use crate::engine::Transaction;
 use crate::faults::{self, Fault};
 use crate::interruption;
 use crate::marks::sometimes;
-use crate::shard::{ConsistencyToken, ShardError, TransactionId};
 use crate::snapshot_read::SnapshotRequest;
+use crate::sql::{ConsistencyToken, RequestError, Transaction, TransactionId};
 
 const DIFFERENT_RESULTS: &str = "its statements now give different results";
 const REPLACED: &str = "its database was restored or dropped, or its session expired";
@@ -165,7 +164,7 @@ impl Client {
             }
             Err(reason) => {
                 self.end_journal(call.handle);
-                let error = ShardError::TransactionLost { reason };
+                let error = RequestError::TransactionLost { reason };
                 Continuation::Complete(Err(ClientError::Shard(error)))
             }
         }
@@ -226,7 +225,8 @@ impl Client {
 
     /// Updates the journal with a result that the application receives.
     fn record_result(&mut self, call: &Call, request: Request, result: &ClientResult) {
-        let is_lost = matches!(result, Err(ClientError::Shard(ShardError::TransactionLost { .. })));
+        let is_lost =
+            matches!(result, Err(ClientError::Shard(RequestError::TransactionLost { .. })));
         let journals = &mut self.replays.journals;
         match (call.action, result) {
             (Action::Commit, Ok(_)) => _ = journals.remove(call.handle),
@@ -325,7 +325,7 @@ impl Client {
                 probe.sequence = Some((session, 0));
                 probe
             }
-            (Stage::VerifySession, Err(ClientError::Shard(ShardError::Superseded)), ..) => {
+            (Stage::VerifySession, Err(ClientError::Shard(RequestError::Superseded)), ..) => {
                 return self.replay_step(call, replay, 0, done);
             }
             (Stage::Step(index), ..) if hash.is_some() => {
@@ -418,7 +418,7 @@ fn repeat_step(
 
 /// The reason, if `result` says that the transaction was lost in a failover.
 fn failover_reason(result: &ClientResult) -> Option<&str> {
-    let Err(ClientError::Shard(ShardError::TransactionLost { reason })) = result else {
+    let Err(ClientError::Shard(RequestError::TransactionLost { reason })) = result else {
         return None;
     };
     interruption::is_failover(reason).then_some(reason)
@@ -427,8 +427,8 @@ fn failover_reason(result: &ClientResult) -> Option<&str> {
 /// Describes the error that ended a replay.
 fn obstacle(error: &ClientError) -> String {
     match error {
-        ClientError::Shard(ShardError::TransactionLost { reason }) => reason.clone(),
-        ClientError::Shard(ShardError::StaleToken { .. }) => REPLACED.to_owned(),
+        ClientError::Shard(RequestError::TransactionLost { reason }) => reason.clone(),
+        ClientError::Shard(RequestError::StaleToken { .. }) => REPLACED.to_owned(),
         ClientError::TimedOut { last } | ClientError::OutcomeUnknown { last } => {
             format!("the request timed out ({last})")
         }

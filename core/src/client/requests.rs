@@ -15,13 +15,13 @@ use super::session::{SeenPosition, Session, SessionKey};
 use super::transactions::transaction_result;
 use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
-use crate::engine::{Position, Transaction};
 use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::interruption;
 use crate::marks::sometimes;
-use crate::shard::{
-    Consistency, ConsistencyToken, IdempotencyKey, Reply, ShardError, ShardId, SqlKind,
+use crate::sql::{
+    Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply, RequestError, ShardId,
+    Transaction,
 };
 use crate::time::Time;
 
@@ -53,7 +53,7 @@ pub(super) struct PendingRequest {
     pub(super) in_doubt: bool,
     /// Consecutive failed attempts.
     failures: u32,
-    last_error: Option<ShardError>,
+    last_error: Option<RequestError>,
     pub(super) retry_at: Option<Time>,
     /// The connection on which the last attempt failed.
     avoid: Option<ConnectionId>,
@@ -139,40 +139,40 @@ enum RetryDecision {
     RetryLater,
 }
 
-fn retry_decision(error: &ShardError, is_quorum_lost: bool, behind: bool) -> RetryDecision {
+fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> RetryDecision {
     match error {
         // The server has an outdated configuration, so it may be wrong about which objects exist.
-        ShardError::UnknownDatabase { .. }
-        | ShardError::UnknownShard { .. }
-        | ShardError::StaleToken { .. }
-        | ShardError::TransactionLost { .. }
-        | ShardError::SessionExpired
+        RequestError::UnknownDatabase { .. }
+        | RequestError::UnknownShard { .. }
+        | RequestError::StaleToken { .. }
+        | RequestError::TransactionLost { .. }
+        | RequestError::SessionExpired
             if behind =>
         {
             RetryDecision::RetryElsewhere
         }
-        ShardError::Sql(_)
-        | ShardError::OwnerAway { .. }
-        | ShardError::CommittedBelowQuorum { .. }
-        | ShardError::UnknownDatabase { .. }
-        | ShardError::UnknownShard { .. }
-        | ShardError::StaleToken { .. }
-        | ShardError::TokenOfAnotherHistory { .. }
-        | ShardError::Restoring
-        | ShardError::NotStaged(_)
-        | ShardError::TransactionLost { .. }
-        | ShardError::AlreadyDone { .. }
-        | ShardError::Superseded => RetryDecision::Fail,
+        RequestError::Sql(_)
+        | RequestError::OwnerAway { .. }
+        | RequestError::CommittedBelowQuorum { .. }
+        | RequestError::UnknownDatabase { .. }
+        | RequestError::UnknownShard { .. }
+        | RequestError::StaleToken { .. }
+        | RequestError::TokenOfAnotherHistory { .. }
+        | RequestError::Restoring
+        | RequestError::NotStaged(_)
+        | RequestError::TransactionLost { .. }
+        | RequestError::AlreadyDone { .. }
+        | RequestError::Superseded => RetryDecision::Fail,
         // A server that is partitioned from a working majority reports this too, so it is final
         // only once confirmed.
-        ShardError::NoQuorum { .. } if is_quorum_lost => RetryDecision::Fail,
-        ShardError::NoQuorum { .. }
-        | ShardError::NotOwner { .. }
-        | ShardError::Unavailable(_)
-        | ShardError::CopyUnusable(_)
-        | ShardError::OutcomeUnknown
-        | ShardError::TimedOut => RetryDecision::RetryElsewhere,
-        ShardError::Busy | ShardError::SessionExpired => RetryDecision::RetryLater,
+        RequestError::NoQuorum { .. } if is_quorum_lost => RetryDecision::Fail,
+        RequestError::NoQuorum { .. }
+        | RequestError::NotOwner { .. }
+        | RequestError::Unavailable(_)
+        | RequestError::CopyUnusable(_)
+        | RequestError::OutcomeUnknown
+        | RequestError::TimedOut => RetryDecision::RetryElsewhere,
+        RequestError::Busy | RequestError::SessionExpired => RetryDecision::RetryLater,
     }
 }
 
@@ -270,18 +270,18 @@ impl Client {
         let Some(connection) = self.choose(avoid) else { return false };
         let kind = match kind {
             RequestKind::Write => match self.idempotency_key(ticket, connection) {
-                Some(key) => SqlKind::IdempotentWrite(key),
+                Some(key) => Op::IdempotentWrite(key),
                 None => return true,
             },
-            RequestKind::Read(level) => SqlKind::Read(self.consistency(ticket, level)),
-            RequestKind::Begin if self.has_session(ticket, connection) => SqlKind::Begin,
+            RequestKind::Read(level) => Op::Read(self.consistency(ticket, level)),
+            RequestKind::Begin if self.has_session(ticket, connection) => Op::Begin,
             RequestKind::Begin => return true,
-            RequestKind::Step(txn) => SqlKind::Step(txn),
+            RequestKind::Step(txn) => Op::Step(txn),
             RequestKind::Finish(txn) => match self.idempotency_key(ticket, connection) {
-                Some(key) => SqlKind::Finish(txn, Some(key)),
+                Some(key) => Op::Finish(txn, Some(key)),
                 None => return true,
             },
-            RequestKind::Abandon(txn) => SqlKind::Rollback(txn),
+            RequestKind::Abandon(txn) => Op::Rollback(txn),
         };
         let Some(pending) = self.requests.pending.get(&ticket) else { return true };
         let Request { database, shard, transaction, .. } = pending.request.clone();
@@ -289,16 +289,16 @@ impl Client {
         let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
         let timeout = match kind {
             // The owner is reachable, so wait in its queue for as long as possible.
-            _ if pending.last_error == Some(ShardError::Busy) => until_margin,
+            _ if pending.last_error == Some(RequestError::Busy) => until_margin,
             // A step of a transaction cannot be retried on another server, so it gets all of the
             // remaining time.
-            SqlKind::Step(_) => timeout,
+            Op::Step(_) => timeout,
             // So does a statement that cannot be split, such as `CREATE INDEX`.
             _ if transaction.is_indivisible() => until_margin,
             // `Begin` waits in the owner's queue, and a retry would lose its place. Allow half of
             // the remaining time, and keep the rest for another server in case this one is
             // partitioned or hung.
-            SqlKind::Begin => timeout.min(attempt.max(timeout / 2)),
+            Op::Begin => timeout.min(attempt.max(timeout / 2)),
             _ => timeout.min(attempt),
         };
         let payload = (transaction, kind, timeout);
@@ -387,7 +387,7 @@ impl Client {
         }
         session.opening = true;
         let timeout = self.config.attempt_timeout();
-        let payload = (Transaction::default(), SqlKind::OpenSession, timeout);
+        let payload = (Transaction::default(), Op::OpenSession, timeout);
         self.transmit(connection, InFlightKind::Session(shard.clone()), shard, payload);
     }
 
@@ -496,16 +496,16 @@ impl Client {
         let (error, decision) = match reply {
             // Only the session was committed, and the error does not carry its ID. The waiting
             // requests were never sent, so they must not be reported as committed.
-            Reply::Failed(ShardError::CommittedBelowQuorum { .. }) => {
+            Reply::Failed(RequestError::CommittedBelowQuorum { .. }) => {
                 let reason =
                     "the session was committed on fewer copies than the write quorum requires";
-                (ShardError::Unavailable(reason.to_owned()), RetryDecision::RetryLater)
+                (RequestError::Unavailable(reason.to_owned()), RetryDecision::RetryLater)
             }
             Reply::Failed(error) => {
                 let decision = retry_decision(&error, is_quorum_lost, behind);
                 (error, decision)
             }
-            _ => (ShardError::TimedOut, RetryDecision::RetryElsewhere),
+            _ => (RequestError::TimedOut, RetryDecision::RetryElsewhere),
         };
         match decision {
             // Reset the backoff, so that this error does not delay later requests.
@@ -583,7 +583,7 @@ impl Client {
         };
         let (reply, shard_id) = match (request.kind, reply) {
             (RequestKind::Read(_), Reply::Done { .. }) if shard_id.is_some_and(is_dropped) => {
-                (Reply::Failed(ShardError::UnknownDatabase { name: shard.0.clone() }), None)
+                (Reply::Failed(RequestError::UnknownDatabase { name: shard.0.clone() }), None)
             }
             (_, reply) => (reply, shard_id),
         };
@@ -615,18 +615,18 @@ impl Client {
                 return self.complete(ticket, transaction_result(reply));
             }
             Reply::Failed(error) => error,
-            Reply::Compared { .. } | Reply::Session { .. } => ShardError::OutcomeUnknown,
+            Reply::Compared { .. } | Reply::Session { .. } => RequestError::OutcomeUnknown,
         };
         let kind = pending.request.kind;
         let token_at = match kind {
             RequestKind::Read(ReadConsistency::Since(token_at)) => Some(token_at.at),
             _ => None,
         };
-        if let (RequestKind::Step(_), ShardError::OutcomeUnknown) = (kind, &error) {
+        if let (RequestKind::Step(_), RequestError::OutcomeUnknown) = (kind, &error) {
             self.lose_transaction(ticket, interruption::OWNER_SILENT);
             return;
         }
-        if let ShardError::TokenOfAnotherHistory { at } = error
+        if let RequestError::TokenOfAnotherHistory { at } = error
             && token_at.is_some_and(|token_at| token_at != at)
         {
             // The client's own position belongs to a discarded history. Retry with the caller's
@@ -639,7 +639,7 @@ impl Client {
         let is_final = !pending.in_doubt || error.is_final();
         let is_last_attempt = self.now + pending.reply_margin() * 2 >= pending.deadline;
         let decision = match error {
-            ShardError::Busy if is_last_attempt => RetryDecision::Fail,
+            RequestError::Busy if is_last_attempt => RetryDecision::Fail,
             _ => retry_decision(&error, is_quorum_lost, behind),
         };
         match decision {
@@ -649,7 +649,7 @@ impl Client {
                 }
                 // If the caller supplied a token, its rejection says nothing about the client's own
                 // position.
-                use ShardError::{StaleToken, TokenOfAnotherHistory};
+                use RequestError::{StaleToken, TokenOfAnotherHistory};
                 if token_at.is_none()
                     && matches!(error, StaleToken { .. } | TokenOfAnotherHistory { .. })
                 {
@@ -657,11 +657,11 @@ impl Client {
                 }
                 self.complete(ticket, Err(ClientError::Shard(error)));
             }
-            RetryDecision::RetryLater if matches!(error, ShardError::SessionExpired) => {
+            RetryDecision::RetryLater if matches!(error, RequestError::SessionExpired) => {
                 self.session_expired(ticket, &shard);
             }
             decision => {
-                let unknown = matches!(error, ShardError::OutcomeUnknown);
+                let unknown = matches!(error, RequestError::OutcomeUnknown);
                 sometimes!(kind.can_commit() && unknown, OutcomeInDoubt);
                 pending.in_doubt |= kind.can_commit() && unknown;
                 pending.avoid = Some(connection);
@@ -686,7 +686,7 @@ impl Client {
         connection: ConnectionId,
         reply: &Reply,
     ) -> bool {
-        if !matches!(reply, Reply::Failed(ShardError::NoQuorum { .. })) {
+        if !matches!(reply, Reply::Failed(RequestError::NoQuorum { .. })) {
             return false;
         }
         let now = self.now;
@@ -712,7 +712,7 @@ impl Client {
             self.postpone_session(shard.clone());
         }
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
-        pending.last_error = Some(ShardError::SessionExpired);
+        pending.last_error = Some(RequestError::SessionExpired);
         if pending.in_doubt {
             self.give_up(ticket);
         } else {
@@ -758,8 +758,8 @@ impl Client {
         let error = match pending.last_error.as_ref().filter(is_final) {
             _ if sent || pending.in_doubt => ClientError::OutcomeUnknown { last },
             Some(error) => ClientError::Shard(error.clone()),
-            None if pending.last_error == Some(ShardError::Busy) => {
-                ClientError::Shard(ShardError::Busy)
+            None if pending.last_error == Some(RequestError::Busy) => {
+                ClientError::Shard(RequestError::Busy)
             }
             None => ClientError::TimedOut { last },
         };

@@ -20,8 +20,7 @@ use super::limits::ServiceLimits;
 use crate::budget::TINY_BYTES_MAX;
 use crate::configuration::{Configuration, ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId, Term};
-use crate::node::SqlRequest;
-use crate::shard::{Reply, ShardError, ShardId, SqlKind};
+use crate::sql::{Op, Reply, RequestError, ShardId, SqlRequest};
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -108,7 +107,7 @@ impl Service {
             && !self.in_flight.is_empty()
             && self.bytes + bytes > self.limits.in_flight_bytes_max;
         if over_byte_limit || self.in_flight.len() >= self.limits.in_flight_max {
-            let reply = Reply::Failed(ShardError::Busy);
+            let reply = Reply::Failed(RequestError::Busy);
             return Ok(ServiceAction::Send(ToClient::Reply { id, reply, shard: None }));
         }
         self.in_flight.insert(id, bytes);
@@ -139,17 +138,17 @@ impl Service {
 }
 
 /// Returns the reason if `rights` do not permit `kind`.
-fn denial_reason(kind: SqlKind, rights: AccessLevel) -> Option<&'static str> {
+fn denial_reason(kind: Op, rights: AccessLevel) -> Option<&'static str> {
     let needed = match kind {
-        SqlKind::Read(_) => AccessLevel::Read,
-        SqlKind::Write
-        | SqlKind::IdempotentWrite(_)
-        | SqlKind::OpenSession
-        | SqlKind::Begin
-        | SqlKind::Step(_)
-        | SqlKind::Finish(..)
-        | SqlKind::Rollback(_) => AccessLevel::Write,
-        SqlKind::Compare | SqlKind::Restore(_) => {
+        Op::Read(_) => AccessLevel::Read,
+        Op::Write
+        | Op::IdempotentWrite(_)
+        | Op::OpenSession
+        | Op::Begin
+        | Op::Step(_)
+        | Op::Finish(..)
+        | Op::Rollback(_) => AccessLevel::Write,
+        Op::Compare | Op::Restore(_) => {
             return Some(
                 "use `quorate verify` and `quorate restore` to compare and restore copies",
             );

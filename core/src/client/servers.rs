@@ -9,7 +9,7 @@ use super::layout::Layout;
 use super::{Client, backoff};
 use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
-use crate::shard::ShardId;
+use crate::sql::ShardId;
 use crate::time::Time;
 use crate::transfer::CopyReport;
 

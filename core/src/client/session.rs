@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::api::TicketId;
 use super::limits::ClientLimits;
-use crate::shard::{IdempotencyKey, SessionId, ShardId, ShardLimits};
+use crate::shard::ShardLimits;
+use crate::sql::{IdempotencyKey, SessionId, ShardId};
 use crate::time::Time;
 
 /// A session that has been unused for this long may have been evicted from a full table.
@@ -157,5 +158,5 @@ impl Session {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SeenPosition {
     pub(super) shard: ShardId,
-    pub(super) at: crate::engine::Position,
+    pub(super) at: crate::sql::Position,
 }

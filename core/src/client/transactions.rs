@@ -14,10 +14,9 @@ use super::api::{
 use super::journal::Handle;
 use super::requests::{PendingRequest, Requests, ShardKey};
 use super::{Client, Output};
-use crate::engine::{Position, Transaction};
 use crate::marks::sometimes;
-use crate::shard::{Consistency, Reply, ShardError, SqlKind};
 use crate::snapshot_read::SnapshotRequest;
+use crate::sql::{Consistency, Op, Position, Reply, RequestError, Transaction};
 
 /// Server-side timeout of a rollback, in milliseconds.
 const ROLLBACK_TIMEOUT_MS: u32 = 2_000;
@@ -28,7 +27,7 @@ pub(super) fn transaction_result(reply: Reply) -> ClientResult {
         Reply::Began { transaction } => (Vec::new(), Some(transaction)),
         Reply::Stepped { rows, error: None } => (rows, None),
         Reply::Stepped { error: Some(error), .. } => {
-            return Err(ClientError::Shard(ShardError::Sql(error)));
+            return Err(ClientError::Shard(RequestError::Sql(error)));
         }
         other => unreachable!("expected a reply from an open transaction, got {other:?}"),
     };
@@ -61,7 +60,10 @@ impl Client {
             request.kind
         {
             let (shard, reason) = (request.shard_key(), reason.to_owned());
-            self.complete(ticket, Err(ClientError::Shard(ShardError::TransactionLost { reason })));
+            self.complete(
+                ticket,
+                Err(ClientError::Shard(RequestError::TransactionLost { reason })),
+            );
             self.release(&shard, Handle::Transaction(id));
         }
     }
@@ -85,9 +87,9 @@ impl Client {
         let Some(connection) = self.choose(None) else { return };
         let (database, shard) = shard.clone();
         let (kind, statements) = match handle {
-            Handle::Transaction(id) => (SqlKind::Rollback(id), Vec::new()),
+            Handle::Transaction(id) => (Op::Rollback(id), Vec::new()),
             Handle::Snapshot(id) => {
-                (SqlKind::Read(Consistency::Local), vec![SnapshotRequest::Close(id).marker()])
+                (Op::Read(Consistency::Local), vec![SnapshotRequest::Close(id).marker()])
             }
         };
         let message = ToServer::Sql {

@@ -13,10 +13,10 @@ use rand_core::{Rng as _, SeedableRng as _};
 
 use super::memory::MemoryEngine;
 use super::{
-    Effect, Engine, ExecuteResult, Fault, MetadataRecord, Outcome, Position, Reader as _, Rows,
-    SqlErrorKind, SqlLimits, Statement, Transaction, Value, WriteRights,
+    Effect, Engine, ExecuteResult, Fault, MetadataRecord, Reader as _, SqlLimits, WriteRights,
 };
 use crate::ids::{Index, Term};
+use crate::sql::{Outcome, Position, Rows, SqlErrorKind, Statement, Transaction, Value};
 
 /// Creates and restarts the engines under test.
 pub trait EngineHarness {

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::writer::ExecutedBatch;
-use super::{Shard, ShardError, WriteKind, entry};
-use crate::engine::{Footprint, Outcome, SqlError};
+use super::{Shard, WriteKind, entry};
+use crate::engine::Footprint;
 use crate::ids::NodeId;
 use crate::marks::sometimes;
 use crate::raft::{Body, Entry, Message, Payload, Quorum, size_of_entry};
 use crate::space::{Disk, Disks, SpaceLevel, megabytes};
+use crate::sql::{Outcome, RequestError, SqlError};
 use crate::time::Time;
 
 /// A transaction can hold nearly this much in the engine's cache without its footprint being
@@ -162,7 +163,7 @@ impl Shard {
     pub(super) fn refuse_unrecordable_writes(&mut self) {
         let is_critical = |disk: &&Disk| disk.space.free_bytes < disk.space.reserve() / 2;
         let Some(disk) = self.admission.disk(self.raft.node()).filter(is_critical) else { return };
-        let error = ShardError::Unavailable(full_disk_message(disk));
+        let error = RequestError::Unavailable(full_disk_message(disk));
         for write in std::mem::take(&mut self.writer.queue) {
             match write.kind {
                 WriteKind::Idempotent(_) | WriteKind::OpenSession => {
@@ -234,7 +235,7 @@ impl Shard {
             sometimes!(WriteRefusedForSpace);
             // Preparatory work has no write of its own. Fail the one that needs it.
             if let Some(write) = self.writer.queue.pop_front_if(|_| batch.writes.is_empty()) {
-                self.fail(write.id, ShardError::Unavailable(error.message.clone()));
+                self.fail(write.id, RequestError::Unavailable(error.message.clone()));
             }
             return self.reject_batch(batch, &error);
         }

@@ -4,21 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
-use super::types::{
-    HashResult, IdempotencyKey, SessionId, ShardId, TransactionId, Upload, Verdict, VerifyMark,
-    WriteKind,
-};
+use super::types::{HashResult, Verdict, VerifyMark, WriteKind};
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Outcome, Pace, Position, Rows,
-    SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Trimmed,
+    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SqlLimits, StepResult, Trimmed,
 };
-use crate::ids::{DatabaseId, Generation, LogId, NodeId};
+use crate::ids::{Generation, NodeId};
 use crate::protocol::Protocol;
-use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
-use crate::spool::SpoolRequest;
+use crate::snapshot_read::{SnapshotId, SnapshotKey};
+use crate::sql::{
+    Consistency, Outcome, Position, RequestError, Rows, ShardId, SqlError, Transaction,
+};
 use crate::time::Time;
 
 /// Identifies a request on this node. Unique within one incarnation.
@@ -74,108 +71,6 @@ pub struct Write {
     pub deadline: Time,
 }
 
-/// How fresh the result of a read must be.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Consistency {
-    /// Whatever the local copy has applied.
-    Local,
-    /// At least the entry at this position (read-your-writes). Fails with
-    /// [`ShardError::TokenOfAnotherHistory`] if the log has a different entry there.
-    AtLeast(Position),
-    /// Every write acknowledged before the read began. Only the owner can serve this.
-    Linearizable,
-    /// [`Consistency::Local`] if `readQuorum` is 1, otherwise [`Consistency::Linearizable`].
-    /// Resolved by the node that receives the request.
-    AsConfigured,
-    /// The configured consistency, and at least the token's position. Resolved by the node that
-    /// receives the request.
-    Since(ConsistencyToken),
-    /// Like [`Consistency::Linearizable`], and the log must contain the entry at this position.
-    LinearizableAtLeast(Position),
-}
-
-impl Consistency {
-    /// Whether any sufficiently fresh copy may serve the read. Otherwise only the owner may.
-    #[must_use]
-    pub fn can_use_any_copy(self) -> bool {
-        matches!(self, Self::Local | Self::AtLeast(_))
-    }
-}
-
-/// The log position that a client has observed. The client sends it with its next read to get
-/// `readYourWrites` consistency.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ConsistencyToken {
-    /// The database. A database recreated under the same name has a different id.
-    pub database: DatabaseId,
-    /// The shard's log. Log ids are never reused.
-    pub log: LogId,
-    /// The last entry observed: its index (LSN) and term.
-    pub at: Position,
-}
-
-/// The operation that a SQL request performs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum SqlKind {
-    /// Runs a transaction that may write.
-    Write,
-    /// Runs a read-only transaction.
-    Read(Consistency),
-    /// Compares the shard's copies at one log position. Has no statements.
-    Compare,
-    /// Replaces the shard's content with an uploaded file. Has no statements.
-    Restore(Upload),
-    /// Runs a transaction that may write, exactly once even if the request is retried.
-    IdempotentWrite(IdempotencyKey),
-    /// Opens a session. Has no statements.
-    OpenSession,
-    /// Begins an interactive transaction, which blocks other writes while open. Has no statements,
-    /// or [`super::deferred_begin`].
-    Begin,
-    /// Runs the next statements of an interactive transaction.
-    Step(TransactionId),
-    /// Commits an interactive transaction. Has no statements.
-    ///
-    /// With an idempotency key the request is safe to retry. Without one it must be sent only once,
-    /// because the owner may no longer know that the first attempt committed.
-    Finish(TransactionId, Option<IdempotencyKey>),
-    /// Rolls back an interactive transaction. Has no statements, and succeeds even if the
-    /// transaction has already ended.
-    Rollback(TransactionId),
-}
-
-impl SqlKind {
-    /// Whether any sufficiently fresh copy may serve the request. Otherwise only the owner may.
-    #[must_use]
-    pub fn can_use_any_copy(&self) -> bool {
-        matches!(self, Self::Read(consistency) if consistency.can_use_any_copy())
-    }
-
-    /// Whether the request continues or ends an open transaction, or uses a snapshot or a spooled
-    /// result. Refusing it under load would keep resources in use that others wait for.
-    #[must_use]
-    pub fn is_essential(&self, transaction: &Transaction) -> bool {
-        let statements = transaction.statements();
-        match self {
-            Self::Step(_) | Self::Finish(..) | Self::Rollback(_) => true,
-            Self::Read(_) => {
-                SnapshotRequest::of(statements).and_then(SnapshotRequest::holder).is_some()
-                    || SpoolRequest::of(statements).is_some()
-            }
-            _ => false,
-        }
-    }
-
-    /// The request's idempotency key, if it has one.
-    #[must_use]
-    pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
-        match self {
-            Self::IdempotentWrite(key) | Self::Finish(_, Some(key)) => Some(key),
-            _ => None,
-        }
-    }
-}
-
 /// A request to run a read-only transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Read {
@@ -200,43 +95,6 @@ pub enum SnapshotAccess {
     Existing(SnapshotKey),
 }
 
-/// The reply to a request.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub enum Reply {
-    /// Success. A write was acknowledged at this position; a read saw the copy as of this position.
-    Done {
-        /// The position in the shard's log.
-        at: Position,
-        /// The result of each statement.
-        rows: Vec<Rows>,
-    },
-    /// The request failed, or its outcome is unknown.
-    Failed(ShardError),
-    /// Reply to [`SqlKind::Compare`]: the hash of each copy at the same log position.
-    Compared {
-        /// One item per configured copy.
-        copies: Vec<CopyHash>,
-    },
-    /// Reply to [`SqlKind::OpenSession`].
-    Session {
-        /// The new session.
-        session: SessionId,
-    },
-    /// Reply to [`SqlKind::Begin`].
-    Began {
-        /// The new, empty transaction.
-        transaction: TransactionId,
-    },
-    /// Reply to [`SqlKind::Step`]. The transaction is still open.
-    Stepped {
-        /// The results of the statements that ran, in order.
-        rows: Vec<Rows>,
-        /// The error of the next statement, if it failed. That statement was rolled back, unless it
-        /// failed with `OR FAIL`, and later ones were not run.
-        error: Option<SqlError>,
-    },
-}
-
 /// The content hash of one copy at a verification mark.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyHash {
@@ -246,202 +104,6 @@ pub struct CopyHash {
     pub hashed: HashResult,
     /// The result of the comparison for this copy.
     pub verdict: Verdict,
-}
-
-/// Why a request failed, or why its outcome is unknown.
-#[derive(Clone, PartialEq, Debug, Error, Serialize, Deserialize)]
-pub enum ShardError {
-    /// The transaction failed and was rolled back.
-    #[error(transparent)]
-    Sql(SqlError),
-    /// Not run: another node owns the shard, or it currently has no owner.
-    #[error("this node does not own the shard")]
-    NotOwner {
-        /// The current owner, if known.
-        owner: Option<NodeId>,
-    },
-    /// Rolled back: the transaction inserts rows while the shard's static owner is unreachable.
-    #[error(
-        "insert rejected: the shard's static owner '{owner}' is unreachable; reads, updates and \
-         deletes still work. Start it, or choose another owner with `quorate server set-owner`"
-    )]
-    OwnerAway {
-        /// The static owner's name.
-        owner: String,
-    },
-    /// Not run: too few voters are reachable for the write quorum.
-    #[error("write quorum not available: {needed} of {voters} copies must be reachable")]
-    NoQuorum {
-        /// The unreachable voters.
-        missing: Vec<NodeId>,
-        /// How many voters must be reachable.
-        needed: usize,
-        /// The total number of voters.
-        voters: usize,
-    },
-    /// Committed, but the write quorum was not confirmed in time. Must not be retried.
-    #[error("write was committed as entry {}, but on fewer copies than the write quorum requires", .at.index)]
-    CommittedBelowQuorum {
-        /// The committed entry.
-        at: Position,
-    },
-    /// The write may or may not have been applied. The client has to check.
-    #[error(
-        "outcome unknown: the write may or may not have been applied (the owner changed or the \
-         request timed out)"
-    )]
-    OutcomeUnknown,
-    /// Not run: another transaction held the write lock until the deadline, or a queue is full.
-    #[error("database is locked: another transaction is writing, or too many requests are queued")]
-    Busy,
-    /// Not run: the deadline passed first.
-    #[error("request timed out before it could run")]
-    TimedOut,
-    /// The database does not exist.
-    #[error("database '{name}' does not exist; run `quorate db list` to see all databases")]
-    UnknownDatabase {
-        /// The requested name.
-        name: String,
-    },
-    /// The shard does not exist.
-    #[error("database '{database}' has no shard '{shard}'")]
-    UnknownShard {
-        /// The database.
-        database: String,
-        /// The requested shard name.
-        shard: String,
-    },
-    /// Not run: the token belongs to a database or shard that no longer exists.
-    #[error(
-        "StaleToken: the token does not belong to the current database '{database}' (the database \
-         or shard was dropped or recreated); retry the read without the token"
-    )]
-    StaleToken {
-        /// The requested database.
-        database: String,
-    },
-    /// Not run: the token's entry is not in the shard's log and never will be.
-    #[error(
-        "StaleToken: the shard's log does not contain the token's entry {} (it was discarded by a \
-         manual recovery, or belongs to another cluster); retry the read without the token",
-        .at.index
-    )]
-    TokenOfAnotherHistory {
-        /// The token's entry.
-        at: Position,
-    },
-    /// Not run: this node's copy is missing, incomplete or cannot be opened.
-    #[error("shard is unavailable: {0}")]
-    Unavailable(String),
-    /// Nothing changed: another restore of the shard is in progress.
-    #[error("a restore of this shard is already in progress; wait for it to finish")]
-    Restoring,
-    /// Not run: the session is unknown or has expired. An earlier attempt of the same request may
-    /// or may not have been applied.
-    #[error("session has expired or is unknown; open a new session")]
-    SessionExpired,
-    /// An earlier attempt was applied, but its response was not cached.
-    #[error("request was already applied as entry {}, but its response is no longer available", .at.index)]
-    AlreadyDone {
-        /// The committed entry.
-        at: Position,
-    },
-    /// Not run: the client has already acknowledged the response for this sequence number.
-    #[error(
-        "a request with this sequence number was already acknowledged, and its response was \
-         discarded"
-    )]
-    Superseded,
-    /// Nothing changed: the restore file did not reach enough copies.
-    #[error("restore file could not be staged on enough servers; no changes were made: {0}")]
-    NotStaged(String),
-    /// The interactive transaction has ended and was rolled back.
-    #[error(
-        "interactive transaction was aborted and rolled back: {reason}; begin a new transaction"
-    )]
-    TransactionLost {
-        /// Why it ended.
-        reason: String,
-    },
-    /// Not run: the copy that got the request is damaged or may be wrong. The node that received
-    /// the request tries another copy, and reports [`ShardError::Unavailable`] if there is none.
-    #[error("shard is unavailable: {0}")]
-    CopyUnusable(String),
-}
-
-impl Reply {
-    /// The log position of the write or read, if the reply reports one.
-    #[must_use]
-    pub fn applied_at(&self) -> Option<Position> {
-        match self {
-            Self::Done { at, .. } => Some(*at),
-            Self::Failed(error) => error.applied_at(),
-            _ => None,
-        }
-    }
-
-    /// Whether the reply is the definitive outcome of a session request. See
-    /// [`ShardError::is_final`].
-    #[must_use]
-    pub fn is_final(&self) -> bool {
-        match self {
-            Self::Failed(error) => error.is_final(),
-            _ => true,
-        }
-    }
-}
-
-/// Starts the message of [`ShardError::request_too_large`]. Part of the protocol.
-const REQUEST_TOO_LARGE: &str = "request is longer than ";
-
-impl ShardError {
-    /// Not run: the request exceeds the `max` bytes that one server accepts.
-    #[must_use]
-    pub fn request_too_large(max: usize, advice: &str) -> Self {
-        let message = format!("{REQUEST_TOO_LARGE}{max} bytes; {advice}");
-        Self::Sql(SqlError { kind: SqlErrorKind::TooLarge, code: 0, message, statement: 0 })
-    }
-
-    /// The entry as which the request was committed despite this error, if any.
-    #[must_use]
-    pub fn applied_at(&self) -> Option<Position> {
-        match self {
-            Self::CommittedBelowQuorum { at } | Self::AlreadyDone { at } => Some(*at),
-            _ => None,
-        }
-    }
-
-    /// Whether this error is the definitive outcome of a session request across all its attempts.
-    /// Other errors describe only the current attempt.
-    #[must_use]
-    pub fn is_final(&self) -> bool {
-        match self {
-            // Another server may have a higher limit and may have run an earlier attempt.
-            Self::Sql(error) if error.kind == SqlErrorKind::TooLarge => {
-                !error.message.starts_with(REQUEST_TOO_LARGE)
-            }
-            Self::Sql(_)
-            | Self::CommittedBelowQuorum { .. }
-            | Self::AlreadyDone { .. }
-            | Self::TransactionLost { .. }
-            | Self::Superseded => true,
-            Self::NotOwner { .. }
-            | Self::OwnerAway { .. }
-            | Self::NoQuorum { .. }
-            | Self::OutcomeUnknown
-            | Self::Busy
-            | Self::TimedOut
-            | Self::UnknownDatabase { .. }
-            | Self::UnknownShard { .. }
-            | Self::StaleToken { .. }
-            | Self::TokenOfAnotherHistory { .. }
-            | Self::Unavailable(_)
-            | Self::CopyUnusable(_)
-            | Self::Restoring
-            | Self::NotStaged(_)
-            | Self::SessionExpired => false,
-        }
-    }
 }
 
 /// A call to the SQL engine of a copy.
@@ -723,5 +385,5 @@ pub(super) enum WriteOutcome {
     /// The transaction failed and was rolled back.
     Sql(SqlError),
     /// The request was not run.
-    Refused(ShardError),
+    Refused(RequestError),
 }

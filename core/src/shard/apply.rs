@@ -7,15 +7,13 @@ use bytes::Bytes;
 
 use super::log_decoder::{DecodedEntry, LogAction};
 use super::session::SessionTable;
-use super::{
-    CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, TransactionId, Write, WriteKind,
-    entry,
-};
-use crate::engine::{Effect, Fault, MetadataRecord, Position};
+use super::{CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind, entry};
+use crate::engine::{Effect, Fault, MetadataRecord};
 use crate::faults;
 use crate::ids::{Generation, Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Entry, Payload, UnreadableEntry};
+use crate::sql::{Position, TransactionId};
 use crate::time::Time;
 
 /// How long a follower may delay committed entries in order to apply several in one SQLite

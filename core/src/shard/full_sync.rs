@@ -3,11 +3,12 @@
 
 use super::trust::DISPUTED_MESSAGE;
 use super::{CopyState, Shard};
-use crate::engine::{Fault, Position};
+use crate::engine::Fault;
 use crate::faults;
 use crate::ids::{Generation, Index, NodeId, Term};
 use crate::marks::sometimes;
 use crate::raft::Snapshot;
+use crate::sql::Position;
 
 /// A new copy that is about to replace the live one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -27,13 +27,13 @@ pub(super) use self::deferred::DemotedTransactions;
 pub use self::deferred::deferred_begin;
 use super::apply::PendingEngineCall;
 use super::read_set::ReadSet;
-use super::types::TransactionId;
-use super::{EngineCallKind, Reply, RequestId, Shard, ShardError, ShardLimits, Write, WriteKind};
-use crate::engine::{
-    Outcome, Position, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, WriteRights,
-};
+use super::{EngineCallKind, RequestId, Shard, ShardLimits, Write, WriteKind};
+use crate::engine::{SqlLimits, StepResult, WriteRights};
 use crate::faults::{self, Fault};
 use crate::interruption;
+use crate::sql::{
+    Outcome, Position, Reply, RequestError, SqlError, SqlErrorKind, Transaction, TransactionId,
+};
 use crate::time::Time;
 
 /// The next statements of an interactive transaction.
@@ -161,7 +161,7 @@ fn implicit_rollback_reason(error: &SqlError) -> String {
     format!("{IMPLICIT_ROLLBACK}{}: {error}", error.code)
 }
 
-impl ShardError {
+impl RequestError {
     /// The error of the statement that rolled back the transaction, if running it again would not
     /// help: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK, …)` or a full disk.
     #[must_use]
@@ -193,7 +193,7 @@ impl Shard {
             if open.waiting.len() < self.limits.queued_steps_max {
                 open.waiting.push_back(QueuedRequest::Step(step));
             } else {
-                self.fail(step.id, ShardError::Busy);
+                self.fail(step.id, RequestError::Busy);
             }
         } else if self.writer.demoted.contains(step.transaction_id) {
             self.step_demoted(step);
@@ -260,7 +260,7 @@ impl Shard {
         } else if open.waiting.len() < self.limits.queued_steps_max {
             open.waiting.push_back(QueuedRequest::Finish(write));
         } else {
-            self.fail(write.id, ShardError::Busy);
+            self.fail(write.id, RequestError::Busy);
         }
         None
     }
@@ -278,20 +278,20 @@ impl Shard {
 
     /// The error for a request to a transaction that is not open.
     #[must_use]
-    pub fn ended_transaction_error(&self, transaction_id: TransactionId) -> ShardError {
+    pub fn ended_transaction_error(&self, transaction_id: TransactionId) -> RequestError {
         let known = self.writer.history.ended.iter().find(|(id, _)| *id == transaction_id);
         let reason = match known.map(|(_, ended)| ended) {
             Some(TransactionEnd::Finished(at)) => match self.committed_term(at.index) {
-                Some(term) if term == at.term => return ShardError::AlreadyDone { at: *at },
+                Some(term) if term == at.term => return RequestError::AlreadyDone { at: *at },
                 Some(_) => interruption::OWNER_CHANGED_AT_COMMIT,
-                None => return ShardError::OutcomeUnknown,
+                None => return RequestError::OutcomeUnknown,
             },
-            Some(TransactionEnd::Finishing) => return ShardError::OutcomeUnknown,
+            Some(TransactionEnd::Finishing) => return RequestError::OutcomeUnknown,
             Some(TransactionEnd::Lost(reason)) => reason,
             None if self.is_term_over(transaction_id) => interruption::OWNER_CHANGED,
             None => "the shard's owner does not know this transaction",
         };
-        ShardError::TransactionLost { reason: reason.to_owned() }
+        RequestError::TransactionLost { reason: reason.to_owned() }
     }
 
     /// Begins an interactive transaction if one is at the head of the queue.
@@ -528,7 +528,7 @@ impl Shard {
         self.record_end(open.id, TransactionEnd::Lost(reason.to_owned()));
         match open.running.take() {
             Some(RunningCall::Begin(write)) if self.now >= write.deadline => {
-                self.fail(write.id, ShardError::TimedOut);
+                self.fail(write.id, RequestError::TimedOut);
             }
             // No statement has run, so the begin can be retried.
             Some(RunningCall::Begin(write)) => self.writer.queue.push_front(write),

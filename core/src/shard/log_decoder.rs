@@ -16,10 +16,10 @@ use thiserror::Error;
 
 use super::entry::{self, EntryContent, RunSummary};
 use super::types::{SessionRecords, StageId, VerifyMark};
-use crate::engine::Position;
 use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::raft::Payload;
+use crate::sql::Position;
 
 /// Decodes committed entries. Pass it every entry in order, starting after a copy's position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

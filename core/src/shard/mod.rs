@@ -55,9 +55,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use api::{
-    Consistency, ConsistencyToken, CopyHash, EngineCall, EngineCallKind, EngineResponse, Read,
-    Reply, RequestId, ShardError, ShardLimits, ShardPolicy, SnapshotAccess, SqlKind, StaticOwner,
-    Supervision, Write,
+    CopyHash, EngineCall, EngineCallKind, EngineResponse, Read, RequestId, ShardLimits,
+    ShardPolicy, SnapshotAccess, StaticOwner, Supervision, Write,
 };
 pub use entry::{commit_time, effects, is_chunk, is_mark, records, restored_stage};
 pub use identity::CopyIdentity;
@@ -68,18 +67,18 @@ pub use restore::{RestoreInstall, RestoreState};
 pub use session::{CachedResponse, Session};
 pub(crate) use snapshots::too_many_snapshots;
 pub use types::{
-    Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, IdempotencyKey,
-    Obstacle, SessionId, SessionRecords, ShardId, StageId, TransactionId, TrustReport, Upload,
-    Verdict, VerifyMark, VerifyStep, WriteKind,
+    Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
+    SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep, WriteKind,
 };
 pub use write_wait::WriteWait;
 
-use crate::engine::{Fault, Position};
+use crate::engine::Fault;
 use crate::ids::{Generation, Index, NodeId, Term};
 use crate::raft::{
     Body, ChangeError, Entry, LogRead, MembershipChange, Message, Raft, ReadId, Ticket,
     UnreadableEntry,
 };
+use crate::sql::{Position, Reply, RequestError};
 use crate::storage::{CopyTrust, StorageOp};
 use crate::time::Time;
 
@@ -557,7 +556,7 @@ impl Shard {
     }
 
     /// Fails all writes that have not been executed yet.
-    fn fail_queued(&mut self, error: &ShardError) {
+    fn fail_queued(&mut self, error: &RequestError) {
         for write in std::mem::take(&mut self.writer.queue) {
             self.fail(write.id, error.clone());
         }
@@ -569,13 +568,13 @@ impl Shard {
         }
     }
 
-    fn fail(&mut self, id: RequestId, error: ShardError) {
+    fn fail(&mut self, id: RequestId, error: RequestError) {
         self.reply(id, Reply::Failed(error));
     }
 
-    fn not_owner(&self) -> ShardError {
+    fn not_owner(&self) -> RequestError {
         let me = self.raft.node();
-        ShardError::NotOwner { owner: self.raft.leader().filter(|leader| *leader != me) }
+        RequestError::NotOwner { owner: self.raft.leader().filter(|leader| *leader != me) }
     }
 
     /// Handles a change of leadership or term: rolls back the open transaction and, if this replica

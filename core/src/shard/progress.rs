@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use super::api::Supervision;
 use super::apply::PendingEngineCall;
-use super::{EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind};
+use super::{EngineCallKind, RequestId, Shard, Write, WriteKind};
 use crate::ids::Index;
+use crate::sql::RequestError;
 use crate::time::Time;
 
 /// The interval between probes while requests are running.
@@ -54,7 +55,7 @@ impl Shard {
             && write.id == id
             && !matches!(write.kind, WriteKind::Finish(..))
         {
-            self.fail_executing(&ShardError::TimedOut);
+            self.fail_executing(&RequestError::TimedOut);
         }
         self.drive();
     }

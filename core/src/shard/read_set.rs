@@ -1,9 +1,9 @@
 //! The record of a deferred transaction's reads, with which it is validated after a demotion.
 
-use crate::engine::{Position, Rows, SqlError, Statement, Transaction, Value};
 use crate::faults::{self, Fault};
 use crate::snapshot_read::SnapshotKey;
 use crate::spool::comparable;
+use crate::sql::{Position, Rows, SqlError, Statement, Transaction, Value};
 use crate::time::Time;
 
 /// First keywords of the statements that write, even if they happen to change nothing.

@@ -4,14 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::snapshots::Snapshots;
 use super::writer::WriteBatch;
-use super::{
-    Consistency, CopyState, EngineCallKind, Read, Reply, RequestId, Shard, ShardError, ShardLimits,
-    SnapshotAccess,
-};
-use crate::engine::{Fault as EngineFault, Outcome, Position, SqlError, SqlErrorKind};
+use super::{CopyState, EngineCallKind, Read, RequestId, Shard, ShardLimits, SnapshotAccess};
+use crate::engine::Fault as EngineFault;
 use crate::faults::{self, Fault};
 use crate::ids::Index;
 use crate::snapshot_read::SnapshotKey;
+use crate::sql::{Consistency, Outcome, Position, Reply, RequestError, SqlError, SqlErrorKind};
 use crate::time::Time;
 
 /// A request that waits for a quorum to confirm this replica's leadership.
@@ -87,9 +85,9 @@ impl Shard {
             self.fail(read.id, error);
         } else if !linearizable && !self.policy.online {
             let reason = "the local copy is not online yet".to_owned();
-            self.fail(read.id, ShardError::Unavailable(reason));
+            self.fail(read.id, RequestError::Unavailable(reason));
         } else if self.reads.count() >= self.limits.queue_max {
-            self.fail(read.id, ShardError::Busy);
+            self.fail(read.id, RequestError::Busy);
         } else {
             match read.consistency {
                 // Unresolved consistency levels get the strongest guarantee.
@@ -114,7 +112,7 @@ impl Shard {
         match self.reads.snapshots.touch(self.now, key) {
             Err(error) => self.fail(read.id, error),
             Ok(_) if self.reads.count() >= self.limits.queue_max => {
-                self.fail(read.id, ShardError::Busy);
+                self.fail(read.id, RequestError::Busy);
             }
             Ok(_) => self.wait_for(Index::ZERO, read),
         }
@@ -258,7 +256,7 @@ impl Shard {
     }
 
     fn fail_stale(&mut self, read: &Read, at: Position) {
-        self.fail(read.id, ShardError::TokenOfAnotherHistory { at });
+        self.fail(read.id, RequestError::TokenOfAnotherHistory { at });
     }
 
     /// Records that corruption was found in the live copy.
@@ -292,32 +290,32 @@ impl Shard {
             Ok((at, _)) if at.index < index => {
                 let reason =
                     format!("the copy was just replaced and has not applied entry {index} yet");
-                Reply::Failed(ShardError::Unavailable(reason))
+                Reply::Failed(RequestError::Unavailable(reason))
             }
             Ok((at, Ok(rows))) => Reply::Done { at, rows },
-            Ok((_, Err(error))) => Reply::Failed(ShardError::Sql(error)),
+            Ok((_, Err(error))) => Reply::Failed(RequestError::Sql(error)),
             Err(fault @ EngineFault::Corrupt(_)) => {
-                Reply::Failed(ShardError::CopyUnusable(fault.to_string()))
+                Reply::Failed(RequestError::CopyUnusable(fault.to_string()))
             }
             // Not `Unavailable`, on which clients would repeat the read at every other copy.
             Err(fault @ EngineFault::ReaderEnded { .. }) => {
                 let message =
                     format!("{fault}. Read in shorter steps, or when there are fewer writes");
                 Reply::Failed(if self.reads.snapshots.is_running(id) {
-                    ShardError::TransactionLost { reason: message }
+                    RequestError::TransactionLost { reason: message }
                 } else {
                     let kind = SqlErrorKind::Timeout;
-                    ShardError::Sql(SqlError { kind, code: 0, message, statement: 0 })
+                    RequestError::Sql(SqlError { kind, code: 0, message, statement: 0 })
                 })
             }
-            Err(fault) => Reply::Failed(ShardError::Unavailable(fault.to_string())),
+            Err(fault) => Reply::Failed(RequestError::Unavailable(fault.to_string())),
         };
         let reply = self.reads.snapshots.finish_query(self.now, id, position, reply);
         self.reply(id, reply);
     }
 
     /// Fails all requests that wait for leadership confirmation.
-    pub(super) fn fail_unconfirmed(&mut self, error: &ShardError) {
+    pub(super) fn fail_unconfirmed(&mut self, error: &RequestError) {
         let confirming = self.reads.confirming.take().map(|(_, list)| list).unwrap_or_default();
         let request = std::mem::take(&mut self.reads.unconfirmed);
         for request in confirming.into_iter().chain(request) {
@@ -349,6 +347,6 @@ impl Shard {
             confirming.retain_mut(&mut keep_request);
         }
         self.reads.waiting.retain(|_, read| keep(read.id, read.deadline));
-        expired.into_iter().for_each(|id| self.fail(id, ShardError::TimedOut));
+        expired.into_iter().for_each(|id| self.fail(id, RequestError::TimedOut));
     }
 }

@@ -3,8 +3,9 @@
 
 use super::apply::PendingEngineCall;
 use super::{CopyState, EngineCallKind, Shard};
-use crate::engine::{Position, Trimmed};
+use crate::engine::Trimmed;
 use crate::space::Urgency;
+use crate::sql::Position;
 use crate::time::Time;
 
 /// The progress of reclaiming, and whether the copy has changed since.

@@ -15,9 +15,10 @@ use std::time::Duration;
 use super::apply::PendingEngineCall;
 use super::entry::EntryContent;
 use super::{Shard, StageId, entry};
-use crate::engine::{Fault, Position};
+use crate::engine::Fault;
 use crate::ids::Index;
 use crate::raft::Payload;
+use crate::sql::Position;
 use crate::time::Time;
 
 /// How long one call of [`Shard::defer_handover`] lasts.

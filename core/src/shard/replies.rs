@@ -1,15 +1,14 @@
 //! Decides when a write is answered, and with which result: commit, write quorum or deadline.
 
 use super::api::WriteOutcome;
-use super::types::SessionId;
 use super::writer::{ExecutedWrite, QuorumWait, WriteBatch};
-use super::{CopyState, EXPIRY_INTERVAL, Reply, Shard, ShardError};
+use super::{CopyState, EXPIRY_INTERVAL, Shard};
 use crate::configuration::QuorumRule;
-use crate::engine::Position;
 use crate::faults::{self, Fault};
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::raft::Membership;
+use crate::sql::{Position, Reply, RequestError, SessionId};
 
 impl Shard {
     /// Acknowledges a committed batch, or holds it until the write quorum is met.
@@ -83,7 +82,7 @@ impl Shard {
                 }
                 None => {
                     let batch = entry.remove();
-                    self.fail_all(&batch.results, &ShardError::OutcomeUnknown);
+                    self.fail_all(&batch.results, &RequestError::OutcomeUnknown);
                 }
             }
         }
@@ -126,7 +125,7 @@ impl Shard {
                 WriteOutcome::Session(number) => {
                     Reply::Session { session: SessionId { at, number } }
                 }
-                WriteOutcome::Sql(error) => Reply::Failed(ShardError::Sql(error)),
+                WriteOutcome::Sql(error) => Reply::Failed(RequestError::Sql(error)),
                 WriteOutcome::Refused(error) => Reply::Failed(error),
             };
             self.reply(id, reply);
@@ -136,8 +135,8 @@ impl Shard {
     /// The error with which this replica would reject a write right now, or `None` if it accepts
     /// writes. For a caretaker, this is the error for an insert.
     #[must_use]
-    pub fn write_rejection(&self) -> Option<ShardError> {
-        let unavailable = |reason: &str| Some(ShardError::Unavailable(reason.to_owned()));
+    pub fn write_rejection(&self) -> Option<RequestError> {
+        let unavailable = |reason: &str| Some(RequestError::Unavailable(reason.to_owned()));
         if !self.raft.is_leader() {
             return Some(self.not_owner());
         }
@@ -166,20 +165,20 @@ impl Shard {
             return unavailable("the copy is being opened");
         }
         if let Some(error) = self.space_rejection() {
-            return Some(ShardError::Sql(error));
+            return Some(RequestError::Sql(error));
         }
         self.policy.static_owner.is_some().then(|| self.owner_only_error())
     }
 
     /// The error for an insert that this replica rejects because it is only a caretaker.
-    pub(super) fn owner_only_error(&self) -> ShardError {
+    pub(super) fn owner_only_error(&self) -> RequestError {
         let is_reachable = |node| self.raft.is_active(self.now, node);
         match &self.policy.static_owner {
             Some(owner) if !owner.node.is_some_and(is_reachable) => {
-                ShardError::OwnerAway { owner: owner.name.clone() }
+                RequestError::OwnerAway { owner: owner.name.clone() }
             }
             Some(owner) if self.static_owner_without_room().is_some() => {
-                ShardError::Unavailable(format!(
+                RequestError::Unavailable(format!(
                     "insert rejected: the disk of the static owner '{}' is nearly full; reads, \
                      updates and deletes still work. Add space to it, or choose another owner with \
                      `quorate server set-owner`",
@@ -187,11 +186,11 @@ impl Shard {
                 ))
             }
             // The static owner is reachable and will take over soon.
-            Some(_) | None => ShardError::NotOwner { owner: None },
+            Some(_) | None => RequestError::NotOwner { owner: None },
         }
     }
 
-    pub(super) fn fail_all(&mut self, results: &[ExecutedWrite], error: &ShardError) {
+    pub(super) fn fail_all(&mut self, results: &[ExecutedWrite], error: &RequestError) {
         for result in results {
             self.fail(result.id, error.clone());
         }
@@ -228,11 +227,12 @@ impl Shard {
         let late = |deadline| now >= deadline;
         let expired = self.writer.take_expired(now);
         // A client waits for a live lock holder, but fails over after other timeouts.
-        let error = if self.is_write_locked() { ShardError::Busy } else { ShardError::TimedOut };
+        let error =
+            if self.is_write_locked() { RequestError::Busy } else { RequestError::TimedOut };
         expired.iter().for_each(|write| self.fail(write.id, error.clone()));
         let mut timed_out = Vec::new();
         let mut expire =
-            |batch: &mut WriteBatch, error: fn(&ExecutedWrite, Position) -> ShardError| {
+            |batch: &mut WriteBatch, error: fn(&ExecutedWrite, Position) -> RequestError| {
                 let at = batch.at;
                 batch.results.retain(|result| {
                     if late(result.deadline) {
@@ -241,7 +241,7 @@ impl Shard {
                     !late(result.deadline)
                 });
             };
-        let unknown = |_: &ExecutedWrite, _| ShardError::OutcomeUnknown;
+        let unknown = |_: &ExecutedWrite, _| RequestError::OutcomeUnknown;
         for batch in self.writer.open.iter_mut().chain(self.writer.unresolved.values_mut()) {
             expire(batch, unknown);
         }
@@ -259,13 +259,13 @@ impl Shard {
 
 /// The error for a request whose batch is committed but has not reached the write quorum. A failed
 /// transaction changed nothing, so it keeps its own error.
-fn below_quorum_error(result: &ExecutedWrite, at: Position) -> ShardError {
+fn below_quorum_error(result: &ExecutedWrite, at: Position) -> RequestError {
     match &result.outcome {
         WriteOutcome::Rows(_) | WriteOutcome::Session(_) => {
             sometimes!(BelowQuorum);
-            ShardError::CommittedBelowQuorum { at }
+            RequestError::CommittedBelowQuorum { at }
         }
-        WriteOutcome::Sql(error) => ShardError::Sql(error.clone()),
+        WriteOutcome::Sql(error) => RequestError::Sql(error.clone()),
         WriteOutcome::Refused(error) => error.clone(),
     }
 }

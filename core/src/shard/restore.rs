@@ -16,10 +16,11 @@
 use std::collections::BTreeSet;
 
 use super::types::StageId;
-use super::{CopyState, Shard, ShardError, entry};
-use crate::engine::{Fault, Position};
+use super::{CopyState, Shard, entry};
+use crate::engine::Fault;
 use crate::ids::{Generation, Index, NodeId};
 use crate::raft::{Membership, ProposeError, Quorum};
+use crate::sql::{Position, RequestError};
 use crate::time::Time;
 
 /// The state of a requested restore entry.
@@ -30,7 +31,7 @@ pub enum RestoreState {
     /// Appended at this position, but not necessarily committed.
     Proposed(Position),
     /// Not appended, and never will be.
-    Refused(ShardError),
+    Refused(RequestError),
 }
 
 /// A request to install a staged file as the live copy.
@@ -145,15 +146,15 @@ impl Shard {
         }
         let proposed =
             match leads {
-                true if self.sealed => Err(ShardError::Busy),
+                true if self.sealed => Err(RequestError::Busy),
                 false => Err(self.not_owner()),
-                true if !self.is_restore_quorum(&request.holders) => Err(ShardError::NotStaged(
+                true if !self.is_restore_quorum(&request.holders) => Err(RequestError::NotStaged(
                     "the shard's membership changed during staging".to_owned(),
                 )),
                 true => self.raft.propose(self.with_commit_time(entry::restore(stage))).map_err(
                     |error| match error {
                         ProposeError::NotLeader | ProposeError::Transferring => self.not_owner(),
-                        ProposeError::Busy | ProposeError::TooLarge => ShardError::Busy,
+                        ProposeError::Busy | ProposeError::TooLarge => RequestError::Busy,
                     },
                 ),
             };

@@ -19,11 +19,12 @@ use super::entry::{self, RunSummary};
 use super::log_decoder::LogDecoder;
 use super::types::SessionRecords;
 use super::writer::ExecutedBatch;
-use super::{CopyState, EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind};
-use crate::engine::{Effect, Footprint, Position, SqlError};
+use super::{CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind};
+use crate::engine::{Effect, Footprint};
 use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
+use crate::sql::{Position, RequestError, SqlError};
 
 /// A run whose commit entry the owner has not proposed yet.
 #[derive(Debug)]
@@ -243,7 +244,7 @@ impl Shard {
         let late = run.batch.writes.iter().filter(|write| self.now >= write.deadline);
         let late: Vec<RequestId> =
             late.map(|write| write.id).filter(|id| run.expired.insert(*id)).collect();
-        late.into_iter().for_each(|id| self.fail(id, ShardError::OutcomeUnknown));
+        late.into_iter().for_each(|id| self.fail(id, RequestError::OutcomeUnknown));
     }
 
     /// Proposes an empty batch after chunks that will never get a commit entry. It makes the other

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{RequestId, Write};
-use crate::engine::{Outcome, SqlError, SqlErrorKind, Statement, Transaction};
+use crate::sql::{Outcome, SqlError, SqlErrorKind, Statement, Transaction};
 
 /// First keywords of the statements that each copy's own SQLite has to interpret.
 const DDL_KEYWORDS: [&str; 4] = ["alter", "create", "drop", "reindex"];

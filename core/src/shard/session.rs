@@ -31,12 +31,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::api::WriteOutcome;
-use super::types::{ExecutedRequest, IdempotencyKey, SessionRecords, WriteKind, decode, key};
-use super::{CopyIdentity, ShardError, ShardLimits, Write};
-use crate::engine::{MetadataRecord, Outcome, Position, SqlError, SqlErrorKind};
+use super::types::{ExecutedRequest, SessionRecords, WriteKind, decode, key};
+use super::{CopyIdentity, ShardLimits, Write};
+use crate::engine::MetadataRecord;
 use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
+use crate::sql::{IdempotencyKey, Outcome, Position, RequestError, SqlError, SqlErrorKind};
 
 /// The first byte of an encoded error response.
 const ERROR_TAG: u8 = 1;
@@ -106,7 +107,7 @@ pub(super) enum DedupResult {
     /// Already executed in this entry, with this outcome.
     Duplicate(Position, WriteOutcome),
     /// Must be rejected with this error.
-    Refused(ShardError),
+    Refused(RequestError),
     /// The session is unknown. A deposed leader may simply have missed it, so leadership must be
     /// confirmed before replying.
     Expired,
@@ -188,13 +189,13 @@ impl SessionTable {
         let acknowledged = session.acknowledged.max(key.acknowledged);
         if key.sequence <= acknowledged {
             sometimes!(Superseded);
-            return DedupResult::Refused(ShardError::Superseded);
+            return DedupResult::Refused(RequestError::Superseded);
         }
         let unacknowledged = session.responses.range(key.acknowledged.saturating_add(1)..);
         // The client can acknowledge nothing more until the oldest request has been answered.
         let is_oldest = key.sequence - 1 == acknowledged;
         if !is_oldest && unacknowledged.count() >= limits.session_responses_max {
-            return DedupResult::Refused(ShardError::Busy);
+            return DedupResult::Refused(RequestError::Busy);
         }
         DedupResult::New
     }
@@ -348,7 +349,7 @@ fn cached_outcome(cached: &CachedResponse) -> WriteOutcome {
             statement: 0,
         }),
         // The response is unavailable, but the request is known to have succeeded.
-        None => WriteOutcome::Refused(ShardError::AlreadyDone { at: cached.at }),
+        None => WriteOutcome::Refused(RequestError::AlreadyDone { at: cached.at }),
     }
 }
 
@@ -372,6 +373,6 @@ mod tests {
         assert_eq!(error.kind, SqlErrorKind::Engine);
         response[0] = 0;
         let outcome = outcome(&response);
-        assert!(matches!(outcome, WriteOutcome::Refused(ShardError::AlreadyDone { .. })));
+        assert!(matches!(outcome, WriteOutcome::Refused(RequestError::AlreadyDone { .. })));
     }
 }

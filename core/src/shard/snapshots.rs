@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::api::{Reply, RequestId, ShardError, ShardLimits, SnapshotAccess};
-use crate::engine::{Position, SqlError, SqlErrorKind};
+use super::api::{RequestId, ShardLimits, SnapshotAccess};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
+use crate::sql::{Position, Reply, RequestError, SqlError, SqlErrorKind};
 use crate::time::Time;
 
 /// How many losses are remembered, which affects only the text of an error.
@@ -38,7 +38,7 @@ enum Loss {
     Unknown,
 }
 
-impl From<Loss> for ShardError {
+impl From<Loss> for RequestError {
     fn from(loss: Loss) -> Self {
         let cause = match loss {
             Loss::TooOld(limit) => &format!("reached the age limit of {} s", limit.as_secs()),
@@ -55,13 +55,13 @@ impl From<Loss> for ShardError {
 }
 
 /// The error for a snapshot that would exceed `limit` snapshots per `scope`.
-pub(crate) fn too_many_snapshots(limit: usize, scope: &str) -> ShardError {
+pub(crate) fn too_many_snapshots(limit: usize, scope: &str) -> RequestError {
     let message = format!(
         "too many open read transactions (the limit is {limit} per {scope}); the statement was not \
          run. Retry it after other read transactions have ended"
     );
     let kind = SqlErrorKind::Engine;
-    ShardError::Sql(SqlError { kind, code: SQLITE_BUSY, message, statement: 0 })
+    RequestError::Sql(SqlError { kind, code: SQLITE_BUSY, message, statement: 0 })
 }
 
 /// The snapshots of one copy.
@@ -86,7 +86,7 @@ impl Snapshots {
         &mut self,
         now: Time,
         key: SnapshotKey,
-    ) -> Result<Option<Position>, ShardError> {
+    ) -> Result<Option<Position>, RequestError> {
         let Some(snapshot) = self.open.get_mut(&key) else {
             let known = self.losses.iter().find(|(lost, _)| *lost == key);
             return Err(known.map_or(Loss::Unknown, |(_, loss)| *loss).into());
@@ -102,7 +102,7 @@ impl Snapshots {
         request: RequestId,
         access: SnapshotAccess,
         open_max: usize,
-    ) -> Result<SnapshotKey, ShardError> {
+    ) -> Result<SnapshotKey, RequestError> {
         if matches!(access, SnapshotAccess::Open(_))
             && self.open.len() >= open_max
             && let Some((used, key)) = self.open.iter().map(|(key, open)| (open.used, *key)).min()
@@ -150,11 +150,11 @@ impl Snapshots {
             (Some(SnapshotAccess::Open(id)), _) => self.close(id.key),
             (
                 Some(SnapshotAccess::Existing(key)),
-                Reply::Failed(ShardError::TransactionLost { .. }),
+                Reply::Failed(RequestError::TransactionLost { .. }),
             ) => self.lose(key, Loss::Released),
             (Some(SnapshotAccess::Existing(key)), _) => match self.touch(now, key) {
                 Ok(pinned) if pinned == at => {}
-                Ok(_) if matches!(reply, Reply::Failed(ShardError::CopyUnusable(_))) => {
+                Ok(_) if matches!(reply, Reply::Failed(RequestError::CopyUnusable(_))) => {
                     self.close(key)
                 }
                 Ok(_) => {

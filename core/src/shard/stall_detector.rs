@@ -8,9 +8,10 @@
 use std::time::Duration;
 
 use super::apply::PendingEngineCall;
-use super::{CopyState, Shard, ShardError};
+use super::{CopyState, Shard};
 use crate::engine::Fault;
 use crate::marks::sometimes;
+use crate::sql::RequestError;
 use crate::time::Time;
 
 /// A call that does no work for this long is considered stalled.
@@ -89,7 +90,7 @@ impl Shard {
 
     /// Fails the requests that the engine is executing. They are not in the log, and are rolled
     /// back when the engine responds.
-    pub(super) fn fail_executing(&mut self, error: &ShardError) {
+    pub(super) fn fail_executing(&mut self, error: &RequestError) {
         let aborted = self.abort_outgoing_run();
         self.rollback_if(aborted.is_some());
         let mut running = aborted.unwrap_or_default();

@@ -10,12 +10,13 @@
 
 use std::time::Duration;
 
+use super::Shard;
 use super::types::{ComparisonCause, Obstacle, TrustReport, Verdict};
-use super::{Shard, ShardError};
 use crate::engine::{ContentHash, Fault};
 use crate::ids::NodeId;
 use crate::interruption;
 use crate::marks::sometimes;
+use crate::sql::RequestError;
 use crate::storage::{CopyTrust, Standing};
 use crate::time::Time;
 
@@ -173,8 +174,8 @@ impl Shard {
     }
 
     /// The error for a request that this copy must not run, because its content may be wrong.
-    pub(super) fn dispute_error(&self) -> Option<ShardError> {
-        self.is_disputed().then(|| ShardError::CopyUnusable(DISPUTED_MESSAGE.to_owned()))
+    pub(super) fn dispute_error(&self) -> Option<RequestError> {
+        self.is_disputed().then(|| RequestError::CopyUnusable(DISPUTED_MESSAGE.to_owned()))
     }
 
     /// Acts on the end of the comparison that began at `since`. `verdict` is `None` if this copy

@@ -7,43 +7,15 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::configuration::ShardRef;
-use crate::engine::{ContentHash, Outcome, Pace, Position};
-use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
-
-/// Identifies a shard across all clusters. Never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct ShardId {
-    /// The cluster. Log ids are unique only within a cluster.
-    pub cluster: ClusterId,
-    /// The database. A database recreated under the same name has a different id.
-    pub database: DatabaseId,
-    /// The shard's log. Log ids are never reused within a cluster.
-    pub log: LogId,
-}
+use crate::engine::{ContentHash, Pace};
+use crate::ids::{Index, NodeId, Term};
+use crate::sql::{IdempotencyKey, Outcome, SessionId, ShardId, TransactionId};
 
 impl ShardId {
     /// The id of a configured shard.
     #[must_use]
     pub fn of(shard: ShardRef<'_>) -> Self {
         Self { cluster: shard.config.cluster, database: shard.database.id, log: shard.shard.log }
-    }
-}
-
-/// Identifies an interactive transaction across all clusters. Never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct TransactionId {
-    /// The shard. Needed because terms and numbers restart with each log, and a dropped database
-    /// may be recreated under the same name.
-    pub shard: ShardId,
-    /// The term of the owner that began it.
-    pub term: Term,
-    /// Unique within that term.
-    pub number: u64,
-}
-
-impl fmt::Display for TransactionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.term.0, self.number)
     }
 }
 
@@ -193,17 +165,6 @@ pub enum ComparisonCause {
     Unconfirmed,
 }
 
-/// Identifies a session. Unique within one log of one cluster.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
-)]
-pub struct SessionId {
-    /// The entry that opened it.
-    pub at: Position,
-    /// Distinguishes sessions opened by the same entry.
-    pub number: u8,
-}
-
 impl SessionId {
     /// The key of the session's metadata record.
     #[must_use]
@@ -215,22 +176,6 @@ impl SessionId {
 /// The metadata key for a session. Log indexes never reach the 8 bits that are shifted out.
 pub(super) fn key(index: Index, number: u8) -> u64 {
     index.0 << 8 | u64::from(number)
-}
-
-/// Identifies a request within a session, so that it is applied exactly once despite retries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct IdempotencyKey {
-    /// The cluster in which the session was opened. Other clusters may use the same log id and
-    /// position.
-    pub cluster: ClusterId,
-    /// The log that contains the session.
-    pub log: LogId,
-    /// The session.
-    pub session: SessionId,
-    /// The request's sequence number. Unique within the session and greater than `acknowledged`.
-    pub sequence: u64,
-    /// The client has the responses up to this sequence number and will not retry those requests.
-    pub acknowledged: u64,
 }
 
 /// The kind of a write request, which determines how duplicates are handled.

@@ -13,9 +13,10 @@ use std::collections::VecDeque;
 
 use super::apply::PendingEngineCall;
 use super::types::{Ballot, HashResult, HashUnavailable, Verdict, VerifyMark};
-use super::{EngineCallKind, Shard, ShardError, entry};
+use super::{EngineCallKind, Shard, entry};
 use crate::engine::{ContentHash, Fault, Pace};
 use crate::raft::ProposeError;
+use crate::sql::RequestError;
 use crate::time::Time;
 
 /// The comparison in which this copy takes part.
@@ -132,8 +133,8 @@ impl Shard {
     /// Proposes a verification mark.
     ///
     /// # Errors
-    /// [`ShardError::NotOwner`] or [`ShardError::Busy`]: nothing was appended.
-    pub fn propose_mark(&mut self, now: Time, mark: VerifyMark) -> Result<(), ShardError> {
+    /// [`RequestError::NotOwner`] or [`RequestError::Busy`]: nothing was appended.
+    pub fn propose_mark(&mut self, now: Time, mark: VerifyMark) -> Result<(), RequestError> {
         self.now = now;
         let proposed = match self.raft.is_established_leader() {
             true => self.raft.propose(entry::mark(mark)),
@@ -143,7 +144,7 @@ impl Shard {
         match proposed {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader | ProposeError::Transferring) => Err(self.not_owner()),
-            Err(ProposeError::Busy | ProposeError::TooLarge) => Err(ShardError::Busy),
+            Err(ProposeError::Busy | ProposeError::TooLarge) => Err(RequestError::Busy),
         }
     }
 

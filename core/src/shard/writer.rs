@@ -13,13 +13,14 @@ use super::log_clock::LogClock;
 use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
 use super::types::SessionRecords;
-use super::{CopyState, EngineCallKind, RequestId, Shard, ShardError, Write, WriteKind};
-use crate::engine::{ExecuteResult, Outcome, Position, SqlErrorKind, SqlLimits};
+use super::{CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind};
+use crate::engine::{ExecuteResult, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::protocol::Protocol;
 use crate::raft::{Membership, ProposeError};
+use crate::sql::{Outcome, Position, RequestError, SqlErrorKind};
 use crate::time::Time;
 
 /// A write that arrives this soon after another has timed out in the queue continues its wait.
@@ -162,7 +163,7 @@ impl Shard {
             self.fail(write.id, error);
         } else if let Some(write) = self.try_finish_immediately(write) {
             if self.writer.queue.len() >= self.limits.queue_max {
-                self.fail(write.id, ShardError::Busy);
+                self.fail(write.id, RequestError::Busy);
             } else if let WriteKind::Finish(..) = write.kind {
                 // It runs no statements, so answer it before another interactive transaction
                 // begins.
@@ -301,7 +302,7 @@ impl Shard {
                     if !self.can_evict_sessions()
                         && !self.sessions.has_capacity(time, opens, self.limits.sessions_max) =>
                 {
-                    self.fail(write.id, ShardError::Busy);
+                    self.fail(write.id, RequestError::Busy);
                 }
                 WriteKind::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
                 WriteKind::OpenSession => {
@@ -348,7 +349,7 @@ impl Shard {
             DedupResult::Refused(error) => self.fail(write.id, error),
             DedupResult::Expired => {
                 sometimes!(SessionExpired);
-                let outcome = WriteOutcome::Refused(ShardError::SessionExpired);
+                let outcome = WriteOutcome::Refused(RequestError::SessionExpired);
                 let batch = WriteBatch::single(self.apply_state.position, write, outcome);
                 self.confirm_leadership_for(batch);
             }
@@ -365,8 +366,8 @@ impl Shard {
         });
         if given_up {
             let error = match self.broken() {
-                Some(_) => ShardError::CopyUnusable(reason),
-                None => ShardError::Unavailable(reason),
+                Some(_) => RequestError::CopyUnusable(reason),
+                None => RequestError::Unavailable(reason),
             };
             self.fail_queued(&error);
             self.reads.take_waiting().into_iter().for_each(|id| self.fail(id, error.clone()));
@@ -378,7 +379,7 @@ impl Shard {
 
     /// Returns an error if too few voters are reachable for the write quorum. Writes that could not
     /// be acknowledged are not run.
-    pub(super) fn write_quorum_error(&self) -> Option<ShardError> {
+    pub(super) fn write_quorum_error(&self) -> Option<RequestError> {
         let membership = self.raft.membership();
         let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
         let active = |node: &NodeId| self.raft.is_active(self.now, *node);
@@ -390,7 +391,7 @@ impl Shard {
             let needed = self.policy.write_quorum.copies(voters);
             if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
                 let missing = voter_set.voters.iter().filter(|v| !active(v)).copied().collect();
-                return Some(ShardError::NoQuorum { missing, needed, voters });
+                return Some(RequestError::NoQuorum { missing, needed, voters });
             }
         }
         None
@@ -461,7 +462,7 @@ impl Shard {
                     self.record_rolled_back(&write);
                     let error = match write.kind {
                         WriteKind::Finish(txn, _) => self.ended_transaction_error(txn),
-                        _ => ShardError::Busy,
+                        _ => RequestError::Busy,
                     };
                     self.fail(write.id, error);
                 }
@@ -539,7 +540,7 @@ impl Shard {
 fn results(
     writes: &[Write],
     outcomes: Vec<Outcome>,
-    owner_only_error: impl Fn() -> ShardError,
+    owner_only_error: impl Fn() -> RequestError,
 ) -> Vec<ExecutedWrite> {
     let mut opened = 0..=u8::MAX;
     let pair = |(write, outcome): (&Write, Outcome)| {

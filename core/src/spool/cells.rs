@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::engine::Value;
+use crate::sql::Value;
 
 /// Maximum content of a cell in bytes. A multiple of 3, so that the base64 encodings of a BLOB's
 /// cells can be concatenated.

@@ -21,10 +21,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::cells::{Cell, CellDecoder, MalformedCell};
-use crate::engine::{ConnectionState, Position, Rows, Statement, Value};
 use crate::ids::NodeId;
-use crate::shard::Reply;
 use crate::snapshot_read::{decode, encode};
+use crate::sql::{ConnectionState, Position, Reply, Rows, Statement, Value};
 
 const HINT_START: &str = "/*quorate:spool=";
 const HINT_END: &str = "*/";

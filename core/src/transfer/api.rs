@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::configuration::ImportOrigin;
-use crate::engine::{Fault, MetadataRecord, Position};
+use crate::engine::{Fault, MetadataRecord};
 use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Snapshot;
 use crate::shard::{StageId, TrustReport, Upload};
+use crate::sql::Position;
 
 /// BLAKE3 hash of an uncompressed chunk.
 pub type ChunkHash = [u8; 32];

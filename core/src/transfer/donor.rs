@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::api::{ChunkLayout, CopyCall, CopyMessage, CopyRefusal, CopyResult};
-use crate::engine::Position;
 use crate::ids::{Generation, Index, NodeId};
 use crate::raft::Snapshot;
+use crate::sql::Position;
 use crate::time::Time;
 
 /// Maximum number of outstanding chunk requests per receiver. A correct receiver stays within it.

@@ -6,9 +6,10 @@ use bytes::Bytes;
 
 use super::api::{ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyResult};
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine as _, Fault, MetadataRecord, Position};
+use crate::engine::{Engine as _, Fault, MetadataRecord};
 use crate::ids::Generation;
 use crate::shard::StageId;
+use crate::sql::Position;
 
 /// All files of one shard on one node.
 #[derive(Clone, Debug, Default)]

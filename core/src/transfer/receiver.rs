@@ -6,12 +6,13 @@ use std::time::Duration;
 use super::api::{
     ChunkData, ChunkHash, ChunkLayout, CopyCall, CopyMessage, CopyProgress, CopyRefusal, CopyResult,
 };
-use crate::engine::{Fault, Position};
+use crate::engine::Fault;
 use crate::ids::{Generation, Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Snapshot;
 use crate::shard::ShardLimits;
 use crate::shard::StageId;
+use crate::sql::Position;
 use crate::time::Time;
 
 /// Initial number of chunks that are requested or being written at a time. Enough to keep both

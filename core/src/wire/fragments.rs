@@ -48,8 +48,8 @@ impl Reassembly {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{Position, Rows, Value};
-    use crate::shard::Reply;
+    use crate::sql::Reply;
+    use crate::sql::{Position, Rows, Value};
     use crate::wire::decode_packet;
 
     #[test]

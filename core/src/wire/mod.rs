@@ -20,13 +20,13 @@ use crate::configuration::{
     Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
     Rejection,
 };
-use crate::engine::Transaction;
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
 use crate::node::{Condition, LocalPeers};
 use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
-use crate::shard::{Ballot, Reply, SqlKind, VerifyMark, VerifyStep};
+use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
+use crate::sql::{Op, Reply, Transaction};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
 
@@ -117,7 +117,7 @@ pub enum Packet {
         /// The statements to run.
         transaction: Transaction,
         /// The operation, including a read's consistency level.
-        kind: SqlKind,
+        kind: Op,
         /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
     },

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use quorate_core::backup::{SegmentName, SnapshotName, Stamp, Timeline, Uptime};
-use quorate_core::engine::Position;
+use quorate_core::sql::Position;
 use quorate_core::{ClusterId, Index, LogId, Term, WallTime};
 
 const SNAPSHOT_SUFFIX: &str = ".sqlite.zst";

@@ -7,8 +7,9 @@ use quorate_core::backup::{
     Audit, AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, Loss,
     RestoreTarget, Segment, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark,
 };
-use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
+use quorate_core::engine::{Engine as _, SqlLimits};
 use quorate_core::raft::{Entry, Payload};
+use quorate_core::sql::{Position, Statement, Transaction};
 use quorate_core::{ClusterId, Generation, Index, LogId, NodeId, Term};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};

@@ -10,8 +10,7 @@ use quorate_core::client::{
     Client as Machine, ClientResponse, ClientResult, ConnectionId, Event, Input, Layout, Output,
     Request, RequestKind, TicketId, ToClient, ToServer,
 };
-use quorate_core::engine::Transaction;
-use quorate_core::shard::TransactionId;
+use quorate_core::sql::{Transaction, TransactionId};
 use quorate_core::transfer::{CopyReport, CopyState};
 use quorate_core::{LogId, NodeId, Time};
 use tokio::sync::{mpsc, oneshot, watch};

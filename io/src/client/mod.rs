@@ -139,8 +139,8 @@ use tokio::time::Instant;
 pub use driver::{ClusterView, IncompleteCopy};
 pub use params::{Params, ToValue};
 pub use quorate_core::client::{ClientResponse, Layout, ReadConsistency, RequestKind, Strategy};
-pub use quorate_core::engine::{Position, SqlError, SqlErrorKind, Statement, Value};
-pub use quorate_core::shard::{ConsistencyToken, ShardError};
+pub use quorate_core::sql::{ConsistencyToken, RequestError};
+pub use quorate_core::sql::{Position, SqlError, SqlErrorKind, Statement, Value};
 pub use quorate_core::transfer::{CopyProgress, CopyState};
 pub use row_stream::RowStream;
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
@@ -277,9 +277,9 @@ pub enum Error {
     #[error("{0}")]
     Sql(SqlError),
     /// The shard rejected the request. No changes were made, except with
-    /// [`ShardError::CommittedBelowQuorum`] and [`ShardError::AlreadyDone`].
+    /// [`RequestError::CommittedBelowQuorum`] and [`RequestError::AlreadyDone`].
     #[error("{0}")]
-    Shard(ShardError),
+    Shard(RequestError),
     /// The request timed out and was not applied.
     #[error("request timed out and was not applied: {last_error}")]
     TimedOut {
@@ -323,7 +323,7 @@ pub enum Error {
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
         match error {
-            ClientError::Shard(ShardError::Sql(error)) => Self::Sql(error),
+            ClientError::Shard(RequestError::Sql(error)) => Self::Sql(error),
             ClientError::Shard(error) => Self::Shard(error),
             ClientError::TimedOut { last: last_error } => Self::TimedOut { last_error },
             ClientError::OutcomeUnknown { last: last_error } => Self::OutcomeUnknown { last_error },
@@ -610,7 +610,7 @@ impl Client {
         Request {
             database: self.database.as_ref().to_owned(),
             shard: self.shard.as_deref().map(str::to_owned),
-            transaction: quorate_core::engine::Transaction::new(statements),
+            transaction: quorate_core::sql::Transaction::new(statements),
             kind,
             timeout: self.timeout,
         }
@@ -686,11 +686,11 @@ impl Batch {
     }
 }
 
-fn first_result(rows: Vec<quorate_core::engine::Rows>) -> Rows {
+fn first_result(rows: Vec<quorate_core::sql::Rows>) -> Rows {
     Rows::from_raw(rows.into_iter().next().unwrap_or_default())
 }
 
-fn encoded_len(transaction: &quorate_core::engine::Transaction) -> usize {
+fn encoded_len(transaction: &quorate_core::sql::Transaction) -> usize {
     postcard::experimental::serialized_size(transaction).unwrap_or(usize::MAX)
 }
 

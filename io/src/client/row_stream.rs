@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::engine::{Column, Rows as RawRows};
 use quorate_core::spool::{SpoolId, SpooledRows, allow_spooling};
+use quorate_core::sql::{Column, Rows as RawRows};
 
 use super::spool::{IncompleteResult, SpoolLease, SpoolReader};
 use super::{
-    Client, ClientResponse, Error, Params, ReadConsistency, RequestKind, Row, ShardError,
+    Client, ClientResponse, Error, Params, ReadConsistency, RequestError, RequestKind, Row,
     Statement, Value,
 };
 
@@ -52,7 +52,7 @@ impl RowStream {
     /// Returns the next row, or `None` after the last one. Safe to cancel.
     ///
     /// # Errors
-    /// [`ShardError::Unavailable`] if the server that holds the rows has failed. All later calls
+    /// [`RequestError::Unavailable`] if the server that holds the rows has failed. All later calls
     /// fail too; run the query again.
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
         let values = match &mut self.source {
@@ -144,7 +144,7 @@ impl Client {
             Ok(()) => Ok(response),
             // The error must not suggest that the write can be retried.
             Err(_) if kind == RequestKind::Write => {
-                Err(Error::Shard(ShardError::AlreadyDone { at: response.position }))
+                Err(Error::Shard(RequestError::AlreadyDone { at: response.position }))
             }
             Err(error) => Err(unavailable(&error)),
         }
@@ -178,5 +178,5 @@ impl Client {
 }
 
 fn unavailable(error: &IncompleteResult) -> Error {
-    Error::Shard(ShardError::Unavailable(error.to_string()))
+    Error::Shard(RequestError::Unavailable(error.to_string()))
 }

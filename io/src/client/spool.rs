@@ -7,11 +7,11 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use quorate_core::engine::{Rows, Statement};
 use quorate_core::spool::{
     Cell, CellDecoder, IDLE_TIMEOUT, MalformedCell, SpoolId, SpoolOperation, SpoolRequest,
     SpooledRows,
 };
+use quorate_core::sql::{Rows, Statement};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 

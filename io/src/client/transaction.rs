@@ -1,8 +1,7 @@
 //! Interactive transactions.
 
 use quorate_core::client::{ClientResponse, RequestKind};
-use quorate_core::engine::Statement;
-use quorate_core::shard::{ShardError, TransactionId};
+use quorate_core::sql::{RequestError, Statement, TransactionId};
 
 use super::{Client, Error, FromRow, Params, RowStream, Rows, WriteResult, first_result};
 
@@ -35,7 +34,7 @@ impl Transaction {
     ///
     /// # Errors
     /// See [`enum@Error`]. The transaction remains open after [`Error::Sql`] and
-    /// [`Error::TimedOut`]. After [`ShardError::TransactionLost`] it has been rolled back.
+    /// [`Error::TimedOut`]. After [`RequestError::TransactionLost`] it has been rolled back.
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statement = params.statement(sql);
         self.start_call()?;
@@ -66,7 +65,7 @@ impl Transaction {
             Ok(_) | Err(Error::Sql(_) | Error::TimedOut { .. } | Error::TooLarge { .. }) => {
                 State::Open
             }
-            Err(Error::Shard(ShardError::TransactionLost { .. })) => State::Closed,
+            Err(Error::Shard(RequestError::TransactionLost { .. })) => State::Closed,
             Err(_) => State::InFlight,
         };
     }
@@ -120,8 +119,8 @@ impl Transaction {
     ///
     /// # Errors
     /// See [`enum@Error`]. The transaction is closed after any error. It may have committed after
-    /// [`Error::OutcomeUnknown`], and it has committed after [`ShardError::CommittedBelowQuorum`]
-    /// or [`ShardError::AlreadyDone`]. After any other error it was rolled back.
+    /// [`Error::OutcomeUnknown`], and it has committed after [`RequestError::CommittedBelowQuorum`]
+    /// or [`RequestError::AlreadyDone`]. After any other error it was rolled back.
     pub async fn commit(mut self) -> Result<WriteResult, Error> {
         self.start_call()?;
         let ClientResponse { position, rows, .. } =
@@ -147,7 +146,7 @@ impl Transaction {
         if self.state != State::Open {
             let reason = "an earlier call in the transaction failed or was canceled before its \
                           response arrived";
-            return Err(Error::Shard(ShardError::TransactionLost { reason: reason.to_owned() }));
+            return Err(Error::Shard(RequestError::TransactionLost { reason: reason.to_owned() }));
         }
         self.state = State::InFlight;
         Ok(())

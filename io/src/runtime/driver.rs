@@ -8,10 +8,9 @@ use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use quorate_core::configuration::Addresses;
-use quorate_core::engine::{Outcome, SqlError};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{self, EngineResponse, SqlKind};
+use quorate_core::shard::{self, EngineResponse};
 use quorate_core::space::DiskSpace;
+use quorate_core::sql::{Op, Outcome, SqlError, SqlRequest};
 use quorate_core::{
     CommandId, Event, Generation, Input, LogId, Node, NodeId, Output, Reply, StopReason, Term, Time,
 };
@@ -116,7 +115,7 @@ impl SharedDriver {
         for (PendingSql { reply_tx, begins, .. }, response) in replies {
             // A transaction whose caller is gone would block all writes until it timed out.
             if let Err(unclaimed) = reply_tx.send(response)
-                && let shard::Reply::Began { transaction } = unclaimed.reply
+                && let quorate_core::sql::Reply::Began { transaction } = unclaimed.reply
                 && let Some((database, shard)) = begins
             {
                 let request = SqlRequest::abandon(transaction, database, shard, ROLLBACK_TIMEOUT);
@@ -135,7 +134,7 @@ impl SharedDriver {
         reply_tx: oneshot::Sender<SqlResponse>,
         on_progress: Option<ProgressListener>,
     ) {
-        let begins = matches!(request.kind, SqlKind::Begin)
+        let begins = matches!(request.kind, Op::Begin)
             .then(|| (request.database.clone(), request.shard.clone()));
         self.with(|driver| {
             let id = driver.next_command_id();
@@ -211,7 +210,7 @@ pub(super) struct PendingSql {
 }
 
 /// The reply to an [`Output::Spool`].
-pub(super) type SpoolReply = (shard::RequestId, shard::Reply);
+pub(super) type SpoolReply = (shard::RequestId, quorate_core::sql::Reply);
 
 /// Monotonic time since the node started.
 #[derive(Clone, Copy, Debug)]

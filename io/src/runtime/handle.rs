@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
-use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor, SqlRequest};
-use quorate_core::shard::{Reply as SqlReply, ShardId};
+use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor};
+use quorate_core::sql::{Reply as SqlReply, ShardId, SqlRequest};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
@@ -272,10 +272,10 @@ impl Handle {
         self.request(|reply_tx| NodeRequest::Snapshot { database, shard, reply_tx }).await
     }
 
-    /// Creates a file into which to upload a database for [`SqlKind::Restore`]. The node need not
+    /// Creates a file into which to upload a database for [`Op::Restore`]. The node need not
     /// hold a copy of the shard. The file is removed when it is dropped.
     ///
-    /// [`SqlKind::Restore`]: quorate_core::shard::SqlKind::Restore
+    /// [`Op::Restore`]: quorate_core::sql::Op::Restore
     ///
     /// # Errors
     /// [`Stopped`] if the node has stopped. The inner error says why the file could not be created.

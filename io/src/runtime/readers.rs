@@ -9,11 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{
-    Fault, Outcome, Position, Reader as _, SqlError, SqlErrorKind, SqlLimits, Transaction,
-};
+use quorate_core::engine::{Fault, Reader as _, SqlLimits};
 use quorate_core::shard::RequestId;
 use quorate_core::snapshot_read::SnapshotKey;
+use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
 
 use super::activity::Worker;
 use super::file_budget::{FileBudget, READER_FILES};

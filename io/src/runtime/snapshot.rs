@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Position;
 use quorate_core::transfer::ChunkData;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{Receiver, Sender, channel};

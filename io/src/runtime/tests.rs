@@ -4,9 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use quorate_core::configuration::ConfigCommand;
-use quorate_core::engine::{Statement, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, ShardLimits, SqlKind};
+use quorate_core::shard::ShardLimits;
+use quorate_core::sql::{Consistency, Op, SqlRequest, Statement, Transaction};
 use quorate_core::{
     Command, CommandError, ConfigVersion, DatabaseId, NodeConfig, Reply, State, Status, StopReason,
 };
@@ -131,7 +130,7 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     drop(first.task);
 }
 
-fn sql(kind: SqlKind, text: &str) -> SqlRequest {
+fn sql(kind: Op, text: &str) -> SqlRequest {
     let transaction = Transaction::new(vec![Statement::new(text)]);
     let database = "demo".to_owned();
     SqlRequest { database, shard: None, transaction, kind, timeout: TEST_TIMEOUT }
@@ -147,8 +146,8 @@ async fn with_table() -> (TempDir, Running) {
     let create = ConfigCommand::create_database("demo", DatabaseId(7));
     let reply = node.handle.command(Command::Change(create)).await.unwrap();
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
-    let table = node.handle.sql(sql(SqlKind::Write, "CREATE TABLE t (k)")).await.unwrap().reply;
-    assert!(matches!(table, quorate_core::shard::Reply::Done { .. }), "{table:?}");
+    let table = node.handle.sql(sql(Op::Write, "CREATE TABLE t (k)")).await.unwrap().reply;
+    assert!(matches!(table, quorate_core::sql::Reply::Done { .. }), "{table:?}");
     (scratch, node)
 }
 
@@ -156,19 +155,19 @@ async fn with_table() -> (TempDir, Running) {
 #[tokio::test]
 async fn unclaimed_transaction_is_rolled_back_immediately() {
     let (_scratch, node) = with_table().await;
-    let begin = || sql(SqlKind::Begin, "SELECT 1");
+    let begin = || sql(Op::Begin, "SELECT 1");
     let begin = || SqlRequest { transaction: Transaction::default(), ..begin() };
     let first = node.handle.sql(begin()).await.unwrap().reply;
-    let quorate_core::shard::Reply::Began { transaction } = first else { panic!("{first:?}") };
+    let quorate_core::sql::Reply::Began { transaction } = first else { panic!("{first:?}") };
     for _ in 0..5 {
         // These wait behind the first transaction until their callers time out.
         assert!(timeout(Duration::from_millis(20), node.handle.sql(begin())).await.is_err());
     }
     let start_time = Instant::now();
-    node.handle.sql(sql(SqlKind::Rollback(transaction), "")).await.unwrap();
-    let insert = sql(SqlKind::Write, "INSERT INTO t VALUES (1)");
+    node.handle.sql(sql(Op::Rollback(transaction), "")).await.unwrap();
+    let insert = sql(Op::Write, "INSERT INTO t VALUES (1)");
     let reply = node.handle.sql(insert).await.unwrap().reply;
-    assert!(matches!(reply, quorate_core::shard::Reply::Done { .. }), "{reply:?}");
+    assert!(matches!(reply, quorate_core::sql::Reply::Done { .. }), "{reply:?}");
     assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
     let _ = node.handle.command(Command::Stop).await;
     timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
@@ -179,7 +178,7 @@ async fn dropping_a_database_interrupts_long_statements() {
     let (scratch, node) = with_table().await;
     let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
                    SELECT count(*) FROM n";
-    for kind in [SqlKind::Write, SqlKind::Read(Consistency::Local)] {
+    for kind in [Op::Write, Op::Read(Consistency::Local)] {
         let (handle, request) = (node.handle.clone(), sql(kind, endless));
         tokio::spawn(async move { handle.sql(request).await });
     }

@@ -7,10 +7,10 @@ use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use quorate_core::engine::{
-    ContentHash, Engine as _, ExecuteResult, Fault, Pace, Position, SqlError, SqlErrorKind,
-    SqlLimits, StepResult, Transaction,
+    ContentHash, Engine as _, ExecuteResult, Fault, Pace, SqlLimits, StepResult,
 };
 use quorate_core::shard::{EngineCallKind, EngineResponse};
+use quorate_core::sql::{Position, SqlError, SqlErrorKind, Transaction};
 use quorate_core::{Generation, LogId};
 use tracing::warn;
 

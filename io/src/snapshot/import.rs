@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use quorate_core::configuration::ImportOrigin;
-use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::engine::{Fault, MetadataRecord};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::shard::{is_chunk, is_mark};
+use quorate_core::sql::Position;
 use quorate_core::{Generation, Index, LogId, NodeId, RecoveredLog, Window};
 
 use super::{

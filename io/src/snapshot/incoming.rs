@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::{Builder, JoinHandle};
 
-use quorate_core::engine::{Engine as _, Fault, Position};
+use quorate_core::engine::{Engine as _, Fault};
 use quorate_core::shard::StageId;
+use quorate_core::sql::Position;
 use quorate_core::transfer::{ChunkData, ChunkHash, ChunkLayout};
 use quorate_core::{Generation, LogId};
 

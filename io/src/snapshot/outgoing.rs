@@ -5,7 +5,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Position;
 use quorate_core::transfer::{ChunkData, ChunkHash};
 use quorate_core::{Generation, LogId};
 

@@ -6,7 +6,8 @@
 
 use std::path::PathBuf;
 
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Position;
 use quorate_core::transfer::{ChunkData, ChunkHash};
 use quorate_core::{Generation, LogId};
 use tracing::debug;

@@ -6,8 +6,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::thread::Builder;
 
-use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::engine::{Fault, MetadataRecord};
 use quorate_core::shard::StageId;
+use quorate_core::sql::Position;
 use quorate_core::transfer::StageSelector;
 use quorate_core::{Generation, LogId, Term};
 

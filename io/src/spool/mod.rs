@@ -16,11 +16,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_core::NodeId;
-use quorate_core::engine::{SqlError, SqlErrorKind};
-use quorate_core::shard::{Reply, ShardError};
 use quorate_core::spool::{
     Cell, IDLE_TIMEOUT, PAGE_BYTES, SpoolId, SpoolOperation, SpoolRequest, SpooledRows,
 };
+use quorate_core::sql::{Reply, RequestError, SqlError, SqlErrorKind};
 use rusqlite::ffi::{SQLITE_BUSY, SQLITE_FULL, SQLITE_IOERR};
 
 use crate::lock;
@@ -109,7 +108,7 @@ impl Spooler {
     pub(crate) fn serve(&self, request: SpoolRequest) -> Reply {
         match self.page(request) {
             Ok(page) => SpoolRequest::reply(page),
-            Err(error) => Reply::Failed(ShardError::Sql(error)),
+            Err(error) => Reply::Failed(RequestError::Sql(error)),
         }
     }
 

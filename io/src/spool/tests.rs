@@ -1,9 +1,8 @@
 //! Tests of spooling with the real engine.
 
-use quorate_core::engine::{
-    Engine as _, Outcome, Reader as _, Rows, SqlLimits, Transaction, Value,
-};
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
 use quorate_core::spool::{CellDecoder, allow_spooling};
+use quorate_core::sql::{Outcome, Rows, Transaction, Value};
 use tempfile::TempDir;
 
 use super::*;

@@ -2,7 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use quorate_core::engine::{Fault, Position, SqlError, SqlErrorKind};
+use quorate_core::engine::Fault;
+use quorate_core::sql::{Position, SqlError, SqlErrorKind};
 use rusqlite::{Error, ffi};
 
 use super::checksum::damage;

@@ -81,9 +81,10 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, Position, SqlLimits,
-    StepResult, Transaction, Trimmed,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, MetadataRecord, SqlLimits, StepResult,
+    Trimmed,
 };
+use quorate_core::sql::{Position, Transaction};
 use rusqlite::Connection;
 
 use errors::fault;

@@ -1,7 +1,7 @@
 //! Describes a request's SQL in a log line, without its values.
 
-use quorate_core::engine::Transaction;
 use quorate_core::spool::split_hint;
+use quorate_core::sql::Transaction;
 
 use super::lexer::{Token, Tokens};
 

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_core::configuration::ServerStatus;
-use quorate_core::engine::{Engine as _, Position};
+use quorate_core::engine::Engine as _;
 use quorate_core::raft::Index;
+use quorate_core::sql::Position;
 use quorate_core::{ClusterId, LogId, Recovered, Recovery, Window, recover_unsafe};
 use quorate_io::log_store;
 use quorate_io::log_store::{OfflineView, StoreError};

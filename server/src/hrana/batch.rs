@@ -6,8 +6,7 @@
 
 use std::ops::Range;
 
-use quorate_core::engine::{Rows, Statement};
-use quorate_core::shard::ShardError;
+use quorate_core::sql::{RequestError, Rows, Statement};
 
 use super::classify;
 use super::classify::{BeginMode, StatementKind};
@@ -291,8 +290,8 @@ async fn transaction(
     }
     let retry = may_write.then(|| statements.clone());
     match (executor.run_atomically(statements, false).await, retry) {
-        (Err(BackendError::Shard(ShardError::Sql(error))), Some(retry))
-            if is_read_only(&ShardError::Sql(error.clone()).into()) =>
+        (Err(BackendError::Shard(RequestError::Sql(error))), Some(retry))
+            if is_read_only(&RequestError::Sql(error.clone()).into()) =>
         {
             if read_only {
                 return Ok(TransactionOutcome::Failed(
@@ -323,7 +322,7 @@ fn classify_result(
 ) -> Result<TransactionOutcome, Error> {
     match result {
         Ok(rows) => Ok(TransactionOutcome::Done(rows)),
-        Err(BackendError::Shard(ShardError::Sql(error))) => {
+        Err(BackendError::Shard(RequestError::Sql(error))) => {
             Ok(TransactionOutcome::Failed(error.statement, Error::from_sql(&error)))
         }
         Err(error @ BackendError::PermissionDenied(_)) => {

@@ -94,7 +94,7 @@ pub(super) fn is_savepoint_statement(statement: &str) -> bool {
 
 /// Whether the statement is `VACUUM`, which works only as the sole statement of a request.
 pub(super) fn is_vacuum(statement: &str) -> bool {
-    quorate_core::engine::Statement::first_word(statement).eq_ignore_ascii_case("vacuum")
+    quorate_core::sql::Statement::first_word(statement).eq_ignore_ascii_case("vacuum")
 }
 
 /// `BEGIN [DEFERRED|IMMEDIATE|EXCLUSIVE] [TRANSACTION] [READONLY]`.

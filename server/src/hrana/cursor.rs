@@ -97,7 +97,7 @@ fn write_line(out: &mut Vec<u8>, line: &impl Serialize) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::engine::{Column, Rows, Value};
+    use quorate_core::sql::{Column, Rows, Value};
 
     use super::*;
     use crate::hrana::proto::StmtResult;

@@ -1,7 +1,6 @@
 //! The Hrana `describe` request.
 
-use quorate_core::engine::{Rows, Statement, Value};
-use quorate_core::shard::{Consistency, SqlKind};
+use quorate_core::sql::{Consistency, Op, Rows, Statement, Value};
 
 use super::classify;
 use super::execute::first_result;
@@ -29,8 +28,7 @@ impl StreamExecutor<'_> {
                 let described = match self.run_atomically(vec![describe.clone()], false).await {
                     // The local copy may lag and lack a new column.
                     Err(error) if is_prepare_error(&error) => {
-                        self.request_rows(vec![describe], SqlKind::Read(Consistency::Linearizable))
-                            .await
+                        self.request_rows(vec![describe], Op::Read(Consistency::Linearizable)).await
                     }
                     described => described,
                 };

@@ -1,7 +1,7 @@
 //! A stream without HTTP, which gives the shell the same connection semantics as a libSQL driver.
 
-use quorate_core::engine::{Rows, Statement, Value};
 use quorate_core::spool::SpooledRows;
+use quorate_core::sql::{Rows, Statement, Value};
 use quorate_io::client::spool::RowAssembler;
 
 use super::holder::StreamHolder;

@@ -4,8 +4,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_core::budget::Overloaded;
-use quorate_core::engine::{SqlError, SqlErrorKind};
-use quorate_core::shard::ShardError;
+use quorate_core::sql::{RequestError, SqlError, SqlErrorKind};
 use serde_json::json;
 
 use super::proto::Error;
@@ -104,9 +103,9 @@ impl IntoResponse for HranaRejection {
 }
 
 /// The code that a libSQL driver receives for `error`.
-pub(crate) fn error_code(error: &ShardError) -> String {
+pub(crate) fn error_code(error: &RequestError) -> String {
     match error {
-        ShardError::Sql(error) => {
+        RequestError::Sql(error) => {
             let Error { code, extended_code, .. } = Error::from_sql(error);
             extended_code.unwrap_or(code)
         }
@@ -144,15 +143,15 @@ impl Error {
 
     pub(super) fn from_backend(backend: &Backend, error: &BackendError) -> Self {
         match error {
-            BackendError::Shard(ShardError::Sql(error)) => Self::from_sql(error),
+            BackendError::Shard(RequestError::Sql(error)) => Self::from_sql(error),
             // Make clear that this is not an ordinary failure, so that the write is not blindly
             // retried.
-            BackendError::Shard(ShardError::OutcomeUnknown) => Self::new(
+            BackendError::Shard(RequestError::OutcomeUnknown) => Self::new(
                 "OUTCOME_UNKNOWN",
                 "outcome unknown: the node running the request failed before it responded. Check \
                  whether the request was applied before retrying",
             ),
-            BackendError::Shard(ShardError::Busy) => Self::new("SQLITE_BUSY", error.to_string()),
+            BackendError::Shard(RequestError::Busy) => Self::new("SQLITE_BUSY", error.to_string()),
             BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
             BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
             other => Self::new(&cluster_code(other), backend.describe_error(other)),

@@ -1,12 +1,11 @@
 //! Sends a stream's statements to the backend and tracks the newest position that the stream has
 //! seen.
 
-use quorate_core::engine::{
-    Column, ConnectionState, Rows, SqlError, Statement, Transaction, Value,
-};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::spool::allow_spooling;
+use quorate_core::sql::{
+    Column, ConnectionState, Consistency, ConsistencyToken, Op, Reply, RequestError, Rows, ShardId,
+    SqlError, SqlRequest, Statement, Transaction, Value,
+};
 
 use super::proto::Error;
 use super::snapshot;
@@ -26,19 +25,19 @@ impl StreamExecutor<'_> {
             return self.read(statements).await;
         }
         if matches!(&statements[..], [only] if super::classify::is_vacuum(&only.sql)) {
-            return self.request_rows(statements, SqlKind::Write).await;
+            return self.request_rows(statements, Op::Write).await;
         }
         let Some((wanted, original)) = self.foreign_keys_override().await? else {
-            return self.request_rows(statements, SqlKind::Write).await;
+            return self.request_rows(statements, Op::Write).await;
         };
         let count = statements.len();
         let wrapped = [set_foreign_keys(wanted)].into_iter().chain(statements);
         let wrapped = wrapped.chain([set_foreign_keys(original)]).collect();
         let mut rows =
-            self.request_rows(wrapped, SqlKind::Write).await.map_err(|error| match error {
-                BackendError::Shard(ShardError::Sql(error)) => {
+            self.request_rows(wrapped, Op::Write).await.map_err(|error| match error {
+                BackendError::Shard(RequestError::Sql(error)) => {
                     let statement = error.statement.saturating_sub(1).min(count);
-                    ShardError::Sql(SqlError { statement, ..error }).into()
+                    RequestError::Sql(SqlError { statement, ..error }).into()
                 }
                 other => other,
             })?;
@@ -55,20 +54,20 @@ impl StreamExecutor<'_> {
         statements: Vec<Statement>,
     ) -> Result<Vec<Rows>, BackendError> {
         if let TransactionState::ReadOnly(Some(_)) = self.stream.transaction {
-            return self.request_rows(statements, SqlKind::Read(Consistency::Local)).await;
+            return self.request_rows(statements, Op::Read(Consistency::Local)).await;
         }
         let retry = self.stream.seen.map(|_| statements.clone());
-        let reply = self.send_request(statements, SqlKind::Read(Consistency::AsConfigured)).await;
+        let reply = self.send_request(statements, Op::Read(Consistency::AsConfigured)).await;
         match (&reply, retry, self.stream.seen) {
             (Ok(Reply::Done { at, .. }), Some(retry), Some(seen)) if at.index < seen.at.index => {
                 if let TransactionState::ReadOnly(too_old) = &mut self.stream.transaction {
                     *too_old = None;
                 }
-                self.request_rows(retry, SqlKind::Read(Consistency::Since(seen))).await
+                self.request_rows(retry, Op::Read(Consistency::Since(seen))).await
             }
             // The local copy may lag and lack a table that this stream has seen.
             (Err(error), Some(retry), Some(seen)) if is_prepare_error(error) => {
-                self.request_rows(retry, SqlKind::Read(Consistency::Since(seen))).await
+                self.request_rows(retry, Op::Read(Consistency::Since(seen))).await
             }
             _ => rows_of(reply),
         }
@@ -80,7 +79,7 @@ impl StreamExecutor<'_> {
     ) -> Result<Option<(bool, bool)>, BackendError> {
         let Some(wanted) = self.stream.foreign_keys else { return Ok(None) };
         let rows =
-            self.request_rows(vec![Statement::new("PRAGMA foreign_keys")], SqlKind::Write).await?;
+            self.request_rows(vec![Statement::new("PRAGMA foreign_keys")], Op::Write).await?;
         let current = rows.first().and_then(|rows| rows.rows.first()).and_then(|row| row.first());
         let current = current == Some(&Value::Integer(1));
         Ok((wanted != current).then_some((wanted, current)))
@@ -103,12 +102,12 @@ impl StreamExecutor<'_> {
         }
         // Only the write connection enforces foreign keys, so only it reports the real setting.
         let written = match self.may_write() {
-            true => self.request_rows(pragma.clone(), SqlKind::Write).await,
+            true => self.request_rows(pragma.clone(), Op::Write).await,
             false => Err(BackendError::PermissionDenied(String::new())),
         };
         let result = match written {
             Err(BackendError::PermissionDenied(_)) => {
-                self.request_rows(pragma, SqlKind::Read(Consistency::AsConfigured)).await
+                self.request_rows(pragma, Op::Read(Consistency::AsConfigured)).await
             }
             other => other,
         };
@@ -119,7 +118,7 @@ impl StreamExecutor<'_> {
     pub(super) async fn request_rows(
         &mut self,
         statements: Vec<Statement>,
-        kind: SqlKind,
+        kind: Op,
     ) -> Result<Vec<Rows>, BackendError> {
         rows_of(self.send_request(statements, kind).await)
     }
@@ -128,19 +127,18 @@ impl StreamExecutor<'_> {
     pub(super) async fn send_request(
         &mut self,
         mut statements: Vec<Statement>,
-        kind: SqlKind,
+        kind: Op,
     ) -> Result<Reply, BackendError> {
         // Authorize again: access may have been revoked during a long request or a multi-request
         // transaction.
-        let need =
-            if let SqlKind::Read(_) = kind { RequiredRole::Query } else { RequiredRole::Write };
+        let need = if let Op::Read(_) = kind { RequiredRole::Query } else { RequiredRole::Write };
         if !self.holder.is_allowed(need, self.backend) {
             let name = self.holder.name();
             return Err(BackendError::PermissionDenied(format!(
                 "permission denied: '{name}' no longer has the required role"
             )));
         }
-        self.stream.has_written |= !matches!(kind, SqlKind::Read(_));
+        self.stream.has_written |= !matches!(kind, Op::Read(_));
         allow_spooling(&mut statements, self.inline_bytes());
         let count = statements.len();
         if count > 0 {
@@ -154,7 +152,7 @@ impl StreamExecutor<'_> {
             timeout: self.backend.request_timeout(),
         };
         let BackendResponse { mut result, shard } = match (&mut self.stream.transaction, kind) {
-            (TransactionState::ReadOnly(snapshot), SqlKind::Read(_)) => {
+            (TransactionState::ReadOnly(snapshot), Op::Read(_)) => {
                 Box::pin(snapshot::read(self.backend, snapshot, request)).await
             }
             _ => self.backend.sql(request).await,
@@ -162,14 +160,14 @@ impl StreamExecutor<'_> {
         self.held.hold(self.backend, (&self.stream.database, None), &result);
         // A commit has a result only if the transaction changed temporary objects.
         let has_rows = matches!(&result, Ok(Reply::Done { rows, .. }) if !rows.is_empty());
-        if count > 0 || has_rows && matches!(kind, SqlKind::Finish(..)) {
+        if count > 0 || has_rows && matches!(kind, Op::Finish(..)) {
             update_connection(&mut self.stream.connection, &mut result, count);
         }
         let at = match &result {
             Ok(Reply::Done { at, .. })
-            | Err(BackendError::Shard(ShardError::CommittedBelowQuorum { at })) => Some(*at),
+            | Err(BackendError::Shard(RequestError::CommittedBelowQuorum { at })) => Some(*at),
             Err(BackendError::Shard(
-                ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. },
+                RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. },
             )) => {
                 // Report this only once: the history that the token refers to is gone permanently.
                 self.stream.seen = None;
@@ -200,12 +198,12 @@ fn update_connection(
             state.update_from_results(rows);
         }
         Ok(Reply::Stepped { error: Some(error), .. })
-        | Err(BackendError::Shard(ShardError::Sql(error))) => {
+        | Err(BackendError::Shard(RequestError::Sql(error))) => {
             // An earlier release counts the marker as a statement.
             error.statement = error.statement.min(count);
             state.update_from_error(&mut error.message);
         }
-        Err(BackendError::Shard(ShardError::TransactionLost { reason })) => {
+        Err(BackendError::Shard(RequestError::TransactionLost { reason })) => {
             state.update_from_error(reason);
         }
         Ok(_) | Err(_) => {}
@@ -215,7 +213,7 @@ fn update_connection(
 fn rows_of(reply: Result<Reply, BackendError>) -> Result<Vec<Rows>, BackendError> {
     match reply? {
         Reply::Done { rows, .. } => Ok(rows),
-        _ => Err(ShardError::OutcomeUnknown.into()),
+        _ => Err(RequestError::OutcomeUnknown.into()),
     }
 }
 

@@ -10,8 +10,8 @@
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD_NO_PAD};
 use base64::{Engine as _, alphabet};
-use quorate_core::engine::{Column, Rows, Value};
 use quorate_core::spool::SpooledRows;
+use quorate_core::sql::{Column, Rows, Value};
 use serde::de::Visitor;
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -1,7 +1,7 @@
 //! Savepoints on a stream. Outside a transaction, `SAVEPOINT` acts as `BEGIN DEFERRED`, and
 //! releasing that savepoint acts as `COMMIT`.
 
-use quorate_core::engine::{Rows, Statement};
+use quorate_core::sql::{Rows, Statement};
 use quorate_io::sqlite::SavepointCommand;
 
 use super::classify::BeginMode;

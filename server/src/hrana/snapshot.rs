@@ -1,9 +1,9 @@
 //! Read-only transactions. The first successful read opens a snapshot, and later reads use it.
 
-use quorate_core::engine::{SqlError, SqlErrorKind, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
+use quorate_core::sql::{
+    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, SqlRequest, Transaction,
+};
 
 use crate::http::backend::{Backend, BackendError, BackendResponse};
 
@@ -31,7 +31,7 @@ pub(super) async fn read(
     snapshot: &mut Option<Snapshot>,
     mut request: SqlRequest,
 ) -> BackendResponse {
-    let kind = SqlKind::Read(Consistency::Local);
+    let kind = Op::Read(Consistency::Local);
     let (database, timeout) = (request.database.clone(), request.timeout);
     let marker_index = request.transaction.statements().len();
     let operation = match snapshot {
@@ -53,7 +53,7 @@ pub(super) async fn read(
             }
             None => response.result = Err(unsupported()),
         },
-        Err(BackendError::Shard(ShardError::Sql(error))) if error.statement == marker_index => {
+        Err(BackendError::Shard(RequestError::Sql(error))) if error.statement == marker_index => {
             response.result = Err(unsupported());
         }
         Ok(_) | Err(_) => {}
@@ -66,5 +66,5 @@ fn unsupported() -> BackendError {
                    reads; upgrade it, or send the reads as one batch"
         .to_owned();
     let kind = SqlErrorKind::Unsupported;
-    ShardError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
+    RequestError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::engine::{ConnectionState, Rows, SqlErrorKind, Statement, Value};
-use quorate_core::shard::{ConsistencyToken, ShardError};
+use quorate_core::sql::{
+    ConnectionState, ConsistencyToken, RequestError, Rows, SqlErrorKind, Statement, Value,
+};
 use quorate_io::sqlite::SavepointCommand;
 
 use super::classify::{BeginMode, StatementKind};
@@ -338,7 +339,9 @@ impl<'r> StreamExecutor<'r> {
             {
                 self.autocommit_write(statement).await
             }
-            (Err(BackendError::Shard(ShardError::TransactionLost { reason })), _) if only_reads => {
+            (Err(BackendError::Shard(RequestError::TransactionLost { reason })), _)
+                if only_reads =>
+            {
                 Err(self.mark_lost(reason))
             }
             (result, _) => result.map_err(|error| self.to_hrana_error(&error)).map(first_result),
@@ -363,7 +366,7 @@ impl<'r> StreamExecutor<'r> {
             self.stream.connection = before;
             return Box::pin(self.run_and_commit(statement)).await;
         }
-        if let Err(BackendError::Shard(ShardError::Sql(error))) = &result {
+        if let Err(BackendError::Shard(RequestError::Sql(error))) = &result {
             self.stream.connection.autocommit_failed(error);
         }
         result.map_err(|error| self.to_hrana_error(&error)).map(first_result)
@@ -434,13 +437,13 @@ impl<'r> StreamExecutor<'r> {
 }
 
 pub(super) fn is_read_only(error: &BackendError) -> bool {
-    matches!(error, BackendError::Shard(ShardError::Sql(e)) if e.kind == SqlErrorKind::ReadOnly)
+    matches!(error, BackendError::Shard(RequestError::Sql(e)) if e.kind == SqlErrorKind::ReadOnly)
 }
 
 /// Whether SQLite could not prepare the statement, for example because of an unknown table or
 /// column.
 pub(super) fn is_prepare_error(error: &BackendError) -> bool {
-    matches!(error, BackendError::Shard(ShardError::Sql(e)) if e.kind == SqlErrorKind::Statement)
+    matches!(error, BackendError::Shard(RequestError::Sql(e)) if e.kind == SqlErrorKind::Statement)
 }
 
 /// The error for a write in a read-only transaction.

@@ -24,8 +24,7 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use blake3::Hash;
-use quorate_core::engine::{ConnectionState, Position};
-use quorate_core::shard::ConsistencyToken;
+use quorate_core::sql::{ConnectionState, ConsistencyToken, Position};
 use quorate_core::{DatabaseId, Index, LogId, NodeId, Term};
 
 use super::errors::HranaRejection;

@@ -6,9 +6,10 @@
 
 use std::mem;
 
-use quorate_core::engine::{Rows, SqlErrorKind, Statement};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId, deferred_begin};
+use quorate_core::shard::deferred_begin;
+use quorate_core::sql::{
+    Op, Reply, RequestError, Rows, SqlErrorKind, SqlRequest, Statement, TransactionId,
+};
 
 use super::classify::BeginMode;
 use super::execute::{first_result, set_foreign_keys};
@@ -89,10 +90,9 @@ impl StreamExecutor<'_> {
     pub(super) async fn begin_at_owner(&mut self, mode: BeginMode) -> Result<(), BackendError> {
         let overridden = self.foreign_keys_override().await?;
         let statements = (mode == BeginMode::Deferred).then(deferred_begin).into_iter().collect();
-        let Reply::Began { transaction: id } =
-            self.send_request(statements, SqlKind::Begin).await?
+        let Reply::Began { transaction: id } = self.send_request(statements, Op::Begin).await?
         else {
-            return Err(ShardError::OutcomeUnknown.into());
+            return Err(RequestError::OutcomeUnknown.into());
         };
         let (backend, database) = (self.backend.clone(), self.stream.database.clone());
         let foreign_keys = overridden.map(|(_, original)| original);
@@ -121,9 +121,9 @@ impl StreamExecutor<'_> {
     /// Runs statements in the open transaction until one fails. Returns the rows of the first.
     pub(super) async fn run_steps(&mut self, statements: Vec<Statement>) -> Result<Rows, Error> {
         let TransactionState::Open(open) = &self.stream.transaction else {
-            return Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into()));
+            return Err(self.to_hrana_error(&RequestError::OutcomeUnknown.into()));
         };
-        let kind = SqlKind::Step(open.id);
+        let kind = Op::Step(open.id);
         let count = statements.len();
         let error = match self.send_request(statements, kind).await {
             // An earlier release ran the statement without the stream's settings.
@@ -132,7 +132,7 @@ impl StreamExecutor<'_> {
             }
             Ok(Reply::Stepped { error: Some(error), .. }) => return Err(Error::from_sql(&error)),
             Ok(Reply::Stepped { rows, .. }) => return Ok(first_result(rows)),
-            Ok(_) => ShardError::OutcomeUnknown.into(),
+            Ok(_) => RequestError::OutcomeUnknown.into(),
             Err(error) => error,
         };
         if let BackendError::Shard(error) = &error
@@ -146,13 +146,13 @@ impl StreamExecutor<'_> {
         }
         match error {
             // The statement did not run, and the transaction is intact.
-            BackendError::Shard(ShardError::Busy | ShardError::TimedOut)
+            BackendError::Shard(RequestError::Busy | RequestError::TimedOut)
             | BackendError::TimedOut(_) => Err(self.to_hrana_error(&error)),
-            BackendError::Shard(ShardError::TransactionLost { reason }) => {
+            BackendError::Shard(RequestError::TransactionLost { reason }) => {
                 Err(self.mark_lost(reason))
             }
             // The statement may have run. Abort the transaction so that it is never committed.
-            BackendError::Shard(ShardError::OutcomeUnknown) => {
+            BackendError::Shard(RequestError::OutcomeUnknown) => {
                 Err(self.mark_lost("the node running it is not responding".to_owned()))
             }
             other => {
@@ -222,25 +222,25 @@ impl StreamExecutor<'_> {
 
     /// Commits at the owner. If the transaction may still be open there, dropping it rolls it back.
     async fn finish(&mut self, mut open: OpenTransaction) -> Result<(), Error> {
-        match self.send_request(Vec::new(), SqlKind::Finish(open.id, None)).await {
+        match self.send_request(Vec::new(), Op::Finish(open.id, None)).await {
             Ok(Reply::Done { .. }) => {
                 open.ended = true;
                 Ok(())
             }
-            Err(BackendError::Shard(ShardError::TransactionLost { reason })) => {
+            Err(BackendError::Shard(RequestError::TransactionLost { reason })) => {
                 open.ended = true;
                 Err(lost_at_commit(&reason))
             }
             // An owner of an earlier release reports a violation only now, and rolls back. The
             // client expects an open transaction, so its next statements must not autocommit.
-            Err(BackendError::Shard(ShardError::Sql(error)))
+            Err(BackendError::Shard(RequestError::Sql(error)))
                 if error.kind == SqlErrorKind::Constraint =>
             {
                 self.stream.transaction = TransactionState::Lost(error.message.clone());
                 Err(Error::from_sql(&error))
             }
             Err(error) => Err(self.to_hrana_error(&error)),
-            Ok(_) => Err(self.to_hrana_error(&ShardError::OutcomeUnknown.into())),
+            Ok(_) => Err(self.to_hrana_error(&RequestError::OutcomeUnknown.into())),
         }
     }
 

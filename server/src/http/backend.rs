@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError, ShardId, SqlKind};
+use quorate_core::sql::{Op, Reply, RequestError, ShardId, SqlRequest};
 use quorate_io::runtime::SqlResponse;
 use thiserror::Error;
 
@@ -32,7 +31,7 @@ pub(crate) struct BackendResponse {
 #[derive(Clone, PartialEq, Debug, Error)]
 pub(crate) enum BackendError {
     #[error(transparent)]
-    Shard(#[from] ShardError),
+    Shard(#[from] RequestError),
     /// The cluster rejected the credentials. Nothing was applied.
     #[error("the cluster rejected this client: {0}")]
     Unauthenticated(String),
@@ -58,7 +57,7 @@ impl Backend {
 
     /// Runs an SQL request. Returns within its timeout unless the request is making progress.
     pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
-        let is_read = matches!(request.kind, SqlKind::Read(_));
+        let is_read = matches!(request.kind, Op::Read(_));
         match self {
             // Boxed, like other large futures on this path, because each request copies its future.
             Self::Cluster(caller) => Box::pin(caller.sql(request)).await,
@@ -67,9 +66,9 @@ impl Backend {
                     Ok(SqlResponse { reply: Reply::Failed(error), shard }) => (Err(error), shard),
                     Ok(SqlResponse { reply, shard }) => (Ok(reply), shard),
                     Err(_) if is_read => {
-                        (Err(ShardError::Unavailable("this node has stopped".into())), None)
+                        (Err(RequestError::Unavailable("this node has stopped".into())), None)
                     }
-                    Err(_) => (Err(ShardError::OutcomeUnknown), None),
+                    Err(_) => (Err(RequestError::OutcomeUnknown), None),
                 };
                 BackendResponse { result: result.map_err(Into::into), shard }
             }
@@ -78,7 +77,7 @@ impl Backend {
 
     /// Formats an error, resolving node IDs to server names.
     pub(crate) fn describe_error(&self, error: &BackendError) -> String {
-        let BackendError::Shard(ShardError::NoQuorum { missing, needed, voters }) = error else {
+        let BackendError::Shard(RequestError::NoQuorum { missing, needed, voters }) = error else {
             return error.to_string();
         };
         let names: Vec<String> = missing.iter().map(|node| self.name_of(*node)).collect();

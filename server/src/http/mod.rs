@@ -73,9 +73,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
 use quorate_core::Status;
 use quorate_core::configuration::DatabaseRules;
-use quorate_core::engine::{Statement, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, SqlKind};
+use quorate_core::sql::{Consistency, Op, Reply, SqlRequest, Statement, Transaction};
 use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
@@ -217,7 +215,7 @@ impl AppState {
         let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
         let transaction = Transaction::new(vec![Statement::new(sql)]);
         let request =
-            SqlRequest { database, shard, transaction, kind: SqlKind::Read(consistency), timeout };
+            SqlRequest { database, shard, transaction, kind: Op::Read(consistency), timeout };
         Ok(self.handle.sql(request).await?.reply)
     }
 

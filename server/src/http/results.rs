@@ -12,10 +12,8 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
-use quorate_core::engine::{Transaction, Value};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, SqlKind};
 use quorate_core::spool::{Cell, MalformedCell, SpoolId, SpooledRows};
+use quorate_core::sql::{Consistency, Op, Reply, SqlRequest, Transaction, Value};
 use quorate_io::client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -139,7 +137,7 @@ fn lease(backend: &Backend, database: &str, shard: Option<&str>, id: SpoolId) ->
             database: database.clone(),
             shard: shard.clone(),
             transaction: Transaction::new(vec![marker]),
-            kind: SqlKind::Read(Consistency::Local),
+            kind: Op::Read(Consistency::Local),
             timeout: PAGE_TIMEOUT,
         };
         let backend = backend.clone();

@@ -14,8 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError};
+use quorate_core::sql::{Reply, RequestError, SqlRequest};
 use quorate_io::client::wire;
 use quorate_io::client::wire::{
     HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
@@ -346,13 +345,13 @@ impl ClientConnection {
 }
 
 /// Checks a request's size, and reserves its memory.
-fn admit(SqlRequest { transaction, kind, .. }: &SqlRequest) -> Result<Reservation, ShardError> {
+fn admit(SqlRequest { transaction, kind, .. }: &SqlRequest) -> Result<Reservation, RequestError> {
     let bytes = transaction.bytes();
     if bytes > request_bytes_max() {
         let advice = "split it or raise --max-request-size";
-        return Err(ShardError::request_too_large(request_bytes_max(), advice));
+        return Err(RequestError::request_too_large(request_bytes_max(), advice));
     }
-    budget().admit(bytes, kind.is_essential(transaction)).map_err(|_| ShardError::Busy)
+    budget().admit(bytes, kind.is_essential(transaction)).map_err(|_| RequestError::Busy)
 }
 
 async fn wait_for_shutdown(stop_rx: &mut watch::Receiver<bool>) {

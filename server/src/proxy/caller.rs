@@ -6,9 +6,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use quorate_core::NodeId;
 use quorate_core::client::Layout;
-use quorate_core::engine::{SqlError, SqlErrorKind, Statement, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
+use quorate_core::sql::{
+    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, SqlRequest, Statement,
+    Transaction,
+};
 use quorate_io::client::{
     Client, ClientResponse, ClusterView, Error, Options, ReadConsistency, RequestKind,
 };
@@ -84,8 +85,8 @@ impl ProxyCaller {
     /// Runs a request within its timeout. A write is applied exactly once, even if it has to be
     /// resent.
     pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
-        let is_write = !matches!(request.kind, SqlKind::Read(_));
-        let is_step = matches!(request.kind, SqlKind::Step(_));
+        let is_write = !matches!(request.kind, Op::Read(_));
+        let is_step = matches!(request.kind, Op::Step(_));
         let (result, shard) = match self.run(request).await {
             Ok(ClientResponse { transaction: Some(transaction), shard, .. }) => {
                 (Ok(Reply::Began { transaction }), shard)
@@ -97,7 +98,7 @@ impl ProxyCaller {
                 (Ok(Reply::Done { at: position, rows }), shard)
             }
             Err(error) => match self.to_backend_error(error, is_write) {
-                BackendError::Shard(ShardError::Sql(error)) if is_step => {
+                BackendError::Shard(RequestError::Sql(error)) if is_step => {
                     (Ok(Reply::Stepped { rows: Vec::new(), error: Some(error) }), None)
                 }
                 backend_error => (Err(backend_error), None),
@@ -139,12 +140,12 @@ impl ProxyCaller {
 
     fn to_backend_error(&self, error: Error, is_write: bool) -> BackendError {
         match error {
-            Error::Sql(error) => ShardError::Sql(error).into(),
+            Error::Sql(error) => RequestError::Sql(error).into(),
             Error::Shard(error) => error.into(),
-            Error::Busy => ShardError::Busy.into(),
+            Error::Busy => RequestError::Busy.into(),
             Error::TooLarge { .. } => {
                 let (kind, message) = (SqlErrorKind::TooLarge, error.to_string());
-                ShardError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
+                RequestError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
             }
             Error::TimedOut { last_error } => {
                 BackendError::TimedOut(self.with_seed_servers(last_error))
@@ -241,11 +242,11 @@ impl ProxyCaller {
             database: database.to_owned(),
             shard: None,
             transaction: Transaction::new(vec![Statement::new("SELECT 1")]),
-            kind: SqlKind::Read(Consistency::Local),
+            kind: Op::Read(Consistency::Local),
             timeout: LOOKUP_TIMEOUT,
         };
         match self.sql(request).await.result {
-            Err(BackendError::Shard(ShardError::UnknownDatabase { .. })) => Ok(false),
+            Err(BackendError::Shard(RequestError::UnknownDatabase { .. })) => Ok(false),
             Err(error @ (BackendError::Unauthenticated(_) | BackendError::TimedOut(_))) => {
                 Err(to_rejection(&error))
             }
@@ -256,26 +257,28 @@ impl ProxyCaller {
 }
 
 /// Converts a request kind to the client library's. `default` is the default read consistency.
-fn client_kind(kind: SqlKind, default: ReadConsistency) -> Result<RequestKind, ShardError> {
+fn client_kind(kind: Op, default: ReadConsistency) -> Result<RequestKind, RequestError> {
     let read = RequestKind::Read;
     Ok(match kind {
-        SqlKind::Write => RequestKind::Write,
-        SqlKind::Read(Consistency::Local) => read(ReadConsistency::Local),
-        SqlKind::Read(Consistency::Linearizable) => read(ReadConsistency::Linearizable),
-        SqlKind::Read(Consistency::AsConfigured) => read(default),
-        SqlKind::Read(Consistency::Since(token)) => read(ReadConsistency::Since(token)),
-        SqlKind::Begin => RequestKind::Begin,
-        SqlKind::Step(id) => RequestKind::Step(id),
+        Op::Write => RequestKind::Write,
+        Op::Read(Consistency::Local) => read(ReadConsistency::Local),
+        Op::Read(Consistency::Linearizable) => read(ReadConsistency::Linearizable),
+        Op::Read(Consistency::AsConfigured) => read(default),
+        Op::Read(Consistency::Since(token)) => read(ReadConsistency::Since(token)),
+        Op::Begin => RequestKind::Begin,
+        Op::Step(id) => RequestKind::Step(id),
         // The client library adds its own idempotency key.
-        SqlKind::Finish(id, None) => RequestKind::Finish(id),
-        SqlKind::Rollback(id) => RequestKind::Abandon(id),
-        SqlKind::Read(Consistency::AtLeast(_) | Consistency::LinearizableAtLeast(_))
-        | SqlKind::Finish(_, Some(_))
-        | SqlKind::IdempotentWrite(_)
-        | SqlKind::OpenSession
-        | SqlKind::Compare
-        | SqlKind::Restore(_) => {
-            return Err(ShardError::Unavailable("the proxy forwards only SQL requests".to_owned()));
+        Op::Finish(id, None) => RequestKind::Finish(id),
+        Op::Rollback(id) => RequestKind::Abandon(id),
+        Op::Read(Consistency::AtLeast(_) | Consistency::LinearizableAtLeast(_))
+        | Op::Finish(_, Some(_))
+        | Op::IdempotentWrite(_)
+        | Op::OpenSession
+        | Op::Compare
+        | Op::Restore(_) => {
+            return Err(RequestError::Unavailable(
+                "the proxy forwards only SQL requests".to_owned(),
+            ));
         }
     })
 }
@@ -291,8 +294,8 @@ fn to_rejection(error: &BackendError) -> AuthRejection {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::engine::Position;
-    use quorate_core::shard::ConsistencyToken;
+    use quorate_core::sql::ConsistencyToken;
+    use quorate_core::sql::Position;
     use quorate_core::{DatabaseId, LogId};
 
     use super::*;
@@ -314,14 +317,14 @@ mod tests {
             (Consistency::Linearizable, ReadConsistency::Linearizable),
             (Consistency::Since(token), ReadConsistency::Since(token)),
         ] {
-            let kind = client_kind(SqlKind::Read(given), ReadConsistency::Session);
+            let kind = client_kind(Op::Read(given), ReadConsistency::Session);
             assert_eq!(kind, Ok(RequestKind::Read(expected)));
         }
-        let configured = SqlKind::Read(Consistency::AsConfigured);
+        let configured = Op::Read(Consistency::AsConfigured);
         let kind = client_kind(configured, ReadConsistency::Local);
         assert_eq!(kind, Ok(RequestKind::Read(ReadConsistency::Local)));
-        assert_eq!(client_kind(SqlKind::Write, ReadConsistency::Local), Ok(RequestKind::Write));
-        assert!(client_kind(SqlKind::Compare, ReadConsistency::Session).is_err());
+        assert_eq!(client_kind(Op::Write, ReadConsistency::Local), Ok(RequestKind::Write));
+        assert!(client_kind(Op::Compare, ReadConsistency::Session).is_err());
     }
 
     #[test]
@@ -342,7 +345,7 @@ mod tests {
         assert!(matches!(error, BackendError::OutcomeUnknown(_)));
         assert!(matches!(named.to_backend_error(Error::Closed, false), BackendError::TimedOut(_)));
         let large = named.to_backend_error(Error::TooLarge { bytes: 9, max: 5 }, true);
-        assert!(matches!(large, BackendError::Shard(ShardError::Sql(_))), "{large:?}");
+        assert!(matches!(large, BackendError::Shard(RequestError::Sql(_))), "{large:?}");
     }
 
     #[tokio::test]
@@ -351,7 +354,7 @@ mod tests {
             database: "demo".to_owned(),
             shard: None,
             transaction: Transaction::new(vec![Statement::new("DELETE FROM t")]),
-            kind: SqlKind::Write,
+            kind: Op::Write,
             timeout: Duration::from_millis(300),
         };
         let began = Instant::now();

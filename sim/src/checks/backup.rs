@@ -6,10 +6,11 @@ use quorate_core::backup::{
     Audit, AuditDepth, Catalog, Loss, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName,
     SnapshotName, Verdict, Watermark,
 };
+use quorate_core::engine::Engine as _;
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Position};
 use quorate_core::raft::Payload;
 use quorate_core::shard::commit_time;
+use quorate_core::sql::Position;
 use quorate_core::{Index, Term, WallTime};
 
 use super::Ledger;

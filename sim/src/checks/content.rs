@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{ContentHash, Effect, Engine as _, Position, Value};
+use quorate_core::engine::{ContentHash, Effect, Engine as _};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::shard::{LogAction, LogDecoder, StageId};
+use quorate_core::sql::{Position, Value};
 use quorate_core::{Index, Term, shard};
 
 use super::sessions::SessionModel;

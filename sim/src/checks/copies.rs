@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{Configuration, QuorumRule, Role};
-use quorate_core::engine::Position;
 use quorate_core::raft::{Membership, Snapshot};
+use quorate_core::sql::Position;
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 
 use super::Checks;

@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 
 use quorate_core::configuration::QuorumRule;
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction};
+use quorate_core::engine::{Engine as _, SqlLimits};
 use quorate_core::raft::{Entry, Membership, Payload, Snapshot, VoterSet};
-use quorate_core::shard::{Consistency, Reply, SessionId, ShardError, StageId};
+use quorate_core::shard::StageId;
+use quorate_core::sql::{
+    Consistency, Position, Reply, RequestError, SessionId, Statement, Transaction,
+};
 use quorate_core::{
     ClusterId, ConfigVersion, Index, LogId, NodeId, PersistId, Recovered, StorageOp, Term,
 };
@@ -31,7 +34,7 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
     let table = Statement::new(format!("CREATE TABLE {APPENDS} (k INTEGER PRIMARY KEY, v)"));
     let insert = |key: &i64| {
         let sql = format!("INSERT INTO {APPENDS} (k, v) VALUES (?, ?)");
-        let args = [*key, 1].map(quorate_core::engine::Value::Integer);
+        let args = [*key, 1].map(quorate_core::sql::Value::Integer);
         Statement::with(sql, args)
     };
     let statements = std::iter::once(table).chain(keys.iter().map(insert));
@@ -86,7 +89,7 @@ fn request_record(operation: Operation, floor: u64) -> RequestRecord {
 }
 
 fn done(index: u64) -> Reply {
-    let rows = quorate_core::engine::Rows { affected: 1, ..Default::default() };
+    let rows = quorate_core::sql::Rows { affected: 1, ..Default::default() };
     Reply::Done { at: at(index), rows: vec![rows] }
 }
 
@@ -172,7 +175,7 @@ fn detects_lost_acknowledged_writes_and_applied_rejected_writes() {
     assert_violates(early, "replied-before-commit");
     let behind = checks.check_reply(&request_record(Operation::Append(5), 9), &done(3));
     assert_violates(behind, "stale-reply");
-    let refused = Reply::Failed(ShardError::Busy);
+    let refused = Reply::Failed(RequestError::Busy);
     let applied_anyway = checks.check_reply(&request_record(Operation::Append(5), 0), &refused);
     assert_violates(applied_anyway, "rejected-but-applied");
 }
@@ -222,7 +225,7 @@ fn detects_two_swaps_of_the_same_value() {
 fn token_may_be_rejected_if_its_entry_was_committed_after_the_request() {
     let (mut checks, _) = fixture(&[5], 2);
     let read = Operation::Read(5, Consistency::AtLeast(at(3)));
-    let refused = Reply::Failed(ShardError::TokenOfAnotherHistory { at: at(3) });
+    let refused = Reply::Failed(RequestError::TokenOfAnotherHistory { at: at(3) });
     assert_violates(
         checks.check_reply(&request_record(read.clone(), 3), &refused),
         "own-token-refused",
@@ -236,7 +239,7 @@ fn token_may_be_rejected_if_its_entry_was_committed_after_the_request() {
 fn checks_session_replies_against_committed_entries() {
     let (mut checks, _) = fixture(&[5], 2);
     let append = |key| request_record(Operation::Append(key), 0);
-    let already_done = |index| Reply::Failed(ShardError::AlreadyDone { at: at(index) });
+    let already_done = |index| Reply::Failed(RequestError::AlreadyDone { at: at(index) });
     checks.check_reply(&append(5), &already_done(3)).expect("the entry is committed");
     assert_violates(checks.check_reply(&append(5), &already_done(4)), "replied-before-commit");
     let id = SessionId { at: at(3), number: 0 };
@@ -298,7 +301,7 @@ fn acknowledged_keys_must_survive_only_until_the_next_restore() {
     let lost = checks.check_reply(&append(5), &done(4));
     assert_violates(lost, "acknowledged-lost");
     checks.check_reply(&append(9), &done(4)).expect("the restored file contains the key");
-    let refused = Reply::Failed(ShardError::Busy);
+    let refused = Reply::Failed(RequestError::Busy);
     assert_violates(checks.check_reply(&append(5), &refused), "rejected-but-applied");
 }
 
@@ -311,6 +314,6 @@ fn detects_wrong_restore_replies() {
     assert_violates(another, "restored-wrong-file");
     let elsewhere = checks.check_reply(&restore(70), &done(3));
     assert_violates(elsewhere, "restored-wrong-file");
-    let refused = checks.check_reply(&restore(70), &Reply::Failed(ShardError::Busy));
+    let refused = checks.check_reply(&restore(70), &Reply::Failed(RequestError::Busy));
     assert_violates(refused, "rejected-but-applied");
 }

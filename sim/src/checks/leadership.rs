@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::configuration::QuorumRule;
 use quorate_core::raft::{Body, Membership, Message};
-use quorate_core::shard::{Consistency, SqlKind};
+use quorate_core::sql::{Consistency, Op};
 use quorate_core::{Index, NodeId, Term};
 
 use super::quorum::{copies_needed, is_quorum};
@@ -29,12 +29,12 @@ pub(crate) struct Leadership {
 
 /// Whether a request succeeds only after a quorum has confirmed the owner. Requests in a session do
 /// not qualify, because a retry is answered from the session table.
-pub(crate) fn needs_confirmation(kind: SqlKind) -> bool {
+pub(crate) fn needs_confirmation(kind: Op) -> bool {
     matches!(
         kind,
-        SqlKind::Write
-            | SqlKind::Finish(_, None)
-            | SqlKind::Read(Consistency::Linearizable | Consistency::LinearizableAtLeast(_))
+        Op::Write
+            | Op::Finish(_, None)
+            | Op::Read(Consistency::Linearizable | Consistency::LinearizableAtLeast(_))
     )
 }
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_core::configuration::{ConfigCommand, Configuration};
-use quorate_core::engine::Position;
 use quorate_core::node::decode_command;
 use quorate_core::raft::{Entry, Membership, Payload, Snapshot};
 use quorate_core::shard::StageId;
+use quorate_core::sql::Position;
 use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term, configuration};
 
 use super::{ShardContent, StagedFiles, restored_stage};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::engine::{Outcome, Position, Rows, SqlError, SqlErrorKind, Value};
-use quorate_core::shard::{
-    CachedResponse, ExecutedRequest, Reply, Session, SessionId, SessionRecords, ShardError,
+use quorate_core::shard::{CachedResponse, ExecutedRequest, Session, SessionRecords};
+use quorate_core::sql::{
+    Outcome, Position, Reply, RequestError, Rows, SessionId, SqlError, SqlErrorKind, Value,
 };
 use quorate_core::{Index, Term};
 
@@ -148,27 +148,27 @@ fn detects_reply_that_differs_from_the_committed_result() {
     let done = |index, rows| Reply::Done { at: at(index), rows };
     sessions.check_final_reply(request, &done(5, rows())).expect("the committed result");
     for consistent in [
-        ShardError::AlreadyDone { at: at(5) },
-        ShardError::CommittedBelowQuorum { at: at(5) },
-        ShardError::NotOwner { owner: None },
+        RequestError::AlreadyDone { at: at(5) },
+        RequestError::CommittedBelowQuorum { at: at(5) },
+        RequestError::NotOwner { owner: None },
     ] {
         sessions
             .check_final_reply(request, &Reply::Failed(consistent))
             .expect("consistent with the committed result");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
-    let failed = ShardError::Sql(SqlError { kind, code: 1, message, statement: 0 });
+    let failed = RequestError::Sql(SqlError { kind, code: 1, message, statement: 0 });
     for wrong in [
         done(5, Vec::new()),
         done(6, rows()),
-        Reply::Failed(ShardError::AlreadyDone { at: at(4) }),
+        Reply::Failed(RequestError::AlreadyDone { at: at(4) }),
         Reply::Failed(failed),
     ] {
         assert_violates(sessions.check_final_reply(request, &wrong), "retry-reply-mismatch");
     }
     let unexecuted = sessions.check_final_reply((ID.key(), 2), &done(5, rows()));
     assert_violates(unexecuted, "retry-reply-mismatch");
-    let superseded = Reply::Failed(ShardError::Superseded);
+    let superseded = Reply::Failed(RequestError::Superseded);
     assert_violates(
         sessions.check_final_reply(request, &superseded),
         "superseded-before-acknowledged",

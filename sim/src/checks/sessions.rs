@@ -5,11 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::Index;
-use quorate_core::engine::{Position, SqlError, Value};
-use quorate_core::shard::{
-    CachedResponse, CopyIdentity, ExecutedRequest, Reply, Session, SessionId, SessionRecords,
-    ShardError,
-};
+use quorate_core::shard::{CachedResponse, CopyIdentity, ExecutedRequest, Session, SessionRecords};
+use quorate_core::sql::{Position, Reply, RequestError, SessionId, SqlError, Value};
 
 use super::sum_integers;
 use crate::hash::mix_bytes;
@@ -254,17 +251,17 @@ impl SessionModel {
                 is_same_position(at) && same(outcome)
             }
             // Ignore the message, which is dropped if the reply is too large to store.
-            Reply::Failed(ShardError::Sql(error)) => {
+            Reply::Failed(RequestError::Sql(error)) => {
                 let same = |known: SqlError| SqlError { message: error.message.clone(), ..known };
                 outcome.and_then(Result::err).is_some_and(|known| same(known) == *error)
             }
-            Reply::Failed(ShardError::CommittedBelowQuorum { at }) => {
+            Reply::Failed(RequestError::CommittedBelowQuorum { at }) => {
                 is_same_position(at) && outcome.is_none_or(|outcome| outcome.is_ok())
             }
-            Reply::Failed(ShardError::AlreadyDone { at }) => is_same_position(at),
+            Reply::Failed(RequestError::AlreadyDone { at }) => is_same_position(at),
             // This error is final, so the transaction must not have been committed.
-            Reply::Failed(ShardError::TransactionLost { .. }) => executed.is_none(),
-            Reply::Failed(ShardError::Superseded) => {
+            Reply::Failed(RequestError::TransactionLost { .. }) => executed.is_none(),
+            Reply::Failed(RequestError::Superseded) => {
                 if self.acknowledged.get(&request.0).copied().unwrap_or(0) >= request.1 {
                     return Ok(());
                 }

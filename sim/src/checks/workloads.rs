@@ -9,8 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Position, Rows, SqlErrorKind, Value};
-use quorate_core::shard::{Consistency, IdempotencyKey, Reply, SessionId, ShardError, StageId};
+use quorate_core::shard::StageId;
+use quorate_core::sql::{
+    Consistency, IdempotencyKey, Position, Reply, RequestError, Rows, SessionId, SqlErrorKind,
+    Value,
+};
 use quorate_core::{ClusterId, Index, LogId};
 
 use super::ShardKey;
@@ -174,7 +177,7 @@ impl Checks {
             }
             (
                 Operation::Read(..) | Operation::ReadBank(_),
-                Reply::Failed(ShardError::TokenOfAnotherHistory { at }),
+                Reply::Failed(RequestError::TokenOfAnotherHistory { at }),
             ) if at.index <= request.before.committed
                 // Rejecting is valid if the entry was committed only after the request was sent: a
                 // token from another cluster can have the same index and term.
@@ -226,16 +229,16 @@ impl Checks {
                 let last_restore = ledger.content.last_restore_at(at.index);
                 check_write_result(clients, last_restore, request, rows, reply)
             }
-            (_, Reply::Failed(ShardError::CommittedBelowQuorum { at })) => {
+            (_, Reply::Failed(RequestError::CommittedBelowQuorum { at })) => {
                 check_successful_write(clients, ledger, request, *at, reply)
             }
             // This error only says that the request was executed, not whether it succeeded.
-            (_, Reply::Failed(ShardError::AlreadyDone { at })) => {
+            (_, Reply::Failed(RequestError::AlreadyDone { at })) => {
                 check_committed(ledger, request, *at, reply)
             }
-            (_, Reply::Failed(ShardError::OutcomeUnknown)) => Ok(()),
+            (_, Reply::Failed(RequestError::OutcomeUnknown)) => Ok(()),
             (Operation::Append(key), Reply::Failed(error)) => {
-                if let ShardError::Sql(sql) = error
+                if let RequestError::Sql(sql) = error
                     && sql.kind == SqlErrorKind::Constraint
                 {
                     return Err(bad_reply("operation-applied-twice", request, reply));

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use quorate_core::client::{ClientError, ClientResult};
-use quorate_core::shard::{Reply, ShardError};
+use quorate_core::sql::{Reply, RequestError};
 use quorate_core::{CommandError, LogId, NodeId};
 
 use crate::plan::Action;
@@ -169,7 +169,7 @@ impl From<&quorate_core::Reply> for RequestOutcome {
 impl From<&Reply> for RequestOutcome {
     fn from(reply: &Reply) -> Self {
         match reply {
-            Reply::Failed(ShardError::OutcomeUnknown) => Self::Unknown,
+            Reply::Failed(RequestError::OutcomeUnknown) => Self::Unknown,
             Reply::Failed(_) => Self::Failed,
             _ => Self::Done,
         }

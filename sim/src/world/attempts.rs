@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::Index;
-use quorate_core::engine::Transaction;
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{IdempotencyKey, SqlKind};
+use quorate_core::sql::{IdempotencyKey, Op, SqlRequest, Transaction};
 
 use super::World;
 use super::clients::PendingRequest;
@@ -65,7 +63,7 @@ impl World {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction::new(statements),
-            kind: SqlKind::IdempotentWrite(key),
+            kind: Op::IdempotentWrite(key),
             timeout: Duration::from_millis(timeout_ms),
         };
         let delay = if races { self.rng.session.below(20 * MS) } else { retry_after };

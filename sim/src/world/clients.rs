@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
-use quorate_core::engine::{Position, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
+use quorate_core::sql::{Consistency, Op, Position, Reply, RequestError, SqlRequest, Transaction};
 use quorate_core::{CommandId, Index, Input, LinkId, LogId};
 
 use super::interactive::Transfers;
@@ -53,7 +51,7 @@ pub(crate) struct PendingRequest {
     /// The operation and the context for checking its reply.
     pub record: RequestRecord,
     /// The kind of request.
-    pub kind: SqlKind,
+    pub kind: Op,
     /// Set if the request is an attempt of an exactly-once operation.
     pub attempt: Option<Attempt>,
     /// The node's read watermark for the shard when the request was submitted.
@@ -78,7 +76,7 @@ impl PendingRequest {
 }
 
 /// The shard and kind of a request, and when it was sent.
-pub(super) type IssuedRequest = (LogId, SqlKind, u64);
+pub(super) type IssuedRequest = (LogId, Op, u64);
 
 /// All direct clients and their pending requests.
 #[derive(Debug, Default)]
@@ -172,18 +170,11 @@ pub(crate) enum AckKind {
 }
 
 impl AckKind {
-    pub(super) fn of(kind: SqlKind) -> Self {
+    pub(super) fn of(kind: Op) -> Self {
         match kind {
-            SqlKind::Write
-            | SqlKind::OpenSession
-            | SqlKind::Restore(_)
-            | SqlKind::Finish(_, None) => Self::Write,
-            SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => Self::SessionWrite,
-            SqlKind::Read(_)
-            | SqlKind::Compare
-            | SqlKind::Begin
-            | SqlKind::Step(_)
-            | SqlKind::Rollback(_) => Self::NoWrite,
+            Op::Write | Op::OpenSession | Op::Restore(_) | Op::Finish(_, None) => Self::Write,
+            Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => Self::SessionWrite,
+            Op::Read(_) | Op::Compare | Op::Begin | Op::Step(_) | Op::Rollback(_) => Self::NoWrite,
         }
     }
 }
@@ -231,13 +222,13 @@ impl World {
                 let (operation, statements) = self.next_operation(client_index, log);
                 let kind = match &operation {
                     Operation::Read(_, consistency) | Operation::ReadBank(consistency) => {
-                        SqlKind::Read(*consistency)
+                        Op::Read(*consistency)
                     }
-                    Operation::Compare => SqlKind::Compare,
+                    Operation::Compare => Op::Compare,
                     _ if plan.sessions.is_some() => {
                         return self.begin_session_operation(client_index, operation, statements);
                     }
-                    _ => SqlKind::Write,
+                    _ => Op::Write,
                 };
                 (operation, kind, statements)
             }
@@ -249,7 +240,7 @@ impl World {
             kind,
             timeout: Duration::from_millis(plan.timeout_ms),
         };
-        let is_read = matches!(kind, SqlKind::Read(_));
+        let is_read = matches!(kind, Op::Read(_));
         let in_snapshot = (is_read && self.rng.client.one_in(3)).then(|| request.clone());
         let id =
             self.submit_request(host, Some(client_index), (cluster, log), operation, request)?;
@@ -399,9 +390,9 @@ impl World {
             | Reply::Began { .. }
             | Reply::Stepped { .. } => Count::RequestsDone,
             Reply::Compared { .. } => Count::Comparisons,
-            Reply::Failed(ShardError::NoQuorum { .. }) => Count::RequestsNoQuorum,
-            Reply::Failed(ShardError::OutcomeUnknown) => Count::RequestsUnknown,
-            Reply::Failed(ShardError::CommittedBelowQuorum { .. }) => Count::RequestsBelowQuorum,
+            Reply::Failed(RequestError::NoQuorum { .. }) => Count::RequestsNoQuorum,
+            Reply::Failed(RequestError::OutcomeUnknown) => Count::RequestsUnknown,
+            Reply::Failed(RequestError::CommittedBelowQuorum { .. }) => Count::RequestsBelowQuorum,
             Reply::Failed(_) => Count::RequestsFailed,
         });
     }
@@ -423,7 +414,7 @@ impl World {
                 Operation::ReadBank(_) => {}
                 _ => client.last_write = Some((request.log, *at)),
             },
-            Reply::Failed(ShardError::Sql(error)) => {
+            Reply::Failed(RequestError::Sql(error)) => {
                 client.lacks_table = error.message.starts_with("no such table");
             }
             _ => {}

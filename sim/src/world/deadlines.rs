@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_core::shard::{EngineCallKind, Reply, ShardError, SqlKind};
+use quorate_core::shard::EngineCallKind;
+use quorate_core::sql::{Op, Reply, RequestError};
 
 use super::World;
 use super::clients::PendingRequest;
@@ -13,10 +14,10 @@ use crate::outcome::{CheckResult, ensure};
 /// Allows for late timers and for the interval at which deadlines are checked.
 const LATENESS_MAX: u64 = 500 * MS;
 
-/// Whether a timeout aborted an interactive transaction. [`ShardError::TimedOut`] does not count,
+/// Whether a timeout aborted an interactive transaction. [`RequestError::TimedOut`] does not count,
 /// because a node also returns it early when the shard's quorum is unreachable.
 fn is_timeout(reply: &Reply) -> bool {
-    matches!(reply, Reply::Failed(ShardError::TransactionLost { reason }) if reason.ends_with("timed out"))
+    matches!(reply, Reply::Failed(RequestError::TransactionLost { reason }) if reason.ends_with("timed out"))
 }
 
 impl World {
@@ -43,11 +44,9 @@ impl World {
             let ms = (self.now - request.at) / MS;
             format!("{request:?} received {reply:?} after {ms} ms")
         };
-        let is_batched = matches!(
-            request.kind,
-            SqlKind::Write | SqlKind::IdempotentWrite(_) | SqlKind::OpenSession
-        );
-        if matches!(request.kind, SqlKind::Step(_) | SqlKind::Finish(..)) {
+        let is_batched =
+            matches!(request.kind, Op::Write | Op::IdempotentWrite(_) | Op::OpenSession);
+        if matches!(request.kind, Op::Step(_) | Op::Finish(..)) {
             let is_early = is_timeout(reply) && self.is_well_within(request.at, request.timeout);
             ensure(!is_early, "timed-out-early", describe)?;
         }

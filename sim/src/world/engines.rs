@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 
 use quorate_core::configuration::Configuration;
 use quorate_core::engine::memory::{Flaw, MemoryEngine};
-use quorate_core::engine::{Engine as _, Fault, Position, Reader as _, SqlLimits};
+use quorate_core::engine::{Engine as _, Fault, Reader as _, SqlLimits};
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
+use quorate_core::sql::Position;
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
 use super::outputs::DeferredCheck;

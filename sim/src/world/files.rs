@@ -4,8 +4,9 @@
 use std::collections::VecDeque;
 
 use quorate_core::configuration::ImportOrigin;
-use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::engine::{Fault, MetadataRecord};
 use quorate_core::shard::{CopyIdentity, StageId};
+use quorate_core::sql::Position;
 use quorate_core::transfer::{CopyCall, CopyResult};
 use quorate_core::{Generation, Input, LogId};
 

@@ -11,8 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::{Rows, Statement};
-use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, TransactionId, deferred_begin};
+use quorate_core::shard::deferred_begin;
+use quorate_core::sql::{Consistency, Op, Reply, RequestError, Rows, Statement, TransactionId};
 
 use super::World;
 use super::workload::{append, draw_transfer, read_balances, read_bank, write_balances};
@@ -69,7 +69,7 @@ impl World {
         &mut self,
         client_index: usize,
         id: ShardKey,
-    ) -> Option<(Operation, SqlKind, Vec<Statement>)> {
+    ) -> Option<(Operation, Op, Vec<Statement>)> {
         if self
             .clients
             .transactions
@@ -95,7 +95,7 @@ impl World {
         let statements = match transfer.stage {
             Stage::Begin | Stage::Ended => {
                 let statements = transfer.is_deferred.then(deferred_begin).into_iter().collect();
-                return Some((Operation::Step, SqlKind::Begin, statements));
+                return Some((Operation::Step, Op::Begin, statements));
             }
             Stage::Read => {
                 let account = read_balances(transfer.accounts).swap_remove(transfer.balances.len());
@@ -112,16 +112,16 @@ impl World {
                 let id = transfer.transaction?;
                 let key = transfer.key_inserted.then_some(transfer.key);
                 if abandons {
-                    return Some((Operation::Abandon(key), SqlKind::Rollback(id), Vec::new()));
+                    return Some((Operation::Abandon(key), Op::Rollback(id), Vec::new()));
                 }
                 // Allow twice the limit, because clocks drift.
                 let limit = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
                 let late = now > transfer.begun_at.saturating_add(limit.saturating_mul(2));
                 let operation = Operation::Finish { key, late };
-                return Some((operation, SqlKind::Finish(id, None), Vec::new()));
+                return Some((operation, Op::Finish(id, None), Vec::new()));
             }
         };
-        Some((Operation::Step, SqlKind::Step(transfer.transaction?), statements))
+        Some((Operation::Step, Op::Step(transfer.transaction?), statements))
     }
 
     fn begin_transfer(&mut self, client_index: usize, shard: ShardKey) {
@@ -198,7 +198,7 @@ impl World {
                 transfer.stage = Stage::End;
             }
             (_, reply) => {
-                if let Some(Reply::Failed(ShardError::TransactionLost { .. })) = reply {
+                if let Some(Reply::Failed(RequestError::TransactionLost { .. })) = reply {
                     self.counts.add(Count::InteractiveLost);
                 }
                 self.drop_transfer(client_index);

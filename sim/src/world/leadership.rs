@@ -2,7 +2,7 @@
 
 use quorate_core::engine::{SqlLimits, WriteRights};
 use quorate_core::raft::{Message, Raft};
-use quorate_core::shard::Reply;
+use quorate_core::sql::Reply;
 use quorate_core::wire::Packet;
 use quorate_core::{LogId, Node, NodeId};
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::engine::SqlLimits;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
-use quorate_core::shard::SessionId;
+use quorate_core::sql::SessionId;
 use quorate_core::stats::Traffic;
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
@@ -46,12 +46,12 @@ pub(super) enum DeferredCheck {
     /// An owner starts a batch or an interactive transaction with these limits.
     Execution(LogId, SqlLimits),
     LogDropped(LogId),
-    WriteQuorum(LogId, AckKind, shard::Reply),
+    WriteQuorum(LogId, AckKind, quorate_core::sql::Reply),
     /// A request that was issued at this time and needs a quorum's confirmation has succeeded.
     Confirmed(LogId, u64),
-    ClientReply(Box<RequestRecord>, shard::Reply),
+    ClientReply(Box<RequestRecord>, quorate_core::sql::Reply),
     /// A session request received a final reply.
-    SessionReply(ShardKey, RequestKey, shard::Reply),
+    SessionReply(ShardKey, RequestKey, quorate_core::sql::Reply),
     /// A session request that was sent only once is reported as not executed.
     NotExecuted(ShardKey, RequestKey),
     /// A session is reported as expired although its time to live cannot have passed.

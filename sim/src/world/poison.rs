@@ -1,7 +1,8 @@
 //! Injects a committed entry that no copy can apply.
 
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
 use quorate_core::shard::EngineCallKind;
+use quorate_core::sql::Position;
 use quorate_core::{Index, LogId};
 
 use super::World;

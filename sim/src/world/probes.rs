@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::engine::Transaction;
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError, SqlKind};
+use quorate_core::sql::{Op, Reply, RequestError, SqlRequest, Transaction};
 use quorate_core::{ClusterId, LogId};
 
 use super::World;
@@ -52,7 +50,7 @@ impl Probes {
             return;
         }
         // A restore may have replaced the content with a file that lacks the table.
-        if let Reply::Failed(ShardError::Sql(error)) = reply
+        if let Reply::Failed(RequestError::Sql(error)) = reply
             && error.message.starts_with("no such table")
         {
             self.tables.remove(&(record.cluster, record.log));
@@ -61,7 +59,9 @@ impl Probes {
         if record.operation == Operation::CreateTable(APPENDS) {
             let table_exists = match reply {
                 Reply::Done { .. } => true,
-                Reply::Failed(ShardError::Sql(error)) => error.message.ends_with("already exists"),
+                Reply::Failed(RequestError::Sql(error)) => {
+                    error.message.ends_with("already exists")
+                }
                 _ => false,
             };
             if table_exists {
@@ -123,7 +123,7 @@ impl World {
         };
         let transaction = Transaction::new(statements);
         let timeout = Duration::from_secs(3);
-        let kind = SqlKind::Write;
+        let kind = Op::Write;
         let request = SqlRequest { database, shard, transaction, kind, timeout };
         let id = self.clients.peek_next();
         self.probes.all.insert((host, cluster, log), ProbeState::Pending(id));

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::shard::Reply;
+use quorate_core::sql::Reply;
 use quorate_core::{ClusterId, Index, LogId};
 
 use super::event::ProcessId;

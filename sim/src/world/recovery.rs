@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::{Engine as _, Position};
+use quorate_core::engine::Engine as _;
 use quorate_core::raft::Membership;
+use quorate_core::sql::Position;
 use quorate_core::{
     ClusterId, Generation, Index, LogId, Recovery, StorageOp, Term, recover_unsafe,
 };

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use quorate_core::Index;
-use quorate_core::engine::SqlErrorKind;
 use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
-use quorate_core::shard::{Reply, ShardError, ShardLimits, SqlKind};
+use quorate_core::shard::ShardLimits;
+use quorate_core::sql::{Op, Reply, RequestError, SqlErrorKind};
 
 use super::clients::PendingRequest;
 use super::host::Host;
@@ -45,16 +45,16 @@ pub(crate) struct Refusals {
 }
 
 /// Whether an error is the shard's failure, and not the answer to this particular request.
-fn is_refusal(error: &ShardError) -> bool {
+fn is_refusal(error: &RequestError) -> bool {
     match error {
-        ShardError::Sql(error) => error.kind == SqlErrorKind::Timeout || error.is_disk_full(),
-        ShardError::NotOwner { .. }
-        | ShardError::OwnerAway { .. }
-        | ShardError::NoQuorum { .. }
-        | ShardError::OutcomeUnknown
-        | ShardError::Busy
-        | ShardError::TimedOut
-        | ShardError::Unavailable(_) => true,
+        RequestError::Sql(error) => error.kind == SqlErrorKind::Timeout || error.is_disk_full(),
+        RequestError::NotOwner { .. }
+        | RequestError::OwnerAway { .. }
+        | RequestError::NoQuorum { .. }
+        | RequestError::OutcomeUnknown
+        | RequestError::Busy
+        | RequestError::TimedOut
+        | RequestError::Unavailable(_) => true,
         _ => false,
     }
 }
@@ -62,7 +62,7 @@ fn is_refusal(error: &ShardError) -> bool {
 impl World {
     /// Records the reply to a request, and checks the outage that it prolongs.
     pub(super) fn check_refusal(&mut self, request: &PendingRequest, reply: &Reply) -> CheckResult {
-        if !matches!(request.kind, SqlKind::Write | SqlKind::IdempotentWrite(_) | SqlKind::Begin) {
+        if !matches!(request.kind, Op::Write | Op::IdempotentWrite(_) | Op::Begin) {
             return Ok(());
         }
         let (cluster, log, now) = (request.record.cluster, request.record.log, self.now);
@@ -72,11 +72,11 @@ impl World {
         let has_small_sessions = self.plan.databases.as_ref().is_some_and(|plan| {
             plan.limits.session_responses_max < ShardLimits::default().session_responses_max
         });
-        let is_in_session = matches!(request.kind, SqlKind::IdempotentWrite(_));
+        let is_in_session = matches!(request.kind, Op::IdempotentWrite(_));
         let is_limited = is_in_session && has_small_sessions
             || self.plan.node_limits.sql_requests_max < NodeLimits::default().sql_requests_max;
         let error = match reply {
-            Reply::Failed(ShardError::Busy) if is_limited => return Ok(()),
+            Reply::Failed(RequestError::Busy) if is_limited => return Ok(()),
             Reply::Failed(error) if is_refusal(error) => error,
             _ => {
                 self.refusals.outages.remove(&key);

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::engine::{Engine as _, Position, SqlLimits, Statement, Transaction, Value};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{SqlKind, Upload};
+use quorate_core::engine::{Engine as _, SqlLimits};
+use quorate_core::shard::Upload;
+use quorate_core::sql::{Op, Position, SqlRequest, Statement, Transaction, Value};
 use quorate_core::{Index, LogId};
 
 use super::World;
@@ -104,7 +104,7 @@ impl World {
             database,
             shard: Some(shard.to_owned()),
             transaction: Transaction::default(),
-            kind: SqlKind::Restore(upload),
+            kind: Op::Restore(upload),
             timeout: RESTORE_TIMEOUT,
         };
         self.submit_request(host, None, target, Operation::Restore(number), request)?;

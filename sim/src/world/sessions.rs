@@ -4,9 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::engine::{Statement, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, SessionId, ShardError, SqlKind};
+use quorate_core::sql::{Op, Reply, RequestError, SessionId, SqlRequest, Statement, Transaction};
 
 use super::clients::PendingRequest;
 use super::outputs::DeferredCheck;
@@ -130,7 +128,7 @@ impl World {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction::default(),
-            kind: SqlKind::OpenSession,
+            kind: Op::OpenSession,
             timeout: Duration::from_millis(plan.timeout_ms),
         };
         let id = self.clients.peek_next();
@@ -297,13 +295,13 @@ impl World {
         }
         let is_final = reply.is_final();
         let key = (session.key(), sequence);
-        if first && !is_final && *reply != Reply::Failed(ShardError::OutcomeUnknown) {
+        if first && !is_final && *reply != Reply::Failed(RequestError::OutcomeUnknown) {
             self.defer(DeferredCheck::NotExecuted(target, key));
         }
         if is_final {
             self.defer(DeferredCheck::SessionReply(target, key, reply.clone()));
             self.complete_operation(op_id, &request.record, reply);
-        } else if *reply == Reply::Failed(ShardError::SessionExpired) {
+        } else if *reply == Reply::Failed(RequestError::SessionExpired) {
             self.on_session_expired(host, op_id, (target, session));
         } else if unfinished {
             let delay = 1 + self.rng.session.below(100 * MS);
@@ -317,7 +315,7 @@ impl World {
         let Some(pending) =
             sessions.operations.get_mut(&op_id).filter(|pending| !pending.completed)
         else {
-            let superseded = *reply == Reply::Failed(ShardError::Superseded);
+            let superseded = *reply == Reply::Failed(RequestError::Superseded);
             let count = if superseded { Count::AnswersSuperseded } else { Count::RepliesRepeated };
             self.counts.add(count);
             return;

@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::Statement;
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
 use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
+use quorate_core::sql::{Consistency, Op, Reply, RequestError, SqlRequest, Statement};
 use quorate_core::{CommandId, Index, Input};
 
 use super::World;
@@ -53,7 +51,7 @@ impl World {
             }
         };
         statements.push(operation.marker());
-        request.kind = SqlKind::Read(Consistency::Local);
+        request.kind = Op::Read(Consistency::Local);
         let (process, at, timeout) = (self.process_of(host), self.now, request.timeout);
         let watermark_request = WatermarkRequest {
             process,
@@ -80,14 +78,17 @@ impl World {
                 };
                 open.insert(client, (snapshot, statements, Reply::Done { at, rows }));
             }
-            (Expected::Repeated(first), Reply::Done { .. } | Reply::Failed(ShardError::Sql(_))) => {
+            (
+                Expected::Repeated(first),
+                Reply::Done { .. } | Reply::Failed(RequestError::Sql(_)),
+            ) => {
                 if first != *reply {
                     let detail = format!("client {client} read {first:?} and then {reply:?}");
                     return Some(Err(Violation::new("snapshot-changed", detail)));
                 }
                 self.counts.add(Count::SnapshotReads);
             }
-            (Expected::Repeated(_), Reply::Failed(ShardError::TransactionLost { .. })) => {
+            (Expected::Repeated(_), Reply::Failed(RequestError::TransactionLost { .. })) => {
                 open.remove(&client);
             }
             _ => {}

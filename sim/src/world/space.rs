@@ -5,8 +5,9 @@
 
 use quorate_core::engine::Fault;
 use quorate_core::raft::{Payload, size_of_entry};
-use quorate_core::shard::{EngineCallKind, Reply, Shard, ShardError, SqlKind};
+use quorate_core::shard::{EngineCallKind, Shard};
 use quorate_core::space::{DiskSpace, SpaceLevel};
+use quorate_core::sql::{Op, Reply, RequestError};
 use quorate_core::transfer::CopyCall;
 use quorate_core::{Index, Input, LogId, Node, NodeId};
 
@@ -211,12 +212,12 @@ impl World {
         request: &PendingRequest,
         reply: &Reply,
     ) -> CheckResult {
-        if !matches!(reply, Reply::Failed(ShardError::Sql(error)) if error.is_disk_full()) {
+        if !matches!(reply, Reply::Failed(RequestError::Sql(error)) if error.is_disk_full()) {
             return Ok(());
         }
         self.counts.add(Count::RequestsWithoutSpace);
         // A session repeats the answer to an earlier attempt.
-        let is_new = matches!(request.kind, SqlKind::Write | SqlKind::Finish(_, None));
+        let is_new = matches!(request.kind, Op::Write | Op::Finish(_, None));
         let is_justified = (0..self.hosts.len()).any(|host| self.was_tight(host, request.at));
         ensure(!is_new || is_justified, "refused-despite-room", || {
             format!("{reply:?}, but only retention fills the disks")

@@ -1,8 +1,7 @@
 //! Generates the tables and operations of the clients' workloads.
 
 use quorate_core::LogId;
-use quorate_core::engine::{Statement, Value};
-use quorate_core::shard::Consistency;
+use quorate_core::sql::{Consistency, Statement, Value};
 
 use super::World;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, Operation, REGISTERS};

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use quorate_core::client::ToServer;
-use quorate_core::engine::{Statement, Transaction};
-use quorate_core::shard::{Consistency, SqlKind};
+use quorate_core::sql::{Consistency, Op, Statement, Transaction};
 use quorate_io::client::wire::{Hello, MAGIC, frame};
 use quorate_io::client::{Client, Error, ReadConsistency};
 use quorate_tests::{
@@ -173,7 +172,7 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
                 database: "demo".to_owned(),
                 shard: None,
                 transaction: Transaction::new(statements.clone()),
-                kind: SqlKind::Read(Consistency::Local),
+                kind: Op::Read(Consistency::Local),
                 timeout_ms: 60_000,
             };
             frame(&message, &mut out);

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use quorate_core::engine::SqlErrorKind;
+use quorate_core::sql::SqlErrorKind;
 use quorate_io::client::{Error, ReadConsistency};
 use quorate_tests::drivers::{Language, script};
 use quorate_tests::{

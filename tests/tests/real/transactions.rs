@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use quorate_core::shard::ShardError;
+use quorate_core::sql::RequestError;
 use quorate_io::client::{Client, Error, ReadConsistency};
 use quorate_tests::{
     Lab, Running, SETTLE_TIMEOUT, connect, eventually, under_load, url, with_user,
@@ -13,7 +13,7 @@ use quorate_tests::{
 /// known not to have been applied.
 async fn increment(client: &Client) -> Result<bool, Error> {
     let is_not_applied = |error: &Error| {
-        matches!(error, Error::Shard(ShardError::TransactionLost { .. }) | Error::TimedOut { .. })
+        matches!(error, Error::Shard(RequestError::TransactionLost { .. }) | Error::TimedOut { .. })
     };
     let attempt = async {
         let mut transaction = client.begin().await?;
@@ -75,7 +75,7 @@ fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
         };
         assert!(error.contains("reached the idle limit"), "{error}");
         let error = idle.commit().await.unwrap_err();
-        assert!(matches!(error, Error::Shard(ShardError::TransactionLost { .. })), "{error}");
+        assert!(matches!(error, Error::Shard(RequestError::TransactionLost { .. })), "{error}");
         assert_eq!(client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap(), (1,));
     });
 }

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Position, SqlError, SqlErrorKind, Transaction};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::marks::reaches;
-use crate::shard::{Consistency, ConsistencyToken, Reply, ShardError, SqlKind};
+use crate::sql::{
+    Consistency, ConsistencyToken, Op, Position, Reply, RequestError, SqlError, SqlErrorKind,
+    Transaction,
+};
 
 #[test]
 fn write_succeeds() {
@@ -48,10 +50,10 @@ fn fails_over_after_the_idle_timeout() {
 fn fails_over_instead_of_reporting_a_server_local_error() {
     let missing = vec![NodeId(2)];
     for error in [
-        ShardError::NoQuorum { missing, needed: 2, voters: 3 },
-        ShardError::NotOwner { owner: None },
-        ShardError::Unavailable("its disk is full".to_owned()),
-        ShardError::TimedOut,
+        RequestError::NoQuorum { missing, needed: 2, voters: 3 },
+        RequestError::NotOwner { owner: None },
+        RequestError::Unavailable("its disk is full".to_owned()),
+        RequestError::TimedOut,
     ] {
         let mut world = World::of(3);
         world.write_ok(0);
@@ -68,7 +70,7 @@ fn fails_over_instead_of_reporting_a_server_local_error() {
 fn error_from_all_servers_is_reported() {
     let mut world = World::of(3);
     let missing = vec![NodeId(2)];
-    let error = ShardError::NoQuorum { missing, needed: 2, voters: 3 };
+    let error = RequestError::NoQuorum { missing, needed: 2, voters: 3 };
     world.set_all(&Behavior::Fails(error.clone()));
     let ticket = world.write(1, 60_000);
     world.deliver_and_run_for(3000);
@@ -83,7 +85,7 @@ fn brief_quorum_loss_is_not_reported() {
     world.write_ok(0);
     world.crash(2);
     let (missing, needed) = (vec![NodeId(2)], 2);
-    let error = ShardError::NoQuorum { missing, needed, voters: 2 };
+    let error = RequestError::NoQuorum { missing, needed, voters: 2 };
     world.set_behavior(1, Behavior::Fails(error.clone()));
     let ticket = world.write(1, 10_000);
     world.deliver_and_run_for(5500);
@@ -107,10 +109,10 @@ fn sql_error_is_reported_immediately() {
     let kind = SqlErrorKind::Constraint;
     let sql = SqlError { kind, code: 19, message: "no".to_owned(), statement: 0 };
     world.write_ok(0);
-    world.set_all(&Behavior::Fails(ShardError::Sql(sql.clone())));
+    world.set_all(&Behavior::Fails(RequestError::Sql(sql.clone())));
     let ticket = world.write(1, 1000);
     world.run_until_idle();
-    assert_eq!(world.results[&ticket], Err(ClientError::Shard(ShardError::Sql(sql))));
+    assert_eq!(world.results[&ticket], Err(ClientError::Shard(RequestError::Sql(sql))));
 }
 
 #[test]
@@ -252,8 +254,8 @@ fn valid_token_works_when_own_position_is_from_a_discarded_history() {
     let Some((conn, ToServer::Sql { id, kind, .. })) = world.to_servers.pop_front() else {
         panic!("the read was not sent")
     };
-    assert_eq!(kind, SqlKind::Read(Consistency::Since(ConsistencyToken { at: position, ..token })));
-    let reply = Reply::Failed(ShardError::TokenOfAnotherHistory { at: position });
+    assert_eq!(kind, Op::Read(Consistency::Since(ConsistencyToken { at: position, ..token })));
+    let reply = Reply::Failed(RequestError::TokenOfAnotherHistory { at: position });
     world.to_client.push_back((conn, ToClient::Reply { id, reply, shard: Some(shard_id) }));
     world.set_applied(before.index.0);
     world.run_until_idle();
@@ -351,7 +353,7 @@ fn degraded_server_rejoins_the_rotation() {
         config.strategy = Strategy::RoundRobinRequest;
     });
     world.run_until_idle();
-    world.set_behavior(1, Behavior::Fails(ShardError::NotOwner { owner: None }));
+    world.set_behavior(1, Behavior::Fails(RequestError::NotOwner { owner: None }));
     let first = world.write(0, 5000);
     world.run_for(900);
     assert!(world.succeeded(first), "the remote server must serve the write: {:?}", world.results);
@@ -454,7 +456,7 @@ fn recreated_database_does_not_confuse_equal_session_ids() {
 fn with_degraded_servers() -> (World, TicketId) {
     let mut world = World::with_config(3, |_| {});
     world.crash(3);
-    let error = ShardError::Unavailable("in no cluster".to_owned());
+    let error = RequestError::Unavailable("in no cluster".to_owned());
     (1..=2).for_each(|server| world.set_behavior(server, Behavior::Fails(error.clone())));
     let ticket = world.write(1, 60_000);
     world.run_for(5_000);
@@ -483,7 +485,7 @@ fn degraded_servers_do_not_hide_a_slow_one() {
 #[test]
 fn every_degraded_server_is_retried() {
     let mut world = World::of(4);
-    let unavailable = || Behavior::Fails(ShardError::Unavailable("no quorum".to_owned()));
+    let unavailable = || Behavior::Fails(RequestError::Unavailable("no quorum".to_owned()));
     world.set_all(&unavailable());
     let first = world.write(1, 3_000);
     world.run_for(5_000);

@@ -7,7 +7,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 
 use super::super::*;
 use super::world::*;
-use crate::shard::ShardError;
+use crate::sql::RequestError;
 
 fn explore(seed: u64, steps: u32) -> [bool; 3] {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -43,10 +43,10 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                     0 => Behavior::Frozen,
                     1 => Behavior::AppliesAndDisconnects,
                     2 => Behavior::AppliesWithUnknownOutcome,
-                    3 => Behavior::Fails(ShardError::NotOwner { owner: None }),
-                    4 => Behavior::Fails(ShardError::Busy),
+                    3 => Behavior::Fails(RequestError::NotOwner { owner: None }),
+                    4 => Behavior::Fails(RequestError::Busy),
                     5 => Behavior::Hangs,
-                    _ => Behavior::Fails(ShardError::TimedOut),
+                    _ => Behavior::Fails(RequestError::TimedOut),
                 };
                 world.set_behavior(server, behavior);
             }

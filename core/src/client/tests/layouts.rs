@@ -4,7 +4,7 @@ use super::super::*;
 use super::world::*;
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId, Term};
 use crate::marks::reaches;
-use crate::shard::ShardError;
+use crate::sql::RequestError;
 use crate::transfer::{CopyProgress, CopyState};
 
 fn layout() -> Layout {
@@ -98,7 +98,7 @@ fn unknown_database_from_a_lagging_server_is_retried() {
     world.to_client.push_back((id, ToClient::Layout(newest.clone())));
     world.run_until_idle();
     let first = world.server();
-    let unknown = ShardError::UnknownDatabase { name: "demo".to_owned() };
+    let unknown = RequestError::UnknownDatabase { name: "demo".to_owned() };
     world.set_behavior(3 - first, Behavior::Fails(unknown.clone()));
     world.crash(first);
     // No other server is up, so the error is reported at the deadline.

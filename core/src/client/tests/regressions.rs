@@ -2,15 +2,14 @@
 
 use super::world::*;
 use crate::client::*;
-use crate::engine::Position;
 use crate::ids::{ClusterId, ConfigVersion, Index, Term};
-use crate::shard::ShardError;
+use crate::sql::{Position, RequestError};
 
 #[test]
 fn session_below_write_quorum_does_not_complete_waiting_writes() {
     let mut world = World::of(3);
     let at = Position { index: Index(9), term: Term(1) };
-    world.set_all(&Behavior::Fails(ShardError::CommittedBelowQuorum { at }));
+    world.set_all(&Behavior::Fails(RequestError::CommittedBelowQuorum { at }));
     let (short, long) = (world.write(1, 500), world.write(2, 5000));
     world.deliver_and_run_for(600);
     let answer = &world.results[&short];
@@ -93,7 +92,7 @@ fn failover_adopts_the_new_servers_cluster() {
     let mut world = World::of(2);
     let (cluster, version) = (Some(ClusterId(2)), ConfigVersion(7));
     let other = Layout { cluster, version, ..world.layout.clone() };
-    let unavailable = || Behavior::Fails(ShardError::Unavailable("injected error".to_owned()));
+    let unavailable = || Behavior::Fails(RequestError::Unavailable("injected error".to_owned()));
     (1..=2).for_each(|server| world.set_behavior(server, unavailable()));
     world.write(1, 60_000);
     world.run_for(2000);

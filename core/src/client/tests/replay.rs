@@ -5,11 +5,10 @@ use std::time::Duration;
 use super::super::*;
 use super::transactions::begin;
 use super::world::*;
-use crate::engine::{Statement, Transaction};
 use crate::ids::{ClusterId, LogId};
 use crate::marks::reaches;
-use crate::shard::{ShardError, TransactionId};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
+use crate::sql::{RequestError, Statement, Transaction, TransactionId};
 
 /// A transaction that has inserted the key 1 and then lost its owner.
 fn interrupted() -> (World, TransactionId) {
@@ -25,7 +24,7 @@ fn interrupted() -> (World, TransactionId) {
 fn assert_lost(world: &mut World, ticket: TicketId, expected: &str) {
     world.deliver_and_run_for(2000);
     let result = &world.results[&ticket];
-    let Err(ClientError::Shard(ShardError::TransactionLost { reason })) = result else {
+    let Err(ClientError::Shard(RequestError::TransactionLost { reason })) = result else {
         panic!("{result:?}")
     };
     assert!(reason.contains(expected), "{reason}");
@@ -39,7 +38,7 @@ fn transaction_survives_repeated_owner_changes() {
     let (mut world, txn) = interrupted();
     let failed = world.request(RequestKind::Step(txn), -1, 1000);
     world.run_until_idle();
-    assert!(matches!(world.results[&failed], Err(ClientError::Shard(ShardError::Sql(_)))));
+    assert!(matches!(world.results[&failed], Err(ClientError::Shard(RequestError::Sql(_)))));
     world.change_owner();
     world.request_ok(RequestKind::Step(txn), 2);
     world.change_owner();

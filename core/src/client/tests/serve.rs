@@ -2,11 +2,13 @@
 
 use super::super::*;
 use super::world::{LOG, World};
-use crate::engine::{Statement, Transaction, Value};
 use crate::ids::{ClusterId, NodeId};
-use crate::shard::{Consistency, IdempotencyKey, Reply, SessionId, ShardError, SqlKind, Upload};
+use crate::shard::Upload;
+use crate::sql::{
+    Consistency, IdempotencyKey, Op, Reply, RequestError, SessionId, Statement, Transaction, Value,
+};
 
-fn sql(id: u64, kind: SqlKind) -> ToServer {
+fn sql(id: u64, kind: Op) -> ToServer {
     let (database, shard, timeout_ms) = ("demo".to_owned(), None, u32::MAX);
     ToServer::Sql { id, database, shard, transaction: Transaction::default(), kind, timeout_ms }
 }
@@ -16,7 +18,7 @@ fn idempotency_key() -> IdempotencyKey {
     IdempotencyKey { cluster, log: LOG, session, sequence: 1, acknowledged: 0 }
 }
 
-const READ: SqlKind = SqlKind::Read(Consistency::AsConfigured);
+const READ: Op = Op::Read(Consistency::AsConfigured);
 
 /// Submits read `id`, and returns whether the service executes it under that ID.
 fn executes_read(service: &mut Service, id: u64) -> bool {
@@ -26,13 +28,13 @@ fn executes_read(service: &mut Service, id: u64) -> bool {
 
 #[test]
 fn access_levels_are_enforced() {
-    let restore = SqlKind::Restore(Upload { node: NodeId(1), number: 1 });
+    let restore = Op::Restore(Upload { node: NodeId(1), number: 1 });
     let cases = [
         (READ, Some(AccessLevel::Read)),
-        (SqlKind::Write, Some(AccessLevel::Write)),
-        (SqlKind::IdempotentWrite(idempotency_key()), Some(AccessLevel::Write)),
-        (SqlKind::OpenSession, Some(AccessLevel::Write)),
-        (SqlKind::Compare, None),
+        (Op::Write, Some(AccessLevel::Write)),
+        (Op::IdempotentWrite(idempotency_key()), Some(AccessLevel::Write)),
+        (Op::OpenSession, Some(AccessLevel::Write)),
+        (Op::Compare, None),
         (restore, None),
     ];
     for (kind, needed) in cases {
@@ -82,7 +84,7 @@ fn request_id_is_answered_once_and_then_reusable() {
     let mut service = Service::default();
     assert!(executes_read(&mut service, 7));
     assert_eq!(service.on_message(sql(7, READ), AccessLevel::Read), Err(DuplicateRequestId(7)));
-    let reply = || Reply::Failed(ShardError::TimedOut);
+    let reply = || Reply::Failed(RequestError::TimedOut);
     let response = service.on_reply(7, reply(), None);
     assert_eq!(response, Some(ToClient::Reply { id: 7, reply: reply(), shard: None }));
     assert_eq!(service.on_reply(7, reply(), None), None);
@@ -99,7 +101,7 @@ fn in_flight_count_is_limited() {
     }
     let busy = service.on_message(sql(u64::MAX, READ), AccessLevel::Read);
     let Ok(ServiceAction::Send(ToClient::Reply { reply, .. })) = busy else { panic!("{busy:?}") };
-    assert_eq!(reply, Reply::Failed(ShardError::Busy));
+    assert_eq!(reply, Reply::Failed(RequestError::Busy));
     assert_eq!(service.in_flight_count(), ServiceLimits::default().in_flight_max);
 }
 
@@ -118,7 +120,7 @@ fn in_flight_bytes_are_limited() {
     assert!(is_busy(service.on_message(large(2), AccessLevel::Read)));
     assert!(executes_read(&mut service, 3), "a small request still fits");
     for id in [1, 3] {
-        assert!(service.on_reply(id, Reply::Failed(ShardError::TimedOut), None).is_some());
+        assert!(service.on_reply(id, Reply::Failed(RequestError::TimedOut), None).is_some());
     }
     assert!(!is_busy(service.on_message(large(2), AccessLevel::Read)));
 }

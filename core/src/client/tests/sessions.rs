@@ -3,15 +3,15 @@
 use super::super::*;
 use super::world::*;
 use crate::ids::{ConfigVersion, NodeId};
-use crate::shard::ShardError;
+use crate::sql::RequestError;
 
-fn unknown_database() -> ShardError {
-    ShardError::UnknownDatabase { name: "demo".to_owned() }
+fn unknown_database() -> RequestError {
+    RequestError::UnknownDatabase { name: "demo".to_owned() }
 }
 
 #[test]
 fn failed_write_does_not_delay_the_next_one() {
-    let no_quorum = ShardError::NoQuorum { missing: vec![NodeId(2)], needed: 2, voters: 3 };
+    let no_quorum = RequestError::NoQuorum { missing: vec![NodeId(2)], needed: 2, voters: 3 };
     for error in [unknown_database(), no_quorum] {
         let mut world = World::of(3);
         world.set_all(&Behavior::Fails(error.clone()));
@@ -46,7 +46,7 @@ fn unknown_databases_leave_no_session_state() {
 
 #[test]
 fn abandoned_sessions_are_bounded() {
-    for behavior in [Behavior::Hangs, Behavior::Fails(ShardError::Busy)] {
+    for behavior in [Behavior::Hangs, Behavior::Fails(RequestError::Busy)] {
         let mut world = World::with_config(1, |config| config.requests_max = 50);
         world.run_until_idle();
         world.set_behavior(1, behavior.clone());

@@ -6,7 +6,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use super::super::*;
 use super::world::*;
 use crate::marks::reaches;
-use crate::shard::{ShardError, SqlKind, TransactionId};
+use crate::sql::{Op, RequestError, TransactionId};
 
 /// Begins a transaction while all servers are healthy.
 pub(super) fn begin(world: &mut World) -> TransactionId {
@@ -17,7 +17,7 @@ pub(super) fn begin(world: &mut World) -> TransactionId {
 }
 
 fn is_lost(answer: Option<&ClientResult>) -> bool {
-    matches!(answer, Some(Err(ClientError::Shard(ShardError::TransactionLost { .. }))))
+    matches!(answer, Some(Err(ClientError::Shard(RequestError::TransactionLost { .. }))))
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn failed_statement_leaves_the_transaction_open() {
     let bad = world.request(RequestKind::Step(txn), -1, 1000);
     let good = world.request(RequestKind::Step(txn), 1, 1000);
     world.run_until_idle();
-    assert!(matches!(&world.results[&bad], Err(ClientError::Shard(ShardError::Sql(_)))));
+    assert!(matches!(&world.results[&bad], Err(ClientError::Shard(RequestError::Sql(_)))));
     assert!(world.results[&good].is_ok());
     let rollback = world.request(RequestKind::Abandon(txn), 0, 1000);
     world.run_until_idle();
@@ -143,7 +143,7 @@ fn reads_and_steps_drain_on_the_old_server_after_failover() {
     let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 10_000);
     while world.deliver_to_server() {}
     let answers = std::mem::take(&mut world.to_client);
-    world.set_behavior(first, Behavior::Fails(ShardError::NotOwner { owner: None }));
+    world.set_behavior(first, Behavior::Fails(RequestError::NotOwner { owner: None }));
     let elsewhere = world.submit("other", RequestKind::Write, insert(2), 5000);
     world.deliver_and_run_for(500);
     assert!(world.results[&elsewhere].is_ok(), "{:?}", world.results);
@@ -175,7 +175,7 @@ fn queued_begin_keeps_its_place() {
     world.request_ok(RequestKind::Finish(first), 0);
     let ticket = world.request(RequestKind::Begin, 0, 30_000);
     let waiting = world.to_servers.pop_front().expect("the request was sent");
-    let ToServer::Sql { kind: SqlKind::Begin, timeout_ms, .. } = waiting.1 else {
+    let ToServer::Sql { kind: Op::Begin, timeout_ms, .. } = waiting.1 else {
         panic!("{waiting:?}")
     };
     assert_eq!(timeout_ms, 15_000, "begin gets half of the remaining time");
@@ -194,7 +194,7 @@ fn unanswered_begin_is_retried_elsewhere() {
     let hung = world.server();
     let ticket = world.request(RequestKind::Begin, 0, 30_000);
     let lost = world.to_servers.pop_front().expect("the request was sent");
-    assert!(matches!(lost.1, ToServer::Sql { kind: SqlKind::Begin, .. }));
+    assert!(matches!(lost.1, ToServer::Sql { kind: Op::Begin, .. }));
     world.run_for(20_000);
     assert!(world.results.get(&ticket).is_some_and(Result::is_ok), "{:?}", world.results);
     assert_ne!(world.server(), hung);
@@ -202,7 +202,9 @@ fn unanswered_begin_is_retried_elsewhere() {
 
 #[test]
 fn step_that_did_not_run_is_retried() {
-    for error in [ShardError::Busy, ShardError::NotOwner { owner: None }, ShardError::TimedOut] {
+    for error in
+        [RequestError::Busy, RequestError::NotOwner { owner: None }, RequestError::TimedOut]
+    {
         let mut world = World::of(3);
         let txn = begin(&mut world);
         let first = world.server();
@@ -328,8 +330,8 @@ fn explore(seed: u64) -> [bool; 3] {
                     Behavior::Frozen,
                     Behavior::AppliesAndDisconnects,
                     Behavior::AppliesWithUnknownOutcome,
-                    Behavior::Fails(ShardError::NotOwner { owner: None }),
-                    Behavior::Fails(ShardError::TimedOut),
+                    Behavior::Fails(RequestError::NotOwner { owner: None }),
+                    Behavior::Fails(RequestError::TimedOut),
                 ];
                 world.set_behavior(server, behaviors[usize::try_from(random(5)).unwrap()].clone());
             }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use super::super::*;
 use crate::configuration::CopyStatus;
-use crate::engine::{Position, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
 use crate::interruption;
-use crate::shard::{
-    Consistency, IdempotencyKey, Reply, SessionId, ShardError, ShardId, SqlKind, TransactionId,
-};
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
+use crate::sql::{
+    Consistency, IdempotencyKey, Op, Position, Reply, RequestError, Rows, SessionId, ShardId,
+    SqlError, SqlErrorKind, Statement, Transaction, TransactionId, Value,
+};
 
 pub(super) const LOG: LogId = LogId(7);
 pub(super) const DATABASE: DatabaseId = DatabaseId(1);
@@ -30,7 +30,7 @@ pub(super) enum Behavior {
     /// Executes the request and closes the connection without responding.
     AppliesAndDisconnects,
     /// Returns this error without executing the request.
-    Fails(ShardError),
+    Fails(RequestError),
     /// Executes the request but reports an unknown outcome.
     AppliesWithUnknownOutcome,
 }
@@ -345,7 +345,7 @@ impl World {
             return true;
         };
         self.servers.get_mut(&to).expect("a server").requests += 1;
-        let writes = !matches!(kind, SqlKind::Read(_));
+        let writes = !matches!(kind, Op::Read(_));
         if self.read_only && writes {
             let reason = "this statement requires the writer role".to_owned();
             self.to_client.push_back((id, ToClient::Denied { id: wire_id, reason }));
@@ -357,7 +357,7 @@ impl World {
         };
         let owner_needed = !matches!(
             kind,
-            SqlKind::Read(Consistency::Local | Consistency::AsConfigured | Consistency::Since(_))
+            Op::Read(Consistency::Local | Consistency::AsConfigured | Consistency::Since(_))
         );
         let reply = match behavior {
             Behavior::Fails(error) if owner_needed => Reply::Failed(error),
@@ -368,7 +368,7 @@ impl World {
             }
             Behavior::AppliesWithUnknownOutcome if owner_needed => {
                 self.run(to, kind, key);
-                Reply::Failed(ShardError::OutcomeUnknown)
+                Reply::Failed(RequestError::OutcomeUnknown)
             }
             Behavior::Hangs => {
                 self.run(to, kind, key);
@@ -380,31 +380,31 @@ impl World {
             },
         };
         let shard_id = ShardId { cluster: self.cluster, database: DATABASE, log: self.log };
-        let no_shard = matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
+        let no_shard = matches!(reply, Reply::Failed(RequestError::UnknownDatabase { .. }));
         let shard = (!no_shard).then_some(shard_id);
         self.to_client.push_back((id, ToClient::Reply { id: wire_id, reply, shard }));
         true
     }
 
-    fn run(&mut self, to: SocketAddr, kind: SqlKind, key: i64) -> Reply {
+    fn run(&mut self, to: SocketAddr, kind: Op, key: i64) -> Reply {
         let at = |index| Position { index: Index(index), term: Term(1) };
         match kind {
-            SqlKind::OpenSession => {
+            Op::OpenSession => {
                 self.index += 1;
                 let session = SessionId { at: at(self.index), number: 0 };
                 self.sessions.insert(session);
                 Reply::Session { session }
             }
-            SqlKind::IdempotentWrite(dedup) => self.apply_once(dedup, Ok(vec![key])),
-            SqlKind::Begin if self.open.is_some() => Reply::Failed(ShardError::TimedOut),
-            SqlKind::Begin => {
+            Op::IdempotentWrite(dedup) => self.apply_once(dedup, Ok(vec![key])),
+            Op::Begin if self.open.is_some() => Reply::Failed(RequestError::TimedOut),
+            Op::Begin => {
                 self.begun += 1;
                 let shard = ShardId { cluster: self.cluster, database: DATABASE, log: self.log };
                 let transaction = TransactionId { shard, term: self.term, number: self.begun };
                 self.open = Some((transaction, Vec::new()));
                 Reply::Began { transaction }
             }
-            SqlKind::Step(txn) => match &mut self.open {
+            Op::Step(txn) => match &mut self.open {
                 // A negative key simulates a constraint violation.
                 Some((id, _)) if *id == txn && key < 0 => {
                     let error = Some(SqlError {
@@ -421,20 +421,20 @@ impl World {
                 }
                 _ => self.lost(txn),
             },
-            SqlKind::Finish(txn, Some(dedup)) => {
+            Op::Finish(txn, Some(dedup)) => {
                 let keys = self.open.take_if(|(id, _)| *id == txn).map(|(_, keys)| keys);
                 self.apply_once(dedup, keys.ok_or(txn))
             }
-            SqlKind::Rollback(txn) => {
+            Op::Rollback(txn) => {
                 self.open.take_if(|(id, _)| *id == txn);
                 Reply::Done { at: at(self.index), rows: Vec::new() }
             }
-            SqlKind::Read(consistency) => {
+            Op::Read(consistency) => {
                 let server = self.servers.get_mut(&to).expect("a server");
                 match consistency {
                     Consistency::Linearizable => server.applied = self.index,
                     Consistency::Since(token) if token.at.index.0 > server.applied => {
-                        return Reply::Failed(ShardError::TimedOut);
+                        return Reply::Failed(RequestError::TimedOut);
                     }
                     _ => {}
                 }
@@ -453,7 +453,7 @@ impl World {
             true => interruption::OWNER_CHANGED,
             false => "the transaction is unknown to the owner",
         };
-        Reply::Failed(ShardError::TransactionLost { reason: reason.to_owned() })
+        Reply::Failed(RequestError::TransactionLost { reason: reason.to_owned() })
     }
 
     /// Starts a new term, which ends the open transaction and all snapshots.
@@ -462,9 +462,9 @@ impl World {
         self.snapshots.clear();
     }
 
-    fn run_snapshot_request(&mut self, request: SnapshotRequest, kind: SqlKind) -> Reply {
-        if matches!(kind, SqlKind::Read(Consistency::Since(token)) if token.log != self.log) {
-            return Reply::Failed(ShardError::StaleToken { database: "demo".to_owned() });
+    fn run_snapshot_request(&mut self, request: SnapshotRequest, kind: Op) -> Reply {
+        if matches!(kind, Op::Read(Consistency::Since(token)) if token.log != self.log) {
+            return Reply::Failed(RequestError::StaleToken { database: "demo".to_owned() });
         }
         let mut rows = vec![self.statement_result()];
         match request {
@@ -477,7 +477,7 @@ impl World {
             SnapshotRequest::Read(id) if self.snapshots.contains(&id.key) => {}
             SnapshotRequest::Read(_) => {
                 let reason = interruption::HOLDER_UNREACHABLE.to_owned();
-                return Reply::Failed(ShardError::TransactionLost { reason });
+                return Reply::Failed(RequestError::TransactionLost { reason });
             }
             SnapshotRequest::Close(id) => _ = self.snapshots.remove(&id.key),
         }
@@ -492,12 +492,12 @@ impl World {
         keys: Result<Vec<i64>, TransactionId>,
     ) -> Reply {
         if !self.sessions.contains(&dedup.session) || dedup.log != self.log {
-            return Reply::Failed(ShardError::SessionExpired);
+            return Reply::Failed(RequestError::SessionExpired);
         }
         let request = (dedup.session, dedup.sequence);
         if !self.executed.contains_key(&request) {
             if dedup.sequence <= dedup.acknowledged {
-                return Reply::Failed(ShardError::Superseded);
+                return Reply::Failed(RequestError::Superseded);
             }
             let keys = match keys {
                 Ok(keys) => keys,

@@ -4,10 +4,8 @@ use super::{
     Case, EngineHarness, add, assert_misuse, at, content, create, execute, expect_ok, filled,
     insert, large, rows, select_all, single, write,
 };
-use crate::engine::{
-    Effect, Engine, ExecuteResult, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction,
-    Value, WriteRights,
-};
+use crate::engine::{Effect, Engine, ExecuteResult, SqlLimits, StepResult, WriteRights};
+use crate::sql::{SqlError, SqlErrorKind, Transaction, Value};
 
 pub(super) fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     vec![

@@ -1,7 +1,8 @@
 //! Engine conformance cases for effects that exceed one log entry.
 
 use super::{Case, EngineHarness, assert_misuse, at, expect_ok, filled, insert, large, rows};
-use crate::engine::{Effect, Engine, ExecuteResult, SqlErrorKind, SqlLimits, Transaction};
+use crate::engine::{Effect, Engine, ExecuteResult, SqlLimits};
+use crate::sql::{SqlErrorKind, Transaction};
 
 pub(super) fn cases<B: EngineHarness>() -> Vec<Case<B>> {
     vec![

@@ -1,10 +1,8 @@
 //! Interactive transactions of the in-memory engine.
 
 use super::{Change, MemoryEngine, encode, revert, sql};
-use crate::engine::{
-    ExecuteResult, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, StepResult,
-    Transaction, Value,
-};
+use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult};
+use crate::sql::{Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
 /// Fixed overhead counted for each value in a result.
 const VALUE_BYTES: usize = 16;

@@ -21,11 +21,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ContentHash, Effect, Engine, ExecuteResult, Fault, Footprint, MetadataRecord, Outcome,
-    Position, Reader, SqlError, SqlErrorKind, SqlLimits, StepResult, Transaction, Trimmed, Value,
-    WriteRights,
+    ContentHash, Effect, Engine, ExecuteResult, Fault, Footprint, MetadataRecord, Reader,
+    SqlLimits, StepResult, Trimmed, WriteRights,
 };
 use crate::snapshot_read::SnapshotKey;
+use crate::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction, Value};
 pub use flaw::Flaw;
 use interactive::Interactive;
 

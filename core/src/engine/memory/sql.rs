@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{Change, Tables};
-use crate::engine::{
-    Column, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value, WriteRights,
-};
+use crate::engine::WriteRights;
+use crate::sql::{Column, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
 /// The words of an `INSERT` that follow the table name.
 const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",", "?", ")"];

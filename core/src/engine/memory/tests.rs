@@ -1,8 +1,9 @@
 //! Tests of the in-memory engine.
 
 use super::*;
-use crate::engine::{Statement, conformance};
+use crate::engine::conformance;
 use crate::ids::{Index, Term};
+use crate::sql::Statement;
 use conformance::InMemory;
 
 fn sql(text: &str, args: &[i64]) -> Transaction {

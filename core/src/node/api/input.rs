@@ -7,45 +7,15 @@ use bytes::Bytes;
 
 use crate::backup::BackupResult;
 use crate::configuration::{Addresses, ConfigCommand, Registration, Role};
-use crate::engine::Transaction;
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, PersistId};
 use crate::node::SeedSource;
 use crate::raft::{Entry, ReadId, UnreadableEntry};
-use crate::shard::{EngineResponse, Reply as SqlReply, RequestId, SqlKind, TransactionId};
+use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
+use crate::sql::{Reply as SqlReply, SqlRequest};
 use crate::stats::Traffic;
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
-
-/// A SQL request for one shard of a database.
-#[derive(Clone, PartialEq, Debug)]
-pub struct SqlRequest {
-    /// The name of the database.
-    pub database: String,
-    /// The shard name; `None` means `main`.
-    pub shard: Option<String>,
-    /// The statements to run.
-    pub transaction: Transaction,
-    /// The kind of request, including the consistency level of a read.
-    pub kind: SqlKind,
-    /// How long to wait for the reply. A transaction that is already executing then continues, up
-    /// to the transaction time limit.
-    pub timeout: Duration,
-}
-
-impl SqlRequest {
-    /// A request that rolls back an interactive transaction, even if it has pending steps.
-    #[must_use]
-    pub fn abandon(
-        transaction: TransactionId,
-        database: String,
-        shard: Option<String>,
-        timeout: Duration,
-    ) -> Self {
-        let kind = SqlKind::Rollback(transaction);
-        Self { database, shard, transaction: Transaction::default(), kind, timeout }
-    }
-}
 
 /// An event that the adapter passes to [`crate::Node::handle`].
 #[derive(Clone, Debug)]

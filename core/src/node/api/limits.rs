@@ -37,7 +37,7 @@ pub struct NodeLimits {
     /// Maximum number of pending SQL requests. A shard that has none may add a tiny one.
     pub sql_requests_max: usize,
     /// How many more SQL requests may be pending if they are
-    /// [essential](crate::shard::SqlKind::is_essential).
+    /// [essential](crate::sql::Op::is_essential).
     pub essential_reserve: usize,
     /// Maximum number of read snapshots of all copies. Each holds a SQLite connection.
     pub snapshots_max: usize,

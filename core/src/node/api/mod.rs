@@ -9,7 +9,7 @@ mod status;
 
 pub use self::config::{JoinOptions, NodeConfig, Timings};
 pub use self::event::Event;
-pub use self::input::{Command, DialError, Input, SqlRequest};
+pub use self::input::{Command, DialError, Input};
 pub use self::limits::NodeLimits;
 pub use self::output::{ArchivedShard, CommandError, Output, Reply, StopReason, SyncMethod};
 pub use self::status::{Counters, NoQuorum, State, Status};

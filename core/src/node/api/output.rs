@@ -13,8 +13,9 @@ use crate::ids::{
 };
 use crate::node::{Event, MergeError, NoQuorum, State};
 use crate::raft::LogRead;
-use crate::shard::{EngineCall, Reply as SqlReply, RequestId, ShardId};
+use crate::shard::{EngineCall, RequestId};
 use crate::spool::SpoolRequest;
+use crate::sql::{Reply as SqlReply, ShardId};
 use crate::stats::{NodeStats, StatsUnavailable};
 use crate::storage::StorageOp;
 use crate::transfer::CopyCall;

@@ -17,7 +17,6 @@ use crate::configuration::{
     Absorption, ConfigCommand, Configuration, ImportAttempt, ImportOrigin, ImportReservation,
     ImportedDatabase, Rejection, ShardRef,
 };
-use crate::engine::Position;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, DatabaseId, Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::node::context::{context, view};
@@ -26,6 +25,7 @@ use crate::node::persist::AfterPersist;
 use crate::node::{Event, Node, Output, State};
 use crate::raft::{Entry, Payload, Snapshot};
 use crate::shard::CopyIdentity;
+use crate::sql::Position;
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::transfer::CopyCall;

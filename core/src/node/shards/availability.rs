@@ -7,7 +7,7 @@ use crate::configuration::{ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId};
 use crate::node::context::View;
 use crate::raft::Quorum;
-use crate::shard::ShardError;
+use crate::sql::RequestError;
 
 /// Whether the reachable nodes are known not to form a quorum of the shard's log.
 pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogId) -> bool {
@@ -23,9 +23,9 @@ pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogI
 }
 
 /// The error for a request that found no server to run it.
-pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId) -> ShardError {
-    let Some(config) = cx.cluster_config else { return ShardError::TimedOut };
-    let Some(shard) = config.shard_of(log) else { return ShardError::TimedOut };
+pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId) -> RequestError {
+    let Some(config) = cx.cluster_config else { return RequestError::TimedOut };
+    let Some(shard) = config.shard_of(log) else { return RequestError::TimedOut };
     let local = shards.all.get(&log).map(|local| local.log().membership());
     let voters: BTreeSet<NodeId> = match local {
         Some(membership) => membership.voters(),
@@ -39,7 +39,7 @@ pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId
     };
     let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(v)).copied().collect();
     if missing.is_empty() {
-        return ShardError::TimedOut;
+        return RequestError::TimedOut;
     }
-    ShardError::NoQuorum { missing, needed: voters.len() / 2 + 1, voters: voters.len() }
+    RequestError::NoQuorum { missing, needed: voters.len() / 2 + 1, voters: voters.len() }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::shard::{Reply, ShardError, SqlKind, TransactionId};
+use crate::sql::{Op, Reply, RequestError, TransactionId};
 use crate::time::Time;
 
 /// When each open transaction last received a reply from this node.
@@ -13,13 +13,13 @@ pub(crate) struct OpenTransactions(BTreeMap<TransactionId, Time>);
 impl OpenTransactions {
     /// Records the reply to a local client's request. A client may end its transaction through
     /// another node, or never, so the least recently used one beyond `tracked_max` is forgotten.
-    pub(super) fn record(&mut self, now: Time, kind: SqlKind, reply: &Reply, tracked_max: usize) {
+    pub(super) fn record(&mut self, now: Time, kind: Op, reply: &Reply, tracked_max: usize) {
         match (kind, reply) {
-            (SqlKind::Finish(id, _) | SqlKind::Rollback(id), _)
-            | (SqlKind::Step(id), Reply::Failed(ShardError::TransactionLost { .. })) => {
+            (Op::Finish(id, _) | Op::Rollback(id), _)
+            | (Op::Step(id), Reply::Failed(RequestError::TransactionLost { .. })) => {
                 self.0.remove(&id);
             }
-            (SqlKind::Step(id), _) | (_, &Reply::Began { transaction: id }) => {
+            (Op::Step(id), _) | (_, &Reply::Began { transaction: id }) => {
                 self.0.insert(id, now);
             }
             _ => {}

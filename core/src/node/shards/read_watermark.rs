@@ -9,9 +9,8 @@
 use std::collections::BTreeMap;
 
 use crate::configuration::ShardRef;
-use crate::engine::Position;
 use crate::ids::{ClusterId, LogId};
-use crate::shard::{Reply, ShardId};
+use crate::sql::{Position, Reply, ShardId};
 
 /// The highest position returned to a client, per shard.
 #[derive(Default, Debug)]

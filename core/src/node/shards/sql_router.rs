@@ -17,7 +17,7 @@ use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
-use crate::engine::{Pace, Position, SqlLimits, Transaction};
+use crate::engine::{Pace, SqlLimits};
 use crate::faults::Fault;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
@@ -25,14 +25,16 @@ use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
 use crate::node::sync::restore::Restores;
 use crate::node::sync::verify::{Completion, Verifications};
-use crate::node::{Output, SqlRequest, State};
+use crate::node::{Output, State};
 use crate::protocol::Protocol;
 use crate::shard::{
-    Consistency, Read, Reply, RequestId, ShardError, ShardId, SnapshotAccess, SqlKind,
-    TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
+    Read, RequestId, SnapshotAccess, TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
 };
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::spool::SpoolRequest;
+use crate::sql::{
+    Consistency, Op, Position, Reply, RequestError, ShardId, SqlRequest, Transaction,
+};
 use crate::time::Time;
 use crate::transfer::CopyState;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
@@ -58,7 +60,7 @@ struct PendingSql {
     requester: SqlRequester,
     log: LogId,
     transaction: Transaction,
-    kind: SqlKind,
+    kind: Op,
     deadline: Time,
     /// Where the request is running; `None` while it waits for a retry.
     location: Option<SqlLocation>,
@@ -76,12 +78,12 @@ struct PendingSql {
 
 impl PendingSql {
     fn snapshot_request(&self) -> Option<SnapshotRequest> {
-        let SqlKind::Read(_) = self.kind else { return None };
+        let Op::Read(_) = self.kind else { return None };
         SnapshotRequest::of(self.transaction.statements())
     }
 
     fn spool_request(&self) -> Option<SpoolRequest> {
-        let SqlKind::Read(_) = self.kind else { return None };
+        let Op::Read(_) = self.kind else { return None };
         SpoolRequest::of(self.transaction.statements())
     }
 }
@@ -105,7 +107,7 @@ pub(crate) struct SqlRouter {
 }
 
 /// A request's shard, statements, kind and timeout.
-type RoutedRequest = (LogId, Transaction, SqlKind, Duration);
+type RoutedRequest = (LogId, Transaction, Op, Duration);
 
 /// A [`Context`] plus the reports about all copies, which show whether a shard is stuck.
 pub(crate) struct SqlContext<'a, 'b> {
@@ -147,16 +149,15 @@ impl SqlRouter {
     /// Whether a client has a request pending in an interactive transaction, or has used one that
     /// is still open within the last `period`.
     pub(crate) fn has_open_transactions(&self, now: Time, period: Duration) -> bool {
-        let in_transaction = |pending: &PendingSql| {
-            matches!(pending.kind, SqlKind::Begin | SqlKind::Step(_) | SqlKind::Finish(..))
-        };
+        let in_transaction =
+            |pending: &PendingSql| matches!(pending.kind, Op::Begin | Op::Step(_) | Op::Finish(..));
         self.transactions.last_used().is_some_and(|used| now.since(used) < period)
             || self.pending.values().any(in_transaction)
     }
 
     pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: SqlRequest) {
         let SqlRequest { database, shard, transaction, kind, timeout } = request;
-        let as_configured = kind == SqlKind::Read(Consistency::AsConfigured);
+        let as_configured = kind == Op::Read(Consistency::AsConfigured);
         let is_draining = cx.state == State::Leaving && continues_transaction(kind, &transaction);
         let target = shard_named(cx, &database, shard.as_deref(), is_draining);
         let resolved =
@@ -166,7 +167,7 @@ impl SqlRouter {
             Err(error) => {
                 let reply = match (kind, error) {
                     // A rollback of a transaction that no longer exists succeeds.
-                    (SqlKind::Rollback(_), ShardError::TransactionLost { .. }) => {
+                    (Op::Rollback(_), RequestError::TransactionLost { .. }) => {
                         Reply::Done { at: Position::default(), rows: Vec::new() }
                     }
                     (_, error) => Reply::Failed(error),
@@ -186,13 +187,13 @@ impl SqlRouter {
         cx: &View,
         database: &str,
         target: ShardId,
-        kind: SqlKind,
-    ) -> Result<SqlKind, ShardError> {
+        kind: Op,
+    ) -> Result<Op, RequestError> {
         // Look the shard up lazily: writes, which are the majority, do not need it.
         let shard = LazyCell::new(|| cx.listed_shard(target.log));
         let linearizable = || shard.is_some_and(ShardRef::reads_are_linearizable);
         let consistency = match kind {
-            SqlKind::Read(Consistency::AsConfigured) => {
+            Op::Read(Consistency::AsConfigured) => {
                 let read_own_writes = || {
                     shard.is_some_and(ShardRef::read_your_writes)
                         && !faults::active(Fault::ReadWatermarkIgnored)
@@ -203,10 +204,10 @@ impl SqlRouter {
                     None => Consistency::Local,
                 }
             }
-            SqlKind::Read(Consistency::Since(token)) => {
+            Op::Read(Consistency::Since(token)) => {
                 if (token.database, token.log) != (target.database, target.log) {
                     let database = database.chars().take(80).collect();
-                    return Err(ShardError::StaleToken { database });
+                    return Err(RequestError::StaleToken { database });
                 }
                 // A read with a token is never weaker than one without.
                 if linearizable() {
@@ -216,24 +217,22 @@ impl SqlRouter {
                 }
             }
             // Copies fetch the uploaded file from this node.
-            SqlKind::Restore(upload) => {
-                return Ok(SqlKind::Restore(Upload { node: cx.id(), ..upload }));
+            Op::Restore(upload) => {
+                return Ok(Op::Restore(Upload { node: cx.id(), ..upload }));
             }
             // The session belongs to a dropped database of the same name, or to another cluster.
-            SqlKind::IdempotentWrite(key) | SqlKind::Finish(_, Some(key))
+            Op::IdempotentWrite(key) | Op::Finish(_, Some(key))
                 if key.log != target.log || is_other_cluster(cx, key.cluster) =>
             {
-                return Err(ShardError::SessionExpired);
+                return Err(RequestError::SessionExpired);
             }
-            SqlKind::Step(txn) | SqlKind::Finish(txn, _) | SqlKind::Rollback(txn)
-                if txn.shard != target =>
-            {
+            Op::Step(txn) | Op::Finish(txn, _) | Op::Rollback(txn) if txn.shard != target => {
                 let reason = "its database was dropped or belongs to another cluster".to_owned();
-                return Err(ShardError::TransactionLost { reason });
+                return Err(RequestError::TransactionLost { reason });
             }
             other => return Ok(other),
         };
-        Ok(SqlKind::Read(consistency))
+        Ok(Op::Read(consistency))
     }
 
     /// Handles a forwarded request, which is never forwarded again. Only servers of the cluster may
@@ -245,9 +244,9 @@ impl SqlRouter {
         request: RoutedRequest,
     ) {
         // While this node shuts down, new transactions wait for the next owner.
-        let is_too_late = cx.state == State::Leaving && request.2 == SqlKind::Begin;
+        let is_too_late = cx.state == State::Leaving && request.2 == Op::Begin;
         if !cx.is_server(peer) || is_too_late {
-            let reply = Reply::Failed(ShardError::NotOwner { owner: None });
+            let reply = Reply::Failed(RequestError::NotOwner { owner: None });
             self.send_reply(cx, SqlRequester::Peer { link, id }, reply);
             return;
         }
@@ -257,7 +256,7 @@ impl SqlRouter {
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
         let (log, transaction, kind, timeout) = request;
         let Some(memory) = self.admit(cx, requester, (log, kind), &transaction) else {
-            return self.send_reply(cx, requester, Reply::Failed(ShardError::Busy));
+            return self.send_reply(cx, requester, Reply::Failed(RequestError::Busy));
         };
         self.last_id += 1;
         let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
@@ -285,7 +284,7 @@ impl SqlRouter {
         &self,
         cx: &View,
         requester: SqlRequester,
-        (log, kind): (LogId, SqlKind),
+        (log, kind): (LogId, Op),
         transaction: &Transaction,
     ) -> Option<Reservation> {
         let is_essential = kind.is_essential(transaction);
@@ -328,15 +327,15 @@ impl SqlRouter {
             return self.finish(cx, id, reply);
         }
         // A new read or write on a stuck shard would otherwise time out.
-        let writes = matches!(kind, SqlKind::Write | SqlKind::IdempotentWrite(_));
-        if (writes || matches!(kind, SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin))
+        let writes = matches!(kind, Op::Write | Op::IdempotentWrite(_));
+        if (writes || matches!(kind, Op::Read(_) | Op::OpenSession | Op::Begin))
             && let Some(stuck) = stuck::stuck_shard(cx, cx.shards, cx.copies, log)
         {
-            return self.fail(cx, id, ShardError::Unavailable(stuck.to_string()));
+            return self.fail(cx, id, RequestError::Unavailable(stuck.to_string()));
         }
         // Leave time for a fallback in case the copy does not reach the required position.
         let deadline = match kind {
-            SqlKind::Read(Consistency::AtLeast(_)) if !forwarded => {
+            Op::Read(Consistency::AtLeast(_)) if !forwarded => {
                 deadline.min(now + (deadline.since(now) / 2).min(LOCAL_READ_WAIT))
             }
             _ => deadline,
@@ -346,7 +345,7 @@ impl SqlRouter {
         if forwarded || holder.map_or_else(runs_here, |h| h == cx.id()) {
             let transaction = pending.transaction.clone();
             self.set_location(id, SqlLocation::Local);
-            if let (Some(request), SqlKind::Read(consistency)) = (snapshot, kind) {
+            if let (Some(request), Op::Read(consistency)) = (snapshot, kind) {
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
                 if let Err(error) = serve_snapshot_request(cx, log, request, read) {
                     self.fail(cx, id, error);
@@ -354,29 +353,29 @@ impl SqlRouter {
                 return;
             }
             let Some(shard) = cx.shards.touch(log) else {
-                return self.fail(cx, id, ShardError::NotOwner { owner: None });
+                return self.fail(cx, id, RequestError::NotOwner { owner: None });
             };
             let write = |kind, transaction| Write { id, transaction, kind, deadline };
             let empty = Transaction::default();
             match kind {
-                SqlKind::Write => shard.write(now, write(WriteKind::Plain, transaction)),
-                SqlKind::IdempotentWrite(key) => {
+                Op::Write => shard.write(now, write(WriteKind::Plain, transaction)),
+                Op::IdempotentWrite(key) => {
                     shard.write(now, write(WriteKind::Idempotent(key), transaction))
                 }
-                SqlKind::OpenSession => shard.write(now, write(WriteKind::OpenSession, empty)),
-                SqlKind::Begin => shard.write(now, write(WriteKind::Begin, transaction)),
-                SqlKind::Step(transaction_id) => {
+                Op::OpenSession => shard.write(now, write(WriteKind::OpenSession, empty)),
+                Op::Begin => shard.write(now, write(WriteKind::Begin, transaction)),
+                Op::Step(transaction_id) => {
                     shard.step(now, TransactionStep { id, transaction_id, transaction, deadline })
                 }
-                SqlKind::Finish(txn, key) => {
+                Op::Finish(txn, key) => {
                     shard.write(now, write(WriteKind::Finish(txn, key), empty));
                 }
-                SqlKind::Rollback(txn) => shard.rollback_interactive(now, id, txn),
-                SqlKind::Read(consistency) => {
+                Op::Rollback(txn) => shard.rollback_interactive(now, id, txn),
+                Op::Read(consistency) => {
                     let read = Read { id, transaction, consistency, snapshot: None, deadline };
                     shard.read(now, read);
                 }
-                SqlKind::Compare => {
+                Op::Compare => {
                     let (reports, request) = (&cx.copies.reports, Some((id, deadline)));
                     let began =
                         self.verify.compare_copies(cx, reports, (log, Pace::Urgent), request);
@@ -384,12 +383,10 @@ impl SqlRouter {
                         self.on_shard_reply(cx, id, Reply::Failed(error));
                     }
                 }
-                SqlKind::Restore(upload) => {
-                    match self.restores.restore(cx, id, log, upload, deadline) {
-                        Ok(()) => self.drive_restores(cx),
-                        Err(error) => self.on_shard_reply(cx, id, Reply::Failed(error)),
-                    }
-                }
+                Op::Restore(upload) => match self.restores.restore(cx, id, log, upload, deadline) {
+                    Ok(()) => self.drive_restores(cx),
+                    Err(error) => self.on_shard_reply(cx, id, Reply::Failed(error)),
+                },
             }
             return;
         }
@@ -447,7 +444,7 @@ impl SqlRouter {
     }
 
     /// The pending requests that match `filter`, with their kinds.
-    fn matching(&self, filter: impl Fn(&PendingSql) -> bool) -> Vec<(RequestId, SqlKind)> {
+    fn matching(&self, filter: impl Fn(&PendingSql) -> bool) -> Vec<(RequestId, Op)> {
         self.pending.iter().filter(|(_, p)| filter(p)).map(|(id, p)| (*id, p.kind)).collect()
     }
 
@@ -493,7 +490,7 @@ impl SqlRouter {
 
     /// Fails a request that needs the owner once the shard's quorum has been unreachable for longer
     /// than an election takes.
-    fn check_quorum_timeout(&mut self, cx: &Context, id: RequestId) -> Option<ShardError> {
+    fn check_quorum_timeout(&mut self, cx: &Context, id: RequestId) -> Option<RequestError> {
         let pending = self.pending.get_mut(&id)?;
         let (log, kind) = (pending.log, pending.kind);
         let lost =
@@ -554,19 +551,19 @@ impl SqlRouter {
             && let Some(consistency) = fallback_consistency(pending, error)
             && cx.now < pending.deadline
         {
-            if let SqlKind::Read(Consistency::AtLeast(at)) = pending.kind
+            if let Op::Read(Consistency::AtLeast(at)) = pending.kind
                 && let SqlRequester::Local { shard, .. } = pending.requester
                 && consistency == Consistency::Local
             {
                 self.watermarks.discard(shard, at);
             }
-            pending.kind = SqlKind::Read(consistency);
+            pending.kind = Op::Read(consistency);
             return self.dispatch(cx, id);
         }
         let is_local = matches!(pending.requester, SqlRequester::Local { .. });
         match reply {
             // Nothing was executed, and there is time left to find the owner.
-            Reply::Failed(ShardError::NotOwner { owner })
+            Reply::Failed(RequestError::NotOwner { owner })
                 if is_local && cx.now < pending.deadline =>
             {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
@@ -577,7 +574,7 @@ impl SqlRouter {
                 }
             }
             // Retrying is safe, because the session deduplicates the write.
-            Reply::Failed(ShardError::OutcomeUnknown)
+            Reply::Failed(RequestError::OutcomeUnknown)
                 if is_local
                     && pending.kind.idempotency_key().is_some()
                     && cx.now < pending.deadline =>
@@ -585,7 +582,7 @@ impl SqlRouter {
                 pending.maybe_applied = true;
                 self.retry_later(cx.now, id);
             }
-            Reply::Failed(ShardError::CopyUnusable(reason)) if is_local => {
+            Reply::Failed(RequestError::CopyUnusable(reason)) if is_local => {
                 self.try_another_copy(cx, id, reason);
             }
             reply => self.finish(cx, id, reply),
@@ -618,10 +615,10 @@ impl SqlRouter {
             pending.owner_hint = None;
             return self.retry_later(cx.now, id);
         }
-        self.fail(cx, id, ShardError::Unavailable(reason));
+        self.fail(cx, id, RequestError::Unavailable(reason));
     }
 
-    fn fail(&mut self, cx: &mut Context, id: RequestId, error: ShardError) {
+    fn fail(&mut self, cx: &mut Context, id: RequestId, error: RequestError) {
         self.finish(cx, id, Reply::Failed(error));
     }
 
@@ -629,7 +626,7 @@ impl SqlRouter {
         let Some(pending) = self.pending.remove(&id) else { return };
         // The failure of this attempt says nothing about an earlier one with an unknown outcome.
         let unknown = pending.maybe_applied && !reply.is_final();
-        let reply = if unknown { Reply::Failed(ShardError::OutcomeUnknown) } else { reply };
+        let reply = if unknown { Reply::Failed(RequestError::OutcomeUnknown) } else { reply };
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
         if let SqlRequester::Local { .. } = pending.requester {
@@ -651,8 +648,8 @@ impl SqlRouter {
                 let applied_at = reply.applied_at();
                 if send_sql(cx, link, &Packet::SqlReply { id, reply }).is_err() {
                     let reply = Reply::Failed(match applied_at {
-                        Some(at) => ShardError::AlreadyDone { at },
-                        None => ShardError::OutcomeUnknown,
+                        Some(at) => RequestError::AlreadyDone { at },
+                        None => RequestError::OutcomeUnknown,
                     });
                     cx.send_packet(link, &Packet::SqlReply { id, reply });
                 }
@@ -696,27 +693,27 @@ impl SqlRouter {
         }
         let error = match (pending.location, pending.kind) {
             // The engine may be stuck in this read or an earlier one. A late result is discarded.
-            (Some(SqlLocation::Local), SqlKind::Read(_)) => ShardError::TimedOut,
+            (Some(SqlLocation::Local), Op::Read(_)) => RequestError::TimedOut,
             // The local shard enforces the deadline itself and knows whether the write was applied.
             (Some(SqlLocation::Local), _) => {
                 self.waiting.insert((cx.now + RETRY_INTERVAL * 5, id));
                 return;
             }
-            (Some(SqlLocation::Remote(link)), SqlKind::Step(transaction)) => {
+            (Some(SqlLocation::Remote(link)), Op::Step(transaction)) => {
                 // Roll back without waiting for a reply. If the packet is lost, the idle timeout
                 // ends the transaction.
                 self.last_id += 1;
-                let (id, log, kind) = (self.last_id, pending.log, SqlKind::Rollback(transaction));
+                let (id, log, kind) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
                 let transaction = Transaction::default();
                 cx.send_packet(link, &Packet::Sql { id, log, transaction, kind, timeout_ms });
                 transaction_lost("the server that runs the transaction did not respond in time")
             }
-            (Some(_), kind) if may_commit(kind) => ShardError::OutcomeUnknown,
-            (Some(_), _) => ShardError::TimedOut,
+            (Some(_), kind) if may_commit(kind) => RequestError::OutcomeUnknown,
+            (Some(_), _) => RequestError::TimedOut,
             (None, _) if pending.spool_request().is_some() => {
                 let reason = "the server that holds the result is unreachable";
-                ShardError::Unavailable(reason.to_owned())
+                RequestError::Unavailable(reason.to_owned())
             }
             (None, _) => availability::unavailability_error(cx, cx.shards, pending.log),
         };
@@ -729,9 +726,9 @@ impl SqlRouter {
         let here = |p: &PendingSql| p.log == log && p.location == Some(SqlLocation::Local);
         for (id, kind) in self.matching(here) {
             let error = match kind {
-                kind if may_commit(kind) => ShardError::OutcomeUnknown,
-                SqlKind::Step(_) => transaction_lost("its database was dropped"),
-                _ => ShardError::Unavailable("its database was dropped".to_owned()),
+                kind if may_commit(kind) => RequestError::OutcomeUnknown,
+                Op::Step(_) => transaction_lost("its database was dropped"),
+                _ => RequestError::Unavailable("its database was dropped".to_owned()),
             };
             self.fail(cx, id, error);
         }
@@ -749,20 +746,14 @@ impl SqlRouter {
         for (id, _) in self.matching(elsewhere) {
             let Some(pending) = self.pending.get_mut(&id) else { continue };
             match pending.kind {
-                SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => {
-                    pending.maybe_applied = true
-                }
-                SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin | SqlKind::Rollback(_) => {
-                }
+                Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => pending.maybe_applied = true,
+                Op::Read(_) | Op::OpenSession | Op::Begin | Op::Rollback(_) => {}
                 // The retry reports that the transaction is lost.
-                SqlKind::Step(txn) if cx.shards.shard(log).is_some_and(|s| s.is_term_over(txn)) => {
-                }
+                Op::Step(txn) if cx.shards.shard(log).is_some_and(|s| s.is_term_over(txn)) => {}
                 // These are not safe to repeat, so keep waiting for the previous owner.
-                SqlKind::Write
-                | SqlKind::Restore(_)
-                | SqlKind::Compare
-                | SqlKind::Step(_)
-                | SqlKind::Finish(_, None) => continue,
+                Op::Write | Op::Restore(_) | Op::Compare | Op::Step(_) | Op::Finish(_, None) => {
+                    continue;
+                }
             }
             pending.owner_hint = Some(owner);
             self.retry_later(cx.now, id);
@@ -775,26 +766,24 @@ impl SqlRouter {
         self.verify.link_down(cx, link);
         for (id, kind) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
             match kind {
-                SqlKind::Write | SqlKind::Restore(_) | SqlKind::Finish(_, None) => {
-                    self.fail(cx, id, ShardError::OutcomeUnknown);
+                Op::Write | Op::Restore(_) | Op::Finish(_, None) => {
+                    self.fail(cx, id, RequestError::OutcomeUnknown);
                 }
                 // It is unknown which statements of the step ran, so the transaction cannot
                 // continue.
-                SqlKind::Step(_) => {
+                Op::Step(_) => {
                     self.fail(cx, id, transaction_lost(interruption::OWNER_DISCONNECTED));
                 }
                 // Retrying is safe, because the session deduplicates the write.
-                SqlKind::IdempotentWrite(_) | SqlKind::Finish(_, Some(_)) => {
+                Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => {
                     if let Some(pending) = self.pending.get_mut(&id) {
                         pending.maybe_applied = true;
                     }
                     self.retry_later(cx.now, id);
                 }
-                SqlKind::Read(_)
-                | SqlKind::Compare
-                | SqlKind::OpenSession
-                | SqlKind::Begin
-                | SqlKind::Rollback(_) => self.retry_later(cx.now, id),
+                Op::Read(_) | Op::Compare | Op::OpenSession | Op::Begin | Op::Rollback(_) => {
+                    self.retry_later(cx.now, id)
+                }
             }
         }
     }
@@ -804,7 +793,7 @@ impl SqlRouter {
 ///
 /// # Errors
 /// The message is too large for the peer. Nothing was sent.
-fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), ShardError> {
+fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), RequestError> {
     let bytes = Bytes::from(wire::encode_packet(packet));
     let can_split = cx.links.supports(link, Protocol::FRAGMENTS);
     let (max, advice) = match can_split {
@@ -812,7 +801,7 @@ fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), Shard
         false => (PACKET_BYTES_MAX, "split it or finish the upgrade"),
     };
     if bytes.len() > max {
-        return Err(ShardError::request_too_large(max, advice));
+        return Err(RequestError::request_too_large(max, advice));
     }
     let limits = &cx.config.node_limits;
     if bytes.len() <= limits.unfragmented_bytes_max || !can_split {
@@ -826,14 +815,14 @@ fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), Shard
 
 /// The consistency level to use after a copy failed to reach a read's position. A default read
 /// accepts the local state; a read with a token goes to the owner.
-fn fallback_consistency(pending: &PendingSql, error: &ShardError) -> Option<Consistency> {
-    let SqlKind::Read(Consistency::AtLeast(at)) = pending.kind else { return None };
+fn fallback_consistency(pending: &PendingSql, error: &RequestError) -> Option<Consistency> {
+    let Op::Read(Consistency::AtLeast(at)) = pending.kind else { return None };
     match (error, pending.requester) {
         (
-            ShardError::TimedOut | ShardError::TokenOfAnotherHistory { .. },
+            RequestError::TimedOut | RequestError::TokenOfAnotherHistory { .. },
             SqlRequester::Local { as_configured: true, .. },
         ) => Some(Consistency::Local),
-        (ShardError::TimedOut, SqlRequester::Local { .. }) => {
+        (RequestError::TimedOut, SqlRequester::Local { .. }) => {
             Some(Consistency::LinearizableAtLeast(at))
         }
         _ => None,
@@ -841,16 +830,16 @@ fn fallback_consistency(pending: &PendingSql, error: &ShardError) -> Option<Cons
 }
 
 /// Whether a request of this kind may commit a change, so that its outcome can be unknown.
-fn may_commit(kind: SqlKind) -> bool {
-    use SqlKind::*;
+fn may_commit(kind: Op) -> bool {
+    use Op::*;
     match kind {
         Write | IdempotentWrite(_) | Finish(..) | Restore(_) => true,
         Read(_) | Compare | OpenSession | Begin | Step(_) | Rollback(_) => false,
     }
 }
 
-fn transaction_lost(reason: &str) -> ShardError {
-    ShardError::TransactionLost { reason: reason.to_owned() }
+fn transaction_lost(reason: &str) -> RequestError {
+    RequestError::TransactionLost { reason: reason.to_owned() }
 }
 
 fn is_online(shard: ShardRef<'_>, node: NodeId) -> bool {
@@ -868,11 +857,11 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
 
 /// Whether a request belongs to a transaction that is already open. A node that is shutting down
 /// still accepts these.
-fn continues_transaction(kind: SqlKind, transaction: &Transaction) -> bool {
+fn continues_transaction(kind: Op, transaction: &Transaction) -> bool {
     let snapshot = || SnapshotRequest::of(transaction.statements());
     match kind {
-        SqlKind::Step(_) | SqlKind::Finish(..) | SqlKind::Rollback(_) => true,
-        SqlKind::Read(_) => snapshot().and_then(SnapshotRequest::holder).is_some(),
+        Op::Step(_) | Op::Finish(..) | Op::Rollback(_) => true,
+        Op::Read(_) => snapshot().and_then(SnapshotRequest::holder).is_some(),
         _ => false,
     }
 }
@@ -882,7 +871,7 @@ fn shard_named(
     database: &str,
     shard: Option<&str>,
     is_draining: bool,
-) -> Result<ShardId, ShardError> {
+) -> Result<ShardId, RequestError> {
     let config = cx.cluster_config.filter(|_| cx.accepts_requests() || is_draining);
     let Some(config) = config else {
         let reason = match cx.state {
@@ -891,21 +880,21 @@ fn shard_named(
             }
             state => format!("this node is not a cluster member (state: {state})"),
         };
-        return Err(ShardError::Unavailable(reason));
+        return Err(RequestError::Unavailable(reason));
     };
     let shard = shard.unwrap_or(MAIN);
     match (config.databases.contains_key(database), config.shard(database, shard)) {
         (_, Some(found)) => Ok(ShardId::of(found)),
         // Its configuration stays as it is until it has rejoined.
-        _ if cx.raft.is_some_and(|raft| raft.abstains()) => Err(ShardError::Unavailable(
+        _ if cx.raft.is_some_and(|raft| raft.abstains()) => Err(RequestError::Unavailable(
             "this node's log is damaged, so it does not know recent databases".to_owned(),
         )),
-        (true, None) => Err(ShardError::UnknownShard {
+        (true, None) => Err(RequestError::UnknownShard {
             database: database.to_owned(),
             shard: shard.chars().take(80).collect(),
         }),
         (false, None) => {
-            Err(ShardError::UnknownDatabase { name: database.chars().take(80).collect() })
+            Err(RequestError::UnknownDatabase { name: database.chars().take(80).collect() })
         }
     }
 }
@@ -916,7 +905,7 @@ fn serve_snapshot_request(
     log: LogId,
     request: SnapshotRequest,
     mut read: Read,
-) -> Result<(), ShardError> {
+) -> Result<(), RequestError> {
     let snapshots_max = cx.config.node_limits.snapshots_max;
     let counts = cx.shards.all.values().map(|shard| shard.snapshot_count());
     if request == SnapshotRequest::Open && counts.sum::<usize>() >= snapshots_max {
@@ -924,7 +913,7 @@ fn serve_snapshot_request(
     }
     let (now, holder) = (cx.now, cx.id());
     let shard = cx.shards.touch(log).ok_or_else(|| match request {
-        SnapshotRequest::Open => ShardError::NotOwner { owner: None },
+        SnapshotRequest::Open => RequestError::NotOwner { owner: None },
         _ => transaction_lost(interruption::HOLDER_REMOVED),
     })?;
     read.transaction.statements_mut().pop();
@@ -944,18 +933,18 @@ fn serve_snapshot_request(
 
 /// The reply for an interactive transaction that is known to be closed. A commit with an
 /// idempotency key is excluded, because only the owner knows its outcome.
-fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, kind: SqlKind) -> Option<Reply> {
-    let (SqlKind::Step(txn) | SqlKind::Finish(txn, None) | SqlKind::Rollback(txn)) = kind else {
+fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, kind: Op) -> Option<Reply> {
+    let (Op::Step(txn) | Op::Finish(txn, None) | Op::Rollback(txn)) = kind else {
         return None;
     };
     let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(txn))?;
     Some(match kind {
-        SqlKind::Rollback(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
+        Op::Rollback(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
         _ => Reply::Failed(shard.ended_transaction_error(txn)),
     })
 }
 
-fn can_run_locally(cx: &Context, log: LogId, kind: SqlKind) -> bool {
+fn can_run_locally(cx: &Context, log: LogId, kind: Op) -> bool {
     let Some(shard) = cx.shards.all.get(&log) else { return false };
     if !kind.can_use_any_copy() {
         return shard.log().is_leader();
@@ -973,7 +962,7 @@ fn extended_read_deadline(cx: &Context, id: RequestId, pending: &PendingSql) -> 
         Some(SqlLocation::Remote(_)) => true,
         None => false,
     };
-    let reads = matches!(pending.kind, SqlKind::Read(_));
+    let reads = matches!(pending.kind, Op::Read(_));
     (reads && runs && cx.now < until).then_some(until)
 }
 
@@ -989,13 +978,13 @@ mod tests {
         let copies = &Copies::default();
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
         let requester = SqlRequester::Local { id: CommandId(1), shard, as_configured: false };
-        let write = (shard.log, Transaction::default(), SqlKind::Write, Duration::from_secs(1));
+        let write = (shard.log, Transaction::default(), Op::Write, Duration::from_secs(1));
         sql.enqueue(&mut SqlContext { cx: &mut node.context(), copies }, requester, write);
         sql.set_location(RequestId(1), SqlLocation::Remote(LinkId(5)));
         assert!(node.outputs().is_empty());
 
         sql.link_down(&mut SqlContext { cx: &mut node.context(), copies }, LinkId(5));
-        let unknown = Reply::Failed(ShardError::OutcomeUnknown);
+        let unknown = Reply::Failed(RequestError::OutcomeUnknown);
         assert!(
             matches!(&node.outputs()[..], [Output::SqlReply { reply, .. }] if *reply == unknown)
         );

@@ -11,8 +11,9 @@ use crate::ids::{Index, NodeId};
 use crate::node::Node;
 use crate::node::context::view;
 use crate::raft::{Membership, Quorum, Raft};
-use crate::shard::{Obstacle, Shard, ShardError};
+use crate::shard::{Obstacle, Shard};
 use crate::space::SpaceLevel;
+use crate::sql::RequestError;
 use crate::transfer::{CopyReport, CopyState};
 
 impl Node {
@@ -221,17 +222,17 @@ impl ShardCheck<'_> {
         Some(match (error, local.broken().or(local.write_fault())) {
             _ if local.is_seal_requested() => Cause::ShardMoving,
             // A new leader has not heard from all reachable voters yet.
-            (ShardError::NoQuorum { missing, needed, voters }, _)
+            (RequestError::NoQuorum { missing, needed, voters }, _)
                 if local.log().is_established_leader() =>
             {
                 Cause::WriteQuorumUnmet { owner, needed, voters, missing: self.names(missing) }
             }
-            (ShardError::OwnerAway { owner }, _) => Cause::StaticOwnerAway { owner },
+            (RequestError::OwnerAway { owner }, _) => Cause::StaticOwnerAway { owner },
             // A caretaker is about to hand the shard to its static owner.
-            (ShardError::NotOwner { .. }, _) => return None,
+            (RequestError::NotOwner { .. }, _) => return None,
             _ if local.holds_writes() || local.is_disputed() => Cause::CopiesInDoubt { owner },
             (_, Some(fault)) => Cause::OwnerCopyFailing { owner, fault: fault.to_string() },
-            (ShardError::Sql(error), None) if error.is_disk_full() => {
+            (RequestError::Sql(error), None) if error.is_disk_full() => {
                 let servers = local.servers_without_room();
                 let has_reserve = |node: &NodeId| self.node.space_level(*node) == SpaceLevel::Full;
                 let admits_deletes = servers.iter().any(has_reserve)
@@ -244,7 +245,7 @@ impl ShardCheck<'_> {
             {
                 Cause::StaticOwnerFull { owner: owner.to_owned() }
             }
-            (ShardError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
+            (RequestError::Unavailable(reason), None) => Cause::OwnerNotReady { owner, reason },
             (error, None) => Cause::OwnerNotReady { owner, reason: error.to_string() },
         })
     }

@@ -17,9 +17,8 @@ use crate::ids::{Index, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{Context, View};
 use crate::raft::Raft;
-use crate::shard::{
-    CopyIdentity, Reply, RequestId, RestoreInstall, RestoreState, ShardError, StageId, Upload,
-};
+use crate::shard::{CopyIdentity, RequestId, RestoreInstall, RestoreState, StageId, Upload};
+use crate::sql::{Reply, RequestError};
 use crate::time::Time;
 use crate::transfer::{
     CopyCall, CopyMessage, CopyResult, CopyState, ReceiverAction, SnapshotReceiver, StageSelector,
@@ -114,20 +113,20 @@ impl Restores {
         log: LogId,
         upload: Upload,
         deadline: Time,
-    ) -> Result<(), ShardError> {
+    ) -> Result<(), RequestError> {
         let leads = |raft: &Raft| raft.is_established_leader() && !raft.is_transferring();
         let local = cx.shards.shard(log).filter(|local| leads(local.log()));
-        let local = local.ok_or(ShardError::NotOwner { owner: None })?;
+        let local = local.ok_or(RequestError::NotOwner { owner: None })?;
         let (now, voters) = (cx.now, local.log().membership().voters());
         let active =
             voters.iter().copied().filter(|node| local.log().is_active(now, *node)).collect();
         if self.running.contains_key(&log) {
-            return Err(ShardError::Restoring);
+            return Err(RequestError::Restoring);
         } else if local.is_ahead_of_log() {
-            local.blocked_reason().map(ShardError::Unavailable).map_or(Ok(()), Err)?;
+            local.blocked_reason().map(RequestError::Unavailable).map_or(Ok(()), Err)?;
         } else if !local.is_restore_quorum(&active) {
             let (missing, voters) = (voters.difference(&active).copied().collect(), voters.len());
-            return Err(ShardError::NoQuorum { missing, needed: voters / 2 + 1, voters });
+            return Err(RequestError::NoQuorum { missing, needed: voters / 2 + 1, voters });
         }
         let term = local.log().term();
         self.last_stage += 1;
@@ -192,11 +191,11 @@ impl Restores {
         let (now, me) = (cx.now, cx.id());
         let (Some(running), Some(local)) = (self.running.get_mut(&log), cx.shards.all.get(&log))
         else {
-            return Some(Reply::Failed(ShardError::NotOwner { owner: None }));
+            return Some(Reply::Failed(RequestError::NotOwner { owner: None }));
         };
         if !local.log().is_established_leader() || local.log().term() != running.stage.term {
             let owner = local.log().leader().filter(|leader| *leader != me);
-            return Some(Reply::Failed(ShardError::NotOwner { owner }));
+            return Some(Reply::Failed(RequestError::NotOwner { owner }));
         }
         let source_reachable = cx.is_connected(running.upload.node);
         let (stage, upload) = (running.stage, running.upload);
@@ -219,7 +218,7 @@ impl Restores {
         }
         if ended {
             let reason = running.staging_failure_reason(cx, source_lost);
-            return self.abort_restore(cx, log, ShardError::NotStaged(reason));
+            return self.abort_restore(cx, log, RequestError::NotStaged(reason));
         }
         let resend = now >= running.next_resend;
         running.source_lost_since =
@@ -245,7 +244,7 @@ impl Restores {
         log: LogId,
     ) -> Option<Reply> {
         let (Some(running), Some(local)) = (self.running.get(&log), cx.shards.all.get(&log)) else {
-            return Some(Reply::Failed(ShardError::OutcomeUnknown));
+            return Some(Reply::Failed(RequestError::OutcomeUnknown));
         };
         let late = cx.now >= running.deadline;
         match local.restore_state(running.stage) {
@@ -257,24 +256,31 @@ impl Restores {
                         if restore_reached_quorum(cx, copies, log, at.index) {
                             Some(Reply::Done { at, rows: Vec::new() })
                         } else {
-                            late.then_some(Reply::Failed(ShardError::CommittedBelowQuorum { at }))
+                            late.then_some(Reply::Failed(RequestError::CommittedBelowQuorum { at }))
                         }
                     }
                     // A different entry was committed at that index, so the restore never will be.
                     Some(term) if committed && term != at.term => {
-                        Some(Reply::Failed(ShardError::NotOwner { owner: raft.leader() }))
+                        Some(Reply::Failed(RequestError::NotOwner { owner: raft.leader() }))
                     }
-                    _ => late.then_some(Reply::Failed(ShardError::OutcomeUnknown)),
+                    _ => late.then_some(Reply::Failed(RequestError::OutcomeUnknown)),
                 }
             }
             Some(RestoreState::Refused(error)) => self.abort_restore(cx, log, error.clone()),
             Some(RestoreState::Waiting) if !late => None,
-            Some(RestoreState::Waiting) | None => self.abort_restore(cx, log, ShardError::TimedOut),
+            Some(RestoreState::Waiting) | None => {
+                self.abort_restore(cx, log, RequestError::TimedOut)
+            }
         }
     }
 
     /// Cancels a restore whose entry is not in the log, and deletes its staged files.
-    fn abort_restore(&mut self, cx: &mut Context, log: LogId, error: ShardError) -> Option<Reply> {
+    fn abort_restore(
+        &mut self,
+        cx: &mut Context,
+        log: LogId,
+        error: RequestError,
+    ) -> Option<Reply> {
         let stage = self.running.get(&log)?.stage;
         let cancelled = cx.shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
         if !cancelled {
@@ -526,7 +532,7 @@ pub(crate) fn install_staged(cx: &mut Context, log: LogId, install: RestoreInsta
 impl crate::node::Node {
     /// `Some` while this node leads a restore of the shard, with the entry's position once it is
     /// proposed.
-    pub(crate) fn restore_progress(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
+    pub(crate) fn restore_progress(&self, log: LogId) -> Option<Option<crate::sql::Position>> {
         let running = self.sql.restores.running.get(&log)?;
         let local = self.shards.all.get(&log)?;
         Some(match local.restore_state(running.stage) {
@@ -547,7 +553,7 @@ mod tests {
         let upload = Upload { node: NodeId(1), number: 1 };
         let result =
             restores.restore(&Fixture::new().context(), RequestId(1), LogId(1), upload, Time(1));
-        assert_eq!(result, Err(ShardError::NotOwner { owner: None }));
+        assert_eq!(result, Err(RequestError::NotOwner { owner: None }));
         assert_eq!(restores.next(), None);
     }
 

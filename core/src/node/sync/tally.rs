@@ -93,7 +93,7 @@ pub(super) fn tally(ballots: &BTreeMap<NodeId, Ballot>) -> BTreeMap<NodeId, Verd
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Position;
+    use crate::sql::Position;
 
     /// Tallies ballots written as words. A lowercase letter is a hash, and an uppercase one is a
     /// rejection with that hash. `!` is damage, `-` no content and `?` no answer. A digit names the

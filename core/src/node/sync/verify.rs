@@ -10,9 +10,8 @@ use crate::engine::Pace;
 use crate::ids::{LinkId, LogId, NodeId};
 use crate::node::Event;
 use crate::node::context::Context;
-use crate::shard::{
-    Ballot, CopyHash, HashUnavailable, Reply, RequestId, ShardError, VerifyMark, VerifyStep,
-};
+use crate::shard::{Ballot, CopyHash, HashUnavailable, RequestId, VerifyMark, VerifyStep};
+use crate::sql::{Reply, RequestError};
 use crate::time::Time;
 use crate::wire::Packet;
 
@@ -112,14 +111,14 @@ impl Verifications {
         reports: &Reports,
         (log, pace): (LogId, Pace),
         request: Option<(RequestId, Time)>,
-    ) -> Result<(), ShardError> {
+    ) -> Result<(), RequestError> {
         let (now, me, nodes) = (cx.now, cx.id(), participants(cx, log));
         // Marks are named by term, so only that term's leader may create them.
         if !cx.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader()) {
-            return Err(ShardError::NotOwner { owner: None });
+            return Err(RequestError::NotOwner { owner: None });
         }
         let is_awaited = self.running.get(&log).is_some_and(|running| running.request.is_some());
-        let shard = cx.shards.touch(log).filter(|_| !is_awaited).ok_or(ShardError::Busy)?;
+        let shard = cx.shards.touch(log).filter(|_| !is_awaited).ok_or(RequestError::Busy)?;
         self.last_mark += 1;
         let mark = VerifyMark { term: shard.log().term(), number: self.last_mark };
         // Append the mark first, so that no peer waits for one that failed. The entry is sent at
@@ -254,7 +253,7 @@ impl Verifications {
                 Reply::Compared { copies: announce_verdicts(cx, log, comparison) }
             } else {
                 let owner = cx.shards.leader(log).filter(|leader| *leader != cx.id());
-                Reply::Failed(ShardError::NotOwner { owner })
+                Reply::Failed(RequestError::NotOwner { owner })
             };
             done.extend(request.map(|id| (id, reply)));
         }

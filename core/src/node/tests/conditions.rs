@@ -98,7 +98,7 @@ fn writes_behind_a_long_statement_are_reported_but_take_no_node_out_of_service()
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world[0].engine = SECOND * 15;
     for key in 0..2 {
-        world.sql(0, "demo", SqlKind::Write, insert(key));
+        world.sql(0, "demo", Op::Write, insert(key));
         world.run(SECOND / 10);
     }
     let report = await_condition(&mut world, 1, "writes_waiting");

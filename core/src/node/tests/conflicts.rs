@@ -144,7 +144,7 @@ fn a_written_database_without_tables_does_not_replace_data() {
     let (mut world, _) = partitioned_clusters(&[1, 1]);
     create_database(&mut world, 0, "demo", 7, DatabaseRules::default());
     let no_statements = Transaction::new(Vec::new());
-    let reply = world.query(0, "demo", SqlKind::OpenSession, no_statements);
+    let reply = world.query(0, "demo", Op::OpenSession, no_statements);
     assert_matches!(reply, SqlReply::Session { .. });
     fill(&mut world, 1, "demo", 10..13);
     set_join_target(&mut world, 1, 0);
@@ -275,7 +275,7 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
         world[JOINER].crash_after = Some(operations);
         let mut writes = Vec::new();
         for key in 100..600 {
-            writes.push((key, world.sql(JOINER, "demo", SqlKind::Write, insert(key))));
+            writes.push((key, world.sql(JOINER, "demo", Op::Write, insert(key))));
             world.run(STEP * 20);
             if world[JOINER].stopped.is_some() {
                 break;
@@ -285,7 +285,7 @@ fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive
         // The process also dies after dissolving, before it has moved any file.
         world[JOINER].crash_after = None;
         world.start(JOINER);
-        writes.push((999, world.sql(JOINER, "demo", SqlKind::Write, insert(999))));
+        writes.push((999, world.sql(JOINER, "demo", Op::Write, insert(999))));
         let archived = BTreeSet::from_iter(archived_rows(&mut world, JOINER));
         writes.retain(|(_, id)| world[JOINER].sql_replies.get(id).is_some_and(is_success));
         let mut acknowledged = writes.iter().map(|(key, _)| *key).chain(10..13);

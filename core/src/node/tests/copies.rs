@@ -20,7 +20,7 @@ fn assert_archived(machine: &Machine, log: LogId) {
 }
 
 fn send_local_read(world: &mut World, at: usize) {
-    world.sql(at, "demo", SqlKind::Read(Consistency::Local), select_all());
+    world.sql(at, "demo", Op::Read(Consistency::Local), select_all());
 }
 
 fn transfer_counts(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) {
@@ -668,7 +668,7 @@ fn reads_are_forwarded_while_the_local_copy_is_being_fetched() {
         |w: &World| w[2].events.iter().any(|e| matches!(e, Event::TransferStarted { .. }));
     world.wait(SECOND * 5, receives);
     assert!(!has_open_copy(&world, 2, log));
-    assert_done(&world.query(2, "demo", SqlKind::Read(Consistency::Local), select_all()));
+    assert_done(&world.query(2, "demo", Op::Read(Consistency::Local), select_all()));
 }
 
 #[test]
@@ -676,7 +676,7 @@ fn new_server_uses_a_snapshot_only_for_a_long_log() {
     for (rows, snapshots) in [(50, 0), (1100, 1)] {
         let (mut world, log) = demo(2);
         for key in 0..rows {
-            world.sql(0, "demo", SqlKind::Write, insert(key));
+            world.sql(0, "demo", Op::Write, insert(key));
         }
         world.run(SECOND * 2);
         let last_index = world.shard(0, log).log().last_index().0;
@@ -912,7 +912,7 @@ fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
     let mut writes = Vec::new();
     while !votes(&world) {
         let key = i64::try_from(writes.len()).unwrap();
-        writes.push(world.sql(0, "demo", SqlKind::Write, insert(key)));
+        writes.push(world.sql(0, "demo", Op::Write, insert(key)));
         world.run(Duration::from_millis(2));
         assert!(writes.len() < 5_000, "{world:?}");
     }

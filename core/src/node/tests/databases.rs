@@ -1,10 +1,10 @@
 //! Databases on complete nodes: creation, routing, replication, failover and recovery.
 
 use super::*;
-use crate::shard::Reply;
+use crate::sql::Reply;
 
 fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value>> {
-    match world.query(at, "demo", SqlKind::Read(consistency), select_all()) {
+    match world.query(at, "demo", Op::Read(consistency), select_all()) {
         Reply::Done { rows, .. } => rows[0].rows.clone(),
         other => panic!("{other:?}"),
     }
@@ -77,7 +77,7 @@ fn owner_failover_loses_no_acknowledged_write() {
         }
         match write(&mut world, via, insert(key)) {
             Reply::Done { .. } => acknowledged.push(key),
-            Reply::Failed(ShardError::OutcomeUnknown) => {}
+            Reply::Failed(RequestError::OutcomeUnknown) => {}
             other => panic!("{key}: {other:?}"),
         }
     }
@@ -125,7 +125,7 @@ fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
         let reply = write(&mut world, survivor, insert(2));
         match reply {
             Reply::Done { .. } => assert!(works),
-            Reply::Failed(ShardError::NoQuorum { missing, .. }) => {
+            Reply::Failed(RequestError::NoQuorum { missing, .. }) => {
                 assert!(!works);
                 assert_eq!(missing, [world.id(victim)]);
             }
@@ -155,7 +155,7 @@ fn survivor_of_two_dynamic_servers_keeps_running() {
         assert_done(&reply);
     } else {
         let missing = vec![world.id(victim)];
-        assert_matches!(reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing);
+        assert_matches!(reply, Reply::Failed(RequestError::NoQuorum { missing: m, .. }) if *m == missing);
     }
     world.start(victim);
     world.run(SECOND * 5);
@@ -191,8 +191,7 @@ fn shards_follow_their_placement_and_fail_independently() {
     assert_eq!(holders(&world, "client_europe"), [1]);
     assert_eq!(holders(&world, "client_china"), [0, 1, 2]);
     let create_in = |world: &mut World, at: usize, shard: &str| {
-        let id =
-            world.submit(at, ("demo", Some(shard)), SqlKind::Write, sql(TABLE, &[]), SECOND * 3);
+        let id = world.submit(at, ("demo", Some(shard)), Op::Write, sql(TABLE, &[]), SECOND * 3);
         await_reply(world, at, id)
     };
     // The write goes through a node without a copy.
@@ -201,7 +200,7 @@ fn shards_follow_their_placement_and_fail_independently() {
     world.run(SECOND);
     let reply = create_in(&mut world, 2, "client_europe");
     let missing: Vec<NodeId> = vec![world.id(1)];
-    assert_matches!(reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing);
+    assert_matches!(reply, Reply::Failed(RequestError::NoQuorum { missing: m, .. }) if *m == missing);
     assert!(is_success(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
 }
 
@@ -220,8 +219,8 @@ fn replica_serves_reads_but_neither_votes_nor_owns() {
 #[test]
 fn unknown_database_is_named_in_the_error() {
     let mut world = demo(1).0;
-    let reply = world.query(0, "nothing", SqlKind::Write, insert(1));
-    let unknown = ShardError::UnknownDatabase { name: "nothing".to_owned() };
+    let reply = world.query(0, "nothing", Op::Write, insert(1));
+    let unknown = RequestError::UnknownDatabase { name: "nothing".to_owned() };
     assert_eq!(reply, Reply::Failed(unknown));
 }
 
@@ -261,7 +260,7 @@ fn only_cluster_servers_may_forward_requests() {
     // This node is in the group but is never admitted, because its name is taken.
     let stranger = world.launch("n0", Defaults::default());
     world.run(SECOND * 2);
-    forward(&mut world, stranger, 0, (log, insert(1), SqlKind::Write), 1000);
+    forward(&mut world, stranger, 0, (log, insert(1), Op::Write), 1000);
     world.run(SECOND);
     assert!(keys(&world, 0, log).is_empty());
 }
@@ -302,24 +301,24 @@ fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
 fn pending_requests_fail_when_the_database_is_dropped() {
     let (mut world, log) = demo(1);
     world.command(0, Command::Change(drop_database("demo")));
-    let write = world.sql(0, "demo", SqlKind::Write, insert(1));
-    let read = world.sql(0, "demo", SqlKind::Read(Consistency::Linearizable), select_all());
+    let write = world.sql(0, "demo", Op::Write, insert(1));
+    let read = world.sql(0, "demo", Op::Read(Consistency::Linearizable), select_all());
     assert!(world.node(0).shard(log).is_some(), "the requests arrive before the drop");
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
     let result = |id| world[0].sql_replies.get(&id).cloned();
     let (write, read) = (result(write), result(read));
-    assert_matches!(write, Some(Reply::Failed(ShardError::OutcomeUnknown)));
-    assert_matches!(read, Some(Reply::Failed(ShardError::Unavailable(_))));
+    assert_matches!(write, Some(Reply::Failed(RequestError::OutcomeUnknown)));
+    assert_matches!(read, Some(Reply::Failed(RequestError::Unavailable(_))));
 }
 
 #[test]
 fn reads_time_out_when_the_engine_hangs() {
     let mut world = demo(1).0;
     world[0].engine = SECOND * 40;
-    let timed_out = Reply::Failed(ShardError::TimedOut);
-    let first = world.sql(0, "demo", SqlKind::Read(Consistency::Local), select_all());
+    let timed_out = Reply::Failed(RequestError::TimedOut);
+    let first = world.sql(0, "demo", Op::Read(Consistency::Local), select_all());
     for consistency in [Consistency::Local, Consistency::Linearizable, Consistency::AsConfigured] {
-        let id = world.sql(0, "demo", SqlKind::Read(consistency), select_all());
+        let id = world.sql(0, "demo", Op::Read(consistency), select_all());
         world.run(SECOND * 4);
         assert_eq!(world[0].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND + SECOND / 2);
@@ -342,7 +341,7 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
     for (via, consistency) in
         [(owner, Consistency::Local), ((owner + 1) % 3, Consistency::Linearizable)]
     {
-        let id = world.sql(via, "demo", SqlKind::Read(consistency), select_all());
+        let id = world.sql(via, "demo", Op::Read(consistency), select_all());
         world.run(SECOND * 7);
         assert_eq!(world[via].sql_replies.get(&id), None, "{consistency:?}");
         world.run(SECOND * 2);
@@ -388,7 +387,7 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
     world.run(SECOND);
     // Once before the owner is recorded as away, and once after.
     for key in [2, 3] {
-        let away = Reply::Failed(ShardError::OwnerAway { owner: name.clone() });
+        let away = Reply::Failed(RequestError::OwnerAway { owner: name.clone() });
         assert_eq!(write(&mut world, via, insert(key)), away);
         let update = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
         assert!(is_success(&write(&mut world, via, update)), "{key}");
@@ -404,7 +403,7 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
 }
 
 fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, HashResult> {
-    match world.query(at, "demo", SqlKind::Compare, Transaction::default()) {
+    match world.query(at, "demo", Op::Compare, Transaction::default()) {
         Reply::Compared { copies } => {
             copies.into_iter().map(|copy| (copy.node, copy.hashed)).collect()
         }
@@ -575,7 +574,7 @@ fn only_holder_of_a_failed_copy_reports_the_failure() {
     assert!(world.until(SECOND * 10, not_online), "the copy is no longer recorded as online");
     world.run(SECOND * 3);
     let reply = write(&mut world, 0, insert(1));
-    assert_matches!(reply, Reply::Failed(ShardError::Unavailable(_)));
+    assert_matches!(reply, Reply::Failed(RequestError::Unavailable(_)));
 }
 
 #[test]
@@ -605,14 +604,14 @@ fn write_without_a_reachable_quorum_fails_early() {
     let mut missing = [world.id(owner), world.id(other)];
     missing.sort_unstable();
     match write(&mut world, survivor, insert(1)) {
-        Reply::Failed(ShardError::NoQuorum { missing: result, needed: 2, voters: 3 }) => {
+        Reply::Failed(RequestError::NoQuorum { missing: result, needed: 2, voters: 3 }) => {
             assert_eq!(result, missing);
         }
         result => panic!("{result:?}"),
     }
     let took = world.now.since(started);
     assert!(took < SECOND * 2, "took {took:?} of the 5 s timeout");
-    let id = world.sql(survivor, "demo", SqlKind::Write, insert(1));
+    let id = world.sql(survivor, "demo", Op::Write, insert(1));
     world.run(SECOND / 2);
     world.start(owner);
     // A write succeeds if a voter returns within the grace period.
@@ -640,9 +639,8 @@ fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     let mut other_term = valid;
     other_term.at.term = Term(other_term.at.term.0 + 7);
     for bad in [ahead, other_term] {
-        let result =
-            world.query(other, "demo", SqlKind::Read(Consistency::Since(bad)), select_all());
-        assert_eq!(result, Reply::Failed(ShardError::TokenOfAnotherHistory { at: bad.at }));
+        let result = world.query(other, "demo", Op::Read(Consistency::Since(bad)), select_all());
+        assert_eq!(result, Reply::Failed(RequestError::TokenOfAnotherHistory { at: bad.at }));
     }
 
     let drop = drop_database("demo");
@@ -651,8 +649,8 @@ fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
         world.call(other, SECOND * 3, Command::Change(command));
     }
     world.run(SECOND);
-    let id = world.sql(other, "demo", SqlKind::Read(since), select_all());
-    let stale = ShardError::StaleToken { database: "demo".to_owned() };
+    let id = world.sql(other, "demo", Op::Read(since), select_all());
+    let stale = RequestError::StaleToken { database: "demo".to_owned() };
     assert_eq!(await_reply(&mut world, other, id), Reply::Failed(stale));
 }
 
@@ -681,10 +679,10 @@ fn session_of_another_cluster_is_rejected() {
     let add = |world: &mut World, cluster| {
         let key = IdempotencyKey { cluster, ..session };
         let add = sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, 1]);
-        world.query(0, "demo", SqlKind::IdempotentWrite(key), add)
+        world.query(0, "demo", Op::IdempotentWrite(key), add)
     };
     let foreign = add(&mut world, ClusterId(cluster.0 ^ 1));
-    assert_eq!(foreign, Reply::Failed(ShardError::SessionExpired));
+    assert_eq!(foreign, Reply::Failed(RequestError::SessionExpired));
     let accepted = add(&mut world, cluster);
     assert_done(&accepted);
     assert_eq!(add(&mut world, cluster), accepted, "the retry is deduplicated");
@@ -705,8 +703,8 @@ fn read_quorum_above_one_makes_default_reads_linearizable() {
     world.run(SECOND);
     assert_done(&write(&mut world, owner, insert(1)));
     assert_eq!(read(&mut world, other, Consistency::AsConfigured).len(), 1);
-    let result = world.query(lone, "demo", SqlKind::Read(Consistency::AsConfigured), select_all());
-    assert_matches!(result, Reply::Failed(ShardError::NoQuorum { .. }));
+    let result = world.query(lone, "demo", Op::Read(Consistency::AsConfigured), select_all());
+    assert_matches!(result, Reply::Failed(RequestError::NoQuorum { .. }));
     let rows = read(&mut world, lone, Consistency::Local);
     assert_eq!(rows.len(), 0, "an explicitly local read is stale");
 }
@@ -722,12 +720,12 @@ fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
     }
     world.run(SECOND);
     // Partition the node right after the reply, so its copy never learns that the write committed.
-    let id = world.sql(other, "demo", SqlKind::Write, insert(21));
+    let id = world.sql(other, "demo", Op::Write, insert(21));
     world.wait(SECOND, |w| w[other].sql_replies.contains_key(&id));
     world.cut(other, owner);
     world.cut(other, (owner + 2) % 3);
     let rows = |world: &mut World, within| {
-        let kind = SqlKind::Read(Consistency::AsConfigured);
+        let kind = Op::Read(Consistency::AsConfigured);
         let id = world.sql(other, "demo", kind, select_all());
         assert!(world.until(within, |w| w[other].sql_replies.contains_key(&id)), "no reply");
         let Reply::Done { rows, .. } = &world[other].sql_replies[&id] else {
@@ -742,7 +740,7 @@ fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
 #[test]
 fn comparison_forwarded_to_a_follower_leaves_no_state() {
     let (mut world, log, owner, other) = owner_and_follower();
-    forward(&mut world, owner, other, (log, Transaction::default(), SqlKind::Compare), 5000);
+    forward(&mut world, owner, other, (log, Transaction::default(), Op::Compare), 5000);
     world.run(SECOND / 10);
     let result = compare(&mut world, owner);
     assert!(result.len() == 3 && result.values().all(Result::is_ok), "{result:?}");
@@ -758,7 +756,7 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
     let (now, node) = (world.now, world[owner].node.as_mut().unwrap());
     node.shards.touch(log).unwrap().transfer_ownership(now, to);
     for _ in 0..40 {
-        world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
+        world.sql(owner, "demo", Op::Compare, Transaction::default());
         world.run(SECOND / 1000);
     }
     world.heal();
@@ -774,7 +772,7 @@ fn comparison_is_restarted_by_the_next_owner() {
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     // The owner's messages are dropped, so the marker is lost with its term.
     others.into_iter().for_each(|other| world.block(owner, other));
-    let id = world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
+    let id = world.sql(owner, "demo", Op::Compare, Transaction::default());
     let deposed = |w: &World| w.node(owner).shard(log).is_some_and(|s| !s.log().is_leader());
     assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
@@ -806,7 +804,7 @@ fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
         world.block(owner, peer);
         world.block(peer, owner);
     }
-    let (write, read) = (SqlKind::IdempotentWrite(key), SqlKind::Read(Consistency::Linearizable));
+    let (write, read) = (Op::IdempotentWrite(key), Op::Read(Consistency::Linearizable));
     let ids =
         [world.sql(other, "demo", write, insert(1)), world.sql(other, "demo", read, select_all())];
     let answered = |w: &World| ids.iter().all(|id| w[other].sql_replies.contains_key(id));
@@ -826,7 +824,7 @@ fn request_larger_than_a_packet_is_forwarded_and_keeps_the_link_open() {
     let long = Transaction::new(vec![Statement::with("INSERT", many)]);
     let reply = write(&mut world, other, long);
     // Only the owner's engine parses the statement.
-    assert_matches!(reply, Reply::Failed(ShardError::Sql(error)) if error.message.contains("syntax"));
+    assert_matches!(reply, Reply::Failed(RequestError::Sql(error)) if error.message.contains("syntax"));
     assert_eq!(world.link_between(other, owner), link);
     assert_done(&write(&mut world, other, insert(1)));
 }

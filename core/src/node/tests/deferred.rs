@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::marks::reaches;
-use crate::shard::{Reply, deferred_begin};
+use crate::shard::deferred_begin;
+use crate::sql::Reply;
 
 /// A cluster whose table has the rows (1, 1) and (2, 1), and the node that the clients use.
 fn cluster() -> (World, LogId, usize, usize) {
@@ -20,7 +21,7 @@ fn set(key: i64, value: i64) -> Transaction {
 
 fn begin(world: &mut World, at: usize, deferred: bool) -> TransactionId {
     let statements = deferred.then(deferred_begin).into_iter().collect();
-    match world.query(at, "demo", SqlKind::Begin, Transaction::new(statements)) {
+    match world.query(at, "demo", Op::Begin, Transaction::new(statements)) {
         Reply::Began { transaction } => transaction,
         other => panic!("{other:?}"),
     }
@@ -33,7 +34,7 @@ fn step(
     txn: TransactionId,
     sql: Transaction,
 ) -> Result<Option<Value>, i32> {
-    match world.query(at, "demo", SqlKind::Step(txn), sql) {
+    match world.query(at, "demo", Op::Step(txn), sql) {
         Reply::Stepped { error: Some(error), .. } => Err(error.code),
         Reply::Stepped { rows, .. } => Ok(rows[0].rows.first().map(|row| row[0].clone())),
         other => panic!("{other:?}"),
@@ -47,7 +48,7 @@ fn assert_reads(world: &mut World, at: usize, txn: TransactionId, (key, value): 
 }
 
 fn commit(world: &mut World, at: usize, txn: TransactionId) -> Reply {
-    world.query(at, "demo", SqlKind::Finish(txn, None), Transaction::default())
+    world.query(at, "demo", Op::Finish(txn, None), Transaction::default())
 }
 
 #[test]
@@ -150,7 +151,7 @@ fn transaction_that_is_immediate_or_has_written_is_not_demoted() {
         if deferred {
             assert_eq!(step(&mut world, at, txn, set(1, 2)), Ok(None));
         }
-        let waiter = world.sql(at, "demo", SqlKind::Write, set(2, 7));
+        let waiter = world.sql(at, "demo", Op::Write, set(2, 7));
         world.run(SECOND * 3);
         assert!(!succeeded(&world, at, waiter));
         assert_done(&commit(&mut world, at, txn));

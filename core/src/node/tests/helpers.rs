@@ -79,13 +79,7 @@ impl World {
     }
 
     /// Runs a SQL request and returns its reply.
-    pub(super) fn query(
-        &mut self,
-        at: usize,
-        db: &str,
-        kind: SqlKind,
-        sql: Transaction,
-    ) -> SqlReply {
+    pub(super) fn query(&mut self, at: usize, db: &str, kind: Op, sql: Transaction) -> SqlReply {
         let id = self.sql(at, db, kind, sql);
         await_reply(self, at, id)
     }
@@ -190,7 +184,7 @@ pub(super) fn insert_keys(world: &mut World, at: usize, keys: Range<i64>) {
 
 /// Opens a session on `demo` and returns the key for its first write.
 pub(super) fn open_session(world: &mut World, at: usize) -> IdempotencyKey {
-    let reply = world.query(at, "demo", SqlKind::OpenSession, Transaction::default());
+    let reply = world.query(at, "demo", Op::OpenSession, Transaction::default());
     let SqlReply::Session { session } = reply else { panic!("{reply:?}") };
     let (cluster, log) = (world.node(at).cluster().unwrap(), log(world, at, "demo"));
     IdempotencyKey { cluster, log, session, sequence: 1, acknowledged: 0 }
@@ -201,7 +195,7 @@ pub(super) fn forward(
     world: &mut World,
     from: usize,
     to: usize,
-    (log, transaction, kind): (LogId, Transaction, SqlKind),
+    (log, transaction, kind): (LogId, Transaction, Op),
     timeout_ms: u32,
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
@@ -309,7 +303,7 @@ pub(super) fn online_count(world: &World, at: usize, database: &str) -> usize {
 }
 
 pub(super) fn write(world: &mut World, at: usize, transaction: Transaction) -> SqlReply {
-    world.query(at, "demo", SqlKind::Write, transaction)
+    world.query(at, "demo", Op::Write, transaction)
 }
 
 pub(super) fn select_all() -> Transaction {
@@ -393,7 +387,7 @@ pub(super) fn online_with_rows(settings: &Settings) -> (World, LogId) {
 
 #[track_caller]
 pub(super) fn assert_lost(reply: &SqlReply, cause: &str) {
-    let SqlReply::Failed(ShardError::TransactionLost { reason }) = reply else {
+    let SqlReply::Failed(RequestError::TransactionLost { reason }) = reply else {
         panic!("{reply:?}")
     };
     assert!(reason.contains(cause), "{reason}");
@@ -479,7 +473,7 @@ pub(super) fn send_write(
     key: i64,
 ) -> CommandId {
     let args: &[i64] = if text.starts_with("INSERT") { &[key, 1] } else { &[] };
-    world.submit(at, (database, Some(shard)), SqlKind::Write, sql(text, args), SECOND * 5)
+    world.submit(at, (database, Some(shard)), Op::Write, sql(text, args), SECOND * 5)
 }
 
 pub(super) const INSERT: &str = "INSERT INTO t (k, v) VALUES (?, ?)";

@@ -613,7 +613,7 @@ fn importer_cannot_be_removed_before_its_import_finishes() {
     assert_matches!(reply, Reply::Failed(CommandError::Refused(Rejection::LastCopy { .. })));
     let write = insert_into(&mut world, 0, "solo", 700);
     assert!(!is_success(&write), "a shard must not accept writes before its import: {write:?}");
-    assert!(!matches!(write, SqlReply::Failed(ShardError::UnknownDatabase { .. })));
+    assert!(!matches!(write, SqlReply::Failed(RequestError::UnknownDatabase { .. })));
     world[SOLO].archived = archived;
     assert_imported(&mut world, &(0..20).collect(), &(0..20).collect());
 }
@@ -717,9 +717,9 @@ fn token_from_before_the_import_is_stale() {
     world.heal();
     assert!(await_single_cluster(&mut world, 20), "{world:?}");
     await_keys_everywhere(&mut world, "solo", "main", &rows(0..21));
-    let read = SqlKind::Read(Consistency::Since(token));
+    let read = Op::Read(Consistency::Since(token));
     let reply = world.query(0, "solo", read, sql("SELECT k FROM t", &[]));
-    assert_matches!(reply, SqlReply::Failed(ShardError::StaleToken { .. }));
+    assert_matches!(reply, SqlReply::Failed(RequestError::StaleToken { .. }));
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::engine::memory::Flaw;
-use crate::shard::{Reply, Verdict};
+use crate::shard::Verdict;
+use crate::sql::Reply;
 
 fn update(key: i64) -> Transaction {
     sql("UPDATE t SET v = v + ? WHERE k = ?", &[1, key])
@@ -36,7 +37,7 @@ fn filled(servers: usize) -> (World, LogId, Vec<usize>) {
 }
 
 fn compare(world: &mut World, at: usize) -> Vec<Verdict> {
-    match world.query(at, "demo", SqlKind::Compare, Transaction::default()) {
+    match world.query(at, "demo", Op::Compare, Transaction::default()) {
         Reply::Compared { copies } => copies.into_iter().map(|copy| copy.verdict).collect(),
         other => panic!("{other:?}"),
     }
@@ -57,8 +58,8 @@ fn assert_repaired(world: &mut World, log: LogId, replaced: &[usize]) {
 fn assert_stuck(world: &mut World, at: usize, log: LogId) -> crate::node::StuckShard {
     world.run(SECOND * 5);
     let stuck = world.node(at).stuck_shard(log).expect("the shard is stuck");
-    for kind in [SqlKind::Write, SqlKind::Read(Consistency::Local)] {
-        let expected = Reply::Failed(ShardError::Unavailable(stuck.to_string()));
+    for kind in [Op::Write, Op::Read(Consistency::Local)] {
+        let expected = Reply::Failed(RequestError::Unavailable(stuck.to_string()));
         assert_eq!(world.query(at, "demo", kind, select_all()), expected);
     }
     stuck
@@ -177,13 +178,13 @@ fn a_forced_full_sync_does_not_replace_an_intact_copy_by_a_wrong_one() {
 #[test]
 fn a_request_that_meets_a_bad_page_is_answered_from_an_intact_copy() {
     reaches!(RetriedAtIntactCopy);
-    let kinds = [SqlKind::Read(Consistency::Local), SqlKind::Read(Consistency::Linearizable)];
-    for kind in kinds.into_iter().chain([SqlKind::Write]) {
+    let kinds = [Op::Read(Consistency::Local), Op::Read(Consistency::Linearizable)];
+    for kind in kinds.into_iter().chain([Op::Write]) {
         for via in [0, 1] {
             let (mut world, log, servers) = filled(3);
             let bad = if kind.can_use_any_copy() { servers[via] } else { servers[0] };
             world[bad].bad_page = Some((log, Generation(1)));
-            let request = if kind == SqlKind::Write { update(1) } else { select_all() };
+            let request = if kind == Op::Write { update(1) } else { select_all() };
             let id = world.submit(servers[via], ("demo", None), kind, request, SECOND * 10);
             world.wait(SECOND * 10, |w| w[servers[via]].sql_replies.contains_key(&id));
             assert_done(&world[servers[via]].sql_replies[&id]);
@@ -196,8 +197,8 @@ fn a_request_that_meets_a_bad_page_is_answered_from_an_intact_copy() {
 fn the_only_copy_reports_its_damage_and_is_kept() {
     let (mut world, log, _) = filled(1);
     world[0].bad_page = Some((log, Generation(1)));
-    let reply = world.query(0, "demo", SqlKind::Read(Consistency::Local), select_all());
-    assert!(matches!(reply, Reply::Failed(ShardError::Unavailable(_))), "{reply:?}");
+    let reply = world.query(0, "demo", Op::Read(Consistency::Local), select_all());
+    assert!(matches!(reply, Reply::Failed(RequestError::Unavailable(_))), "{reply:?}");
     assert_eq!(compare(&mut world, 0), [Verdict::Unconfirmed]);
     world.run(SECOND * 5);
     assert!(world.shard(0, log).is_open() && world.shard(0, log).damage().is_some());

@@ -1,29 +1,29 @@
 //! Interactive transactions on complete nodes. Any node accepts the calls, and the owner runs them.
 
 use super::*;
-use crate::shard::Reply;
+use crate::sql::Reply;
 
-fn send(world: &mut World, at: usize, kind: SqlKind) -> CommandId {
+fn send(world: &mut World, at: usize, kind: Op) -> CommandId {
     world.sql(at, "demo", kind, Transaction::default())
 }
 
-fn call(world: &mut World, at: usize, kind: SqlKind) -> Reply {
+fn call(world: &mut World, at: usize, kind: Op) -> Reply {
     world.query(at, "demo", kind, Transaction::default())
 }
 
 fn begin(world: &mut World, at: usize) -> TransactionId {
-    match call(world, at, SqlKind::Begin) {
+    match call(world, at, Op::Begin) {
         Reply::Began { transaction } => transaction,
         other => panic!("{other:?}"),
     }
 }
 
 fn step(world: &mut World, at: usize, txn: TransactionId, statements: Transaction) -> Reply {
-    world.query(at, "demo", SqlKind::Step(txn), statements)
+    world.query(at, "demo", Op::Step(txn), statements)
 }
 
 fn finish(world: &mut World, at: usize, txn: TransactionId, key: Option<IdempotencyKey>) -> Reply {
-    call(world, at, SqlKind::Finish(txn, key))
+    call(world, at, Op::Finish(txn, key))
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn any_node_forwards_each_call_to_the_owner() {
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1]));
     let txn = begin(&mut world, third);
     step(&mut world, third, txn, insert(2));
-    assert_done(&call(&mut world, other, SqlKind::Rollback(txn)));
+    assert_done(&call(&mut world, other, Op::Rollback(txn)));
     assert_lost(&finish(&mut world, owner, txn, None), "rolled it back");
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
@@ -57,7 +57,7 @@ fn transaction_is_lost_with_its_owner() {
     world.kill(owner);
     assert_lost(&step(&mut world, other, txn, insert(2)), "");
     assert_lost(&finish(&mut world, other, txn, None), "changed");
-    assert_done(&call(&mut world, other, SqlKind::Rollback(txn)));
+    assert_done(&call(&mut world, other, Op::Rollback(txn)));
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
     assert_eq!(keys(&world, other, log), [3]);
@@ -67,7 +67,7 @@ fn transaction_is_lost_with_its_owner() {
 fn step_in_flight_on_a_broken_link_loses_the_transaction() {
     let (mut world, log, owner, other) = owner_and_follower();
     let txn = begin(&mut world, other);
-    let id = world.sql(other, "demo", SqlKind::Step(txn), insert(1));
+    let id = world.sql(other, "demo", Op::Step(txn), insert(1));
     world.cut(owner, other);
     assert_lost(&await_reply(&mut world, other, id), "");
     // The owner rolls back after the idle timeout, and other writes continue.
@@ -82,14 +82,14 @@ fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
     let key = open_session(&mut world, other);
     let txn = begin(&mut world, other);
     step(&mut world, other, txn, insert(1));
-    let id = send(&mut world, other, SqlKind::Finish(txn, Some(key)));
+    let id = send(&mut world, other, Op::Finish(txn, Some(key)));
     world.run(SECOND / 500);
     world.kill(owner);
     let result = await_reply(&mut world, other, id);
     world.run(SECOND / 10);
     match &result {
         Reply::Done { .. } => assert_eq!(keys(&world, other, log), [1]),
-        Reply::Failed(ShardError::TransactionLost { .. } | ShardError::OutcomeUnknown) => {}
+        Reply::Failed(RequestError::TransactionLost { .. } | RequestError::OutcomeUnknown) => {}
         other => panic!("{other:?}"),
     }
     let retry = finish(&mut world, other, txn, Some(key));
@@ -100,7 +100,7 @@ fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
     }
     let foreign = IdempotencyKey { cluster: ClusterId(key.cluster.0 ^ 1), ..key };
     let foreign = finish(&mut world, other, txn, Some(foreign));
-    assert_eq!(foreign, Reply::Failed(ShardError::SessionExpired));
+    assert_eq!(foreign, Reply::Failed(RequestError::SessionExpired));
 }
 
 #[test]
@@ -108,8 +108,8 @@ fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
     let (mut world, log) = demo(1);
     let txn = begin(&mut world, 0);
     world.command(0, Command::Change(drop_database("demo")));
-    let step = world.sql(0, "demo", SqlKind::Step(txn), insert(1));
-    let begin = send(&mut world, 0, SqlKind::Begin);
+    let step = world.sql(0, "demo", Op::Step(txn), insert(1));
+    let begin = send(&mut world, 0, Op::Begin);
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
     let result = |id| world[0].sql_replies.get(&id).cloned();
     match result(step) {
@@ -118,9 +118,9 @@ fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
         None => panic!("no reply"),
     }
     let begin = result(begin);
-    assert_matches!(begin, Some(Reply::Failed(ShardError::Unavailable(_))));
-    let reply = call(&mut world, 0, SqlKind::Step(txn));
-    assert_matches!(reply, Reply::Failed(ShardError::UnknownDatabase { .. }));
+    assert_matches!(begin, Some(Reply::Failed(RequestError::Unavailable(_))));
+    let reply = call(&mut world, 0, Op::Step(txn));
+    assert_matches!(reply, Reply::Failed(RequestError::UnknownDatabase { .. }));
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
     assert_lost(&step(&mut world, 0, former, insert(2)), "dropped");
     assert_lost(&finish(&mut world, 0, former, None), "dropped");
     assert!(
-        is_success(&call(&mut world, 0, SqlKind::Rollback(former))),
+        is_success(&call(&mut world, 0, Op::Rollback(former))),
         "rolling back a lost transaction succeeds"
     );
     assert_done(&finish(&mut world, 0, txn, None));
@@ -148,11 +148,10 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
 #[test]
 fn orphaned_transaction_does_not_block_writes() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let link =
-        forward(&mut world, other, owner, (log, Transaction::default(), SqlKind::Begin), 5000);
+    let link = forward(&mut world, other, owner, (log, Transaction::default(), Op::Begin), 5000);
     // The forwarding node disconnects before it receives the transaction id.
     world.input(owner, Input::LinkDown { link });
-    let id = world.sql(owner, "demo", SqlKind::Write, insert(1));
+    let id = world.sql(owner, "demo", Op::Write, insert(1));
     let answered = |w: &World| w[owner].sql_replies.contains_key(&id);
     assert!(world.until(SECOND / 2, answered), "the write is blocked by an orphaned transaction");
     assert_done(&world[owner].sql_replies[&id]);
@@ -167,7 +166,7 @@ fn stopping_node_waits_for_the_open_transaction() {
         let via = if via_owner { owner } else { other };
         let txn = begin(&mut world, via);
         world.stop(stopping);
-        let next = send(&mut world, third, SqlKind::Begin);
+        let next = send(&mut world, third, Op::Begin);
         for key in [1, 2] {
             world.run(SECOND / 2);
             let reply = step(&mut world, via, txn, insert(key));
@@ -187,7 +186,7 @@ fn stopping_node_waits_for_the_open_transaction() {
 fn stopping_node_waits_for_a_limited_time() {
     let (mut world, _, owner, other) = owner_and_follower();
     let open = Transaction::new(vec![crate::snapshot_read::SnapshotRequest::Open.marker()]);
-    assert_done(&world.query(owner, "demo", SqlKind::Read(Consistency::Local), open));
+    assert_done(&world.query(owner, "demo", Op::Read(Consistency::Local), open));
     world.stop(owner);
     assert_done(&write(&mut world, other, insert(1)));
     world.run(SECOND * 4);
@@ -204,7 +203,7 @@ fn step_at_a_silent_owner_fails_once_its_successor_is_known() {
         world.block(owner, peer);
         world.block(peer, owner);
     }
-    let id = world.sql(other, "demo", SqlKind::Step(txn), insert(1));
+    let id = world.sql(other, "demo", Op::Step(txn), insert(1));
     world.wait(SECOND * 5, |w| w.leads(other, log) || w.leads(third, log));
     world.run(SECOND / 10);
     assert_lost(&world[other].sql_replies[&id], "owner changed");
@@ -220,8 +219,8 @@ fn owner_without_memory_refuses_forwarded_writes_but_not_the_lock_holder() {
     world.run(SECOND * 10);
     assert_eq!(super::owner(&world, log), owner);
     let txn = begin(&mut world, other);
-    let queued = world.sql(other, "demo", SqlKind::Write, insert(1));
-    assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(ShardError::Busy));
+    let queued = world.sql(other, "demo", Op::Write, insert(1));
+    assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(RequestError::Busy));
     assert_eq!((budget.used(), budget.refusals()), (insert(1).bytes(), 1));
     assert_matches!(step(&mut world, other, txn, insert(3)), Reply::Stepped { error: None, .. });
     assert_done(&finish(&mut world, other, txn, None));
@@ -252,8 +251,8 @@ fn node_with_a_full_request_table_admits_one_request_per_shard() {
     world.run(SECOND * 10);
     assert_eq!(super::owner(&world, log), owner);
     let txn = begin(&mut world, other);
-    let first = world.sql(other, "demo", SqlKind::Write, insert(1));
-    assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(ShardError::Busy));
+    let first = world.sql(other, "demo", Op::Write, insert(1));
+    assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(RequestError::Busy));
     assert_done(&finish(&mut world, other, txn, None));
     assert_done(&await_reply(&mut world, other, first));
 }

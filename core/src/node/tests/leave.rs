@@ -216,7 +216,7 @@ fn two_with_databases(defaults: &Defaults) -> World {
         ConfigCommand::CreateDatabase { name: "second".to_owned(), id: DatabaseId(8), rules };
     world.call(0, SECOND * 3, Command::Change(create));
     let table = sql(TABLE, &[]);
-    assert_done(&world.query(0, "second", SqlKind::Write, table));
+    assert_done(&world.query(0, "second", Op::Write, table));
     world.wait(SECOND * 3, |w| ["demo", "second"].iter().all(|name| online_count(w, 0, name) == 2));
     world.run(SECOND);
     let tie = |name| {
@@ -230,7 +230,7 @@ fn two_with_databases(defaults: &Defaults) -> World {
 #[track_caller]
 fn assert_both_writable(world: &mut World, at: usize, case: &str) {
     for name in ["demo", "second"] {
-        let reply = world.query(at, name, SqlKind::Write, insert(1));
+        let reply = world.query(at, name, Op::Write, insert(1));
         assert!(is_success(&reply), "{case}, {name}: {reply:?}");
     }
 }
@@ -454,7 +454,7 @@ fn removed_server_initializes_a_shard_created_while_it_was_away() {
     let log = log(&world, 0, "side");
     world.wait(SECOND * 20, |w| w.leads(successor, log));
     for transaction in [sql(TABLE, &[]), insert(1)] {
-        assert_done(&world.query(0, "side", SqlKind::Write, transaction));
+        assert_done(&world.query(0, "side", Op::Write, transaction));
     }
 }
 
@@ -490,7 +490,7 @@ fn assert_successor_gets_shard(compacted: bool) {
     }
     let table = sql(TABLE, &[]);
     for transaction in [table, insert(1)] {
-        assert_done(&world.query(0, "side", SqlKind::Write, transaction));
+        assert_done(&world.query(0, "side", Op::Write, transaction));
     }
     world.kill(4);
     // The old server holds the only copy.
@@ -501,5 +501,5 @@ fn assert_successor_gets_shard(compacted: bool) {
     let is_snapshot =
         |event: &Event| matches!(event, Event::TransferCompleted { donor, .. } if *donor == old);
     assert_eq!(world[successor].events.iter().any(is_snapshot), compacted, "{world:?}");
-    assert_done(&world.query(0, "side", SqlKind::Write, insert(2)));
+    assert_done(&world.query(0, "side", Op::Write, insert(2)));
 }

@@ -58,16 +58,17 @@ use self::helpers::*;
 use self::world::{ArchivedDirs, Machine, STEP, World};
 use crate::configuration::*;
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{Engine, Fault, Position, SqlLimits, Statement, Transaction, Value};
+use crate::engine::{Engine, Fault, SqlLimits};
 use crate::ids::*;
 use crate::marks::reaches;
 use crate::node::shards::registry::DirtyLogs;
 use crate::node::*;
 use crate::protocol::{Protocol, SqliteVersion};
 use crate::raft::{Entry, Payload, Raft, Snapshot};
-use crate::shard::{
-    Consistency, ConsistencyToken, HashResult, HashUnavailable, IdempotencyKey, Reply as SqlReply,
-    ShardError, ShardId, ShardLimits, SqlKind, TransactionId, Upload,
+use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
+use crate::sql::{
+    Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply as SqlReply, RequestError,
+    ShardId, Statement, Transaction, TransactionId, Value,
 };
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;

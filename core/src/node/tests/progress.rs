@@ -2,14 +2,15 @@
 
 use super::*;
 use crate::node::Input;
-use crate::shard::{Reply, Supervision};
+use crate::shard::Supervision;
+use crate::sql::Reply;
 use crate::wire::{self, Packet};
 
 /// Makes the owner's next engine call take `duration`, and sends a request through `at`.
 fn send_slow(
     world: &mut World,
     (owner, at): (usize, usize),
-    kind: SqlKind,
+    kind: Op,
     duration: Duration,
 ) -> CommandId {
     let latency = std::mem::replace(&mut world.machines[owner].engine, duration);
@@ -23,10 +24,10 @@ fn send_slow(
 #[test]
 fn working_write_outlives_its_timeout_and_waiters_do_not() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let slow = send_slow(&mut world, (owner, other), SqlKind::Write, SECOND * 45);
-    let waiter = world.sql(other, "demo", SqlKind::Write, insert(2));
+    let slow = send_slow(&mut world, (owner, other), Op::Write, SECOND * 45);
+    let waiter = world.sql(other, "demo", Op::Write, insert(2));
     world.run(SECOND * 40);
-    assert_eq!(world.machines[other].sql_replies[&waiter], Reply::Failed(ShardError::Busy));
+    assert_eq!(world.machines[other].sql_replies[&waiter], Reply::Failed(RequestError::Busy));
     assert!(!world.machines[other].sql_progress.contains(&waiter));
     assert!(world.leads(owner, log), "a working engine is not stalled");
     world.run(SECOND * 6);
@@ -43,14 +44,14 @@ fn session_survives_a_transaction_that_outlasts_it() {
     assert_eq!(super::owner(&world, log), owner);
     let key = open_session(&mut world, other);
     let Reply::Began { transaction } =
-        world.query(other, "demo", SqlKind::Begin, Transaction::default())
+        world.query(other, "demo", Op::Begin, Transaction::default())
     else {
         panic!("not begun");
     };
-    let step = send_slow(&mut world, (owner, other), SqlKind::Step(transaction), SECOND * 25);
+    let step = send_slow(&mut world, (owner, other), Op::Step(transaction), SECOND * 25);
     world.run(SECOND * 26);
     assert_matches!(world.machines[other].sql_replies[&step], Reply::Stepped { error: None, .. });
-    let commit = SqlKind::Finish(transaction, Some(key));
+    let commit = Op::Finish(transaction, Some(key));
     let first = world.query(other, "demo", commit, Transaction::default());
     assert_done(&first);
     assert_eq!(world.query(other, "demo", commit, Transaction::default()), first);
@@ -59,19 +60,22 @@ fn session_survives_a_transaction_that_outlasts_it() {
 #[test]
 fn write_that_stops_making_progress_times_out() {
     let (mut world, _, owner, other) = owner_and_follower();
-    let slow = send_slow(&mut world, (owner, other), SqlKind::Write, SECOND * 100);
+    let slow = send_slow(&mut world, (owner, other), Op::Write, SECOND * 100);
     world.run(SECOND * 15);
     assert!(!world.machines[other].sql_replies.contains_key(&slow));
     world.machines[owner].engine_is_working = false;
     world.run(SECOND * 12);
-    assert_eq!(world.machines[other].sql_replies[&slow], Reply::Failed(ShardError::OutcomeUnknown));
+    assert_eq!(
+        world.machines[other].sql_replies[&slow],
+        Reply::Failed(RequestError::OutcomeUnknown)
+    );
 }
 
 #[test]
 fn write_is_interrupted_and_rolled_back_when_its_client_or_forwarder_is_gone() {
     for kill in [false, true] {
         let (mut world, log, owner, other) = owner_and_follower();
-        let id = send_slow(&mut world, (owner, other), SqlKind::Write, SECOND * 8);
+        let id = send_slow(&mut world, (owner, other), Op::Write, SECOND * 8);
         world.run(SECOND * 2);
         assert!(!world.machines[owner].supervision.contains(&Supervision::InterruptWriter));
         if kill {

@@ -2,7 +2,7 @@
 //! nothing changes.
 
 use super::*;
-use crate::shard::Reply;
+use crate::sql::Reply;
 
 /// A database file with the table `t` and these keys.
 pub(super) fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
@@ -22,7 +22,7 @@ fn start_restore(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
     let number = 77;
     world[at].files.entry(log).or_default().uploads.insert(number, content);
     let upload = Upload { node: NodeId(0), number };
-    world.sql(at, "demo", SqlKind::Restore(upload), Transaction::default())
+    world.sql(at, "demo", Op::Restore(upload), Transaction::default())
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     let files = world[source].files.get_mut(&log).unwrap();
     files.uploads.insert(upload.number, file(FILE));
     world[slow].file_latency = SECOND * 60;
-    let (kind, timeout) = (SqlKind::Restore(upload), SECOND * 200);
+    let (kind, timeout) = (Op::Restore(upload), SECOND * 200);
     let id = world.submit(source, ("demo", None), kind, Transaction::default(), timeout);
     world.run(SECOND);
     world[slow].file_latency = STEP;
@@ -200,8 +200,8 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
             assert_converged(&mut world, log, restored);
             let stored = keys(&world, 0, log);
             if let Some(Reply::Failed(error)) = &outcome
-                && !matches!(error, ShardError::OutcomeUnknown)
-                && !matches!(error, ShardError::CommittedBelowQuorum { .. })
+                && !matches!(error, RequestError::OutcomeUnknown)
+                && !matches!(error, RequestError::CommittedBelowQuorum { .. })
             {
                 assert_eq!(stored.len(), 21, "the restore failed but was applied: {error}");
             }
@@ -290,7 +290,7 @@ fn restore_needs_the_write_quorum_of_its_own_entry() {
     };
     world.wait(SECOND * 3, shrunk);
     let reply = await_reply(&mut world, owner, id);
-    assert_matches!(reply, Reply::Failed(ShardError::CommittedBelowQuorum { .. }));
+    assert_matches!(reply, Reply::Failed(RequestError::CommittedBelowQuorum { .. }));
     assert_eq!(keys(&world, owner, log), FILE.collect::<Vec<i64>>());
 }
 
@@ -300,7 +300,7 @@ fn concurrent_restore_is_rejected() {
     let first = start_restore(&mut world, 0, file(FILE));
     world.run(STEP * 3);
     let second = restore(&mut world, 1, file(0..3));
-    assert_eq!(second, Reply::Failed(ShardError::Restoring));
+    assert_eq!(second, Reply::Failed(RequestError::Restoring));
     assert_done(&await_reply(&mut world, 0, first));
     assert_converged(&mut world, log, true);
     // A new restore is allowed after the first has finished.
@@ -316,7 +316,7 @@ fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
     world.run(SECOND / 2);
     world.command(0, Command::Change(drop_database("demo")));
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
-    assert_eq!(world[0].sql_replies[&id], Reply::Failed(ShardError::OutcomeUnknown));
+    assert_eq!(world[0].sql_replies[&id], Reply::Failed(RequestError::OutcomeUnknown));
     world.run(SECOND * 5);
     let sleeps = (0..20).any(|_| {
         world.run(STEP * 7);
@@ -330,7 +330,7 @@ fn invalid_file_is_rejected_and_changes_nothing() {
     let (mut world, log) = with_small_chunks(3);
     let before = lsn(&world, 0, log);
     let reply = restore(&mut world, 1, vec![255; 300]);
-    let Reply::Failed(ShardError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
+    let Reply::Failed(RequestError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
     assert!(reason.contains("the file is not a database"), "{reason}");
     world.run(SECOND);
     assert_eq!(lsn(&world, 0, log), before);
@@ -353,7 +353,7 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
         match full {
             1 => assert!(is_success(&reply), "{reply:?}"),
             _ => {
-                let refused = matches!(&reply, Reply::Failed(ShardError::NotStaged(reason))
+                let refused = matches!(&reply, Reply::Failed(RequestError::NotStaged(reason))
                     if reason.contains("no space"));
                 assert!(refused, "{reply:?}");
                 assert_eq!(keys(&world, owner, log).len(), 20);
@@ -385,7 +385,7 @@ fn token_from_before_a_restore_is_still_valid() {
     assert_done(&restore(&mut world, 2, file(FILE)));
     let all = select_all();
     for machine in 0..3 {
-        let read = SqlKind::Read(Consistency::AtLeast(at));
+        let read = Op::Read(Consistency::AtLeast(at));
         assert_done(&world.query(machine, "demo", read, all.clone()));
     }
 }

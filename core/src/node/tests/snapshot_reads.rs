@@ -1,9 +1,9 @@
 //! Read snapshots: routing, limits and loss.
 
 use super::*;
-use crate::shard::Reply;
 use crate::snapshot_read::SnapshotRequest::{Close, Open, Read};
 use crate::snapshot_read::{SnapshotId, SnapshotRequest};
+use crate::sql::Reply;
 
 const WITHOUT_COPY: usize = 3;
 
@@ -17,7 +17,7 @@ fn cluster() -> World {
 fn send(world: &mut World, at: usize, request: SnapshotRequest) -> Reply {
     let mut read = select_all();
     read.statements_mut().push(request.marker());
-    world.query(at, "demo", SqlKind::Read(Consistency::Local), read)
+    world.query(at, "demo", Op::Read(Consistency::Local), read)
 }
 
 /// Opens a snapshot and returns its id and content.

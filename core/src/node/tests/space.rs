@@ -55,7 +55,7 @@ fn delete(keys: std::ops::Range<i64>) -> Transaction {
 #[track_caller]
 fn refusal(reply: SqlReply) -> String {
     match reply {
-        SqlReply::Failed(ShardError::Sql(error)) if error.is_disk_full() => error.message,
+        SqlReply::Failed(RequestError::Sql(error)) if error.is_disk_full() => error.message,
         other => panic!("{other:?}"),
     }
 }
@@ -67,11 +67,11 @@ fn fill_disks(world: &mut World) -> i64 {
 }
 
 fn interactively(world: &mut World, statements: Transaction) -> SqlReply {
-    let began = world.query(0, "demo", SqlKind::Begin, Transaction::default());
+    let began = world.query(0, "demo", Op::Begin, Transaction::default());
     let SqlReply::Began { transaction } = began else { panic!("{began:?}") };
-    let stepped = world.query(0, "demo", SqlKind::Step(transaction), statements);
+    let stepped = world.query(0, "demo", Op::Step(transaction), statements);
     assert_matches!(stepped, SqlReply::Stepped { error: None, .. });
-    world.query(0, "demo", SqlKind::Finish(transaction, None), Transaction::default())
+    world.query(0, "demo", Op::Finish(transaction, None), Transaction::default())
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn delete_is_not_refused_with_an_insert_in_its_batch() {
     let inserts = (count..count + 3).flat_map(|key| insert(key).into_statements());
     let inserts = Transaction::new(inserts.collect());
     let ids = [inserts.clone(), inserts, delete(0..1)]
-        .map(|transaction| world.sql(0, "demo", SqlKind::Write, transaction));
+        .map(|transaction| world.sql(0, "demo", Op::Write, transaction));
     let [first, second, third] = ids.map(|id| await_reply(&mut world, 0, id));
     assert!([first, second].map(refusal).iter().all(|message| message.contains("nearly full")));
     assert_done(&third);

@@ -1,14 +1,14 @@
 //! Routing of requests for spooled results.
 
 use super::*;
-use crate::shard::Reply;
 use crate::spool::{SpoolId, SpoolOperation, SpoolRequest};
+use crate::sql::Reply;
 
 fn read_page(world: &mut World, at: usize, holder: NodeId) -> Reply {
     let operation = SpoolOperation::Read { start: 0, end: 9 };
     let request = SpoolRequest { id: SpoolId { holder, key: 7 }, operation };
     let read = Transaction::new(vec![request.marker()]);
-    world.query(at, "demo", SqlKind::Read(Consistency::Local), read)
+    world.query(at, "demo", Op::Read(Consistency::Local), read)
 }
 
 #[test]

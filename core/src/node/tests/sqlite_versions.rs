@@ -1,7 +1,7 @@
 //! DDL is refused while a shard's servers run different SQLite versions.
 
 use super::*;
-use crate::shard::Reply;
+use crate::sql::Reply;
 
 fn three_servers() -> World {
     let mut world = demo(3).0;
@@ -25,7 +25,8 @@ fn insert_then_ddl(key: i64) -> Transaction {
 
 #[track_caller]
 fn assert_refused(reply: &Reply) {
-    let (Reply::Failed(ShardError::Sql(error)) | Reply::Stepped { error: Some(error), .. }) = reply
+    let (Reply::Failed(RequestError::Sql(error)) | Reply::Stepped { error: Some(error), .. }) =
+        reply
     else {
         panic!("{reply:?}")
     };
@@ -51,10 +52,10 @@ fn ddl_is_refused_during_a_rolling_upgrade_and_other_writes_continue() {
 fn refused_ddl_leaves_an_interactive_transaction_open() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
-    let began = world.query(0, "demo", SqlKind::Begin, Transaction::default());
+    let began = world.query(0, "demo", Op::Begin, Transaction::default());
     let Reply::Began { transaction } = began else { panic!("{began:?}") };
-    assert_refused(&world.query(0, "demo", SqlKind::Step(transaction), insert_then_ddl(1)));
-    let finish = SqlKind::Finish(transaction, None);
+    assert_refused(&world.query(0, "demo", Op::Step(transaction), insert_then_ddl(1)));
+    let finish = Op::Finish(transaction, None);
     assert_done(&world.query(0, "demo", finish, Transaction::default()));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_eq!(keys(&world, 0, log(&world, 0, "demo")), [1]);
@@ -65,7 +66,7 @@ fn refused_ddl_leaves_an_interactive_transaction_open() {
 fn a_duplicate_of_a_refused_request_is_refused_after_the_upgrade() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
-    let kind = SqlKind::IdempotentWrite(open_session(&mut world, 0));
+    let kind = Op::IdempotentWrite(open_session(&mut world, 0));
     assert_refused(&world.query(0, "demo", kind, ddl()));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_refused(&world.query(0, "demo", kind, ddl()));

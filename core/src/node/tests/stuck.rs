@@ -1,7 +1,7 @@
 //! Recovery from a committed entry that fails on every copy.
 
 use super::*;
-use crate::shard::Reply;
+use crate::sql::Reply;
 
 /// Commits keys 0 to 9, then replays them in one batch in which key 5 fails on the first
 /// `poisoned` servers. Returns the index of that entry.
@@ -32,7 +32,7 @@ fn backup(world: &World, log: LogId) -> Vec<u8> {
 fn start_restore(world: &mut World, log: LogId, file: Vec<u8>) -> CommandId {
     let upload = Upload { node: world.id(0), number: world.next_command };
     world[0].files.entry(log).or_default().uploads.insert(upload.number, file);
-    world.submit(0, ("demo", None), SqlKind::Restore(upload), Transaction::default(), SECOND * 120)
+    world.submit(0, ("demo", None), Op::Restore(upload), Transaction::default(), SECOND * 120)
 }
 
 pub(super) fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
@@ -63,9 +63,9 @@ fn copies_stop_just_before_the_failed_entry_until_an_operator_restores() {
             assert_eq!(keys(&world, at, log), [0, 1, 2, 3, 4]);
             let stuck = world.node(at).stuck_shard(log).unwrap();
             assert_eq!((stuck.applied.next(), stuck.unapplied_write_entries), (failed, Some(5)));
-            for kind in [SqlKind::Write, SqlKind::Read(Consistency::Local)] {
+            for kind in [Op::Write, Op::Read(Consistency::Local)] {
                 let id = world.sql(at, "demo", kind, Transaction::default());
-                let expected = Reply::Failed(ShardError::Unavailable(stuck.to_string()));
+                let expected = Reply::Failed(RequestError::Unavailable(stuck.to_string()));
                 assert_eq!(await_reply(&mut world, at, id), expected);
             }
         }

@@ -9,14 +9,9 @@ use super::backups::TestStore;
 use crate::backup::BackupCall;
 use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{
-    Engine as _, Fault, MetadataRecord, Position, Reader as _, SqlLimits, Transaction,
-};
-use crate::node::SqlRequest;
-use crate::shard::{
-    EngineCall, EngineCallKind, EngineResponse, Reply as SqlReply, ShardLimits, SqlKind,
-    Supervision,
-};
+use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits};
+use crate::shard::{EngineCall, EngineCallKind, EngineResponse, ShardLimits, Supervision};
+use crate::sql::{Op, Position, Reply as SqlReply, SqlRequest, Transaction};
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
 use crate::transfer::{CopyCall, CopyResult};
@@ -431,7 +426,7 @@ impl World {
         &mut self,
         number: usize,
         database: &str,
-        kind: SqlKind,
+        kind: Op,
         transaction: Transaction,
     ) -> CommandId {
         self.submit(number, (database, None), kind, transaction, Duration::from_secs(5))
@@ -442,7 +437,7 @@ impl World {
         &mut self,
         number: usize,
         (database, shard): (&str, Option<&str>),
-        kind: SqlKind,
+        kind: Op,
         transaction: Transaction,
         timeout: Duration,
     ) -> CommandId {

@@ -15,18 +15,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::{InteractiveTransaction, QueuedRequest, RunningCall, TransactionEnd, TransactionStep};
-use crate::engine::{Rows, SqlError, SqlErrorKind, Statement, StepResult, Transaction};
+use crate::engine::StepResult;
 use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::shard::api::WriteOutcome;
 use crate::shard::apply::PendingEngineCall;
 use crate::shard::read_set::{ReadSet, SnapshotState, StepKind};
 use crate::shard::writer::WriteBatch;
-use crate::shard::{
-    Consistency, EngineCallKind, Read, Reply, RequestId, Shard, ShardError, SnapshotAccess,
-    TransactionId, Write, WriteKind,
-};
+use crate::shard::{EngineCallKind, Read, RequestId, Shard, SnapshotAccess, Write, WriteKind};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
+use crate::sql::{
+    Consistency, Reply, RequestError, Rows, SqlError, SqlErrorKind, Statement, Transaction,
+    TransactionId,
+};
 use crate::time::Time;
 
 const MARKER: &str = "BEGIN DEFERRED";
@@ -36,7 +37,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 const UPGRADE_MEMORY: Duration = Duration::from_secs(10);
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 
-/// The statement that makes a [`crate::shard::SqlKind::Begin`] deferred. An owner of an earlier
+/// The statement that makes a [`crate::sql::Op::Begin`] deferred. An owner of an earlier
 /// release ignores it and never demotes the transaction.
 #[must_use]
 pub fn deferred_begin() -> Statement {
@@ -259,7 +260,7 @@ impl Shard {
         for request in waiting {
             let (QueuedRequest::Step(TransactionStep { id, .. })
             | QueuedRequest::Finish(Write { id, .. })) = request;
-            self.fail(id, ShardError::Busy);
+            self.fail(id, RequestError::Busy);
         }
     }
 
@@ -274,7 +275,7 @@ impl Shard {
     /// Runs a step of a demoted transaction on its snapshot, or queues it for the write lock.
     pub(super) fn step_demoted(&mut self, step: TransactionStep) {
         if self.is_demoted_busy(step.transaction_id) {
-            return self.fail(step.id, ShardError::Busy);
+            return self.fail(step.id, RequestError::Busy);
         }
         let Some(open) = self.writer.demoted.open.get_mut(&step.transaction_id) else { return };
         open.idle_since = self.now;
@@ -294,7 +295,7 @@ impl Shard {
     fn queue_for_lock(&mut self, step: TransactionStep) {
         let TransactionStep { id, transaction_id, transaction, deadline } = step;
         if self.writer.queue.len() >= self.limits.queue_max {
-            return self.fail(id, ShardError::Busy);
+            return self.fail(id, RequestError::Busy);
         }
         let kind = WriteKind::Resume(transaction_id);
         self.writer.enqueue(self.now, Write { id, transaction, kind, deadline });
@@ -308,13 +309,13 @@ impl Shard {
         let (rows, error) = match reply {
             Reply::Done { rows, .. } => (rows, None),
             // Only the writer can run the step, or can return the rows before the error.
-            Reply::Failed(ShardError::Sql(error))
+            Reply::Failed(RequestError::Sql(error))
                 if error.statement > 0
                     || matches!(error.kind, SqlErrorKind::ReadOnly | SqlErrorKind::Unsupported) =>
             {
                 return self.queue_for_lock(step);
             }
-            Reply::Failed(ShardError::Sql(error)) => (Vec::new(), Some(error)),
+            Reply::Failed(RequestError::Sql(error)) => (Vec::new(), Some(error)),
             _ => {
                 let lost = std::mem::replace(&mut open.reads.snapshot, SnapshotState::Unavailable);
                 self.release_snapshot(lost);
@@ -329,7 +330,7 @@ impl Shard {
     /// Commits a demoted transaction, once a quorum confirms that its reads were the owner's.
     pub(super) fn finish_demoted(&mut self, write: &Write, id: TransactionId) {
         if self.is_demoted_busy(id) {
-            return self.fail(write.id, ShardError::Busy);
+            return self.fail(write.id, RequestError::Busy);
         }
         let Some(open) = self.writer.demoted.open.remove(&id) else { return };
         self.release_snapshot(open.reads.snapshot);

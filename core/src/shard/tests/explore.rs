@@ -9,7 +9,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
-use crate::engine::Transaction;
+use crate::sql::{Consistency, SessionId, Transaction, TransactionId};
 use crate::storage::Window;
 
 struct TestRng(ChaCha8Rng);
@@ -106,24 +106,24 @@ impl InteractiveClient {
             }
             (
                 ClientCall::Finish,
-                Some(Reply::Done { .. } | Reply::Failed(ShardError::CommittedBelowQuorum { .. })),
+                Some(Reply::Done { .. } | Reply::Failed(RequestError::CommittedBelowQuorum { .. })),
             ) => {
                 self.finished += 1;
                 done.extend(self.keys.difference(&self.failed));
                 not_done.extend(self.failed.iter());
                 self.end();
             }
-            (ClientCall::Finish, Some(Reply::Failed(ShardError::TransactionLost { .. }))) => {
+            (ClientCall::Finish, Some(Reply::Failed(RequestError::TransactionLost { .. }))) => {
                 self.lost += 1;
                 self.expect_rolled_back(not_done);
             }
             // It may be committed, now or later.
-            (ClientCall::Finish, None | Some(Reply::Failed(ShardError::OutcomeUnknown))) => {
+            (ClientCall::Finish, None | Some(Reply::Failed(RequestError::OutcomeUnknown))) => {
                 self.end()
             }
             // The finish did not run. The transaction may still be open, so it is retried.
             (ClientCall::Finish, Some(Reply::Failed(_))) => {}
-            (_, Some(Reply::Failed(ShardError::TransactionLost { .. }))) => {
+            (_, Some(Reply::Failed(RequestError::TransactionLost { .. }))) => {
                 self.lost += 1;
                 self.expect_rolled_back(not_done);
             }
@@ -197,10 +197,10 @@ impl CounterClient {
                     self.end(|counter| counter.done += 1);
                 }
                 Reply::Failed(
-                    ShardError::CommittedBelowQuorum { .. } | ShardError::AlreadyDone { .. },
+                    RequestError::CommittedBelowQuorum { .. } | RequestError::AlreadyDone { .. },
                 ) => self.end(|counter| counter.done += 1),
-                Reply::Failed(ShardError::Sql(error)) => panic!("{error}"),
-                Reply::Failed(ShardError::SessionExpired) => {
+                Reply::Failed(RequestError::Sql(error)) => panic!("{error}"),
+                Reply::Failed(RequestError::SessionExpired) => {
                     self.session = None;
                     // Another attempt may or may not have applied it.
                     self.end(|counter| counter.unknown += 1);
@@ -228,7 +228,7 @@ impl Expectations {
             if let Some(acknowledged) = self.reads.remove(id) {
                 if let Reply::Done { rows, .. } = reply {
                     let seen = rows[0].rows.iter().map(|row| match row[0] {
-                        crate::engine::Value::Integer(key) => key,
+                        crate::sql::Value::Integer(key) => key,
                         _ => panic!("a key"),
                     });
                     let seen: BTreeSet<i64> = seen.collect();
@@ -239,10 +239,10 @@ impl Expectations {
             }
             let Some(key) = self.pending.remove(id) else { continue };
             match reply {
-                Reply::Done { .. } | Reply::Failed(ShardError::CommittedBelowQuorum { .. }) => {
+                Reply::Done { .. } | Reply::Failed(RequestError::CommittedBelowQuorum { .. }) => {
                     self.done.insert(key);
                 }
-                Reply::Failed(ShardError::OutcomeUnknown)
+                Reply::Failed(RequestError::OutcomeUnknown)
                 | Reply::Compared { .. }
                 | Reply::Session { .. }
                 | Reply::Began { .. }
@@ -310,7 +310,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     let counter = &expected.counter;
     let in_flight = i64::from(counter.current.is_some());
     let applied = match world.hosts[&nodes[0]].engine.table("t")[&CounterClient::ROW] {
-        crate::engine::Value::Integer(value) => value - 1,
+        crate::sql::Value::Integer(value) => value - 1,
         ref other => panic!("{other:?}"),
     };
     assert!(

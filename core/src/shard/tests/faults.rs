@@ -4,6 +4,7 @@ use super::super::*;
 use super::world::*;
 use crate::engine::{Engine as _, Fault};
 use crate::marks::reaches;
+use crate::sql::Consistency;
 
 #[test]
 fn failed_engine_commit_is_reapplied_and_acknowledged() {
@@ -43,7 +44,7 @@ fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
     assert!(reason.contains("the copy is ahead of the log, which ends at entry"), "{reason}");
     let id = world.write(owner, insert(9));
     world.run(100);
-    assert!(matches!(world.error(id), ShardError::CopyUnusable(_)));
+    assert!(matches!(world.error(id), RequestError::CopyUnusable(_)));
     assert_eq!(world.keys(owner).len(), 4);
 }
 
@@ -341,8 +342,7 @@ fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
     world.run(1500);
     for id in [lost, read] {
         let error = world.error(id);
-        let has_reason =
-            matches!(&error, ShardError::CopyUnusable(reason) if reason.contains("not a database"));
+        let has_reason = matches!(&error, RequestError::CopyUnusable(reason) if reason.contains("not a database"));
         assert!(has_reason, "{error:?}");
     }
 }

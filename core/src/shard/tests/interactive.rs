@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Rows, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
+use crate::sql::{Consistency, Rows, SessionId, SqlErrorKind, Transaction, TransactionId, Value};
 
 /// Three voters, their owner and a transaction open on it.
 fn with_transaction() -> (World, NodeId, TransactionId) {
@@ -40,7 +40,7 @@ fn stepped(world: &World, id: RequestId) -> Vec<Rows> {
 #[track_caller]
 fn assert_lost(world: &World, id: RequestId, expected: &str) {
     match world.error(id) {
-        ShardError::TransactionLost { reason } if reason.contains(expected) => {}
+        RequestError::TransactionLost { reason } if reason.contains(expected) => {}
         other => panic!("{other:?} does not contain {expected:?}"),
     }
 }
@@ -242,7 +242,7 @@ fn non_owner_redirects_transaction_requests() {
     let step = world.step(other, txn, insert(1));
     let abandon = world.rollback(other, txn);
     for id in [begin, step, abandon] {
-        assert_eq!(world.error(id), ShardError::NotOwner { owner: Some(owner) });
+        assert_eq!(world.error(id), RequestError::NotOwner { owner: Some(owner) });
     }
 }
 
@@ -279,7 +279,7 @@ fn finish_of_a_lost_transaction_is_never_executed() {
     let expired = world.finish(next, txn, Some(idempotency_key(unknown, 1, 0)));
     world.settle();
     assert_lost(&world, finish, "changed");
-    assert_eq!(world.error(expired), ShardError::SessionExpired);
+    assert_eq!(world.error(expired), RequestError::SessionExpired);
     assert!(world.keys(next).is_empty());
     // The session recorded nothing, so the sequence number can be reused.
     let write = world.send_and_settle(next, insert(2), idempotent(session, 1, 0));
@@ -306,7 +306,7 @@ fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
     let abandon = world.rollback(old, txn);
     world.settle();
     for id in [finish, step, abandon] {
-        assert_eq!(world.error(id), ShardError::NotOwner { owner: None });
+        assert_eq!(world.error(id), RequestError::NotOwner { owner: None });
     }
 }
 
@@ -348,10 +348,10 @@ fn second_finish_without_a_session_reports_already_done() {
     let step = world.step(owner, txn, insert(2));
     world.settle();
     let at = world.done_at(first);
-    assert_eq!(world.error(second), ShardError::AlreadyDone { at });
+    assert_eq!(world.error(second), RequestError::AlreadyDone { at });
     let error = world.error(step);
     assert!(
-        matches!(error, ShardError::OutcomeUnknown | ShardError::AlreadyDone { .. }),
+        matches!(error, RequestError::OutcomeUnknown | RequestError::AlreadyDone { .. }),
         "{error}"
     );
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1]);
@@ -380,7 +380,7 @@ fn finish_without_a_write_quorum_leaves_the_transaction_open() {
     world.run(1000);
     let id = world.finish(owner, txn, None);
     world.settle();
-    assert!(matches!(world.error(id), ShardError::NoQuorum { .. }), "{:?}", world.error(id));
+    assert!(matches!(world.error(id), RequestError::NoQuorum { .. }), "{:?}", world.error(id));
     world.start(other);
     world.run(500);
     let id = world.finish(owner, txn, None);
@@ -427,7 +427,7 @@ fn transfer_to_the_preferred_owner_waits_and_blocks_new_transactions() {
     world.run(1000);
     world.assert_done(id);
     assert_eq!(world.owner(), Some(preferred));
-    assert!(matches!(world.error(next), ShardError::NotOwner { .. }));
+    assert!(matches!(world.error(next), RequestError::NotOwner { .. }));
     assert!(world.keys(preferred).contains(&1));
 }
 
@@ -466,7 +466,7 @@ fn sealing_aborts_the_transaction_immediately() {
     assert_lost(&world, step, "another cluster");
     assert!(world.shard(owner).is_sealed());
     let begin = world.begin(owner);
-    assert!(matches!(world.error(begin), ShardError::NotOwner { .. }));
+    assert!(matches!(world.error(begin), RequestError::NotOwner { .. }));
     assert!(world.keys(owner).is_empty());
 }
 
@@ -528,7 +528,7 @@ fn queued_requests_are_bounded() {
     let finish = world.finish(owner, txn, None);
     let busy = steps.iter().filter(|id| world.replies.contains_key(id)).count();
     assert_eq!(busy, 40 - 17, "one runs, and sixteen wait");
-    assert_eq!(world.error(finish), ShardError::Busy);
+    assert_eq!(world.error(finish), RequestError::Busy);
     world.settle();
     finish_ok(&mut world, owner, txn);
     assert_eq!(world.keys(owner).len(), 17);

@@ -2,8 +2,8 @@
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Transaction, Value};
 use crate::marks::reaches;
+use crate::sql::{Consistency, Transaction, Value};
 
 #[test]
 fn preferred_node_becomes_owner_without_losing_writes() {
@@ -17,7 +17,7 @@ fn preferred_node_becomes_owner_without_losing_writes() {
         let applied = world.keys(preferred).contains(&key);
         match &world.replies[&id] {
             Reply::Done { .. } => assert!(applied, "{key}"),
-            Reply::Failed(ShardError::NotOwner { .. }) => assert!(!applied, "{key}"),
+            Reply::Failed(RequestError::NotOwner { .. }) => assert!(!applied, "{key}"),
             other => panic!("{other:?}"),
         }
     }
@@ -66,7 +66,7 @@ fn new_owner_applies_its_log_before_running_writes() {
     assert!(world.shard(next).log().is_established_leader());
     // Its copy has not applied the row yet. A duplicate key must still fail.
     let id = world.write_and_settle(next, insert(1));
-    assert!(matches!(world.error(id), ShardError::Sql(_)), "{:?}", world.replies[&id]);
+    assert!(matches!(world.error(id), RequestError::Sql(_)), "{:?}", world.replies[&id]);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn leader_runs_nothing_until_it_knows_the_commit_index() {
     let id = world.write(next, insert(1));
     while world.step_engine(next) {}
     world.settle();
-    assert!(matches!(world.error(id), ShardError::Sql(_)), "{:?}", world.replies[&id]);
+    assert!(matches!(world.error(id), RequestError::Sql(_)), "{:?}", world.replies[&id]);
     assert_eq!(world.shard(third).broken(), None);
 }
 
@@ -144,7 +144,7 @@ fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
         Transaction::new([add(1, 7).into_statements(), insert(3).into_statements()].concat());
     let mixed = world.write(owner, mixed);
     let update = world.write_and_settle(owner, add(1, 5));
-    let away = ShardError::OwnerAway { owner: "usa".to_owned() };
+    let away = RequestError::OwnerAway { owner: "usa".to_owned() };
     assert_eq!(world.error(refused), away);
     assert_eq!(world.error(mixed), away, "the transaction is rejected as a whole");
     world.assert_done(update);
@@ -162,11 +162,11 @@ fn insert_is_redirected_while_the_static_owner_is_reachable() {
     // No preferred owner is set, so leadership is not transferred.
     world.update_policy(|policy| policy.static_owner = static_owner(Some(next)));
     let id = world.write_and_settle(owner, insert(1));
-    assert_eq!(world.error(id), ShardError::NotOwner { owner: None });
+    assert_eq!(world.error(id), RequestError::NotOwner { owner: None });
     world.isolate(next);
     let leader = world.owner_after(1500);
     let id = world.write_and_settle(leader, insert(1));
-    let away = ShardError::OwnerAway { owner: "usa".to_owned() };
+    let away = RequestError::OwnerAway { owner: "usa".to_owned() };
     let error = world.error(id);
     assert_eq!(error, away, "the owner is unreachable although the configuration still lists it");
 }

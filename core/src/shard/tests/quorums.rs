@@ -38,7 +38,7 @@ fn one_of_two_copies_rejects_writes_and_names_the_missing_voter() {
     assert_eq!(world.owner(), Some(tie));
     let id = world.write_and_settle(tie, insert(1));
     let missing = vec![down];
-    assert_eq!(world.error(id), ShardError::NoQuorum { missing, needed: 2, voters: 2 });
+    assert_eq!(world.error(id), RequestError::NoQuorum { missing, needed: 2, voters: 2 });
     world.start(down);
     world.run(3000);
     let id = world.write(tie, insert(2));
@@ -69,9 +69,12 @@ fn losing_a_copy_under_quorum_all_commits_below_quorum() {
     assert!(!world.replies.contains_key(&id), "committed, but not on all copies");
     assert!(world.keys(owner).contains(&2));
     world.run(5200);
-    assert!(matches!(world.error(id), ShardError::CommittedBelowQuorum { .. }));
+    assert!(matches!(world.error(id), RequestError::CommittedBelowQuorum { .. }));
     let id = world.write_and_settle(owner, insert(3));
-    assert_eq!(world.error(id), ShardError::NoQuorum { missing: vec![slow], needed: 3, voters: 3 });
+    assert_eq!(
+        world.error(id),
+        RequestError::NoQuorum { missing: vec![slow], needed: 3, voters: 3 }
+    );
 }
 
 #[test]
@@ -94,7 +97,7 @@ fn partitioned_owner_reports_an_unknown_outcome() {
     world.isolate(owner);
     let id = world.write(owner, insert(1));
     world.run(6000);
-    assert_eq!(world.error(id), ShardError::OutcomeUnknown);
+    assert_eq!(world.error(id), RequestError::OutcomeUnknown);
     assert!(!world.keys(owner).contains(&1), "the open batch is rolled back");
     let next = world.owner().expect("the majority elects an owner");
     world.write_ok(next, insert(2));
@@ -182,9 +185,9 @@ fn failed_transaction_in_a_batch_below_quorum_gets_its_own_error() {
     let bad = world.write(owner, insert(1));
     world.run(6000);
     for id in [before, good] {
-        assert!(matches!(world.error(id), ShardError::CommittedBelowQuorum { .. }));
+        assert!(matches!(world.error(id), RequestError::CommittedBelowQuorum { .. }));
     }
-    assert!(matches!(world.error(bad), ShardError::Sql(_)), "{:?}", world.error(bad));
+    assert!(matches!(world.error(bad), RequestError::Sql(_)), "{:?}", world.error(bad));
 }
 
 /// A shard with write quorum `all` whose logs are compacted as early as possible.
@@ -217,10 +220,10 @@ fn retry_is_not_acknowledged_by_a_later_membership() {
     let at = world.shard(owner).position().index;
     remove_and_compact(&mut world, owner, slow, at);
     world.run(6000);
-    assert!(matches!(world.error(first), ShardError::CommittedBelowQuorum { .. }));
+    assert!(matches!(world.error(first), RequestError::CommittedBelowQuorum { .. }));
     let again = world.send(owner, insert(1), keyed(1));
     world.run(6000);
-    assert!(matches!(world.error(again), ShardError::CommittedBelowQuorum { .. }));
+    assert!(matches!(world.error(again), RequestError::CommittedBelowQuorum { .. }));
     let fresh = world.send_and_settle(owner, insert(2), keyed(2));
     world.assert_done(fresh);
 }
@@ -237,7 +240,7 @@ fn write_quorum_uses_the_entrys_membership_after_compaction() {
     remove_and_compact(&mut world, owner, slow, at);
     assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
     world.run(6000);
-    assert!(matches!(world.error(id), ShardError::CommittedBelowQuorum { .. }));
+    assert!(matches!(world.error(id), RequestError::CommittedBelowQuorum { .. }));
 }
 
 #[test]
@@ -266,6 +269,6 @@ fn overwritten_entry_is_reported_as_not_applied() {
     assert!(!world.replies.contains_key(&id), "the outcome is not known yet");
     world.cut.clear();
     world.run(1500);
-    assert_eq!(world.error(id), ShardError::NotOwner { owner: Some(next) });
+    assert_eq!(world.error(id), RequestError::NotOwner { owner: Some(next) });
     assert!([A, B, C].into_iter().all(|n| world.keys(n) == [2].into()));
 }

@@ -2,7 +2,8 @@
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Engine, Position};
+use crate::engine::Engine;
+use crate::sql::{Consistency, Position};
 
 #[test]
 fn local_read_never_sees_an_open_batch() {
@@ -34,7 +35,7 @@ fn read_with_a_position_waits_for_that_entry() {
     let far = Position { index: crate::ids::Index(at.index.0 + 1000), ..at };
     let id = world.read(slow, Consistency::AtLeast(far));
     world.run(5200);
-    assert_eq!(world.error(id), ShardError::TimedOut);
+    assert_eq!(world.error(id), RequestError::TimedOut);
 }
 
 /// Seed 8108033: a write is acknowledged at the Raft commit, shortly before the owner's copy has
@@ -69,9 +70,9 @@ fn linearizable_read_requires_a_quorum() {
     world.isolate(owner);
     let id = world.read(owner, Consistency::Linearizable);
     world.run(3000);
-    assert!(matches!(world.error(id), ShardError::NotOwner { .. }));
+    assert!(matches!(world.error(id), RequestError::NotOwner { .. }));
     let id = world.read(owner, Consistency::Linearizable);
-    assert!(matches!(world.error(id), ShardError::NotOwner { .. }));
+    assert!(matches!(world.error(id), RequestError::NotOwner { .. }));
 }
 
 #[test]
@@ -81,7 +82,7 @@ fn offline_copy_serves_no_local_reads() {
     let other = world.other_than(owner);
     world.with(other, |shard, now| shard.set_policy(now, policy));
     let id = world.read(other, Consistency::Local);
-    assert!(matches!(world.error(id), ShardError::Unavailable(_)));
+    assert!(matches!(world.error(id), RequestError::Unavailable(_)));
 }
 
 #[test]
@@ -184,7 +185,7 @@ fn query_on_an_older_replacement_copy_is_rejected() {
     host.engine = older;
     host.calls.push_front(query);
     world.step_engine(owner);
-    assert!(matches!(world.error(id), ShardError::Unavailable(_)));
+    assert!(matches!(world.error(id), RequestError::Unavailable(_)));
     let id = world.read(owner, Consistency::AtLeast(at));
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 2, "the copy has caught up");

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Engine as _, SqlErrorKind, Transaction};
+use crate::engine::Engine as _;
 use crate::marks::reaches;
 use crate::protocol::Protocol;
 use crate::space::{Disk, DiskSpace, SpaceLevel};
+use crate::sql::{Consistency, SqlErrorKind, Transaction};
 
 const ROWS: usize = 40;
 
@@ -164,7 +165,7 @@ fn request_that_times_out_inside_a_run_is_answered_once() {
     let id = world.send_within(owner, large(), WriteKind::Plain, Duration::from_millis(10));
     run_until(&mut world, |world| world.replies.contains_key(&id));
     assert!(world.shard(owner).runs.is_sending());
-    assert_eq!(world.error(id), ShardError::OutcomeUnknown);
+    assert_eq!(world.error(id), RequestError::OutcomeUnknown);
     assert_rows(&mut world, ROWS);
 }
 
@@ -190,7 +191,7 @@ fn run_is_abandoned_when_its_client_is_gone() {
     let (mut world, owner) = with_small_entries();
     let id = start_run(&mut world, owner, WriteKind::Plain);
     world.with(owner, |shard, now| shard.cancel(now, id));
-    assert_eq!(world.error(id), ShardError::TimedOut);
+    assert_eq!(world.error(id), RequestError::TimedOut);
     assert_rows(&mut world, 0);
 }
 
@@ -226,7 +227,7 @@ fn shard_with_an_older_server_proposes_no_chunks() {
     world.sql.effect_bytes = 40;
     world.update_policy(|policy| policy.protocol = Protocol(4));
     let id = world.write_and_settle(owner, large());
-    let ShardError::Sql(error) = world.error(id) else { panic!("{:?}", world.error(id)) };
+    let RequestError::Sql(error) = world.error(id) else { panic!("{:?}", world.error(id)) };
     assert_eq!(error.kind, SqlErrorKind::TooLarge);
     assert!(error.message.contains("older release"), "{error}");
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::super::*;
 use super::world::*;
 use crate::configuration::QuorumRule;
-use crate::engine::{Position, SqlErrorKind, Transaction, Value};
 use crate::marks::reaches;
+use crate::sql::{Position, SessionId, SqlErrorKind, Transaction, Value};
 
 fn with_session() -> (World, NodeId, SessionId) {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
@@ -45,7 +45,7 @@ fn full_session_accepts_the_request_that_holds_back_its_acknowledgements() {
         world.assert_done(id);
     }
     let refused = world.send_and_settle(owner, add(1, 1), idempotent(session, 4, 0));
-    assert_eq!(world.error(refused), ShardError::Busy);
+    assert_eq!(world.error(refused), RequestError::Busy);
     for (sequence, acknowledged) in [(1, 0), (4, 3)] {
         let kind = idempotent(session, sequence, acknowledged);
         let id = world.send_and_settle(owner, add(1, 1), kind);
@@ -95,8 +95,8 @@ fn duplicates_in_one_batch_are_applied_once() {
 fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
     let (mut world, owner, session) = with_session();
     let refused = world.send_and_settle(owner, insert(1), idempotent(session, 1, 0));
-    let kind = |error: ShardError| match error {
-        ShardError::Sql(error) => error.kind,
+    let kind = |error: RequestError| match error {
+        RequestError::Sql(error) => error.kind,
         other => panic!("{other}"),
     };
     assert_eq!(kind(world.error(refused)), SqlErrorKind::Constraint);
@@ -129,7 +129,7 @@ fn acknowledged_responses_are_dropped_and_never_rerun() {
     assert_eq!(metadata.len(), 2, "one session record and the identity record");
     assert!(metadata.values().all(|record| record.len() < 100), "{metadata:?}");
     let late = world.send_and_settle(owner, add(1, 1), idempotent(session, 3, 2));
-    assert_eq!(world.error(late), ShardError::Superseded);
+    assert_eq!(world.error(late), RequestError::Superseded);
     assert_eq!(value(&world, 1), Some(Value::Integer(21)));
 }
 
@@ -156,7 +156,7 @@ fn unused_session_expires_in_log_time() {
     }
     assert_eq!(world.owner(), Some(owner));
     let id = world.send_and_settle(owner, add(1, 1), idempotent(session, 1, 0));
-    assert_eq!(world.error(id), ShardError::SessionExpired);
+    assert_eq!(world.error(id), RequestError::SessionExpired);
     assert_eq!(value(&world, 1), Some(Value::Integer(71)));
     world.run(200);
     for node in [A, B, C] {
@@ -193,7 +193,7 @@ fn full_table_evicts_the_least_recently_used_session_on_every_copy() {
     world.limits.sessions_max = 100;
     let owner = world.restart_and_elect();
     let evicted = world.send_and_settle(owner, add(1, 1), idempotent(second, 1, 0));
-    assert_eq!(world.error(evicted), ShardError::SessionExpired);
+    assert_eq!(world.error(evicted), RequestError::SessionExpired);
     let kept = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
     world.assert_done(kept);
     assert_eq!(value(&world, 1), Some(Value::Integer(3)));
@@ -212,7 +212,7 @@ fn session_used_by_a_batch_is_not_evicted_by_it() {
     let retry = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
     assert_eq!(world.done_at(write), world.done_at(retry));
     let evicted = world.send_and_settle(owner, add(1, 1), idempotent(second, 1, 0));
-    assert_eq!(world.error(evicted), ShardError::SessionExpired);
+    assert_eq!(world.error(evicted), RequestError::SessionExpired);
 }
 
 #[test]
@@ -224,14 +224,14 @@ fn only_expired_sessions_make_room_during_a_rolling_upgrade() {
     let owner = world.restart_and_elect();
     let old = [(); 2].map(|()| world.session(owner));
     let third = world.send_and_settle(owner, Transaction::default(), WriteKind::OpenSession);
-    assert_eq!(world.error(third), ShardError::Busy);
+    assert_eq!(world.error(third), RequestError::Busy);
     // Nothing is written meanwhile, and only an entry removes sessions from the table.
     world.run(5000);
     let new = [(); 2].map(|()| world.session(owner));
     assert!(new.iter().all(|session| !old.contains(session)));
     let third = world.send(owner, Transaction::default(), WriteKind::OpenSession);
     world.run(200);
-    assert_eq!(world.error(third), ShardError::Busy);
+    assert_eq!(world.error(third), RequestError::Busy);
     for node in [A, B, C] {
         let metadata = world.hosts[&node].engine.committed_metadata();
         assert_eq!(metadata.len(), 3, "{node:?} keeps only two sessions and its identity record");
@@ -246,7 +246,7 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
     let unopened = SessionId { number: 9, ..session };
     for unknown in [wrong_term, unopened] {
         let id = world.send_and_settle(owner, add(1, 1), idempotent(unknown, 1, 0));
-        assert_eq!(world.error(id), ShardError::SessionExpired);
+        assert_eq!(world.error(id), RequestError::SessionExpired);
     }
     world.write(owner, add(1, 1));
     let ids: Vec<RequestId> = (0..300)
@@ -310,7 +310,7 @@ fn oversized_response_is_replayed_as_already_done() {
     let first = world.send_and_settle(owner, large.clone(), idempotent(session, 1, 0));
     let at = world.done_at(first);
     let again = world.send_and_settle(owner, large, idempotent(session, 1, 0));
-    assert_eq!(world.error(again), ShardError::AlreadyDone { at });
+    assert_eq!(world.error(again), RequestError::AlreadyDone { at });
 }
 
 #[test]
@@ -342,8 +342,8 @@ fn oversized_error_is_not_replayed_as_success() {
             world.send_and_settle(owner, sql("CREATE TABLE t (k)"), idempotent(session, 1, 0));
         world.error(request)
     });
-    let ShardError::Sql(first) = &errors[0] else { panic!("{errors:?}") };
-    let ShardError::Sql(again) = &errors[1] else { panic!("{errors:?}") };
+    let RequestError::Sql(first) = &errors[0] else { panic!("{errors:?}") };
+    let RequestError::Sql(again) = &errors[1] else { panic!("{errors:?}") };
     assert_eq!((first.kind, first.code), (again.kind, again.code));
     assert_ne!(first.message, again.message);
 }
@@ -381,7 +381,7 @@ fn caretaker_rejection_is_not_final_even_below_quorum() {
     let update = world.write(owner, add(1, 5));
     let refused = world.send_and_settle(owner, insert(2), idempotent(session, 1, 0));
     world.run(5200);
-    assert!(matches!(world.error(update), ShardError::CommittedBelowQuorum { .. }));
+    assert!(matches!(world.error(update), RequestError::CommittedBelowQuorum { .. }));
     let reply = world.error(refused);
     assert!(!reply.is_final(), "{reply:?}");
     world.cut.clear();
@@ -404,7 +404,7 @@ fn stale_leader_does_not_report_a_newer_session_as_expired() {
     world.cut.clear();
     world.run(2000);
     let reply = &world.replies[&id];
-    assert!(!matches!(reply, Reply::Failed(ShardError::SessionExpired)), "{reply:?}");
+    assert!(!matches!(reply, Reply::Failed(RequestError::SessionExpired)), "{reply:?}");
 }
 
 #[test]

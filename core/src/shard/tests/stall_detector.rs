@@ -16,7 +16,7 @@ fn stalled_owner_steps_down_until_its_engine_responds() {
     let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let error = world.error(stalled);
-    assert!(matches!(error, ShardError::NotOwner { .. }), "{error:?}");
+    assert!(matches!(error, RequestError::NotOwner { .. }), "{error:?}");
     let id = world.write(next, insert(2));
     world.run_but(1000, &[owner]);
     world.assert_done(id);
@@ -55,7 +55,7 @@ fn stalled_owner_without_a_successor_fails_waiting_requests() {
     world.run_but(1000, &[owner]);
     for id in [running, waiting] {
         let error = world.error(id);
-        assert!(matches!(error, ShardError::Unavailable(_)), "{error:?}");
+        assert!(matches!(error, RequestError::Unavailable(_)), "{error:?}");
     }
     world.run(1000);
     assert_eq!(world.keys(owner), [].into(), "the failed writes are not applied");

@@ -8,13 +8,15 @@ use rand_core::SeedableRng as _;
 
 use super::super::*;
 use crate::engine::memory::MemoryEngine;
-use crate::engine::{
-    ContentHash, Engine as _, Fault, Reader as _, Rows, SqlLimits, Statement, Transaction, Value,
-};
+use crate::engine::{ContentHash, Engine as _, Fault, Reader as _, SqlLimits};
 use crate::ids::LogId;
 use crate::raft::{
     ConfigVersion, Entry, Limits, Membership, MembershipChange, Payload, RaftSettings, Snapshot,
     UnreadableEntry, VoterSet,
+};
+use crate::sql::{
+    Consistency, IdempotencyKey, Rows, SessionId, ShardId, Statement, Transaction, TransactionId,
+    Value,
 };
 use crate::storage::{HardState, RecoveredLog};
 
@@ -642,7 +644,7 @@ impl World {
         self.done_at(id);
     }
 
-    pub(super) fn error(&self, id: RequestId) -> ShardError {
+    pub(super) fn error(&self, id: RequestId) -> RequestError {
         match &self.replies[&id] {
             Reply::Failed(error) => error.clone(),
             other => panic!("{id:?} is {other:?}"),

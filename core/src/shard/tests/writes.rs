@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::super::*;
 use super::world::*;
-use crate::engine::{Engine as _, ExecuteResult, SqlErrorKind, SqlLimits, Value};
+use crate::engine::{Engine as _, ExecuteResult, SqlLimits};
+use crate::sql::{Consistency, SqlErrorKind, Value};
 
 #[test]
 fn write_is_acknowledged_after_commit_and_reaches_every_copy() {
@@ -32,7 +33,7 @@ fn no_request_is_answered_before_its_entry_commits() {
     }
     assert!(world.replies.keys().all(|id| ![good, bad, seen].contains(id)));
     world.settle();
-    assert!(matches!(world.error(bad), ShardError::Sql(e) if e.kind == SqlErrorKind::Statement));
+    assert!(matches!(world.error(bad), RequestError::Sql(e) if e.kind == SqlErrorKind::Statement));
     assert_eq!(world.rows(seen)[0].rows, [[Value::Integer(1), Value::Integer(1)]]);
     assert_eq!(world.rows(good)[0].affected, 1);
 }
@@ -103,7 +104,7 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
     let duplicate = world.write(owner, both);
     let third = world.write(owner, insert(3));
     world.run(200);
-    let ShardError::Sql(error) = world.error(duplicate) else { panic!("not a SQL error") };
+    let RequestError::Sql(error) = world.error(duplicate) else { panic!("not a SQL error") };
     assert_eq!((error.kind, error.statement), (SqlErrorKind::Constraint, 1));
     world.assert_done(third);
     assert_eq!(world.keys(world.other_than(owner)), [1, 3].into());
@@ -121,7 +122,7 @@ fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
     let refused = world.write_and_settle(owner, large);
     assert!(ids.iter().all(|id| matches!(world.replies[id], Reply::Done { .. })));
     let error = world.error(refused);
-    assert!(matches!(error, ShardError::Sql(e) if e.kind == SqlErrorKind::TooLarge));
+    assert!(matches!(error, RequestError::Sql(e) if e.kind == SqlErrorKind::TooLarge));
     assert_eq!(world.keys(owner).len(), 20);
 }
 
@@ -130,7 +131,7 @@ fn non_owner_redirects_writes_to_the_owner() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     let id = world.write(other, insert(1));
-    assert_eq!(world.error(id), ShardError::NotOwner { owner: Some(owner) });
+    assert_eq!(world.error(id), RequestError::NotOwner { owner: Some(owner) });
     world.settle();
     assert!(world.keys(owner).is_empty());
 }
@@ -154,9 +155,9 @@ fn full_queue_reports_busy_and_timed_out_writes_are_not_applied() {
     let ids: Vec<RequestId> =
         (0..i64::try_from(max).unwrap() + 2).map(|key| world.write(owner, insert(key))).collect();
     // The first write is executing, so one more than the limit is accepted.
-    assert_eq!(world.error(ids[max + 1]), ShardError::Busy);
+    assert_eq!(world.error(ids[max + 1]), RequestError::Busy);
     world.run_but(6000, &[owner]);
-    assert_eq!(world.error(ids[5]), ShardError::TimedOut);
+    assert_eq!(world.error(ids[5]), RequestError::TimedOut);
     world.settle();
     assert!(!world.keys(owner).contains(&5));
 }
@@ -215,7 +216,7 @@ fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
     let ddl = world.send_within(owner, long, WriteKind::Plain, hour);
     let queued = world.write(owner, insert(1));
     world.run_but(6000, &[owner]);
-    assert_eq!(world.error(queued), ShardError::TimedOut);
+    assert_eq!(world.error(queued), RequestError::TimedOut);
     world.settle();
     world.assert_done(ddl);
     assert!(world.keys(owner).is_empty());

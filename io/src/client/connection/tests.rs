@@ -6,8 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use quorate_core::client::{ReadConsistency, RequestKind, greeting};
-use quorate_core::engine::{Position, Rows, Statement, Value};
-use quorate_core::shard::{Reply, SessionId, ShardId, SqlKind};
+use quorate_core::sql::{Op, Position, Reply, Rows, SessionId, ShardId, Statement, Value};
 use quorate_core::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
@@ -34,8 +33,8 @@ fn respond(message: ToServer) -> ToClient {
     let at = Position { index: Index(1), term: Term(1) };
     let row = |value| vec![Rows { rows: vec![vec![value]], ..Rows::default() }];
     let reply = match kind {
-        SqlKind::OpenSession => Reply::Session { session: SessionId { at, number: 0 } },
-        SqlKind::Read(_) => Reply::Done { at, rows: row(Value::Text(large_text())) },
+        Op::OpenSession => Reply::Session { session: SessionId { at, number: 0 } },
+        Op::Read(_) => Reply::Done { at, rows: row(Value::Text(large_text())) },
         _ => Reply::Done { at, rows: Vec::new() },
     };
     let of = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(7) };

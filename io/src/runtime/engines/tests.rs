@@ -1,8 +1,9 @@
 //! Tests of the engine threads: recovery from panics, concurrent reads and WAL truncation.
 
 use bytes::Bytes;
-use quorate_core::engine::{Effect, Fault, Outcome};
+use quorate_core::engine::{Effect, Fault};
 use quorate_core::shard::RequestId;
+use quorate_core::sql::Outcome;
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 

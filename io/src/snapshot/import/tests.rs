@@ -1,8 +1,9 @@
 //! An import reproduces the source at a new position and leaves the source unchanged.
 
 use quorate_core::configuration::ImportOrigin;
-use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Transaction, Value};
+use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
 use quorate_core::raft::Entry;
+use quorate_core::sql::{Transaction, Value};
 use quorate_core::{ClusterId, HardState, StorageOp, Term};
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@
 //! trigger or an added column when it creates them.
 
 use quorate_core::Protocol;
-use quorate_core::engine::SqlErrorKind;
+use quorate_core::sql::SqlErrorKind;
 
 use super::extensions;
 use crate::sqlite::errors::{ExecError, refusal};

@@ -5,7 +5,7 @@
 //! answer is therefore "yes" only with proof. Without proof the engine rolls the statement back,
 //! which is always consistent.
 
-use quorate_core::engine::{SqlError, SqlErrorKind};
+use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::{Connection, ffi};
 
 /// The P2 operand of a `Halt` instruction for `FAIL`: `OE_Fail` in SQLite's `sqliteInt.h`.

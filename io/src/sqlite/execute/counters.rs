@@ -7,7 +7,7 @@
 use std::ffi::CStr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_core::engine::ConnectionState;
+use quorate_core::sql::ConnectionState;
 use rusqlite::Connection;
 
 use super::settings::Settings;

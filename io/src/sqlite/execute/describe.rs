@@ -5,7 +5,7 @@
 //! column; then `parameter` with the name of each parameter, which is NULL for `?` and for unused
 //! numbers.
 
-use quorate_core::engine::{Column, Rows, Value};
+use quorate_core::sql::{Column, Rows, Value};
 use rusqlite::Statement;
 
 use super::authorizer::StatementInfo;

@@ -8,10 +8,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_core::engine::{
-    ConnectionState, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, StepResult,
-    Transaction,
-};
+use quorate_core::engine::{Fault, SqlLimits, StepResult};
+use quorate_core::sql::{ConnectionState, Rows, SqlError, SqlErrorKind, Statement, Transaction};
 
 use super::executor::Executor;
 use super::savepoints::{Savepoint, SavepointCommand};

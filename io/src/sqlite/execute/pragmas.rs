@@ -7,7 +7,7 @@
 //!
 //! All names are in lower case.
 
-use quorate_core::engine::{Column, Rows, Value};
+use quorate_core::sql::{Column, Rows, Value};
 
 use super::settings::Setting;
 

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use quorate_core::engine::{
-    ConnectionState, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits,
-    Transaction,
-};
+use quorate_core::engine::{Fault, Reader, SqlLimits};
 use quorate_core::spool::split_hint;
+use quorate_core::sql::{
+    ConnectionState, Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction,
+};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -220,7 +220,7 @@ impl SqliteReader {
 
     fn run_statement(
         &mut self,
-        statement: &quorate_core::engine::Statement,
+        statement: &quorate_core::sql::Statement,
         limits: &SqlLimits,
         budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {

@@ -1,7 +1,8 @@
 //! Collects the rows of statements: in memory while they fit in a reply, and otherwise in a spool.
 
-use quorate_core::engine::{Column, SqlErrorKind, SqlLimits, Statement, Value};
+use quorate_core::engine::SqlLimits;
 use quorate_core::spool::{Cell, split_hint};
+use quorate_core::sql::{Column, SqlErrorKind, Statement, Value};
 use rusqlite::types::ValueRef;
 
 use crate::spool::{SpoolWriter, Spooler};

@@ -1,7 +1,8 @@
 //! `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` in an interactive transaction, which client libraries
 //! use for nested transactions. Captured effects are rolled back together with the rows.
 
-use quorate_core::engine::{Fault, Rows, SqlError, SqlErrorKind};
+use quorate_core::engine::Fault;
+use quorate_core::sql::{Rows, SqlError, SqlErrorKind};
 
 use super::executor::Executor;
 use super::interactive::{InteractiveState, RollbackPoint};

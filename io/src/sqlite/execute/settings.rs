@@ -1,10 +1,11 @@
 //! Pragmas that change how one client's statements behave.
 //!
-//! The client keeps their values in its [`quorate_core::engine::ConnectionState`]. They are set on
+//! The client keeps their values in its [`quorate_core::sql::ConnectionState`]. They are set on
 //! a shared connection for the duration of one statement, so they never affect another client or
 //! the engine's own statements.
 
-use quorate_core::engine::{Fault, Rows, Statement};
+use quorate_core::engine::Fault;
+use quorate_core::sql::{Rows, Statement};
 use rusqlite::Connection;
 
 use super::executor::Executor;

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_core::engine::{Column, Rows, SqlErrorKind, SqlLimits, Statement, Value};
+use quorate_core::engine::SqlLimits;
 use quorate_core::spool::split_hint;
+use quorate_core::sql::{Column, Rows, SqlErrorKind, Statement, Value};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};

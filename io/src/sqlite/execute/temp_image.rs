@@ -5,7 +5,7 @@
 //! `temp` schema and insert rows there, under the authorizer and the limits of the request.
 
 use bytes::Bytes;
-use quorate_core::engine::SqlErrorKind;
+use quorate_core::sql::SqlErrorKind;
 use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error, ErrorCode, OptionalExtension as _, params_from_iter};

@@ -6,7 +6,7 @@
 //! connection receives an [image](super::temp_image) of the objects and sends it with each request.
 
 use bytes::Bytes;
-use quorate_core::engine::{ConnectionState, SqlErrorKind};
+use quorate_core::sql::{ConnectionState, SqlErrorKind};
 
 use super::executor::Executor;
 use super::temp_image;

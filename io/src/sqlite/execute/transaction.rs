@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{
-    ConnectionState, Fault, Outcome, Rows, SqlError, SqlErrorKind, SqlLimits, Statement,
-    Transaction, WriteRights,
+use quorate_core::engine::{Fault, SqlLimits, WriteRights};
+use quorate_core::sql::{
+    ConnectionState, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction,
 };
 use rusqlite::config::DbConfig;
 

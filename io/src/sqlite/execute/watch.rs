@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, SqlError, SqlErrorKind};
+use quorate_core::engine::Fault;
+use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::{Connection, InterruptHandle};
 
 use super::watchdog;

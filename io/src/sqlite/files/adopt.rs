@@ -9,7 +9,8 @@ use std::io::Read as _;
 use std::path::Path;
 
 use quorate_core::Protocol;
-use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::engine::{Fault, MetadataRecord};
+use quorate_core::sql::Position;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};

@@ -12,7 +12,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_core::engine::{Fault, MetadataRecord, Position};
+use quorate_core::engine::{Fault, MetadataRecord};
+use quorate_core::sql::Position;
 use quorate_core::{Index, Term};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;

@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Position;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Error, ErrorCode};
 

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, Transaction};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Transaction;
 use rusqlite::Connection;
 
 use super::wal_limit::WalLimit;

@@ -3,7 +3,8 @@
 use std::fs::File;
 use std::path::Path;
 
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Position;
 use rusqlite::OpenFlags;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::config::DbConfig;

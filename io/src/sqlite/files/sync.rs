@@ -27,7 +27,8 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, Position};
+use quorate_core::engine::Fault;
+use quorate_core::sql::Position;
 use rusqlite::Connection;
 
 use super::open::{self, ConnectionRole, io_fault, read_meta, sync_directory, with_suffix};

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
-use quorate_core::engine::{ContentHash, Fault, Pace, Position};
+use quorate_core::engine::{ContentHash, Fault, Pace};
+use quorate_core::sql::Position;
 use rusqlite::Connection;
 
 use super::integrity::check_integrity;

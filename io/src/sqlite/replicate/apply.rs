@@ -8,7 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::engine::{Effect, Fault, MetadataRecord, Position, SqlErrorKind};
+use quorate_core::engine::{Effect, Fault, MetadataRecord};
+use quorate_core::sql::{Position, SqlErrorKind};
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error};
 

@@ -5,7 +5,8 @@
 //! `sqlite_schema`. That one form of write to the schema is accepted if `CREATE VIRTUAL TABLE` would
 //! be, and if the shadow tables pass the module's integrity check. It is replicated as a script.
 
-use quorate_core::engine::{Fault, Rows, SqlErrorKind, SqlLimits};
+use quorate_core::engine::{Fault, SqlLimits};
+use quorate_core::sql::{Rows, SqlErrorKind};
 use rusqlite::config::DbConfig;
 
 use super::capture::CaptureMode;

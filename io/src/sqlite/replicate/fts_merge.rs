@@ -11,7 +11,8 @@
 
 use std::time::Instant;
 
-use quorate_core::engine::{Fault, SqlError, SqlErrorKind, SqlLimits};
+use quorate_core::engine::{Fault, SqlLimits};
+use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::OptionalExtension as _;
 
 use super::capture::CaptureMode;

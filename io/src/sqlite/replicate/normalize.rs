@@ -10,7 +10,8 @@
 //!
 //! Such a transaction is the only one in its batch that writes, and the last one in it.
 
-use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Transaction};
+use quorate_core::engine::Fault;
+use quorate_core::sql::{ConnectionState, SqlError, SqlErrorKind, Transaction};
 
 use super::expressions::schema_reads_subtypes;
 use crate::sqlite::SqliteEngine;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_core::engine::{Rows, SqlErrorKind, SqlLimits, Statement};
+use quorate_core::engine::SqlLimits;
+use quorate_core::sql::{Rows, SqlErrorKind, Statement};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OptionalExtension as _};
 

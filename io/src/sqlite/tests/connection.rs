@@ -1,6 +1,6 @@
 //! State that belongs to one client: pragma settings and temporary objects.
 
-use quorate_core::engine::ConnectionState;
+use quorate_core::sql::ConnectionState;
 
 use super::*;
 

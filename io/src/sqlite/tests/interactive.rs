@@ -357,7 +357,7 @@ fn failed_statement_keeps_exactly_the_changes_that_sqlite_keeps() {
         copies.end().unwrap();
         sqlite.execute_batch(sql).unwrap_err();
         let expected: String = sqlite.query_row(state, [], |row| row.get(0)).unwrap();
-        let expected = quorate_core::engine::Value::Text(expected);
+        let expected = quorate_core::sql::Value::Text(expected);
         assert_eq!(query(&copies.follower, state), [[expected]], "{sql}");
     }
     copies.finish();

@@ -30,10 +30,10 @@ mod visible_schema;
 mod wal_limit;
 
 use bytes::Bytes;
-use quorate_core::engine::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
-use quorate_core::engine::{
-    Effect, Engine, ExecuteResult, Fault, Outcome, Pace, Position, Reader, Rows, SqlError,
-    SqlErrorKind, SqlLimits, Statement, Transaction, Value,
+use quorate_core::engine::{Effect, Engine, ExecuteResult, Fault, Pace, Reader, SqlLimits};
+use quorate_core::sql::SqlErrorKind::{Constraint, Memory, Timeout, TooLarge, Unsupported};
+use quorate_core::sql::{
+    Outcome, Position, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value,
 };
 use tempfile::TempDir;
 
@@ -206,7 +206,7 @@ fn dump(copy: &SqliteEngine) -> Vec<String> {
 fn plain_rows(conn: &rusqlite::Connection, sql: &str) -> Rows {
     use rusqlite::types::Value as Plain;
     let mut statement = conn.prepare(sql).unwrap();
-    let column = |column: rusqlite::Column<'_>| quorate_core::engine::Column {
+    let column = |column: rusqlite::Column<'_>| quorate_core::sql::Column {
         name: column.name().to_owned(),
         decltype: column.decl_type().map(str::to_owned),
     };

@@ -15,9 +15,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_core::Protocol;
-use quorate_core::engine::{
-    ConnectionState, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Transaction,
-};
+use quorate_core::engine::{Fault, SqlLimits};
+use quorate_core::sql::{ConnectionState, Rows, SqlError, SqlErrorKind, Transaction};
 use rusqlite::{Connection, ffi};
 use tracing::{info, warn};
 

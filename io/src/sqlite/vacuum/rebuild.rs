@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::{Fault, SqlError, SqlErrorKind};
+use quorate_core::engine::Fault;
+use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::limits::Limit;

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate_core::shard::ShardError;
+use quorate_core::sql::RequestError;
 use quorate_io::client::{Client, Error, ReadConsistency};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -156,7 +156,7 @@ impl LaneWriter {
                 true
             }
             // The write was definitely not applied.
-            Err(Error::Shard(ShardError::NoQuorum { .. })) => {
+            Err(Error::Shard(RequestError::NoQuorum { .. })) => {
                 state.stats.refused += 1;
                 false
             }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_core::engine::{Statement, Value};
+use quorate_core::sql::{Statement, Value};
 use quorate_io::sqlite::lexer::{Token, Tokens};
 
 use super::statement::first_word;

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use quorate_core::engine::Value;
+use quorate_core::sql::Value;
 
 use super::errors::ShellError;
 use super::interpreter::Interpreter;

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 
-use quorate_core::engine::{Statement, Value};
+use quorate_core::sql::{Statement, Value};
 
 use super::dot::text_of;
 use super::errors::ShellError;

@@ -1,7 +1,7 @@
 //! Converts client errors to shell messages and exit codes.
 
 use quorate_core::client::Layout;
-use quorate_core::shard::ShardError;
+use quorate_core::sql::RequestError;
 use quorate_io::client::{ConnectError, Error, SqlErrorKind};
 
 use crate::exit::Failure;
@@ -135,7 +135,7 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
             SqlErrorKind::Timeout => format!("{sql}. No changes were made"),
             _ => sql.to_string(),
         },
-        Error::Shard(ShardError::NoQuorum { missing, needed, voters }) => {
+        Error::Shard(RequestError::NoQuorum { missing, needed, voters }) => {
             let names: Vec<String> = missing.iter().map(|node| layout.name_of(*node)).collect();
             format!(
                 "no quorum: this shard requires {needed} of its {voters} voting servers; \
@@ -144,7 +144,9 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
                 names.join(", ")
             )
         }
-        Error::Shard(ShardError::CommittedBelowQuorum { .. } | ShardError::AlreadyDone { .. }) => {
+        Error::Shard(
+            RequestError::CommittedBelowQuorum { .. } | RequestError::AlreadyDone { .. },
+        ) => {
             format!("{error}. The write was applied; do not retry it")
         }
         Error::OutcomeUnknown { last_error } => {

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use csv::{ReaderBuilder, StringRecord, Terminator};
-use quorate_core::engine::{Statement, Value};
+use quorate_core::sql::{Statement, Value};
 
 use super::errors::ShellError;
 use super::session::Session;

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::Instant;
 
-use quorate_core::engine::Statement;
+use quorate_core::sql::Statement;
 use quorate_io::sqlite::lexer::Tokens;
 
 use super::dot;

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::engine::{Column, Value};
+use quorate_core::sql::{Column, Value};
 
 use crate::commands::script::literals::blob_literal;
 use crate::output::table;

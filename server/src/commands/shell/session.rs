@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::MAIN;
-use quorate_core::engine::{Rows, Statement, Value};
+use quorate_core::sql::{Rows, Statement, Value};
 use quorate_io::client::{self, Client};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_core::engine::Statement;
+use quorate_core::sql::Statement;
 
 use super::errors::ShellError;
 use super::session::Session;

@@ -10,8 +10,7 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use quorate_core::configuration::{Configuration, MAIN};
-use quorate_core::engine::Position;
-use quorate_core::shard::Consistency;
+use quorate_core::sql::{Consistency, Position};
 use quorate_core::{Command, CommandError, Reply, Status, shard};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 

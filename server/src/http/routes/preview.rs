@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use quorate_core::configuration;
 use quorate_core::configuration::{ConfigCommand, Configuration, DatabaseRules, ShardPresence};
-use quorate_core::engine::Value;
-use quorate_core::shard::{Consistency, Reply};
+use quorate_core::sql::{Consistency, Reply, Value};
 use quorate_io::config::DatabaseConfig;
 
 use crate::api::databases::{ChangePlan, DatabaseRequest, PlannedChanges, Preview};

@@ -10,9 +10,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt as _;
 use quorate_core::configuration::MAIN;
-use quorate_core::engine::{Fault, Transaction, Value};
-use quorate_core::node::{SqlRequest, StuckShard};
-use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
+use quorate_core::engine::Fault;
+use quorate_core::node::StuckShard;
+use quorate_core::shard::Upload;
+use quorate_core::sql::{Consistency, Op, Reply, RequestError, SqlRequest, Transaction, Value};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ConfigVersion, NodeId, Protocol};
 use quorate_io::snapshot::UploadFile;
@@ -63,7 +64,7 @@ pub(crate) async fn restore(
         shard: Some(shard.clone()),
         transaction: Transaction::default(),
         // The node fills in its own ID.
-        kind: SqlKind::Restore(Upload { node: NodeId(0), number }),
+        kind: Op::Restore(Upload { node: NodeId(0), number }),
         timeout,
     };
     let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
@@ -90,7 +91,7 @@ pub(crate) async fn restore(
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
             shard_error_response(&app, &error)
         }
-        _ => shard_error_response(&app, &ShardError::OutcomeUnknown),
+        _ => shard_error_response(&app, &RequestError::OutcomeUnknown),
     }
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
-use quorate_core::engine::{Position, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{IdempotencyKey, Reply, SessionId, ShardError, SqlKind};
+use quorate_core::sql::{
+    IdempotencyKey, Op, Position, Reply, RequestError, SessionId, SqlRequest, Transaction,
+};
 use quorate_core::{ClusterId, Index, LogId, Term};
 use quorate_io::runtime::SqlResponse;
 use serde_json::json;
@@ -63,7 +63,7 @@ pub(crate) async fn open(
         database,
         shard: params.shard,
         transaction: Transaction::default(),
-        kind: SqlKind::OpenSession,
+        kind: Op::OpenSession,
         timeout: TIMEOUT,
     };
     match app.handle.sql(request).await {
@@ -72,7 +72,7 @@ pub(crate) async fn open(
                 .into_response()
         }
         Ok(SqlResponse { reply: Reply::Failed(error), .. }) => shard_error_response(&app, &error),
-        _ => shard_error_response(&app, &ShardError::TimedOut),
+        _ => shard_error_response(&app, &RequestError::TimedOut),
     }
 }
 

@@ -8,10 +8,11 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::engine::{Position, Rows, SqlErrorKind, Statement, Transaction, Value};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::spool::{SpooledRows, allow_spooling};
+use quorate_core::sql::{
+    Consistency, ConsistencyToken, Op, Position, Reply, RequestError, Rows, ShardId, SqlErrorKind,
+    SqlRequest, Statement, Transaction, Value,
+};
 use quorate_core::{DatabaseId, Index, LogId, Term};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -118,8 +119,8 @@ pub(crate) async fn run(
             // The cached response to a retried write may refer to a spool that is gone.
             if let Err(lost) = held.check().await {
                 let error = match access {
-                    SqlAccess::Write => ShardError::AlreadyDone { at },
-                    SqlAccess::Read => ShardError::Unavailable(lost.to_string()),
+                    SqlAccess::Write => RequestError::AlreadyDone { at },
+                    SqlAccess::Read => RequestError::Unavailable(lost.to_string()),
                 };
                 return backend_error_response(backend, &error.into());
             }
@@ -127,23 +128,23 @@ pub(crate) async fn run(
             let results = rows.into_iter().map(result).collect();
             held.respond(&SqlResponse { lsn: at.index.0, token, results }, &ROW_FORMAT)
         }
-        Ok(_) => backend_error_response(backend, &ShardError::OutcomeUnknown.into()),
+        Ok(_) => backend_error_response(backend, &RequestError::OutcomeUnknown.into()),
         Err(error) => backend_error_response(backend, &error),
     }
 }
 
-fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<SqlKind, String> {
+fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<Op, String> {
     if access == SqlAccess::Write {
         return match (body.consistency.is_some() || body.token.is_some(), &body.once) {
             (true, _) => Err("\"consistency\" and \"token\" are valid only for /query".into()),
-            (false, Some(once)) => Ok(SqlKind::IdempotentWrite(once.parse()?)),
-            (false, None) => Ok(SqlKind::Write),
+            (false, Some(once)) => Ok(Op::IdempotentWrite(once.parse()?)),
+            (false, None) => Ok(Op::Write),
         };
     }
     if body.once.is_some() {
         return Err("\"once\" is valid only for /execute; queries are always safe to retry".into());
     }
-    Ok(SqlKind::Read(match (&body.token, body.consistency) {
+    Ok(Op::Read(match (&body.token, body.consistency) {
         (Some(_), Some(_)) => {
             return Err("specify \"token\" or \"consistency\", not both".into());
         }
@@ -266,7 +267,7 @@ fn value_to_json(value: Value) -> serde_json::Value {
 }
 
 /// Like [`backend_error_response`], for an error from the local node.
-pub(crate) fn shard_error_response(app: &App, error: &ShardError) -> Response {
+pub(crate) fn shard_error_response(app: &App, error: &RequestError) -> Response {
     backend_error_response(&Backend::Node(app.clone()), &error.clone().into())
 }
 
@@ -276,7 +277,7 @@ fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
     let (code, outcome, kind) = classify(error);
     let message = backend.describe_error(error);
     let mut body = json!({ "error": message, "outcome": outcome, "kind": kind });
-    if let BackendError::Shard(ShardError::Sql(sql)) = error {
+    if let BackendError::Shard(RequestError::Sql(sql)) = error {
         body["statement"] = sql.statement.into();
         body["code"] = sql.code.into();
     }
@@ -299,34 +300,36 @@ pub(crate) fn classify(error: &BackendError) -> (StatusCode, &'static str, &'sta
         BackendError::OutcomeUnknown(_) => return unknown,
     };
     match error {
-        ShardError::Sql(error) => match error.kind {
+        RequestError::Sql(error) => match error.kind {
             SqlErrorKind::Timeout => not_applied(StatusCode::GATEWAY_TIMEOUT, "sql"),
             SqlErrorKind::TooLarge => not_applied(StatusCode::PAYLOAD_TOO_LARGE, "sql"),
             _ => not_applied(StatusCode::BAD_REQUEST, "sql"),
         },
-        ShardError::UnknownDatabase { .. } => {
+        RequestError::UnknownDatabase { .. } => {
             not_applied(StatusCode::NOT_FOUND, "unknown-database")
         }
-        ShardError::UnknownShard { .. } => not_applied(StatusCode::NOT_FOUND, "unknown-shard"),
-        ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. } => {
+        RequestError::UnknownShard { .. } => not_applied(StatusCode::NOT_FOUND, "unknown-shard"),
+        RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. } => {
             not_applied(StatusCode::GONE, "stale-token")
         }
-        ShardError::Restoring => not_applied(StatusCode::CONFLICT, "restoring"),
-        ShardError::TransactionLost { .. } => not_applied(StatusCode::CONFLICT, "transaction-lost"),
-        ShardError::NotStaged(_) => not_applied(StatusCode::BAD_GATEWAY, "not-staged"),
-        ShardError::Busy => not_applied(StatusCode::TOO_MANY_REQUESTS, "busy"),
-        ShardError::NotOwner { .. } => unavailable("no-owner"),
-        ShardError::OwnerAway { .. } => unavailable(OWNER_AWAY),
-        ShardError::NoQuorum { .. } => unavailable("no-quorum"),
-        ShardError::Unavailable(_) | ShardError::CopyUnusable(_) => unavailable("unavailable"),
-        ShardError::TimedOut => unavailable("timed-out"),
-        ShardError::CommittedBelowQuorum { .. } => {
+        RequestError::Restoring => not_applied(StatusCode::CONFLICT, "restoring"),
+        RequestError::TransactionLost { .. } => {
+            not_applied(StatusCode::CONFLICT, "transaction-lost")
+        }
+        RequestError::NotStaged(_) => not_applied(StatusCode::BAD_GATEWAY, "not-staged"),
+        RequestError::Busy => not_applied(StatusCode::TOO_MANY_REQUESTS, "busy"),
+        RequestError::NotOwner { .. } => unavailable("no-owner"),
+        RequestError::OwnerAway { .. } => unavailable(OWNER_AWAY),
+        RequestError::NoQuorum { .. } => unavailable("no-quorum"),
+        RequestError::Unavailable(_) | RequestError::CopyUnusable(_) => unavailable("unavailable"),
+        RequestError::TimedOut => unavailable("timed-out"),
+        RequestError::CommittedBelowQuorum { .. } => {
             (StatusCode::GATEWAY_TIMEOUT, "done", "committed-below-quorum")
         }
-        ShardError::OutcomeUnknown => unknown,
-        ShardError::SessionExpired => (StatusCode::GONE, "unknown", "session-expired"),
-        ShardError::AlreadyDone { .. } => (StatusCode::CONFLICT, "done", "already-done"),
-        ShardError::Superseded => (StatusCode::CONFLICT, "unknown", "superseded"),
+        RequestError::OutcomeUnknown => unknown,
+        RequestError::SessionExpired => (StatusCode::GONE, "unknown", "session-expired"),
+        RequestError::AlreadyDone { .. } => (StatusCode::CONFLICT, "done", "already-done"),
+        RequestError::Superseded => (StatusCode::CONFLICT, "unknown", "superseded"),
     }
 }
 

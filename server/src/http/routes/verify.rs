@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Configuration, MAIN, Role, ShardRef};
-use quorate_core::engine::{ContentHash, Transaction};
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{CopyHash, HashUnavailable, Reply, ShardError, SqlKind, Verdict};
+use quorate_core::engine::ContentHash;
+use quorate_core::shard::{CopyHash, HashUnavailable, Verdict};
+use quorate_core::sql::{Op, Reply, RequestError, SqlRequest, Transaction};
 
 use super::sql::{ShardParam, shard_error_response};
 use crate::api::maintenance::{Comparison, CopyView, VerifyBody};
@@ -30,13 +30,13 @@ pub(crate) async fn verify(
         database: database.clone(),
         shard: params.shard.clone(),
         transaction: Transaction::default(),
-        kind: SqlKind::Compare,
+        kind: Op::Compare,
         timeout,
     };
     let copies = match app.handle.sql(request).await.map(|response| response.reply) {
         Ok(Reply::Compared { copies }) => copies,
         Ok(Reply::Failed(error)) => return shard_error_response(&app, &error),
-        _ => return shard_error_response(&app, &ShardError::TimedOut),
+        _ => return shard_error_response(&app, &RequestError::TimedOut),
     };
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
     let configuration = app.handle.layout().configuration;

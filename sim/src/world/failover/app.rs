@@ -7,8 +7,7 @@ use quorate_core::Time;
 use quorate_core::client::{
     ClientError, ClientResult, Input, ReadConsistency, Request, RequestKind, TicketId,
 };
-use quorate_core::engine::{Statement, Transaction, Value};
-use quorate_core::shard::{Consistency, Reply, ShardError};
+use quorate_core::sql::{Consistency, Reply, RequestError, Statement, Transaction, Value};
 
 use super::interactive::Transfer;
 use super::{FailoverClients, FailoverEvent, World};
@@ -253,7 +252,7 @@ impl World {
             Err(ClientError::OutcomeUnknown { .. }) => Count::ClientUnknown,
             Err(ClientError::TimedOut { .. }) => Count::ClientTimedOut,
             Err(ClientError::Busy) => Count::ClientBusy,
-            Err(ClientError::Shard(ShardError::CommittedBelowQuorum { .. })) => {
+            Err(ClientError::Shard(RequestError::CommittedBelowQuorum { .. })) => {
                 Count::ClientBelowQuorum
             }
             Err(_) => Count::ClientFailed,
@@ -315,12 +314,12 @@ impl World {
         let reply = match answer {
             Ok(result) => Reply::Done { at: result.position, rows: result.rows.clone() },
             Err(ClientError::Shard(error)) => Reply::Failed(error.clone()),
-            Err(ClientError::OutcomeUnknown { .. }) => Reply::Failed(ShardError::OutcomeUnknown),
-            Err(_) => Reply::Failed(ShardError::TimedOut),
+            Err(ClientError::OutcomeUnknown { .. }) => Reply::Failed(RequestError::OutcomeUnknown),
+            Err(_) => Reply::Failed(RequestError::TimedOut),
         };
         let definitely_failed = matches!(
             &reply,
-            Reply::Failed(error) if error.applied_at().is_none() && *error != ShardError::OutcomeUnknown
+            Reply::Failed(error) if error.applied_at().is_none() && *error != RequestError::OutcomeUnknown
         );
         if let Operation::Append(key) | Operation::Finish { key: Some(key), .. } = &pending.op
             && definitely_failed
@@ -331,7 +330,9 @@ impl World {
         }
         let token_rejected = matches!(
             reply,
-            Reply::Failed(ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. })
+            Reply::Failed(
+                RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. }
+            )
         );
         if let (true, Some(failover)) = (token_rejected, &mut self.failover) {
             failover.apps[app_index].guarantees.reset();
@@ -348,7 +349,7 @@ impl World {
                 Err(_) => Ok(()),
             };
         };
-        if reply == Reply::Failed(ShardError::Superseded) {
+        if reply == Reply::Failed(RequestError::Superseded) {
             let detail = format!(
                 "client {app_index}: {:?} was reported as superseded while still waiting for its \
                  reply",
@@ -395,7 +396,7 @@ impl World {
                 }
             }
             Err(error) => {
-                if let ClientError::Shard(ShardError::Sql(sql)) = error {
+                if let ClientError::Shard(RequestError::Sql(sql)) = error {
                     app.lacks_table = sql.message.starts_with("no such table");
                 } else if let Operation::CreateTable(_) = pending.op {
                     app.lacks_table = true;
@@ -408,7 +409,7 @@ impl World {
         // A final write that is committed below its write quorum still shows that the client makes
         // progress.
         if pending.is_final_write
-            && let Err(ClientError::Shard(ShardError::CommittedBelowQuorum { .. })) = answer
+            && let Err(ClientError::Shard(RequestError::CommittedBelowQuorum { .. })) = answer
         {
             app.final_write = Ok(());
         }

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use quorate_core::Index;
 use quorate_core::client::{ClientError, ClientResult, Input, RequestKind, TicketId};
-use quorate_core::engine::Statement;
-use quorate_core::shard::{ShardError, TransactionId};
+use quorate_core::sql::{RequestError, Statement, TransactionId};
 
 use super::World;
 use super::app::{AppRequest, OPERATION_ID_BIT, request};
@@ -127,11 +126,11 @@ impl World {
         let mut transfer = transfer.clone();
         let balances: Vec<i64> = match answer {
             Ok(result) => result.rows.iter().filter_map(first_integer).collect(),
-            Err(ClientError::Shard(ShardError::Sql(_))) if transfer.stage == Stage::AddKey => {
+            Err(ClientError::Shard(RequestError::Sql(_))) if transfer.stage == Stage::AddKey => {
                 Vec::new()
             }
             Err(error) => {
-                if let ClientError::Shard(ShardError::TransactionLost { .. }) = error {
+                if let ClientError::Shard(RequestError::TransactionLost { .. }) = error {
                     self.counts.add(Count::ClientTransactionsLost);
                 }
                 return self.abandon_app_transfer(app_index, &transfer, error).map(|()| true);
@@ -207,7 +206,7 @@ impl World {
     ) -> CheckResult {
         if let Some(failover) = &mut self.failover {
             failover.rejected_keys.insert(transfer.key);
-            if let ClientError::Shard(ShardError::Sql(sql)) = error {
+            if let ClientError::Shard(RequestError::Sql(sql)) = error {
                 failover.apps[app_index].lacks_table |= sql.message.starts_with("no such table");
             }
         }

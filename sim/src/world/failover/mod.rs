@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::client::{
     Client, ClientConfig, ConnectionId, Event, Input, Output, TicketId, ToClient, ToServer,
 };
-use quorate_core::shard::{SessionId, ShardId, SqlKind};
+use quorate_core::sql::{Op, SessionId, ShardId};
 use quorate_core::{ClusterId, LogId};
 
 use connections::Connection;
@@ -458,9 +458,9 @@ impl World {
         let key = match kind {
             // A replay asks whether its session exists. This is not recorded, so the checks fail if
             // it is ever executed.
-            SqlKind::Finish(txn, _) if txn.number == 0 => return Ok(()),
-            SqlKind::IdempotentWrite(key) | SqlKind::Finish(_, Some(key)) => key,
-            SqlKind::OpenSession => {
+            Op::Finish(txn, _) if txn.number == 0 => return Ok(()),
+            Op::IdempotentWrite(key) | Op::Finish(_, Some(key)) => key,
+            Op::OpenSession => {
                 if std::mem::replace(&mut app.had_session, true) {
                     self.counts.add(Count::ClientSessionsReopened);
                 }
@@ -470,10 +470,10 @@ impl World {
         };
         let current = |id| Some(app.client.as_ref()?.current_transaction(id));
         let request = app.pending.values().find(|request| match (kind, &request.transfer) {
-            (SqlKind::Finish(txn, _), Some(transfer)) => {
+            (Op::Finish(txn, _), Some(transfer)) => {
                 transfer.transaction.and_then(current) == Some(*txn)
             }
-            (SqlKind::Finish(..), None) | (_, Some(_)) => false,
+            (Op::Finish(..), None) | (_, Some(_)) => false,
             (_, None) => request.statements == transaction.statements(),
         });
         let Some(request) = request else {

@@ -8,8 +8,7 @@ use quorate_core::client::{
     ToServer, greeting,
 };
 use quorate_core::configuration::MAIN;
-use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind};
+use quorate_core::sql::{Consistency, Op, Reply, RequestError, ShardId, SqlRequest};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
@@ -54,7 +53,7 @@ pub(super) struct ServerRequest {
     process: ProcessId,
     connection: u64,
     id: u64,
-    kind: SqlKind,
+    kind: Op,
     /// The context for the read watermark check, if the node knows the shard.
     watermark: Option<WatermarkRequest>,
 }
@@ -195,7 +194,7 @@ impl World {
         let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
         let shard_key = (config.cluster, shard?.shard.log);
         let watermark = self.clients.watermarks.get(process, shard_key.0, shard_key.1);
-        let as_configured = request.kind == SqlKind::Read(Consistency::AsConfigured);
+        let as_configured = request.kind == Op::Read(Consistency::AsConfigured);
         let (at, timeout) = (self.now, request.timeout);
         Some(WatermarkRequest { process, shard: shard_key, at, timeout, watermark, as_configured })
     }
@@ -272,7 +271,7 @@ impl World {
         if reply.is_final() && (idempotency.cluster, idempotency.log) == shard_key {
             self.defer(DeferredCheck::SessionReply(shard_key, request_key, reply.clone()));
         }
-        if *reply == Reply::Failed(ShardError::SessionExpired) {
+        if *reply == Reply::Failed(RequestError::SessionExpired) {
             self.counts.add(Count::SessionsExpired);
             let ttl = self.plan.databases.as_ref().map(|plan| plan.limits.session_time_to_live);
             let node = self.hosts[host].node.as_ref();

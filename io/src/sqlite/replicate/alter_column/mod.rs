@@ -9,7 +9,7 @@ mod syntax;
 
 use std::path::Path;
 
-use quorate_core::engine::Rows;
+use quorate_core::sql::Rows;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Error, OptionalExtension as _, ffi};
 

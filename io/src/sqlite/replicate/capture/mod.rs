@@ -15,7 +15,8 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_core::engine::{SqlError, SqlErrorKind, SqlLimits};
+use quorate_core::engine::SqlLimits;
+use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
 

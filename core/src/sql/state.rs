@@ -190,7 +190,7 @@ fn integers<const N: usize>(values: &[Value]) -> Option<[i64; N]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::{SqlErrorKind, Transaction};
+    use crate::sql::{SqlErrorKind, Transaction};
 
     #[test]
     fn error_message_that_resembles_the_suffix_is_preserved() {
