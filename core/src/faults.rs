@@ -88,8 +88,8 @@ faults! {
     SessionOfAnotherCluster = "session-of-another-cluster",
     /// A client retries a request with a new sequence number.
     RetryWithNewSequence = "retry-with-a-new-sequence",
-    /// A node serves a read from a position below its read watermark.
-    ReadWatermarkIgnored = "read-watermark-ignored",
+    /// A copy serves a default read without catching up with what the owner has acknowledged.
+    OwnerPositionIgnored = "owner-position-ignored",
     /// An interactive transaction survives the end of the term in which it began.
     InteractiveSurvivesTerm = "interactive-survives-term",
     /// An interactive transaction never times out while it receives statements.

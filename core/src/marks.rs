@@ -196,8 +196,10 @@ marks! {
     CommitReplayed = "commit-replayed",
     /// A replayed statement gives a different result.
     ReplayMismatch = "replay-mismatch",
-    /// A transaction begins after its request was abandoned, and is rolled back.
-    OrphanRolledBack = "orphan-transaction-rolled-back",
+    /// A client abandons a transaction whose id it has not received.
+    BeginAbandoned = "begin-abandoned",
+    /// A default read stops waiting for the owner, or for its copy to catch up.
+    ReadWithoutOwner = "read-without-owner",
     /// A client's session expires, and its unapplied requests move to a new one.
     SessionReplaced = "client-session-replaced",
     /// A client receives a layout that is older than its own.

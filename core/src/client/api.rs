@@ -4,14 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
-use super::ClientLimits;
+use super::limits::ClientLimits;
 use super::layout::Layout;
 use crate::ids::{LogId, NodeId};
-use crate::sql::{
-    ConsistencyToken, Op, Position, Reply, RequestError, Rows, ShardId, Transaction, TransactionId,
-};
+use crate::sql::{Request, Response};
 use crate::transfer::CopyReport;
 
 /// Identifies a connection to a server. Assigned by the client and never reused.
@@ -94,136 +91,20 @@ impl ClientConfig {
     }
 }
 
-/// The consistency level of a client's read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum ReadConsistency {
-    /// Reflects this client's earlier reads and writes. If the database's `readQuorum` is above 1,
-    /// the read is also linearizable.
-    #[default]
-    Session,
-    /// Reads the queried copy as it is, which may be stale.
-    Local,
-    /// Reflects every write that was acknowledged to any client before the read began.
-    Linearizable,
-    /// Reflects this client's earlier reads and writes, and at least the position in the token.
-    /// Used when the caller obtained the token through another client.
-    Since(ConsistencyToken),
-}
-
-/// The operation that a [`Request`] performs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RequestKind {
-    /// A transaction that may write. Applied exactly once, even if it is retried.
-    Write,
-    /// A read-only transaction.
-    Read(ReadConsistency),
-    /// Begins an interactive transaction on the shard's owner. Takes no statements. An open
-    /// transaction blocks all other writes to the shard, so the owner aborts it if it takes too
-    /// long.
-    Begin,
-    /// Runs the next statements of an interactive transaction. If the transaction loses its server
-    /// and cannot be replayed, it is rolled back with [`RequestError::TransactionLost`]. After any
-    /// other error it stays open, and only the failed statement is rolled back.
-    Step(TransactionId),
-    /// Commits an interactive transaction exactly once. Takes no statements. After an error the
-    /// transaction is closed.
-    Finish(TransactionId),
-    /// Rolls back an interactive transaction. Takes no statements.
-    Abandon(TransactionId),
-}
-
-impl RequestKind {
-    /// Whether the request can commit data, so that its outcome matters once it has been sent.
-    pub(super) fn can_commit(self) -> bool {
-        matches!(self, Self::Write | Self::Finish(_))
-    }
-}
-
-/// A request from the application.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Request {
-    /// Database name.
-    pub database: String,
-    /// Shard name; `None` for the main shard.
-    pub shard: Option<String>,
-    /// The statements to run.
-    pub transaction: Transaction,
-    /// The operation.
-    pub kind: RequestKind,
-    /// Total time allowed, including retries. Extended while the server reports progress.
-    pub timeout: Duration,
-}
-
-/// The result of a [`Request`].
-pub type ClientResult = Result<ClientResponse, ClientError>;
-
-/// The response to a successful [`Request`].
-#[derive(Clone, PartialEq, Debug)]
-pub struct ClientResponse {
-    /// The shard's log position when the request ran. Zero inside an interactive transaction.
-    pub position: Position,
-    /// The shard that served the request, if the server could still identify it.
-    pub shard: Option<ShardId>,
-    /// The result of each statement.
-    pub rows: Vec<Rows>,
-    /// The new transaction, in response to [`RequestKind::Begin`].
-    pub transaction: Option<TransactionId>,
-}
-
-/// Why a request failed or has an unknown outcome.
-#[derive(Clone, PartialEq, Debug, Error)]
-pub enum ClientError {
-    /// A server reported an error. The request was not applied, unless the error says that it was,
-    /// as [`RequestError::CommittedBelowQuorum`] does.
-    #[error(transparent)]
-    Shard(RequestError),
-    /// The deadline passed and the request was not applied.
-    #[error("request timed out and was not applied: {last}")]
-    TimedOut {
-        /// The most recent failure.
-        last: String,
-    },
-    /// The request was sent, but no server could report whether it was applied.
-    #[error("request outcome is unknown; it may or may not have been applied: {last}")]
-    OutcomeUnknown {
-        /// The most recent failure.
-        last: String,
-    },
-    /// The request was not sent because too many are in flight.
-    #[error("too many requests in flight; the request was not sent")]
-    Busy,
-    /// All known servers rejected this client.
-    #[error("the server rejected this client: {0}")]
-    Refused(String),
-    /// The client lacks permission. The request was not applied.
-    #[error("permission denied: {0}")]
-    Denied(String),
-}
-
 /// A message from a client to a server.
 #[expect(clippy::large_enum_variant, reason = "nearly all messages are the large variant")]
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ToServer {
-    /// Runs a transaction. The server responds once, with [`ToClient::Reply`] or
-    /// [`ToClient::Denied`].
+    /// Runs a request. The server responds once, with [`ToClient::Reply`].
     Sql {
         /// Request ID, unique on this connection.
         id: u64,
-        /// Database name.
-        database: String,
-        /// Shard name; `None` for the main shard.
-        shard: Option<String>,
-        /// The statements to run.
-        transaction: Transaction,
-        /// The operation.
-        kind: Op,
-        /// How long the server may take to respond, in milliseconds.
-        timeout_ms: u32,
+        /// The request, with the time that the server may take to respond.
+        request: Request,
     },
     /// Liveness check. The server echoes the number in [`ToClient::Pong`].
     Ping(u64),
-    /// The client no longer awaits this request, which still gets its response. Sent only in answer
-    /// to [`ToClient::progress`], which shows that the server understands it.
+    /// The client no longer awaits this request, which still gets its response.
     Cancel(u64),
 }
 
@@ -253,37 +134,12 @@ pub enum ToClient {
         /// The request's ID.
         id: u64,
         /// The result.
-        reply: Reply,
-        /// The shard that served the request; `None` if it never reached one.
-        shard: Option<ShardId>,
+        response: Response,
     },
-    /// Response to [`ToServer::Sql`] if the client lacks permission. The request was not applied.
-    Denied {
-        /// The request's ID.
-        id: u64,
-        /// Why permission was denied.
-        reason: String,
-    },
+    /// This request is making progress, so its response may come after its timeout.
+    Progress(u64),
     /// Response to [`ToServer::Ping`].
     Pong(u64),
-}
-
-/// Marks a [`ToClient::Pong`] as a progress report. Ping numbers never have this bit.
-const PROGRESS_BIT: u64 = 1 << 63;
-
-impl ToClient {
-    /// Reports that request `id` is making progress, so that its response may come after its
-    /// timeout. It is encoded as a pong, which clients of earlier releases ignore.
-    #[must_use]
-    pub fn progress(id: u64) -> Self {
-        Self::Pong(PROGRESS_BIT | id)
-    }
-
-    /// The request whose progress a pong with this number reports, if any.
-    #[must_use]
-    pub fn progress_of(pong: u64) -> Option<u64> {
-        pong.checked_sub(PROGRESS_BIT)
-    }
 }
 
 /// An input to the client state machine.
@@ -292,6 +148,9 @@ pub enum Input {
     /// The time returned by [`super::Client::next_timeout`] has been reached.
     Timer,
     /// The application submits a request. It gets exactly one [`Output::Completed`].
+    ///
+    /// The client adds an idempotency key to each write and commit, and the position that it has
+    /// seen to each default read. After an error, a commit has closed its transaction.
     Request(TicketId, Request),
     /// The application cancels a request, and gets no response. A write may still be applied.
     Cancel(TicketId),
@@ -317,7 +176,7 @@ pub enum Output {
     /// Close a connection. No input confirms this.
     Close(ConnectionId),
     /// Deliver a request's result to the application.
-    Completed(TicketId, ClientResult),
+    Completed(TicketId, Response),
     /// Notify the application.
     Event(Event),
 }

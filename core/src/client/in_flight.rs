@@ -8,54 +8,21 @@
 use std::time::Duration;
 
 use super::Client;
-use super::api::{ConnectionId, Output, RequestKind, TicketId, ToServer};
-use super::requests::{Requests, ShardKey};
+use super::api::{ConnectionId, Output, TicketId, ToServer};
+use super::pending::{InFlight, InFlightKind};
 use crate::engine::SqlLimits;
 use crate::faults::{self, Fault};
-use crate::interruption;
 use crate::marks::sometimes;
 use crate::shard::PROGRESS_GRACE;
-use crate::sql::{Op, Transaction};
+use crate::sql::{Failover, Op, Request};
 use crate::time::Time;
 
-/// The purpose of an in-flight message: an application request, or opening a session.
-#[derive(Debug)]
-pub(super) enum InFlightKind {
-    Request(TicketId),
-    Session(ShardKey),
-}
-
-/// A message that awaits a response.
-#[derive(Debug)]
-pub(super) struct InFlight {
-    pub(super) connection: ConnectionId,
-    kind: InFlightKind,
-    /// The latest time at which a healthy server responds.
-    pub(super) deadline: Time,
-}
-
-impl Requests {
-    /// Extends the response deadline of all messages in flight on `connection`.
-    pub(super) fn extend_deadlines(&mut self, connection: ConnectionId, delay: Duration) {
-        for sent in self.in_flight.values_mut().filter(|sent| sent.connection == connection) {
-            sent.deadline = sent.deadline + delay;
-        }
-    }
-}
-
 impl Client {
-    /// Sends a request with the server-side timeout `timeout`, and returns its wire ID.
-    pub(super) fn transmit(
-        &mut self,
-        connection: ConnectionId,
-        flight: InFlightKind,
-        (database, shard): ShardKey,
-        (transaction, kind, timeout): (Transaction, Op, Duration),
-    ) -> u64 {
+    /// Sends a request, whose timeout is that for the server, and returns its wire ID.
+    pub(super) fn transmit(&mut self, connection: ConnectionId, flight: InFlightKind, request: Request) -> u64 {
         let id = self.requests.next_wire_id();
-        let deadline = self.now + timeout + max_overrun(kind) + self.config.idle_timeout;
-        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        let message = ToServer::Sql { id, database, shard, transaction, kind, timeout_ms };
+        let deadline = self.now + request.timeout + max_overrun(&request.op) + self.config.idle_timeout;
+        let message = ToServer::Sql { id, request };
         self.requests.in_flight.insert(id, InFlight { connection, kind: flight, deadline });
         self.out.push_back(Output::Send(connection, message));
         id
@@ -110,8 +77,8 @@ impl Client {
         let requests = &self.requests.pending;
         let stays = |flight: &InFlightKind| match flight {
             InFlightKind::Request(ticket) => requests.get(ticket).is_some_and(|pending| {
-                use RequestKind::{Begin, Read, Step};
-                matches!(pending.request.kind, Read(_) | Begin | Step(_))
+                let op = &pending.request.op;
+                op.is_read_only() || op.begins().is_some() || matches!(op, Op::Step(..))
             }),
             InFlightKind::Session(_) => false,
         };
@@ -123,7 +90,6 @@ impl Client {
 
     /// Handles a closed connection. Requests that were in flight on it may have been applied.
     pub(super) fn requests_lost(&mut self, connection: ConnectionId) {
-        self.requests.orphans.retain(|_, (conn, _)| *conn != connection);
         let unanswered =
             self.requests.in_flight.extract_if(.., |_, sent| sent.connection == connection);
         let unanswered = unanswered.collect();
@@ -147,27 +113,28 @@ impl Client {
     fn request_lost(&mut self, ticket: TicketId) {
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         pending.sent_on = None;
-        let is_lost = match pending.request.kind {
-            RequestKind::Step(_) => true,
-            RequestKind::Finish(_) => faults::active(Fault::ReplayInDoubtCommit),
+        let is_lost = match pending.request.op {
+            Op::Step(..) => !pending.request.op.is_repeatable(),
+            Op::Commit(..) => faults::active(Fault::ReplayInDoubtCommit),
             _ => false,
         };
         if is_lost {
             sometimes!(TransactionLost);
-            self.lose_transaction(ticket, interruption::SERVER_DISCONNECTED);
+            self.lose_transaction(ticket, Failover::ServerDisconnected.into());
             return;
         }
-        sometimes!(pending.request.kind.can_commit(), WriteInDoubt);
-        pending.in_doubt |= pending.request.kind.can_commit();
+        sometimes!(pending.request.op.may_commit(), WriteInDoubt);
+        pending.in_doubt |= pending.request.op.may_commit();
         self.requests.ready.push_back(ticket);
     }
 }
 
-/// How long a request may keep running after its server-side timeout without a progress report,
-/// which servers of earlier releases do not send.
-fn max_overrun(kind: Op) -> Duration {
-    match kind {
-        Op::OpenSession | Op::Begin | Op::Finish(..) | Op::Rollback(_) => Duration::ZERO,
-        _ => Duration::from_millis(SqlLimits::default().time_ms),
+/// How long a server may go on running statements after their timeout without reporting progress.
+fn max_overrun(op: &Op) -> Duration {
+    match op {
+        Op::Read(_) | Op::Write | Op::IdempotentWrite(_) | Op::Step(..) | Op::Spool(_) => {}
+        _ if op.consistency().is_some() => {}
+        _ => return Duration::ZERO,
     }
+    Duration::from_millis(SqlLimits::default().time_ms)
 }

@@ -9,8 +9,6 @@ pub struct ClientLimits {
     /// Maximum number of unacknowledged sequence numbers per session. Must be well below the
     /// servers' [`session_responses_max`](crate::shard::ShardLimits::session_responses_max).
     pub unacknowledged_max: usize,
-    /// Maximum number of abandoned `Begin` requests to track. The owner times out any others.
-    pub orphans_max: usize,
     /// Maximum number of open transactions that have a journal.
     pub journals_max: usize,
     /// All journals together may be this many times as large as the limit for one.
@@ -27,7 +25,6 @@ impl Default for ClientLimits {
         Self {
             dials_max: 3,
             unacknowledged_max: 256,
-            orphans_max: 64,
             journals_max: 1024,
             journal_bytes_factor: 16,
             replays_max: 5,

@@ -9,11 +9,10 @@
 //! * Each request gets exactly one result, by its deadline.
 //! * A write keeps its session and sequence number across retries and servers until its outcome is
 //!   known. It is reported as not applied only if it was never sent or a server confirmed that.
-//!   Otherwise the result is [`ClientError::OutcomeUnknown`].
+//!   Otherwise the result is [`RequestError::Unconfirmed`](crate::sql::RequestError).
 //! * An expired session is replaced, but a request that may have run in it is never resent in the
 //!   new one.
-//! * A read at the default level ([`ReadConsistency::Session`]) reflects this client's earlier
-//!   reads and writes, on any server.
+//! * A read at the default level reflects this client's earlier reads and writes, on any server.
 //! * A transaction that loses its server or owner is replayed, and continues only if all its
 //!   results are the same. At most one of its incarnations commits.
 //! * All state is bounded: requests, connections, journals and unacknowledged sequence numbers.
@@ -26,6 +25,7 @@ mod in_flight;
 mod journal;
 mod layout;
 mod limits;
+mod pending;
 mod replay;
 mod requests;
 mod serve;
@@ -33,7 +33,6 @@ mod servers;
 mod session;
 #[cfg(test)]
 mod tests;
-mod transactions;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,12 +42,12 @@ use rand_core::{Rng as _, SeedableRng as _};
 
 use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
+use crate::sql::TransactionId;
 use crate::time::Time;
 use crate::transfer::CopyReport;
 
 pub use api::{
-    ClientConfig, ClientError, ClientResponse, ClientResult, ConnectionId, Event, Input, Output,
-    ReadConsistency, Request, RequestKind, Strategy, TicketId, ToClient, ToServer,
+    ClientConfig, ConnectionId, Event, Input, Output, Strategy, TicketId, ToClient, ToServer,
 };
 pub use layout::{Layout, LayoutServer, LayoutShard};
 pub use limits::{ClientLimits, ServiceLimits};
@@ -86,7 +85,7 @@ pub struct Client {
     /// The most recent report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
     servers: servers::Servers,
-    requests: requests::Requests,
+    requests: pending::Requests,
     replays: replay::Replays,
     /// The reason, if all servers rejected this client on the last attempt.
     refused: Option<String>,
@@ -105,7 +104,7 @@ impl Client {
             layout: Layout::default(),
             copies: Vec::new(),
             servers: servers::Servers::default(),
-            requests: requests::Requests::default(),
+            requests: pending::Requests::default(),
             replays: replay::Replays::default(),
             refused: None,
             out: VecDeque::new(),
@@ -122,7 +121,8 @@ impl Client {
             Input::Request(ticket, request) => self.on_request(ticket, request),
             Input::Cancel(ticket) => {
                 if let Some(canceled) = self.remove_request(ticket) {
-                    self.cancel_call(ticket, &canceled.request.shard_key());
+                    self.abandon(&canceled);
+                    self.replays.cancel(ticket);
                 }
             }
             Input::Received(id, message) => self.on_received(id, message),
@@ -160,6 +160,16 @@ impl Client {
         &self.copies
     }
 
+    /// The id on the servers of the transaction that the application knows as `id`. They differ
+    /// once it has been replayed.
+    #[must_use]
+    pub fn current_transaction(&self, id: TransactionId) -> TransactionId {
+        // A pending request outlives an evicted journal.
+        let of_request =
+            || self.requests.pending.get(&self.replays.ticket_of(id)?)?.request.op.transaction();
+        self.replays.current(id).or_else(of_request).unwrap_or(id)
+    }
+
     fn on_received(&mut self, id: ConnectionId, message: ToClient) {
         let accept_stale = faults::active(Fault::ReplyOfEarlierConnection)
             && matches!(message, ToClient::Reply { .. });
@@ -171,15 +181,9 @@ impl Client {
             ToClient::Refused { reason, permanent } => self.on_refused(id, reason, permanent),
             ToClient::Layout(layout) => self.on_layout(id, layout),
             ToClient::Copies(copies) => self.on_copy_reports(id, copies),
-            ToClient::Reply { id: wire_id, reply, shard } => {
-                self.on_reply(id, wire_id, reply, shard)
-            }
-            ToClient::Denied { id: wire_id, reason } => self.on_denied(id, wire_id, &reason),
-            ToClient::Pong(number) => {
-                if let Some(wire_id) = ToClient::progress_of(number) {
-                    self.on_request_progress(id, wire_id);
-                }
-            }
+            ToClient::Reply { id: wire_id, response } => self.on_response(id, wire_id, response),
+            ToClient::Progress(wire_id) => self.on_request_progress(id, wire_id),
+            ToClient::Pong(_) => {}
         }
     }
 

@@ -1,133 +1,26 @@
 //! The life cycle of a client request: queueing, sessions, retries, deadlines and results.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::api::{
-    ClientError, ClientResponse, ClientResult, ConnectionId, Output, ReadConsistency, Request,
-    RequestKind, TicketId,
-};
-use super::in_flight::{InFlight, InFlightKind};
-use super::journal::Origin;
+use super::api::{ConnectionId, Output, TicketId, ToServer};
 use super::layout::Layout;
+use super::pending::{InFlightKind, NO_QUORUM_GRACE, NoQuorumReports, PendingRequest, ShardKey};
 use super::replay::Continuation;
-use super::session::{SeenPosition, Session, SessionKey};
-use super::transactions::transaction_result;
+use super::session::{SeenPosition, SessionKey};
 use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
 use crate::faults::{self, Fault};
-use crate::ids::{LogId, NodeId};
-use crate::interruption;
+use crate::ids::LogId;
 use crate::marks::sometimes;
 use crate::sql::{
-    Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply, RequestError, ShardId,
-    Transaction,
+    Consistency, ConsistencyToken, Failover, IdempotencyKey, Loss, Op, Reply, Request,
+    RequestError, Response, ShardId,
 };
 use crate::time::Time;
 
-/// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
-/// continue without a failed dynamic server.
-const NO_QUORUM_GRACE: Duration = Duration::from_secs(8);
-
-/// A database name and a shard name (`None` for the main shard).
-pub(super) type ShardKey = (String, Option<String>);
-
-impl Request {
-    pub(super) fn shard_key(&self) -> ShardKey {
-        (self.database.clone(), self.shard.clone())
-    }
-}
-
-/// A request that has no result yet.
-#[derive(Debug)]
-pub(super) struct PendingRequest {
-    pub(super) request: Request,
-    pub(super) deadline: Time,
-    /// The connection and wire ID, while the request is in flight.
-    pub(super) sent_on: Option<(ConnectionId, u64)>,
-    /// For a write, the session and sequence number that servers deduplicate it by.
-    pub(super) sequence: Option<(SessionKey, u64)>,
-    /// For a `Begin`, the session that was open when it was sent.
-    pub(super) begun_in: Option<SessionKey>,
-    /// Whether an earlier attempt may have been applied.
-    pub(super) in_doubt: bool,
-    /// Consecutive failed attempts.
-    failures: u32,
-    last_error: Option<RequestError>,
-    pub(super) retry_at: Option<Time>,
-    /// The connection on which the last attempt failed.
-    avoid: Option<ConnectionId>,
-}
-
-impl PendingRequest {
-    /// How long before its deadline a request stops waiting for the write lock. The server's reply
-    /// must arrive in time, or the outcome would be unknown.
-    fn reply_margin(&self) -> Duration {
-        (self.request.timeout / 8).min(Duration::from_secs(1))
-    }
-
-    pub(super) fn new(request: Request, deadline: Time) -> Self {
-        Self {
-            request,
-            deadline,
-            sent_on: None,
-            sequence: None,
-            begun_in: None,
-            in_doubt: false,
-            failures: 0,
-            last_error: None,
-            retry_at: None,
-            avoid: None,
-        }
-    }
-}
-
-/// The client's pending requests, sessions and observed log positions.
-#[derive(Debug, Default)]
-pub(super) struct Requests {
-    pub(super) pending: BTreeMap<TicketId, PendingRequest>,
-    /// Requests to send as soon as a server is available.
-    pub(super) ready: VecDeque<TicketId>,
-    /// Deadlines and retry times.
-    due: BTreeSet<(Time, TicketId)>,
-    /// When opening each shard's session may be retried.
-    sessions_due: BTreeSet<(Time, ShardKey)>,
-    /// Messages that await a response, by wire ID.
-    pub(super) in_flight: BTreeMap<u64, InFlight>,
-    /// `Begin` requests that were cancelled or timed out in flight, by wire ID. If one succeeds,
-    /// its transaction is rolled back.
-    pub(super) orphans: BTreeMap<u64, (ConnectionId, ShardKey)>,
-    pub(super) sessions: BTreeMap<ShardKey, Session>,
-    seen: BTreeMap<ShardKey, SeenPosition>,
-    /// Shards that were recently reported to have no quorum.
-    no_quorum: BTreeMap<ShardKey, NoQuorumReports>,
-    last_wire_id: u64,
-}
-
-impl Requests {
-    /// Allocates a wire ID. IDs are never reused.
-    pub(super) fn next_wire_id(&mut self) -> u64 {
-        self.last_wire_id += 1;
-        self.last_wire_id
-    }
-
-    /// Postpones a request's deadline to `until`, unless it is later already.
-    pub(super) fn extend_deadline(&mut self, ticket: TicketId, until: Time) {
-        if let Some(pending) = self.pending.get_mut(&ticket).filter(|p| p.deadline < until) {
-            self.due.remove(&(std::mem::replace(&mut pending.deadline, until), ticket));
-            self.due.insert((until, ticket));
-        }
-    }
-
-    /// Removes a session entry that is not open and has no waiters. The shard may not even exist,
-    /// so such entries would otherwise accumulate.
-    pub(super) fn remove_idle_session(&mut self, shard: &ShardKey) {
-        if let Some(session) = self.sessions.get(shard).filter(|session| session.is_idle()) {
-            self.sessions_due.remove(&(session.not_before, shard.clone()));
-            self.sessions.remove(shard);
-        }
-    }
-}
+/// Server-side timeout of a rollback that no application awaits.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How to handle an error while the request's deadline has not passed.
 enum RetryDecision {
@@ -162,6 +55,12 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
         | RequestError::NotStaged(_)
         | RequestError::TransactionLost { .. }
         | RequestError::AlreadyDone { .. }
+        | RequestError::OutOfOrder
+        | RequestError::TooLarge { .. }
+        | RequestError::Denied(_)
+        | RequestError::Unauthenticated(_)
+        | RequestError::GaveUp(_)
+        | RequestError::Unconfirmed(_)
         | RequestError::Superseded => RetryDecision::Fail,
         // A server that is partitioned from a working majority reports this too, so it is final
         // only once confirmed.
@@ -176,38 +75,27 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
     }
 }
 
-/// Recent reports that a shard has no quorum.
-#[derive(Debug)]
-struct NoQuorumReports {
-    /// Times of the first and the latest report.
-    reported_at: (Time, Time),
-    reporters: BTreeSet<NodeId>,
-}
-
-impl NoQuorumReports {
-    /// Whether the latest report is so old that the shard may have recovered in the meantime.
-    fn is_expired(&self, now: Time) -> bool {
-        now.since(self.reported_at.1) >= NO_QUORUM_GRACE
-    }
-}
-
 impl Client {
     pub(super) fn on_request(&mut self, ticket: TicketId, mut request: Request) {
         // Normalize the main shard's name, so that both spellings share a session and a read
         // position.
         request.shard.take_if(|shard| shard == MAIN);
-        let refused = self.refused.clone().map(ClientError::Refused);
+        let refused = self.refused.clone().map(RequestError::Unauthenticated);
         // In-flight messages also include session requests whose waiters have gone, hence the
         // second limit.
         let max_requests = self.config.requests_max;
         let busy = self.requests.pending.len() >= max_requests
             || self.requests.in_flight.len() >= max_requests * 2;
-        if let Some(error) = refused.or(busy.then_some(ClientError::Busy)) {
-            self.out.push_back(Output::Completed(ticket, Err(error)));
+        if let Some(error) = refused.or(busy.then_some(RequestError::Busy)) {
+            self.out.push_back(Output::Completed(ticket, error.into()));
             return;
         }
         let deadline = self.now + request.timeout;
-        self.track_call(ticket, &mut request);
+        // A read-only transaction has nothing to commit.
+        if let (Op::Commit(id, ..), true) = (&request.op, request.op.is_read_only()) {
+            request.op = Op::Rollback(*id);
+        }
+        self.replays.track(ticket, &mut request);
         self.enqueue(ticket, PendingRequest::new(request, deadline));
     }
 
@@ -266,45 +154,42 @@ impl Client {
         else {
             return true;
         };
-        let (avoid, kind) = (pending.avoid, pending.request.kind);
+        let (avoid, mut op) = (pending.avoid, pending.request.op.clone());
         let Some(connection) = self.choose(avoid) else { return false };
-        let kind = match kind {
-            RequestKind::Write => match self.idempotency_key(ticket, connection) {
-                Some(key) => Op::IdempotentWrite(key),
-                None => return true,
-            },
-            RequestKind::Read(level) => Op::Read(self.consistency(ticket, level)),
-            RequestKind::Begin if self.has_session(ticket, connection) => Op::Begin,
-            RequestKind::Begin => return true,
-            RequestKind::Step(txn) => Op::Step(txn),
-            RequestKind::Finish(txn) => match self.idempotency_key(ticket, connection) {
-                Some(key) => Op::Finish(txn, Some(key)),
-                None => return true,
-            },
-            RequestKind::Abandon(txn) => Op::Rollback(txn),
-        };
+        if op.may_commit() && op.idempotency_key().is_none() {
+            let Some(key) = self.idempotency_key(ticket, connection) else { return true };
+            op = match op {
+                Op::Commit(id, steps, _) => Op::Commit(id, steps, Some(key)),
+                _ => Op::IdempotentWrite(key),
+            };
+        } else if let Some(consistency) = op.consistency_mut() {
+            *consistency = self.consistency(ticket, *consistency);
+        } else if op.begins().is_some() && !op.is_read_only() && !self.has_session(ticket, connection) {
+            return true;
+        }
         let Some(pending) = self.requests.pending.get(&ticket) else { return true };
-        let Request { database, shard, transaction, .. } = pending.request.clone();
+        let is_indivisible = pending.request.transaction.is_indivisible();
         let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
         let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
-        let timeout = match kind {
+        let timeout = match op {
+            _ if op.is_read_only() && pending.last_error != Some(RequestError::Busy) => timeout.min(attempt),
             // The owner is reachable, so wait in its queue for as long as possible.
             _ if pending.last_error == Some(RequestError::Busy) => until_margin,
             // A step of a transaction cannot be retried on another server, so it gets all of the
             // remaining time.
-            Op::Step(_) => timeout,
+            Op::Step(..) => timeout,
             // So does a statement that cannot be split, such as `CREATE INDEX`.
-            _ if transaction.is_indivisible() => until_margin,
-            // `Begin` waits in the owner's queue, and a retry would lose its place. Allow half of
-            // the remaining time, and keep the rest for another server in case this one is
-            // partitioned or hung.
-            Op::Begin => timeout.min(attempt.max(timeout / 2)),
+            _ if is_indivisible => until_margin,
+            // These wait in the owner's queue. Allow half of the remaining time, and keep the rest
+            // for another server in case this one is partitioned or hung.
+            Op::Begin(..) | Op::Resume(_) => timeout.min(attempt.max(timeout / 2)),
             _ => timeout.min(attempt),
         };
-        let payload = (transaction, kind, timeout);
-        let wire_id =
-            self.transmit(connection, InFlightKind::Request(ticket), (database, shard), payload);
+        let begins = op.begins().is_some() && !op.is_read_only();
+        let request = Request { op, timeout, ..pending.request.clone() };
+        let wire_id = self.transmit(connection, InFlightKind::Request(ticket), request);
         if let Some(pending) = self.requests.pending.get_mut(&ticket) {
+            pending.may_have_begun = begins;
             pending.sent_on = Some((connection, wire_id));
         }
         true
@@ -335,10 +220,10 @@ impl Client {
             }
             pending.sequence = None;
         }
-        let is_commit = matches!(pending.request.kind, RequestKind::Finish(_));
+        let is_commit = matches!(pending.request.op, Op::Commit(..));
         if is_commit && session.key().is_none() {
             // Opening a session is a write, and the open transaction would block it.
-            self.lose_transaction(ticket, "its session expired before the commit");
+            self.lose_transaction(ticket, Loss::aborted("its session expired before the commit"));
             return None;
         }
         if let Some((id, sequence)) = session.next_sequence(is_commit, &self.config.limits) {
@@ -372,8 +257,7 @@ impl Client {
     /// See [`Session::will_last`].
     fn session_will_last(&self, shard: &ShardKey) -> bool {
         let has_transaction = |key: SessionKey| {
-            let mut origins = self.replays.journals.iter().map(|journal| journal.origin);
-            origins.any(|origin| matches!(origin, Origin::Session(known) if known == key))
+            self.replays.depends_on(key)
                 || self.requests.pending.values().any(|pending| pending.begun_in == Some(key))
         };
         let session = self.requests.sessions.get(shard);
@@ -387,42 +271,35 @@ impl Client {
         }
         session.opening = true;
         let timeout = self.config.attempt_timeout();
-        let payload = (Transaction::default(), Op::OpenSession, timeout);
-        self.transmit(connection, InFlightKind::Session(shard.clone()), shard, payload);
+        let request = Request::to(&shard, Op::OpenSession, timeout);
+        self.transmit(connection, InFlightKind::Session(shard), request);
     }
 
-    /// Translates the application's consistency level into the one sent to the server.
-    fn consistency(&self, ticket: TicketId, level: ReadConsistency) -> Consistency {
+    /// Adds the position that this client has seen to a default consistency level.
+    fn consistency(&self, ticket: TicketId, level: Consistency) -> Consistency {
         let shard = self.requests.pending.get(&ticket).map(|pending| pending.request.shard_key());
         let seen = shard.and_then(|shard| self.requests.seen.get(&shard)).map(|seen| {
             ConsistencyToken { database: seen.shard.database, log: seen.shard.log, at: seen.at }
         });
         match level {
-            ReadConsistency::Local => Consistency::Local,
-            ReadConsistency::Linearizable => Consistency::Linearizable,
             // The server adds any stricter configured level itself, because the client's layout may
             // be stale.
-            ReadConsistency::Session => seen.map_or(Consistency::AsConfigured, Consistency::Since),
+            Consistency::AsConfigured => seen.map_or(Consistency::AsConfigured, Consistency::Since),
             // If the tokens belong to different histories, only the server knows which is current,
             // so send the caller's.
-            ReadConsistency::Since(token) => {
+            Consistency::Since(token) => {
                 let newer = |seen: &ConsistencyToken| {
                     (seen.database, seen.log) == (token.database, token.log)
                         && seen.at.index > token.at.index
                 };
                 Consistency::Since(seen.filter(newer).unwrap_or(token))
             }
+            explicit => explicit,
         }
     }
 
     /// Handles a server's response.
-    pub(super) fn on_reply(
-        &mut self,
-        connection: ConnectionId,
-        wire_id: u64,
-        reply: Reply,
-        shard_id: Option<ShardId>,
-    ) {
+    pub(super) fn on_response(&mut self, connection: ConnectionId, wire_id: u64, response: Response) {
         let (connection, wire_id) = match self.requests.in_flight.first_key_value() {
             Some((first, sent))
                 if faults::active(Fault::ReplyOfEarlierConnection)
@@ -434,41 +311,21 @@ impl Client {
         };
         match self.take_in_flight(connection, wire_id) {
             Some(InFlightKind::Request(ticket)) => {
-                self.on_request_reply(ticket, connection, reply, shard_id)
+                self.on_request_response(ticket, connection, response)
             }
             Some(InFlightKind::Session(shard)) => {
-                self.on_session_reply(shard, connection, reply, shard_id)
+                self.on_session_reply(shard, connection, response.reply, response.shard)
             }
-            None => self.on_orphan(connection, wire_id, &reply),
-        }
-    }
-
-    /// Handles a permission error. It is not retried, because every server would deny the request.
-    pub(super) fn on_denied(&mut self, connection: ConnectionId, wire_id: u64, reason: &str) {
-        match self.take_in_flight(connection, wire_id) {
             None => {}
-            Some(InFlightKind::Request(ticket)) => {
-                self.reject_request(ticket, reason, ClientError::Denied)
-            }
-            Some(InFlightKind::Session(shard)) => {
-                let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
-                session.opening = false;
-                // None of the waiting requests is in flight, so they can be reported as denied.
-                for ticket in std::mem::take(&mut session.waiting) {
-                    self.complete(ticket, Err(ClientError::Denied(reason.to_owned())));
-                }
-                self.requests.remove_idle_session(&shard);
-            }
         }
     }
 
-    /// Fails a request that was denied or refused. If an earlier attempt may have been applied, the
-    /// result is `OutcomeUnknown` instead.
-    fn reject_request(&mut self, ticket: TicketId, reason: &str, error: fn(String) -> ClientError) {
+    /// Fails a request that every server would refuse. If an earlier attempt may have been applied,
+    /// the outcome is unknown instead.
+    fn reject_request(&mut self, ticket: TicketId, error: RequestError) {
         let in_doubt = self.requests.pending.get(&ticket).is_some_and(|pending| pending.in_doubt);
-        let last = reason.to_owned();
-        let error = if in_doubt { ClientError::OutcomeUnknown { last } } else { error(last) };
-        self.complete(ticket, Err(error));
+        let error = if in_doubt { RequestError::Unconfirmed(error.to_string()) } else { error };
+        self.complete(ticket, error.into());
     }
 
     fn on_session_reply(
@@ -512,7 +369,7 @@ impl Client {
             RetryDecision::Fail => {
                 session.failures = 0;
                 for ticket in std::mem::take(&mut session.waiting) {
-                    self.complete(ticket, Err(ClientError::Shard(error.clone())));
+                    self.reject_request(ticket, error.clone());
                 }
             }
             RetryDecision::RetryElsewhere | RetryDecision::RetryLater => {
@@ -568,64 +425,45 @@ impl Client {
         self.requests.sessions_due.insert((session.not_before, shard));
     }
 
-    fn on_request_reply(
-        &mut self,
-        ticket: TicketId,
-        connection: ConnectionId,
-        reply: Reply,
-        shard_id: Option<ShardId>,
-    ) {
+    fn on_request_response(&mut self, ticket: TicketId, connection: ConnectionId, mut response: Response) {
         let Some(request) = self.requests.pending.get(&ticket).map(|p| &p.request) else { return };
-        let shard = request.shard_key();
+        let (shard, op) = (request.shard_key(), request.op.clone());
         // A lagging server still reads a dropped database, whose position may have been forgotten.
         let is_dropped = |id: ShardId| {
             self.is_behind(connection, None) && !self.layout.shards.iter().any(|s| s.log == id.log)
         };
-        let (reply, shard_id) = match (request.kind, reply) {
-            (RequestKind::Read(_), Reply::Done { .. }) if shard_id.is_some_and(is_dropped) => {
-                (Reply::Failed(RequestError::UnknownDatabase { name: shard.0.clone() }), None)
-            }
-            (_, reply) => (reply, shard_id),
-        };
-        let behind = self.is_behind(connection, shard_id);
-        let is_quorum_lost = self.is_quorum_lost(&shard, connection, &reply);
+        let has_read = op.consistency().is_some() && response.reply.error().is_none();
+        if has_read && response.shard.is_some_and(is_dropped) {
+            response = RequestError::UnknownDatabase { name: shard.0.clone() }.into();
+        }
+        let behind = self.is_behind(connection, response.shard);
+        let is_quorum_lost = self.is_quorum_lost(&shard, connection, &response.reply);
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         pending.sent_on = None;
-        let error = match reply {
-            Reply::Done { at: position, rows } => {
-                // A retried write may have run long ago, so only a first execution refreshes the
-                // session.
-                let first_run = pending.sequence.filter(|_| !pending.in_doubt);
-                if let (Some((key, _)), Some(session)) =
-                    (first_run, self.requests.sessions.get_mut(&shard))
-                {
-                    session.touch(key, self.now);
-                }
-                if pending.request.kind.can_commit() {
-                    self.requests.no_quorum.remove(&shard);
-                }
-                self.record_position(shard, shard_id, position);
-                self.set_healthy(connection, true);
-                let response =
-                    ClientResponse { position, shard: shard_id, rows, transaction: None };
-                return self.complete(ticket, Ok(response));
+        let Some(error) = response.reply.error().cloned() else {
+            pending.may_have_begun = false;
+            // A retried write may have run long ago, so only a first execution refreshes the session.
+            let first_run = pending.sequence.filter(|_| !pending.in_doubt);
+            if let (Some((key, _)), Some(session)) = (first_run, self.requests.sessions.get_mut(&shard)) {
+                session.touch(key, self.now);
             }
-            Reply::Began { .. } | Reply::Stepped { .. } => {
-                self.set_healthy(connection, true);
-                return self.complete(ticket, transaction_result(reply));
+            if op.may_commit() {
+                self.requests.no_quorum.remove(&shard);
             }
-            Reply::Failed(error) => error,
-            Reply::Compared { .. } | Reply::Session { .. } => RequestError::OutcomeUnknown,
+            self.record_position(shard, &response);
+            self.set_healthy(connection, true);
+            return self.complete(ticket, response);
         };
-        let kind = pending.request.kind;
-        let token_at = match kind {
-            RequestKind::Read(ReadConsistency::Since(token_at)) => Some(token_at.at),
-            _ => None,
-        };
-        if let (RequestKind::Step(_), RequestError::OutcomeUnknown) = (kind, &error) {
-            self.lose_transaction(ticket, interruption::OWNER_SILENT);
-            return;
+        let token_at = op.consistency().and_then(Consistency::at_least);
+        match (&op, &error) {
+            (Op::Step(..), RequestError::OutcomeUnknown) => {
+                return self.lose_transaction(ticket, Failover::OwnerSilent.into());
+            }
+            (Op::Step(..), RequestError::Sql(_)) => self.set_healthy(connection, true),
+            (_, RequestError::Denied(_)) => return self.reject_request(ticket, error),
+            _ => {}
         }
+        let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         if let RequestError::TokenOfAnotherHistory { at } = error
             && token_at.is_some_and(|token_at| token_at != at)
         {
@@ -644,9 +482,7 @@ impl Client {
         };
         match decision {
             RetryDecision::Fail if is_final => {
-                if let Some(at) = error.applied_at() {
-                    self.record_position(shard.clone(), shard_id, at);
-                }
+                self.record_position(shard.clone(), &response);
                 // If the caller supplied a token, its rejection says nothing about the client's own
                 // position.
                 use RequestError::{StaleToken, TokenOfAnotherHistory};
@@ -655,15 +491,15 @@ impl Client {
                 {
                     self.requests.seen.remove(&shard);
                 }
-                self.complete(ticket, Err(ClientError::Shard(error)));
+                self.complete(ticket, response);
             }
             RetryDecision::RetryLater if matches!(error, RequestError::SessionExpired) => {
                 self.session_expired(ticket, &shard);
             }
             decision => {
                 let unknown = matches!(error, RequestError::OutcomeUnknown);
-                sometimes!(kind.can_commit() && unknown, OutcomeInDoubt);
-                pending.in_doubt |= kind.can_commit() && unknown;
+                sometimes!(op.may_commit() && unknown, OutcomeInDoubt);
+                pending.in_doubt |= op.may_commit() && unknown;
                 pending.avoid = Some(connection);
                 pending.last_error = Some(error);
                 let retry = (self.config.backoff_min, self.config.backoff_max);
@@ -720,8 +556,8 @@ impl Client {
         }
     }
 
-    fn record_position(&mut self, shard: ShardKey, id: Option<ShardId>, at: Position) {
-        let Some(id) = id.filter(|_| at != Position::default()) else { return };
+    fn record_position(&mut self, shard: ShardKey, response: &Response) {
+        let (Some(id), Some(at)) = (response.shard, response.reply.applied_at()) else { return };
         let seen = self.requests.seen.entry(shard).or_insert(SeenPosition { shard: id, at });
         if seen.shard != id || at.index > seen.at.index {
             *seen = SeenPosition { shard: id, at };
@@ -745,25 +581,22 @@ impl Client {
             None => "no server responded".to_owned(),
         };
         let last = pending.last_error.as_ref().map_or_else(no_response, ToString::to_string);
-        let kind = pending.request.kind;
-        if let (RequestKind::Step(_), true) = (kind, pending.sent_on.is_some()) {
-            self.lose_transaction(ticket, "its last statements timed out");
-            return;
+        let op = &pending.request.op;
+        if matches!(op, Op::Step(..)) && !op.is_repeatable() && pending.sent_on.is_some() {
+            return self.lose_transaction(ticket, Loss::aborted("its last statements timed out"));
         }
-        let sent = pending.sent_on.is_some() && kind.can_commit();
+        let sent = pending.sent_on.is_some() && op.may_commit();
         // Report a normally final error from a lagging server if no other server has contradicted
         // it.
         let is_final =
             |error: &&_| matches!(retry_decision(error, false, false), RetryDecision::Fail);
         let error = match pending.last_error.as_ref().filter(is_final) {
-            _ if sent || pending.in_doubt => ClientError::OutcomeUnknown { last },
-            Some(error) => ClientError::Shard(error.clone()),
-            None if pending.last_error == Some(RequestError::Busy) => {
-                ClientError::Shard(RequestError::Busy)
-            }
-            None => ClientError::TimedOut { last },
+            _ if sent || pending.in_doubt => RequestError::Unconfirmed(last),
+            Some(error) => error.clone(),
+            None if pending.last_error == Some(RequestError::Busy) => RequestError::Busy,
+            None => RequestError::GaveUp(last),
         };
-        self.complete(ticket, Err(error));
+        self.complete(ticket, error.into());
     }
 
     /// Called when the current server changes.
@@ -776,17 +609,49 @@ impl Client {
     pub(super) fn refuse_all(&mut self, reason: &str) {
         let all: Vec<TicketId> = self.requests.pending.keys().copied().collect();
         for ticket in all {
-            self.reject_request(ticket, reason, ClientError::Refused);
+            self.reject_request(ticket, RequestError::Unauthenticated(reason.to_owned()));
         }
     }
 
-    /// Returns a request's result to the application, unless a replay continues under its ticket.
-    pub(super) fn complete(&mut self, ticket: TicketId, result: ClientResult) {
+    /// Returns a response to the application, unless a replay continues under its ticket.
+    fn complete(&mut self, ticket: TicketId, response: Response) {
         let Some(done) = self.remove_request(ticket) else { return };
-        match self.on_result(ticket, done, result) {
-            Continuation::Complete(result) => self.out.push_back(Output::Completed(ticket, result)),
-            Continuation::Send(next) => self.enqueue(ticket, *next),
+        self.abandon(&done);
+        let (next, release) =
+            self.replays.on_response((self.now, &self.config, &mut self.rng), ticket, done, response);
+        if let Some((shard, id)) = release {
+            self.release(&shard, Op::Rollback(id));
         }
+        match next {
+            Continuation::Complete(response) => self.out.push_back(Output::Completed(ticket, response)),
+            Continuation::Send(next) => self.enqueue(ticket, next),
+        }
+    }
+
+    /// Fails a step or commit whose outcome is unknown, and rolls its transaction back.
+    pub(super) fn lose_transaction(&mut self, ticket: TicketId, loss: Loss) {
+        let Some(PendingRequest { request, .. }) = self.requests.pending.get(&ticket) else { return };
+        if let Some(id) = request.op.transaction() {
+            let shard = request.shard_key();
+            self.complete(ticket, RequestError::lost(loss).into());
+            self.release(&shard, Op::Rollback(id));
+        }
+    }
+
+    /// Rolls back the transaction that a removed request may have begun without anyone knowing.
+    pub(super) fn abandon(&mut self, removed: &PendingRequest) {
+        if let Some(key) = removed.request.op.begins().filter(|_| removed.may_have_begun) {
+            sometimes!(BeginAbandoned);
+            self.release(&removed.request.shard_key(), Op::Abandon(key));
+        }
+    }
+
+    /// Sends a rollback if a server is reachable, without waiting for the response. Otherwise the
+    /// transaction ends after its idle timeout.
+    fn release(&mut self, shard: &ShardKey, op: Op) {
+        let Some(connection) = self.choose(None) else { return };
+        let (id, request) = (self.requests.next_wire_id(), Request::to(shard, op, ROLLBACK_TIMEOUT));
+        self.out.push_back(Output::Send(connection, ToServer::Sql { id, request }));
     }
 
     /// Removes a request so that it is never resent. Returns it if it was pending.
@@ -801,14 +666,6 @@ impl Client {
             // Keep the response deadline, which still shows whether the server is hung.
             if let Some(sent) = self.requests.in_flight.remove(&wire_id) {
                 self.servers.track_abandoned(connection, (wire_id, sent.deadline));
-            }
-            if pending.request.kind == RequestKind::Begin {
-                self.requests.track_orphan(
-                    wire_id,
-                    connection,
-                    &shard,
-                    self.config.limits.orphans_max,
-                );
             }
         } else {
             // Nothing drains the queue while no server is available, so it would grow without
@@ -839,7 +696,7 @@ impl Client {
             addresses: self.servers.addresses(),
             sessions: self.requests.sessions.len(),
             seen: self.requests.seen.len(),
-            journal_bytes: self.replays.journals.bytes(),
+            journal_bytes: self.replays.bytes(),
         }
     }
 

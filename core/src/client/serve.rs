@@ -20,7 +20,7 @@ use super::limits::ServiceLimits;
 use crate::budget::TINY_BYTES_MAX;
 use crate::configuration::{Configuration, ServerStatus, ShardRef};
 use crate::ids::{LogId, NodeId, Term};
-use crate::sql::{Op, Reply, RequestError, ShardId, SqlRequest};
+use crate::sql::{Op, Request, RequestError, Response};
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -42,8 +42,8 @@ pub enum AccessLevel {
 /// The action to take for a client message.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ServiceAction {
-    /// Submit this request to the node, and pass the result to [`Service::on_reply`].
-    Execute(u64, SqlRequest),
+    /// Submit this request to the node, and pass the result to [`Service::on_response`].
+    Execute(u64, Request),
     /// Send this message to the client.
     Send(ToClient),
     /// Cancel this request, if it is in flight.
@@ -87,41 +87,40 @@ impl Service {
         message: ToServer,
         rights: AccessLevel,
     ) -> Result<ServiceAction, DuplicateRequestId> {
-        let (id, database, shard, transaction, kind, timeout_ms) = match message {
+        let (id, mut request) = match message {
             ToServer::Ping(number) => return Ok(ServiceAction::Send(ToClient::Pong(number))),
             ToServer::Cancel(id) => return Ok(ServiceAction::Cancel(id)),
-            ToServer::Sql { id, database, shard, transaction, kind, timeout_ms } => {
-                (id, database, shard, transaction, kind, timeout_ms)
-            }
+            ToServer::Sql { id, request } => (id, request),
         };
         if self.in_flight.contains_key(&id) {
             return Err(DuplicateRequestId(id));
         }
-        if let Some(reason) = denial_reason(kind, rights) {
-            let reason = reason.to_owned();
-            return Ok(ServiceAction::Send(ToClient::Denied { id, reason }));
+        let refuse = |error: RequestError| {
+            Ok(ServiceAction::Send(ToClient::Reply { id, response: error.into() }))
+        };
+        if let Some(reason) = denial_reason(&request.op, rights) {
+            return refuse(RequestError::Denied(reason.to_owned()));
         }
-        let bytes = transaction.bytes();
-        let is_exempt = bytes <= TINY_BYTES_MAX && kind.is_essential(&transaction);
+        let bytes = request.op.bytes_with(&request.transaction);
+        let is_exempt = bytes <= TINY_BYTES_MAX && request.op.is_essential();
         let over_byte_limit = !is_exempt
             && !self.in_flight.is_empty()
             && self.bytes + bytes > self.limits.in_flight_bytes_max;
         if over_byte_limit || self.in_flight.len() >= self.limits.in_flight_max {
-            let reply = Reply::Failed(RequestError::Busy);
-            return Ok(ServiceAction::Send(ToClient::Reply { id, reply, shard: None }));
+            return refuse(RequestError::Busy);
         }
         self.in_flight.insert(id, bytes);
         self.bytes += bytes;
         let longest =
-            if transaction.is_indivisible() { TIMEOUT_MAX_INDIVISIBLE } else { TIMEOUT_MAX };
-        let timeout = Duration::from_millis(timeout_ms.into()).min(longest);
-        Ok(ServiceAction::Execute(id, SqlRequest { database, shard, transaction, kind, timeout }))
+            if request.transaction.is_indivisible() { TIMEOUT_MAX_INDIVISIBLE } else { TIMEOUT_MAX };
+        request.timeout = request.timeout.min(longest);
+        Ok(ServiceAction::Execute(id, request))
     }
 
-    /// Turns the node's reply into a response. Returns `None` if the request is not in flight.
-    pub fn on_reply(&mut self, id: u64, reply: Reply, shard: Option<ShardId>) -> Option<ToClient> {
+    /// Wraps the node's response for the client. Returns `None` if the request is not in flight.
+    pub fn on_response(&mut self, id: u64, response: Response) -> Option<ToClient> {
         self.bytes -= self.in_flight.remove(&id)?;
-        Some(ToClient::Reply { id, reply, shard })
+        Some(ToClient::Reply { id, response })
     }
 
     /// Whether this request has no response yet.
@@ -137,23 +136,9 @@ impl Service {
     }
 }
 
-/// Returns the reason if `rights` do not permit `kind`.
-fn denial_reason(kind: Op, rights: AccessLevel) -> Option<&'static str> {
-    let needed = match kind {
-        Op::Read(_) => AccessLevel::Read,
-        Op::Write
-        | Op::IdempotentWrite(_)
-        | Op::OpenSession
-        | Op::Begin
-        | Op::Step(_)
-        | Op::Finish(..)
-        | Op::Rollback(_) => AccessLevel::Write,
-        Op::Compare | Op::Restore(_) => {
-            return Some(
-                "use `quorate verify` and `quorate restore` to compare and restore copies",
-            );
-        }
-    };
+/// Returns the reason if `rights` do not permit `op`.
+fn denial_reason(op: &Op, rights: AccessLevel) -> Option<&'static str> {
+    let needed = if op.is_read_only() { AccessLevel::Read } else { AccessLevel::Write };
     (rights < needed).then_some(match needed {
         AccessLevel::Write => "this statement requires the writer role",
         AccessLevel::Read | AccessLevel::Observe => {

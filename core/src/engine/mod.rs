@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::protocol::Protocol;
-use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction};
+use crate::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
 
 /// The kinds of write that the shard's current leader may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -172,13 +172,11 @@ pub struct Trimmed {
 }
 
 /// The result of [`Engine::step`].
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct StepResult {
-    /// The results of the statements that succeeded, in order.
-    pub rows: Vec<Rows>,
-    /// The error of the next statement, which was rolled back unless its conflict resolution is
-    /// `FAIL`. Later statements did not run.
-    pub error: Option<SqlError>,
+    /// The result of each statement, or the error of the first that failed. That statement was
+    /// rolled back unless its conflict resolution is `FAIL`, and later ones did not run.
+    pub outcome: Outcome,
     /// Whether the error rolled back the whole transaction (`ON CONFLICT ROLLBACK`, an interrupt, a
     /// full disk).
     pub lost: bool,
@@ -286,6 +284,10 @@ pub enum Pace {
     /// As fast as possible, because something waits for the result.
     Urgent,
 }
+
+/// Identifies a state of a copy that its readers keep. Unique within the shard and process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SnapshotKey(pub u64);
 
 /// The writer of one copy.
 pub trait Engine {

@@ -327,7 +327,7 @@ impl Node {
                 self.backups.on_log_read(log);
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
-            Input::Spool { id, reply } => self.sql.on_shard_reply(sql_context!(self), id, reply),
+            Input::Spool { id, reply } => self.sql.on_shard_response(sql_context!(self), id, reply.into()),
             Input::DiskSpace(space) => self.on_disk_space(space, false),
             Input::SpaceReclaimed(space) => self.on_disk_space(space, true),
             Input::Backup(result) => self.backups.on_result(context!(self), result),
@@ -393,6 +393,8 @@ impl Node {
             | Packet::SqlReply { .. }
             | Packet::SqlProgress { .. }
             | Packet::SqlCancel { .. }
+            | Packet::OwnerQuery { .. }
+            | Packet::OwnerAnswer { .. }
             | Packet::Copy { .. }
             | Packet::Copies { .. }
             | Packet::Backups { .. }
@@ -459,15 +461,25 @@ impl Node {
             Packet::Backups { message, .. } => {
                 self.backups.on_message(context!(self), (link, peer), message)
             }
-            Packet::Sql { id, log, transaction, kind, timeout_ms } => {
-                let request = (log, transaction, kind, Duration::from_millis(timeout_ms.into()));
+            Packet::Sql { id, log, op, transaction, timeout_ms } => {
+                let request = (log, op, transaction, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(sql_context!(self), (link, peer, id), request);
             }
             Packet::Fragment { .. } => unreachable!("fragments were reassembled above"),
             Packet::SqlProgress { id } => self.sql.on_peer_progress(context!(self), link, id),
             Packet::SqlCancel { id } => self.sql.on_peer_cancel(context!(self), link, id),
-            Packet::SqlReply { id, reply } => {
-                self.sql.on_peer_reply(sql_context!(self), link, id, reply)
+            Packet::SqlReply { id, response } => {
+                self.sql.on_peer_response(sql_context!(self), (link, id), response)
+            }
+            Packet::OwnerQuery { log, number } => {
+                if let Some(index) = self.shards.shard(log).and_then(Shard::acknowledged_index) {
+                    context!(self).send_packet(link, &Packet::OwnerAnswer { log, number, index });
+                }
+            }
+            Packet::OwnerAnswer { log, number, index } => {
+                if let Some(shard) = self.shards.touch(log) {
+                    shard.on_owner_answer(self.now, number, index);
+                }
             }
             Packet::Verify { log, mark, step } => {
                 self.sql.verify.on_verify(context!(self), (link, peer), (log, mark), step);

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::writer::ExecutedBatch;
-use super::{Shard, WriteKind, entry};
+use super::{Shard, entry};
+use crate::sql::Op;
 use crate::engine::Footprint;
 use crate::ids::NodeId;
 use crate::marks::sometimes;
@@ -165,8 +166,8 @@ impl Shard {
         let Some(disk) = self.admission.disk(self.raft.node()).filter(is_critical) else { return };
         let error = RequestError::Unavailable(full_disk_message(disk));
         for write in std::mem::take(&mut self.writer.queue) {
-            match write.kind {
-                WriteKind::Idempotent(_) | WriteKind::OpenSession => {
+            match write.op {
+                Op::IdempotentWrite(_) | Op::OpenSession => {
                     self.fail(write.id, error.clone())
                 }
                 _ => self.writer.queue.push_back(write),
@@ -207,11 +208,11 @@ impl Shard {
         let refusal = tightest.map(|(node, disk)| {
             refusal(disk, measured.enlarges, (needed, room(node, disk)), &batch.outcomes)
         });
-        let ran_out = |outcome: &Outcome| outcome.as_ref().is_err_and(SqlError::is_disk_full);
+        let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
         if batch.outcomes.iter().any(ran_out) && self.admission.disk(me).is_some() {
             lacking.push(me);
         }
-        let finishes = batch.writes.iter().any(|write| matches!(write.kind, WriteKind::Finish(..)));
+        let finishes = batch.writes.iter().any(|write| matches!(write.op, Op::Commit(..)));
         if !lacking.is_empty() && batch.writes.len() > 1 {
             self.admission.singles = batch.writes.len();
             self.rollback_if(bytes > 0);
@@ -239,7 +240,7 @@ impl Shard {
             }
             return self.reject_batch(batch, &error);
         }
-        let errors = batch.outcomes.iter_mut().filter_map(|outcome| outcome.as_mut().err());
+        let errors = batch.outcomes.iter_mut().filter_map(|outcome| outcome.result.as_mut().err());
         errors.for_each(|error| self.explain_disk_full(error));
         if bytes > 0 {
             self.admission.reclaimed_at = None;
@@ -267,7 +268,6 @@ impl Shard {
     /// Adds how much would have fit to the error of a statement that ran out of disk space.
     fn explain_disk_full(&self, error: &mut SqlError) {
         if error.is_disk_full() && self.admission.disk(self.raft.node()).is_some() {
-            // The end of the message may carry the connection's state.
             let room = megabytes(self.admission.room_at_start);
             error.message = format!("at most {room} would fit on the disk: {}", error.message);
         }
@@ -415,7 +415,7 @@ fn refusal(
     if disk.level >= if enlarges { SpaceLevel::Full } else { SpaceLevel::Exhausted } {
         return SqlError::disk_full(format!("no changes were made: {}", full_disk_message(disk)));
     }
-    let rows: u64 = outcomes.iter().flatten().flatten().map(|rows| rows.affected).sum();
+    let rows: u64 = outcomes.iter().flat_map(|outcome| &outcome.result).flatten().map(|rows| rows.affected).sum();
     // Leave a margin, because smaller transactions are not exactly proportional.
     let percent = u64::try_from(u128::from(room) * 90 / u128::from(needed)).unwrap_or_default();
     let part = match rows * percent / 100 {

@@ -5,17 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::types::{HashResult, Verdict, VerifyMark, WriteKind};
+use super::types::{HashResult, Verdict, VerifyMark};
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SqlLimits, StepResult, Trimmed,
+    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SqlLimits, SnapshotKey, StepResult, Trimmed, WriteRights,
 };
 use crate::ids::{Generation, NodeId};
 use crate::protocol::Protocol;
-use crate::snapshot_read::{SnapshotId, SnapshotKey};
-use crate::sql::{
-    Consistency, Outcome, Position, RequestError, Rows, ShardId, SqlError, Transaction,
-};
+use crate::faults;
+use crate::sql::{Op, Outcome, Position, RequestError, ShardId, Transaction};
 use crate::time::Time;
 
 /// Identifies a request on this node. Unique within one incarnation.
@@ -58,41 +56,28 @@ pub struct ShardPolicy {
     pub ddl_refusal: Option<String>,
 }
 
-/// A request to run a transaction that may write.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Write {
-    /// The id under which the reply is returned.
-    pub id: RequestId,
-    /// The statements to run.
-    pub transaction: Transaction,
-    /// The kind of write, which also determines how duplicates are handled.
-    pub kind: WriteKind,
-    /// When the request times out.
-    pub deadline: Time,
+impl ShardPolicy {
+    /// The rights with which this node runs transactions while it leads.
+    pub(super) fn rights(&self) -> WriteRights {
+        match self.static_owner {
+            Some(_) if faults::active(faults::Fault::CaretakerActsAsOwner) => WriteRights::Owner,
+            Some(_) => WriteRights::Caretaker,
+            None => WriteRights::Owner,
+        }
+    }
 }
 
-/// A request to run a read-only transaction.
+/// A request that has been routed to this copy.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Read {
-    /// The id under which the reply is returned.
+pub struct ShardRequest {
+    /// The id under which the response is returned.
     pub id: RequestId,
-    /// The statements to run.
+    /// The operation.
+    pub op: Op,
+    /// The statements to run, if the operation takes any.
     pub transaction: Transaction,
-    /// How fresh the result must be.
-    pub consistency: Consistency,
-    /// The snapshot that the read opens or uses, if any.
-    pub snapshot: Option<SnapshotAccess>,
     /// When the request times out.
     pub deadline: Time,
-}
-
-/// How a [`Read`] uses a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SnapshotAccess {
-    /// Keep the state that the read sees, under this unused id.
-    Open(SnapshotId),
-    /// Read from an open snapshot. The read's consistency is ignored.
-    Existing(SnapshotKey),
 }
 
 /// The content hash of one copy at a verification mark.
@@ -288,7 +273,7 @@ pub struct ShardLimits {
     pub ended_transactions_max: usize,
     /// Maximum number of demoted transactions. Each may hold one of the copy's snapshots.
     pub demoted_max: usize,
-    /// Approximate size limit of a deferred transaction's recorded statements and results, in bytes.
+    /// Approximate size limit of a deferred transaction's journal, and of each result in it, in bytes.
     pub read_set_bytes_max: usize,
     /// How long the statements of one request may run.
     pub statement_timeout: Duration,
@@ -378,12 +363,10 @@ impl Default for ShardLimits {
 /// The outcome to report to the client once the entry is committed.
 #[derive(Clone, Debug)]
 pub(super) enum WriteOutcome {
-    /// The transaction succeeded.
-    Rows(Vec<Rows>),
+    /// The transaction ran.
+    Executed(Outcome),
     /// A session was opened. The value is its number among the sessions opened by the entry.
     Session(u8),
-    /// The transaction failed and was rolled back.
-    Sql(SqlError),
     /// The request was not run.
     Refused(RequestError),
 }

@@ -7,13 +7,14 @@ use bytes::Bytes;
 
 use super::log_decoder::{DecodedEntry, LogAction};
 use super::session::SessionTable;
-use super::{CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind, entry};
+use super::{CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, ShardRequest, entry};
+use crate::sql::Op;
 use crate::engine::{Effect, Fault, MetadataRecord};
 use crate::faults;
 use crate::ids::{Generation, Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Entry, Payload, UnreadableEntry};
-use crate::sql::{Position, TransactionId};
+use crate::sql::{Failover, Position, TransactionId};
 use crate::time::Time;
 
 /// How long a follower may delay committed entries in order to apply several in one SQLite
@@ -29,7 +30,7 @@ pub(super) enum PendingEngineCall {
     /// Runs `writes` in `term` at log time `time`. `writes` is emptied if the requests have been
     /// failed in the meantime.
     Execute {
-        writes: Vec<Write>,
+        writes: Vec<ShardRequest>,
         term: Term,
         time: u64,
     },
@@ -143,8 +144,8 @@ impl ApplyState {
     /// Whether a leadership transfer should wait for the executing batch: it commits an interactive
     /// transaction, or contains a long statement that the next owner would have to restart.
     pub(super) fn blocks_transfer(&self) -> bool {
-        let blocks = |write: &Write| {
-            matches!(write.kind, WriteKind::Finish(..)) || write.transaction.is_indivisible()
+        let blocks = |write: &ShardRequest| {
+            matches!(write.op, Op::Commit(..)) || write.transaction.is_indivisible()
         };
         self.pending_calls.iter().any(|call| match call {
             PendingEngineCall::Execute { writes, .. } => writes.iter().any(blocks),
@@ -326,7 +327,7 @@ impl Shard {
     /// restart its WAL only before the next transaction begins.
     fn sync_if_due(&mut self) {
         if self.writer.open.is_some()
-            || self.writer.interactive.is_some()
+            || self.transactions.is_locked()
             || self.apply_state.is_executing()
             || self.runs.is_sending()
             || self.runs.decoder.run_start().is_some()
@@ -603,7 +604,7 @@ impl Shard {
     pub(super) fn abandon_pending_calls(&mut self) {
         self.apply_state.fetched.clear();
         self.verify.on_calls_abandoned();
-        self.forget_interactive(crate::interruption::COPY_FAILED);
+        self.with_transactions(|table, cx| table.forget_locked(cx, Failover::CopyFailed.into()));
         for call in std::mem::take(&mut self.apply_state.pending_calls) {
             // A pending commit is already in the log and will be applied from there.
             if let PendingEngineCall::Execute { writes, .. } = call {

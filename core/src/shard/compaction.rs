@@ -111,7 +111,7 @@ impl Shard {
         self.now = now;
         let (applied, copy_index) = (self.apply_state.applied, self.apply_state.position.index);
         let idle = self.writer.open.is_none()
-            && self.writer.interactive.is_none()
+            && !self.transactions.is_locked()
             && !self.runs.is_sending();
         let caught_up = applied == self.raft.last_index() && self.is_open() && idle;
         if caught_up && copy_index < index && index <= applied && self.raft.is_established_leader()

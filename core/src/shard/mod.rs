@@ -30,8 +30,8 @@ mod idle;
 mod interactive;
 mod log_clock;
 mod log_decoder;
+mod owner_poll;
 mod progress;
-mod read_set;
 mod reads;
 mod reclaim;
 mod recovery;
@@ -41,10 +41,10 @@ mod runs;
 mod schema_gate;
 mod seal;
 mod session;
-mod snapshots;
 mod stall_detector;
 #[cfg(test)]
 mod tests;
+mod transactions;
 mod trust;
 mod types;
 mod verify;
@@ -55,20 +55,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use api::{
-    CopyHash, EngineCall, EngineCallKind, EngineResponse, Read, RequestId, ShardLimits,
-    ShardPolicy, SnapshotAccess, StaticOwner, Supervision, Write,
+    CopyHash, EngineCall, EngineCallKind, EngineResponse, RequestId, ShardLimits,
+    ShardPolicy, ShardRequest, StaticOwner, Supervision,
 };
 pub use entry::{commit_time, effects, is_chunk, is_mark, records, restored_stage};
 pub use identity::CopyIdentity;
-pub use interactive::{TransactionStep, deferred_begin};
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
 pub use restore::{RestoreInstall, RestoreState};
 pub use session::{CachedResponse, Session};
-pub(crate) use snapshots::too_many_snapshots;
+pub(crate) use transactions::too_many_snapshots;
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
-    SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep, WriteKind,
+    SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,
 };
 pub use write_wait::WriteWait;
 
@@ -78,7 +77,7 @@ use crate::raft::{
     Body, ChangeError, Entry, LogRead, MembershipChange, Message, Raft, ReadId, Ticket,
     UnreadableEntry,
 };
-use crate::sql::{Position, Reply, RequestError};
+use crate::sql::{Failover, Op, Position, RequestError, Response};
 use crate::storage::{CopyTrust, StorageOp};
 use crate::time::Time;
 
@@ -133,10 +132,11 @@ pub struct Shard {
     recovery: recovery::Recovery,
     runs: runs::Runs,
     sessions: session::SessionTable,
+    transactions: transactions::Transactions,
     trust: trust::Trust,
     verify: verify::Verification,
     calls: VecDeque<EngineCall>,
-    replies: VecDeque<(RequestId, Reply)>,
+    replies: VecDeque<(RequestId, Response)>,
     /// The term in which this replica leads, as of the last check.
     leader_term: Option<Term>,
     /// When this replica last gained or lost leadership.
@@ -195,6 +195,7 @@ impl Shard {
             recovery: recovery::Recovery::default(),
             runs: runs::Runs::default(),
             sessions: session::SessionTable::default(),
+            transactions: transactions::Transactions::default(),
             trust: trust::Trust::new(trust, now, limits.scrub_interval),
             verify: verify::Verification::default(),
             calls: VecDeque::new(),
@@ -282,6 +283,29 @@ impl Shard {
         self.drive();
     }
 
+    /// Runs a request. [`Shard::next_response`] returns its response by its deadline, unless it is
+    /// making progress. A read-only transaction begins with [`Shard::begin_read_only`] instead.
+    pub fn request(&mut self, now: Time, request: ShardRequest) {
+        self.now = now;
+        match request.op {
+            Op::Read(consistency) => {
+                let ShardRequest { id, transaction, deadline, .. } = request;
+                let read = reads::Read { id, transaction, consistency, snapshot: None, deadline };
+                self.queue_read(read);
+            }
+            Op::Write | Op::IdempotentWrite(_) | Op::OpenSession => self.enqueue_write(request),
+            Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) => {
+                self.continue_transaction(id, request);
+            }
+            Op::Abandon(key) => self.abandon_transaction(request.id, key),
+            Op::Begin(..) | Op::Resume(_) | Op::Spool(_) => match request.op.begins() {
+                Some(key) if !request.op.is_read_only() => self.queue_begin(key, request),
+                _ => unreachable!("the router serves spools and numbers read-only transactions"),
+            },
+        }
+        self.drive();
+    }
+
     /// Handles a Raft message from a peer.
     pub fn receive(&mut self, now: Time, from: NodeId, mut message: Message) {
         let has_entries = matches!(&message.body, Body::Append { entries: has_entries, .. } if !has_entries.is_empty());
@@ -330,9 +354,7 @@ impl Shard {
             self.next_expiry_check,
             self.apply_state.delay_deadline(),
             self.writer.commit_delay.deadline(self.now).filter(|_| !self.writer.queue.is_empty()),
-            self.interactive_deadline(),
-            self.demoted_deadline(),
-            self.reads.next_expiry(&self.limits),
+            self.transaction_deadline(),
             self.progress.next_probe,
         ];
         deadlines.into_iter().flatten().min()
@@ -360,13 +382,13 @@ impl Shard {
     /// Whether a leadership transfer would abort an interactive transaction or a long statement.
     #[must_use]
     pub fn has_open_transaction(&self) -> bool {
-        self.writer.interactive.is_some() || self.apply_state.blocks_transfer()
+        self.transactions.needs_owner() || self.apply_state.blocks_transfer()
     }
 
     /// Transfers leadership to `to` because this node is shutting down.
     pub fn transfer_ownership(&mut self, now: Time, to: NodeId) {
         self.now = now;
-        self.abort_interactive(crate::interruption::OWNER_TRANSFERRING);
+        self.abort_locked(Failover::OwnerTransferring);
         // Fails if the target is not a voter. The peers then elect a leader after this node stops.
         let _ = self.raft.transfer(now, to);
         self.drive();
@@ -500,14 +522,13 @@ impl Shard {
         self.calls.pop_front()
     }
 
-    /// The next reply to a request.
-    pub fn next_reply(&mut self) -> Option<(RequestId, Reply)> {
+    /// The next response to a request.
+    pub fn next_response(&mut self) -> Option<(RequestId, Response)> {
         self.replies.pop_front()
     }
 
     /// Lets each component make whatever progress it can.
     fn drive(&mut self) {
-        self.expire_snapshots();
         self.open_if_due();
         self.detect_engine_stall();
         self.clear_stale_faults();
@@ -519,7 +540,7 @@ impl Shard {
         self.check_reclaim_wait();
         self.drive_runs();
         self.propose_requested_restore();
-        self.drive_interactive();
+        self.drive_transactions();
         self.start_batch();
         self.serve_reads();
         self.expire_requests();
@@ -562,14 +583,12 @@ impl Shard {
         }
     }
 
-    fn reply(&mut self, id: RequestId, reply: Reply) {
-        if let Some(reply) = self.writer.demoted.intercept(id, reply) {
-            self.replies.push_back((id, reply));
-        }
+    fn respond(&mut self, id: RequestId, response: Response) {
+        self.replies.push_back((id, response));
     }
 
     fn fail(&mut self, id: RequestId, error: RequestError) {
-        self.reply(id, Reply::Failed(error));
+        self.respond(id, error.into());
     }
 
     fn not_owner(&self) -> RequestError {
@@ -632,7 +651,7 @@ impl Shard {
         };
         let Some(successor) = successor else { return };
         if !unwritable_for(grace_period)
-            && (self.writer.interactive.is_some()
+            && (self.transactions.is_locked()
                 || self.runs.is_sending()
                 || self.is_space_unsettled()
                 || self.apply_state.blocks_transfer())

@@ -11,9 +11,11 @@ use std::time::Duration;
 
 use super::api::Supervision;
 use super::apply::PendingEngineCall;
-use super::{EngineCallKind, RequestId, Shard, Write, WriteKind};
+use super::{EngineCallKind, RequestId, Shard, ShardRequest};
+use crate::sql::Op;
 use crate::ids::Index;
 use crate::sql::RequestError;
+use crate::sql::Loss;
 use crate::time::Time;
 
 /// The interval between probes while requests are running.
@@ -49,11 +51,11 @@ impl Shard {
         self.now = now;
         if self.reads.running().any(|running| running == id) {
             self.call(EngineCallKind::Supervise(Supervision::InterruptQuery(id)));
-        } else if self.running_interactive_request() == Some(id) {
-            self.abort_interactive("its client stopped waiting for a statement");
+        } else if self.transactions.locked_request() == Some(id) {
+            self.abort_locked(Loss::aborted("its client stopped waiting for a statement"));
         } else if let [write] = self.unproposed_writes()
             && write.id == id
-            && !matches!(write.kind, WriteKind::Finish(..))
+            && !matches!(write.op, Op::Commit(..))
         {
             self.fail_executing(&RequestError::TimedOut);
         }
@@ -61,7 +63,7 @@ impl Shard {
     }
 
     /// The writes that are being executed or sent in chunks, and can still be rolled back.
-    fn unproposed_writes(&self) -> &[Write] {
+    fn unproposed_writes(&self) -> &[ShardRequest] {
         match self.apply_state.pending_calls.front() {
             Some(PendingEngineCall::Execute { writes, .. }) => writes,
             _ => self.runs.outgoing_writes(),
@@ -107,7 +109,7 @@ impl Shard {
 
     /// Whether a transaction that is open or making progress holds the write lock.
     pub(super) fn is_write_locked(&self) -> bool {
-        self.writer.interactive.is_some() || self.now < self.progress.writer_busy_until
+        self.transactions.is_locked() || self.now < self.progress.writer_busy_until
     }
 
     /// Handles the answer to a probe.
@@ -144,9 +146,8 @@ impl Shard {
         for result in self.writer.open.iter_mut().flat_map(|batch| &mut batch.results) {
             extend(result.id, &mut result.deadline);
         }
-        if let Some((id, deadline)) = self.writer.interactive.as_mut().and_then(|t| t.running_mut())
-        {
-            extend(id, deadline);
+        if let Some(request) = self.transactions.locked_request_mut() {
+            extend(request.id, &mut request.deadline);
         }
         self.progress.reports.extend(requests);
     }
@@ -157,7 +158,7 @@ impl Shard {
             PendingEngineCall::Execute { writes, .. } => &writes[..],
             _ => &[],
         });
-        writes.map(|write| write.id).chain(self.running_interactive_request()).collect()
+        writes.map(|write| write.id).chain(self.transactions.locked_request()).collect()
     }
 
     /// The requests that have been executed and wait for their effects to be committed.
@@ -171,7 +172,7 @@ impl Shard {
     pub(super) fn is_running_abandoned_call(&self) -> bool {
         self.apply_state.pending_calls.iter().any(|call| match call {
             PendingEngineCall::Execute { writes, .. } => writes.is_empty(),
-            PendingEngineCall::Step(..) => self.writer.interactive.is_none(),
+            PendingEngineCall::Step(..) => !self.transactions.is_locked(),
             _ => false,
         })
     }

@@ -2,15 +2,71 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::snapshots::Snapshots;
+use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::writer::WriteBatch;
-use super::{CopyState, EngineCallKind, Read, RequestId, Shard, ShardLimits, SnapshotAccess};
-use crate::engine::Fault as EngineFault;
+use super::{CopyState, EngineCallKind, RequestId, Shard};
+use crate::engine::{Fault as EngineFault, SnapshotKey};
 use crate::faults::{self, Fault};
-use crate::ids::Index;
-use crate::snapshot_read::SnapshotKey;
-use crate::sql::{Consistency, Outcome, Position, Reply, RequestError, SqlError, SqlErrorKind};
+use crate::ids::{Index, NodeId};
+use crate::marks::sometimes;
+use crate::sql::{
+    Consistency, Loss, Outcome, Position, Reply, RequestError, Response, SqlError, SqlErrorKind,
+    Transaction,
+};
 use crate::time::Time;
+
+/// A query for the copy's readers.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub id: RequestId,
+    pub transaction: Transaction,
+    pub consistency: Consistency,
+    pub snapshot: Option<SnapshotAccess>,
+    pub deadline: Time,
+}
+
+/// How a [`Read`] uses a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SnapshotAccess {
+    /// Keep the state that the read sees, under this unused key.
+    Open(SnapshotKey),
+    /// Read from an open snapshot. The read's consistency is ignored.
+    Existing(SnapshotKey),
+}
+
+impl SnapshotAccess {
+    pub(super) fn key(self) -> SnapshotKey {
+        let (Self::Open(key) | Self::Existing(key)) = self;
+        key
+    }
+}
+
+/// How far a [`Read`] got.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum QueryEnd {
+    /// It never reached the engine.
+    NotRun,
+    /// The engine failed.
+    Failed,
+    /// It ran on the state at this position.
+    At(Position),
+}
+
+/// A default read that waits, until `until` at most, for more than it must see.
+#[derive(Debug)]
+struct FreshRead {
+    read: Read,
+    wait: FreshWait,
+    until: Time,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum FreshWait {
+    /// For the answer to the owner query with this number, or to a later one.
+    Answer(u64),
+    /// For the copy to apply this index.
+    Applied(Index),
+}
 
 /// A request that waits for a quorum to confirm this replica's leadership.
 #[derive(Debug)]
@@ -30,27 +86,25 @@ pub(super) struct Reads {
     last_token: u64,
     /// Reads that wait for the copy to apply an index.
     waiting: BTreeMap<(Index, RequestId), Read>,
+    /// Default reads that wait for what the owner has acknowledged.
+    fresh: Vec<FreshRead>,
+    poll: OwnerPoll,
     /// Queries submitted to the engine, in execution order, with the minimum index each must see.
     running: VecDeque<(RequestId, Index)>,
     /// The first corruption that a read found in the live copy, and when. Writes may never touch
     /// the affected pages.
     corruption: Option<(Time, EngineFault)>,
-    snapshots: Snapshots,
 }
 
 impl Reads {
     pub(super) fn has_pending(&self) -> bool {
-        !self.unconfirmed.is_empty() || self.confirming.is_some() || !self.waiting.is_empty()
+        self.confirming.is_some() || self.count() > 0
     }
 
     /// Removes and returns the reads that wait for the copy.
     pub(super) fn take_waiting(&mut self) -> Vec<RequestId> {
-        std::mem::take(&mut self.waiting).into_keys().map(|(_, id)| id).collect()
-    }
-
-    /// When the next snapshot expires.
-    pub(super) fn next_expiry(&self, limits: &ShardLimits) -> Option<Time> {
-        self.snapshots.next_expiry(limits)
+        let fresh = std::mem::take(&mut self.fresh).into_iter().map(|fresh| fresh.read.id);
+        std::mem::take(&mut self.waiting).into_keys().map(|(_, id)| id).chain(fresh).collect()
     }
 
     /// The queries that have been submitted to the engine.
@@ -58,85 +112,118 @@ impl Reads {
         self.running.iter().map(|(id, _)| *id)
     }
 
-    pub(super) fn release_snapshot(&mut self, key: SnapshotKey) {
-        self.snapshots.close(key);
-    }
-
     fn count(&self) -> usize {
         let confirming = self.confirming.as_ref().map_or(0, |(_, list)| list.len());
-        self.unconfirmed.len() + confirming + self.waiting.len()
+        self.unconfirmed.len() + confirming + self.waiting.len() + self.fresh.len()
     }
 }
 
 impl Shard {
-    /// Runs a read-only transaction. See [`Shard::next_reply`] for the reply.
-    pub fn read(&mut self, now: Time, read: Read) {
-        self.now = now;
-        self.queue_read(read);
-        self.drive();
-    }
-
     pub(super) fn queue_read(&mut self, read: Read) {
         let linearizable = !read.consistency.can_use_any_copy();
-        if let Some(SnapshotAccess::Existing(key)) = read.snapshot {
-            self.read_snapshot(key, read);
-        } else if linearizable && !self.raft.is_leader() {
-            let error = self.not_owner();
-            self.fail(read.id, error);
-        } else if !linearizable && !self.policy.online {
+        let has_snapshot = matches!(read.snapshot, Some(SnapshotAccess::Existing(_)));
+        if linearizable && !self.raft.is_leader() {
+            self.fail_read(read.id, self.not_owner());
+        } else if !linearizable && !has_snapshot && !self.policy.online {
             let reason = "the local copy is not online yet".to_owned();
-            self.fail(read.id, RequestError::Unavailable(reason));
+            self.fail_read(read.id, RequestError::Unavailable(reason));
         } else if self.reads.count() >= self.limits.queue_max {
-            self.fail(read.id, RequestError::Busy);
+            self.fail_read(read.id, RequestError::Busy);
+        } else if has_snapshot {
+            self.wait_for(Index::ZERO, read);
+        } else if linearizable {
+            self.reads.unconfirmed.push(UnconfirmedRequest::Read(read));
+        } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_))
+            || faults::active(Fault::OwnerPositionIgnored)
+        {
+            self.wait_for_required(read);
         } else {
-            match read.consistency {
-                // Unresolved consistency levels get the strongest guarantee.
-                Consistency::Linearizable
-                | Consistency::LinearizableAtLeast(_)
-                | Consistency::AsConfigured
-                | Consistency::Since(_) => {
-                    self.reads.unconfirmed.push(UnconfirmedRequest::Read(read));
+            let (wait, until) = match self.acknowledged_index() {
+                Some(index) => (FreshWait::Applied(index), self.now + WAIT_MAX),
+                None => {
+                    let (query, until) = self.reads.poll.register(self.now);
+                    (FreshWait::Answer(query), until)
                 }
-                Consistency::Local => self.wait_for(self.apply_state.last_acknowledged, read),
-                // A read with a token must be at least as fresh as one without.
-                Consistency::AtLeast(position) => {
-                    self.wait_for(position.index.max(self.apply_state.last_acknowledged), read);
-                }
-            }
+            };
+            // Leave time to run the read.
+            let until = until.min(self.now + read.deadline.since(self.now) / 2);
+            self.reads.fresh.push(FreshRead { read, wait, until });
         }
     }
 
-    /// Queues a read of an open snapshot, which does not have to wait for any log entry.
-    fn read_snapshot(&mut self, key: SnapshotKey, read: Read) {
-        self.expire_snapshots();
-        match self.reads.snapshots.touch(self.now, key) {
-            Err(error) => self.fail(read.id, error),
-            Ok(_) if self.reads.count() >= self.limits.queue_max => {
-                self.fail(read.id, RequestError::Busy);
-            }
-            Ok(_) => self.wait_for(Index::ZERO, read),
-        }
+    /// Queues a read until the copy has what its token requires, and what this node has
+    /// acknowledged.
+    fn wait_for_required(&mut self, read: Read) {
+        let token = read.consistency.at_least().map_or(Index::ZERO, |at| at.index);
+        self.wait_for(token.max(self.apply_state.last_acknowledged), read);
     }
 
-    /// Releases a snapshot. Succeeds even if it no longer exists.
-    pub fn close_snapshot(&mut self, now: Time, id: RequestId, key: SnapshotKey) {
+    /// If this replica leads, an index that covers every write acknowledged so far.
+    #[must_use]
+    pub fn acknowledged_index(&self) -> Option<Index> {
+        let state = &self.apply_state;
+        // A new leader knows only that earlier owners acknowledged nothing beyond its log.
+        self.raft.is_leader().then(|| match self.raft.term_at(state.applied) {
+            Some(term) if term == self.raft.term() => state.position.index.max(state.last_acknowledged),
+            _ => self.raft.last_index(),
+        })
+    }
+
+    /// The next query for the owner's [`Shard::acknowledged_index`]: its recipient and its number.
+    pub fn next_owner_query(&mut self) -> Option<(NodeId, u64)> {
+        self.reads.poll.take_query()
+    }
+
+    /// Handles the owner's answer to the query with this `number`.
+    pub fn on_owner_answer(&mut self, now: Time, number: u64, index: Index) {
         self.now = now;
-        self.reads.snapshots.close(key);
-        self.reply(id, Reply::Done { at: Position::default(), rows: Vec::new() });
+        if self.reads.poll.on_answer(number) {
+            for fresh in &mut self.reads.fresh {
+                if matches!(fresh.wait, FreshWait::Answer(needed) if needed <= number) {
+                    fresh.wait = FreshWait::Applied(index);
+                }
+            }
+        }
         self.drive();
     }
 
-    /// The number of open read snapshots.
-    #[must_use]
-    pub fn snapshot_count(&self) -> usize {
-        self.reads.snapshots.count()
+    /// Releases the default reads that have caught up or waited long enough, and asks the owner on
+    /// behalf of the others.
+    fn serve_fresh_reads(&mut self) {
+        let (now, leader) = (self.now, self.raft.leader());
+        self.reads.poll.observe(now, leader, self.raft.commit());
+        let mut has_waiters = false;
+        for mut fresh in std::mem::take(&mut self.reads.fresh) {
+            if let FreshWait::Answer(_) = fresh.wait {
+                fresh.wait = self.acknowledged_index().map_or(fresh.wait, FreshWait::Applied);
+            }
+            let is_fresh =
+                matches!(fresh.wait, FreshWait::Applied(index) if index <= self.apply_state.applied);
+            if is_fresh || now >= fresh.until {
+                sometimes!(!is_fresh, ReadWithoutOwner);
+                self.wait_for_required(fresh.read);
+            } else {
+                has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
+                self.reads.fresh.push(fresh);
+            }
+        }
+        if let Some(owner) = leader.filter(|_| !self.raft.is_leader()) {
+            self.reads.poll.poll(now, owner, has_waiters);
+        }
     }
 
-    pub(super) fn expire_snapshots(&mut self) {
-        for key in self.reads.snapshots.expire(self.now, self.copy == CopyState::Open, &self.limits)
-        {
-            self.call(EngineCallKind::CloseSnapshot(key));
+    /// Answers a read. The response to a query on a snapshot goes to the transaction table.
+    fn answer_read(&mut self, id: RequestId, end: QueryEnd, response: Response) {
+        if self.transactions.awaits_query(id) {
+            self.with_transactions(|table, cx| table.on_query(cx, id, (end, response)));
+        } else {
+            self.respond(id, response);
         }
+    }
+
+    /// Fails a request that waits in [`Reads`] and has not reached the engine.
+    pub(super) fn fail_read(&mut self, id: RequestId, error: RequestError) {
+        self.answer_read(id, QueryEnd::NotRun, error.into());
     }
 
     /// Whether the engine is currently running this read, as opposed to an earlier one.
@@ -156,6 +243,7 @@ impl Shard {
     }
 
     pub(super) fn serve_reads(&mut self) {
+        self.serve_fresh_reads();
         self.take_confirmed();
         if self.reads.confirming.is_none() && !self.reads.unconfirmed.is_empty() {
             self.reads.last_token += 1;
@@ -220,8 +308,7 @@ impl Shard {
             let first = self.reads.waiting.first_entry().filter(|e| e.key().0 <= applied);
             let Some(read) = first.map(|entry| entry.remove()) else { return };
             // The copy may be ahead of the log, so only a conflicting entry proves the token stale.
-            if let Consistency::AtLeast(at) | Consistency::LinearizableAtLeast(at) =
-                read.consistency
+            if let Some(at) = read.consistency.at_least()
                 && self.committed_term(at.index).is_some_and(|term| term != at.term)
             {
                 self.fail_stale(&read, at);
@@ -233,14 +320,11 @@ impl Shard {
 
     fn start_query(&mut self, Read { id, transaction, snapshot, .. }: Read) {
         if let Some(error) = self.dispute_error() {
-            return self.fail(id, error);
+            return self.fail_read(id, error);
         }
-        let (snapshots, open_max) = (&mut self.reads.snapshots, self.limits.snapshots_max);
-        let key = snapshot.map(|access| snapshots.start_query(self.now, id, access, open_max));
-        let call = match key {
+        let call = match snapshot {
             None => EngineCallKind::Query(id, transaction),
-            Some(Ok(key)) => EngineCallKind::QuerySnapshot(id, key, transaction),
-            Some(Err(error)) => return self.fail(id, error),
+            Some(access) => EngineCallKind::QuerySnapshot(id, access.key(), transaction),
         };
         let at_least = match snapshot {
             Some(SnapshotAccess::Existing(_)) => Index::ZERO,
@@ -256,7 +340,7 @@ impl Shard {
     }
 
     fn fail_stale(&mut self, read: &Read, at: Position) {
-        self.fail(read.id, RequestError::TokenOfAnotherHistory { at });
+        self.fail_read(read.id, RequestError::TokenOfAnotherHistory { at });
     }
 
     /// Records that corruption was found in the live copy.
@@ -284,34 +368,30 @@ impl Shard {
     ) {
         let slot = self.reads.running.iter().position(|(running, _)| *running == id);
         let Some((_, index)) = slot.and_then(|at| self.reads.running.remove(at)) else { return };
-        let position = result.as_ref().ok().map(|(at, _)| *at);
-        let reply = match result {
+        let end = result.as_ref().map_or(QueryEnd::Failed, |(at, _)| QueryEnd::At(*at));
+        let error = match result {
             // The copy was replaced before the query ran, and the new one has not caught up yet.
-            Ok((at, _)) if at.index < index => {
-                let reason =
-                    format!("the copy was just replaced and has not applied entry {index} yet");
-                Reply::Failed(RequestError::Unavailable(reason))
+            Ok((at, _)) if at.index < index => RequestError::Unavailable(format!(
+                "the copy was just replaced and has not applied entry {index} yet"
+            )),
+            Ok((at, outcome)) => {
+                return self.answer_read(id, end, outcome.respond(|rows| Reply::Done { at, rows }));
             }
-            Ok((at, Ok(rows))) => Reply::Done { at, rows },
-            Ok((_, Err(error))) => Reply::Failed(RequestError::Sql(error)),
-            Err(fault @ EngineFault::Corrupt(_)) => {
-                Reply::Failed(RequestError::CopyUnusable(fault.to_string()))
-            }
+            Err(fault @ EngineFault::Corrupt(_)) => RequestError::CopyUnusable(fault.to_string()),
             // Not `Unavailable`, on which clients would repeat the read at every other copy.
             Err(fault @ EngineFault::ReaderEnded { .. }) => {
                 let message =
                     format!("{fault}. Read in shorter steps, or when there are fewer writes");
-                Reply::Failed(if self.reads.snapshots.is_running(id) {
-                    RequestError::TransactionLost { reason: message }
+                if self.transactions.awaits_query(id) {
+                    RequestError::lost(Loss::Aborted(message))
                 } else {
                     let kind = SqlErrorKind::Timeout;
                     RequestError::Sql(SqlError { kind, code: 0, message, statement: 0 })
-                })
+                }
             }
-            Err(fault) => Reply::Failed(RequestError::Unavailable(fault.to_string())),
+            Err(fault) => RequestError::Unavailable(fault.to_string()),
         };
-        let reply = self.reads.snapshots.finish_query(self.now, id, position, reply);
-        self.reply(id, reply);
+        self.answer_read(id, end, error.into());
     }
 
     /// Fails all requests that wait for leadership confirmation.
@@ -320,7 +400,7 @@ impl Shard {
         let request = std::mem::take(&mut self.reads.unconfirmed);
         for request in confirming.into_iter().chain(request) {
             match request {
-                UnconfirmedRequest::Read(read) => self.fail(read.id, error.clone()),
+                UnconfirmedRequest::Read(read) => self.fail_read(read.id, error.clone()),
                 UnconfirmedRequest::Batch(batch) => self.fail_all(&batch.results, error),
             }
         }
@@ -347,6 +427,6 @@ impl Shard {
             confirming.retain_mut(&mut keep_request);
         }
         self.reads.waiting.retain(|_, read| keep(read.id, read.deadline));
-        expired.into_iter().for_each(|id| self.fail(id, RequestError::TimedOut));
+        expired.into_iter().for_each(|id| self.fail_read(id, RequestError::TimedOut));
     }
 }

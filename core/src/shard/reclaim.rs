@@ -73,7 +73,7 @@ impl Shard {
         if !self.is_reclaiming_space() {
             return;
         }
-        let has_long_transaction = self.writer.interactive.is_some() || self.runs.is_active();
+        let has_long_transaction = self.transactions.is_locked() || self.runs.is_active();
         let trims_soon =
             self.reclaim.is_trim_due && self.copy == CopyState::Open && !has_long_transaction;
         let calls = &self.apply_state.pending_calls;

@@ -8,7 +8,7 @@ use crate::faults::{self, Fault};
 use crate::ids::Index;
 use crate::marks::sometimes;
 use crate::raft::Membership;
-use crate::sql::{Position, Reply, RequestError, SessionId};
+use crate::sql::{Outcome, Position, Reply, RequestError, SessionId};
 
 impl Shard {
     /// Acknowledges a committed batch, or holds it until the write quorum is met.
@@ -120,15 +120,14 @@ impl Shard {
     pub(super) fn acknowledge(&mut self, at: Position, results: Vec<ExecutedWrite>) {
         self.apply_state.last_acknowledged = self.apply_state.last_acknowledged.max(at.index);
         for ExecutedWrite { id, outcome, .. } in results {
-            let reply = match outcome {
-                WriteOutcome::Rows(rows) => Reply::Done { at, rows },
+            let response = match outcome {
+                WriteOutcome::Executed(outcome) => outcome.respond(|rows| Reply::Done { at, rows }),
                 WriteOutcome::Session(number) => {
-                    Reply::Session { session: SessionId { at, number } }
+                    Reply::Session { session: SessionId { at, number } }.into()
                 }
-                WriteOutcome::Sql(error) => Reply::Failed(RequestError::Sql(error)),
-                WriteOutcome::Refused(error) => Reply::Failed(error),
+                WriteOutcome::Refused(error) => error.into(),
             };
-            self.reply(id, reply);
+            self.respond(id, response);
         }
     }
 
@@ -261,11 +260,11 @@ impl Shard {
 /// transaction changed nothing, so it keeps its own error.
 fn below_quorum_error(result: &ExecutedWrite, at: Position) -> RequestError {
     match &result.outcome {
-        WriteOutcome::Rows(_) | WriteOutcome::Session(_) => {
+        WriteOutcome::Executed(Outcome { result: Err(error), .. }) => error.clone().into(),
+        WriteOutcome::Executed(_) | WriteOutcome::Session(_) => {
             sometimes!(BelowQuorum);
             RequestError::CommittedBelowQuorum { at }
         }
-        WriteOutcome::Sql(error) => RequestError::Sql(error.clone()),
         WriteOutcome::Refused(error) => error.clone(),
     }
 }

@@ -140,7 +140,7 @@ impl Shard {
             && self.raft.term() == stage.term;
         let busy = self.apply_state.is_executing()
             || self.runs.is_sending()
-            || self.writer.interactive.is_some();
+            || self.transactions.is_locked();
         if leads && (busy || self.raft.membership().is_joint()) {
             return;
         }

@@ -19,7 +19,8 @@ use super::entry::{self, RunSummary};
 use super::log_decoder::LogDecoder;
 use super::types::SessionRecords;
 use super::writer::ExecutedBatch;
-use super::{CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind};
+use super::{CopyState, EngineCallKind, RequestId, Shard, ShardRequest};
+use crate::sql::Op;
 use crate::engine::{Effect, Footprint};
 use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
@@ -77,11 +78,11 @@ impl Runs {
     }
 
     /// The writes of the run that this owner is proposing.
-    pub(super) fn outgoing_writes(&self) -> &[Write] {
+    pub(super) fn outgoing_writes(&self) -> &[ShardRequest] {
         self.outgoing.as_ref().map_or(&[], |run| &run.batch.writes)
     }
 
-    pub(super) fn outgoing_writes_mut(&mut self) -> impl Iterator<Item = &mut Write> {
+    pub(super) fn outgoing_writes_mut(&mut self) -> impl Iterator<Item = &mut ShardRequest> {
         self.outgoing.iter_mut().flat_map(|run| &mut run.batch.writes)
     }
 
@@ -138,8 +139,8 @@ impl Shard {
     pub(super) fn reject_batch(&mut self, mut batch: ExecutedBatch, error: &SqlError) {
         self.rollback_if(true);
         for (write, outcome) in batch.writes.iter().zip(&mut batch.outcomes) {
-            if outcome.is_ok() && write.kind != WriteKind::OpenSession {
-                *outcome = Err(error.clone());
+            if outcome.result.is_ok() && write.op != Op::OpenSession {
+                *outcome = Err(error.clone()).into();
             }
         }
         batch.bytes = 0;
@@ -220,7 +221,7 @@ impl Shard {
 
     /// Gives up the outgoing run, if any, and returns the writes that still need a reply. The
     /// engine still has their transaction open.
-    pub(super) fn abort_outgoing_run(&mut self) -> Option<Vec<Write>> {
+    pub(super) fn abort_outgoing_run(&mut self) -> Option<Vec<ShardRequest>> {
         let batch = self.take_outgoing_run()?;
         sometimes!(RunAbortedByOwner);
         Some(self.unanswered_writes(batch))

@@ -6,11 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{RequestId, Write};
-use crate::sql::{Outcome, SqlError, SqlErrorKind, Statement, Transaction};
-
-/// First keywords of the statements that each copy's own SQLite has to interpret.
-const DDL_KEYWORDS: [&str; 4] = ["alter", "create", "drop", "reindex"];
+use super::{RequestId, ShardRequest};
+use crate::sql::{Outcome, SqlError, SqlErrorKind, StatementKind, Transaction};
 
 /// The refusals that belong to the engine call in flight.
 #[derive(Default, Debug)]
@@ -22,11 +19,11 @@ impl SchemaGate {
     /// Returns the transactions to execute. Given a `reason`, those with DDL are emptied.
     pub(super) fn filter_batch(
         &mut self,
-        writes: &[Write],
+        writes: &[ShardRequest],
         reason: Option<&str>,
     ) -> Vec<Transaction> {
         self.refused.clear();
-        let filter = |write: &Write| match self.refuse(write.id, &write.transaction, reason) {
+        let filter = |write: &ShardRequest| match self.refuse(write.id, &write.transaction, reason) {
             Some(_) => Transaction::default(),
             None => write.transaction.clone(),
         };
@@ -48,10 +45,10 @@ impl SchemaGate {
     }
 
     /// Replaces the outcomes of the transactions that were emptied.
-    pub(super) fn merge_errors(&mut self, writes: &[Write], outcomes: &mut [Outcome]) {
+    pub(super) fn merge_errors(&mut self, writes: &[ShardRequest], outcomes: &mut [Outcome]) {
         for (write, outcome) in writes.iter().zip(outcomes) {
             if let Some(error) = self.take_error(write.id) {
-                *outcome = Err(error);
+                *outcome = Err(error).into();
             }
         }
     }
@@ -68,14 +65,9 @@ impl SchemaGate {
         reason: Option<&str>,
     ) -> Option<usize> {
         let reason = reason?;
-        let statement = transaction.statements().iter().position(is_ddl)?;
+        let statement = transaction.statements().iter().position(|it| it.kind() == StatementKind::Ddl)?;
         let (kind, message) = (SqlErrorKind::Unsupported, reason.to_owned());
         self.refused.insert(id, SqlError { kind, code: 0, message, statement });
         Some(statement)
     }
-}
-
-fn is_ddl(statement: &Statement) -> bool {
-    let word = Statement::first_word(&statement.sql);
-    DDL_KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword))
 }

@@ -26,7 +26,7 @@ impl Shard {
     pub fn is_sealed(&self) -> bool {
         let state = &self.apply_state;
         let idle = self.writer.open.is_none()
-            && self.writer.interactive.is_none()
+            && !self.transactions.is_locked()
             && self.writer.unresolved.is_empty()
             && self.writer.awaiting_quorum.is_empty()
             && state.pending_calls.is_empty()

@@ -31,16 +31,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::api::WriteOutcome;
-use super::types::{ExecutedRequest, SessionRecords, WriteKind, decode, key};
-use super::{CopyIdentity, ShardLimits, Write};
+use super::types::{ExecutedRequest, SessionRecords, decode, key};
+use super::{CopyIdentity, ShardLimits, ShardRequest};
+use crate::sql::Op;
 use crate::engine::MetadataRecord;
 use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
-use crate::sql::{IdempotencyKey, Outcome, Position, RequestError, SqlError, SqlErrorKind};
+use crate::sql::{SessionId, IdempotencyKey, Outcome, Position, RequestError, SqlError, SqlErrorKind};
 
-/// The first byte of an encoded error response.
-const ERROR_TAG: u8 = 1;
 /// The format version of a session's metadata record.
 const FORMAT: u8 = 1;
 
@@ -168,6 +167,15 @@ impl SessionTable {
         oldest.filter(|(end, _)| *end > records.time).map(|(_, key)| *key).collect()
     }
 
+    fn get(&self, id: SessionId, time: u64) -> Option<&Session> {
+        self.by_key.get(&id.key()).filter(|s| s.term == id.at.term && time < s.expires_at())
+    }
+
+    /// Whether the session exists at log time `time`.
+    pub(super) fn contains(&self, id: SessionId, time: u64) -> bool {
+        self.get(id, time).is_some()
+    }
+
     /// Looks up a request at log time `time`.
     pub(super) fn deduplicate(
         &self,
@@ -175,9 +183,7 @@ impl SessionTable {
         time: u64,
         limits: &ShardLimits,
     ) -> DedupResult {
-        let session = self.by_key.get(&key.session.key());
-        let session = session.filter(|s| s.term == key.session.at.term && time < s.expires_at());
-        let Some(session) = session else {
+        let Some(session) = self.get(key.session, time) else {
             return match faults::active(Fault::ExpiredSessionExecuted) {
                 true => DedupResult::New,
                 false => DedupResult::Expired,
@@ -205,23 +211,18 @@ impl SessionTable {
         &self,
         time: u64,
         limits: &ShardLimits,
-        executed: &[(&Write, &Outcome)],
+        executed: &[(&ShardRequest, &Outcome)],
     ) -> SessionRecords {
         let time_to_live = limits.session_time_to_live.as_millis();
         let time_to_live = u64::try_from(time_to_live).unwrap_or(u64::MAX);
         let mut records = SessionRecords { time, ..SessionRecords::default() };
         let (mut per_session, mut entry_bytes) = (BTreeMap::<u64, usize>::new(), 0);
         for (write, outcome) in executed {
-            match write.kind {
-                WriteKind::Plain
-                | WriteKind::Begin
-                | WriteKind::Resume(_)
-                | WriteKind::Finish(_, None) => {}
-                WriteKind::OpenSession if outcome.is_ok() => records.opened.push(time_to_live),
-                WriteKind::OpenSession => {}
+            match write.op {
+                Op::OpenSession if outcome.result.is_ok() => records.opened.push(time_to_live),
                 // A caretaker rejected it. Do not cache that, because the owner may still run it.
-                WriteKind::Idempotent(_) if is_owner_only_error(outcome) => {}
-                WriteKind::Idempotent(request) | WriteKind::Finish(_, Some(request)) => {
+                Op::IdempotentWrite(_) if is_owner_only_error(outcome) => {}
+                Op::IdempotentWrite(request) | Op::Commit(_, _, Some(request)) => {
                     let IdempotencyKey { session, sequence, acknowledged, .. } = request;
                     let key = session.key();
                     let mut response = encode(outcome);
@@ -241,6 +242,7 @@ impl SessionTable {
                     let executed = ExecutedRequest { key, sequence, acknowledged, response };
                     records.executed.push(executed);
                 }
+                _ => {}
             }
         }
         // An entry without session updates does not carry the log time either.
@@ -313,7 +315,7 @@ impl SessionTable {
 }
 
 fn is_owner_only_error(outcome: &Outcome) -> bool {
-    matches!(outcome, Err(error) if error.kind == SqlErrorKind::OwnerOnly)
+    matches!(outcome.error(), Some(error) if error.kind == SqlErrorKind::OwnerOnly)
 }
 
 fn encode(outcome: &Outcome) -> Bytes {
@@ -324,33 +326,26 @@ fn encode(outcome: &Outcome) -> Bytes {
 /// The short form of a response that is too large to cache: empty for a success, and the error
 /// without its message for a failure, which must never be mistaken for a success.
 fn encode_truncated(outcome: &Outcome) -> Bytes {
-    match outcome {
-        Ok(_) => Bytes::new(),
-        Err(error) => encode(&Err(SqlError { message: String::new(), ..error.clone() })),
+    match outcome.error() {
+        None => Bytes::new(),
+        Some(error) => encode(&Err(SqlError { message: String::new(), ..error.clone() }).into()),
     }
 }
 
 fn cached_outcome(cached: &CachedResponse) -> WriteOutcome {
-    match decode(&cached.response) {
-        Some(Ok(rows)) => WriteOutcome::Rows(rows),
-        Some(Err(error)) if error.message.is_empty() => {
-            let message =
-                "the request failed earlier, and its error message was not retained".to_owned();
-            WriteOutcome::Sql(SqlError { message, ..error })
-        }
-        Some(Err(error)) => WriteOutcome::Sql(error),
-        None if cached.response.first() == Some(&ERROR_TAG) => WriteOutcome::Sql(SqlError {
-            kind: SqlErrorKind::Engine,
-            code: 0,
-            message:
-                "the request failed earlier with an error that only a newer Quorate release can \
-                 decode"
-                    .to_owned(),
-            statement: 0,
-        }),
-        // The response is unavailable, but the request is known to have succeeded.
-        None => WriteOutcome::Refused(RequestError::AlreadyDone { at: cached.at }),
+    if cached.response.is_empty() {
+        return WriteOutcome::Refused(RequestError::AlreadyDone { at: cached.at });
     }
+    let Some(mut outcome) = decode(&cached.response) else {
+        return WriteOutcome::Refused(RequestError::OutcomeUnknown);
+    };
+    if let Err(error) = &mut outcome.result
+        && error.message.is_empty()
+    {
+        error.message =
+            "the request failed earlier, and its error message was not retained".to_owned();
+    }
+    WriteOutcome::Executed(outcome)
 }
 
 #[cfg(test)]
@@ -358,21 +353,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn undecodable_cached_error_is_not_reported_as_success() {
-        let (kind, message) = (SqlErrorKind::Constraint, "UNIQUE constraint failed: t.k".into());
-        let error = SqlError { kind, code: 19, message, statement: 0 };
-        let mut response = encode(&Err(error.clone())).to_vec();
-        let outcome = |response: &[u8]| {
-            let response = response.to_vec().into();
-            cached_outcome(&CachedResponse { at: Position::default(), response })
-        };
-        assert!(matches!(outcome(&response), WriteOutcome::Sql(known) if known == error));
-        // Replace the error kind, which follows the failure tag, with an unknown one.
-        response[1] = 99;
-        let WriteOutcome::Sql(error) = outcome(&response) else { panic!("not a SQL error") };
-        assert_eq!(error.kind, SqlErrorKind::Engine);
-        response[0] = 0;
-        let outcome = outcome(&response);
-        assert!(matches!(outcome, WriteOutcome::Refused(RequestError::AlreadyDone { .. })));
+    fn only_a_truncated_success_is_reported_as_already_done() {
+        let cached = |response: Bytes| cached_outcome(&CachedResponse { at: Position::ZERO, response });
+        let failure = Outcome::from(Err(SqlError::disk_full("full".to_owned())));
+        assert!(matches!(cached(encode(&failure)), WriteOutcome::Executed(known) if known == failure));
+        let truncated = cached(encode_truncated(&failure));
+        assert!(matches!(truncated, WriteOutcome::Executed(known) if known.error().is_some()));
+        let undecodable = cached(encode(&failure).slice(..2));
+        assert!(matches!(undecodable, WriteOutcome::Refused(RequestError::OutcomeUnknown)));
+        let success = cached(encode_truncated(&Ok(Vec::new()).into()));
+        assert!(matches!(success, WriteOutcome::Refused(RequestError::AlreadyDone { .. })));
     }
 }

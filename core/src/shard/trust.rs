@@ -14,7 +14,7 @@ use super::Shard;
 use super::types::{ComparisonCause, Obstacle, TrustReport, Verdict};
 use crate::engine::{ContentHash, Fault};
 use crate::ids::NodeId;
-use crate::interruption;
+use crate::sql::Failover;
 use crate::marks::sometimes;
 use crate::sql::RequestError;
 use crate::storage::{CopyTrust, Standing};
@@ -205,7 +205,7 @@ impl Shard {
             Standing::Sound => {}
             Standing::Disputed => {
                 sometimes!(CopyDisputed);
-                self.abort_interactive(interruption::COPY_FAILED);
+                self.abort_locked(Failover::CopyFailed);
             }
             Standing::Outvoted => {
                 sometimes!(CopyOutvoted);

@@ -9,7 +9,7 @@ use thiserror::Error;
 use crate::configuration::ShardRef;
 use crate::engine::{ContentHash, Pace};
 use crate::ids::{Index, NodeId, Term};
-use crate::sql::{IdempotencyKey, Outcome, SessionId, ShardId, TransactionId};
+use crate::sql::{Outcome, SessionId, ShardId};
 
 impl ShardId {
     /// The id of a configured shard.
@@ -176,37 +176,6 @@ impl SessionId {
 /// The metadata key for a session. Log indexes never reach the 8 bits that are shifted out.
 pub(super) fn key(index: Index, number: u8) -> u64 {
     index.0 << 8 | u64::from(number)
-}
-
-/// The kind of a write request, which determines how duplicates are handled.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum WriteKind {
-    /// A write without deduplication. If its outcome is unknown, the client has to check.
-    #[default]
-    Plain,
-    /// Opens a session. Runs no statements.
-    OpenSession,
-    /// A write that is applied exactly once.
-    Idempotent(IdempotencyKey),
-    /// Begins an interactive transaction. Runs no statements.
-    Begin,
-    /// Commits an interactive transaction, exactly once if a key is given. Runs no statements.
-    Finish(TransactionId, Option<IdempotencyKey>),
-    /// A step of a demoted transaction that needs the write lock. Created only by the shard.
-    Resume(TransactionId),
-}
-
-impl WriteKind {
-    pub(super) fn idempotency_key(&self) -> Option<&IdempotencyKey> {
-        match self {
-            Self::Idempotent(key) | Self::Finish(_, Some(key)) => Some(key),
-            Self::Plain
-            | Self::OpenSession
-            | Self::Begin
-            | Self::Resume(_)
-            | Self::Finish(_, None) => None,
-        }
-    }
 }
 
 /// The log record of an executed session request.

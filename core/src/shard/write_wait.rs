@@ -34,7 +34,7 @@ impl Shard {
         }
         let unserved = writer.unserved_for(now);
         let is_engine_idle = self.apply_state.pending_calls.is_empty();
-        match writer.interactive.as_ref().map(|open| now.since(open.begun())) {
+        match self.transactions.locked_since().map(|begun| now.since(begun)) {
             Some(open_for) if is_engine_idle || open_for >= unserved => {
                 Some((WriteWait::Transaction, open_for.max(unserved)))
             }

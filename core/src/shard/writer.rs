@@ -8,19 +8,19 @@ use bytes::Bytes;
 use super::api::WriteOutcome;
 use super::apply::PendingEngineCall;
 use super::commit_delay::CommitDelay;
-use super::interactive::{DemotedTransactions, InteractiveTransaction, TransactionHistory};
 use super::log_clock::LogClock;
 use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
 use super::types::SessionRecords;
-use super::{CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind};
+use super::{CopyState, EngineCallKind, RequestId, Shard, ShardRequest};
+use crate::sql::Op;
 use crate::engine::{ExecuteResult, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::protocol::Protocol;
 use crate::raft::{Membership, ProposeError};
-use crate::sql::{Outcome, Position, RequestError, SqlErrorKind};
+use crate::sql::{Failover, Outcome, Position, RequestError, SqlErrorKind};
 use crate::time::Time;
 
 /// A write that arrives this soon after another has timed out in the queue continues its wait.
@@ -40,7 +40,7 @@ pub(super) struct ExecutedWrite {
 /// A batch that the engine has executed and that has no entry yet.
 #[derive(Debug)]
 pub(super) struct ExecutedBatch {
-    pub writes: Vec<Write>,
+    pub writes: Vec<ShardRequest>,
     /// The outcome of each write.
     pub outcomes: Vec<Outcome>,
     /// The log time at which it ran.
@@ -65,7 +65,7 @@ pub(super) struct WriteBatch {
 
 impl WriteBatch {
     /// A batch for a single request that needs no execution.
-    pub(super) fn single(at: Position, write: &Write, outcome: WriteOutcome) -> Self {
+    pub(super) fn single(at: Position, write: &ShardRequest, outcome: WriteOutcome) -> Self {
         let results = vec![ExecutedWrite { id: write.id, deadline: write.deadline, outcome }];
         Self { at, results, bytes: 0, records: SessionRecords::default() }
     }
@@ -91,7 +91,7 @@ pub(super) struct QuorumWait {
 #[derive(Debug, Default)]
 pub(super) struct Writer {
     /// Not executed yet.
-    pub queue: VecDeque<Write>,
+    pub queue: VecDeque<ShardRequest>,
     /// Executed and appended. Any changes stay open in the engine until the entry is committed.
     pub open: Option<WriteBatch>,
     /// Appended and then rolled back locally; the entry may still commit. Keyed by position because
@@ -99,12 +99,6 @@ pub(super) struct Writer {
     pub unresolved: BTreeMap<Position, WriteBatch>,
     /// Committed, but waiting for the write quorum.
     pub awaiting_quorum: BTreeMap<Index, QuorumWait>,
-    /// The open interactive transaction. It excludes all other writes.
-    pub interactive: Option<InteractiveTransaction>,
-    /// The interactive transactions that are open without the write lock.
-    pub demoted: DemotedTransactions,
-    /// Recently ended interactive transactions.
-    pub history: TransactionHistory,
     /// A leadership transfer is waiting, so no new interactive transaction may begin.
     pub transfer_pending: bool,
     pub schema_gate: SchemaGate,
@@ -120,9 +114,9 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Queues `write` behind the others.
-    pub(super) fn enqueue(&mut self, now: Time, write: Write) {
-        let is_idle = self.queue.is_empty() && self.open.is_none() && self.interactive.is_none();
+    /// Queues `write` behind the others. `is_locked` says whether a transaction holds the lock.
+    fn enqueue(&mut self, now: Time, write: ShardRequest, is_locked: bool) {
+        let is_idle = self.queue.is_empty() && self.open.is_none() && !is_locked;
         if is_idle && self.last_expiry.is_none_or(|at| now.since(at) > RETRY_GAP_MAX) {
             self.served = now;
         }
@@ -130,9 +124,9 @@ impl Writer {
     }
 
     /// Removes the queued writes whose deadline has passed.
-    pub(super) fn take_expired(&mut self, now: Time) -> Vec<Write> {
+    pub(super) fn take_expired(&mut self, now: Time) -> Vec<ShardRequest> {
         let queue = std::mem::take(&mut self.queue);
-        let (expired, kept): (Vec<Write>, Vec<Write>) =
+        let (expired, kept): (Vec<ShardRequest>, Vec<ShardRequest>) =
             queue.into_iter().partition(|write| now >= write.deadline);
         self.queue = kept.into();
         if !expired.is_empty() {
@@ -153,26 +147,15 @@ impl Writer {
 }
 
 impl Shard {
-    /// Runs a transaction that may write. [`Shard::next_reply`] returns the reply by its deadline.
-    pub fn write(&mut self, now: Time, write: Write) {
-        self.now = now;
-        let elsewhere =
-            matches!(write.kind, WriteKind::Finish(txn, _) if self.belongs_to_other_leader(txn));
-        if elsewhere || !self.raft.is_leader() {
-            let error = self.not_owner();
-            self.fail(write.id, error);
-        } else if let Some(write) = self.try_finish_immediately(write) {
-            if self.writer.queue.len() >= self.limits.queue_max {
-                self.fail(write.id, RequestError::Busy);
-            } else if let WriteKind::Finish(..) = write.kind {
-                // It runs no statements, so answer it before another interactive transaction
-                // begins.
-                self.writer.queue.push_front(write);
-            } else {
-                self.writer.enqueue(now, write);
-            }
+    /// Queues a request for the write lock.
+    pub(super) fn enqueue_write(&mut self, write: ShardRequest) {
+        if !self.raft.is_leader() {
+            self.fail(write.id, self.not_owner());
+        } else if self.writer.queue.len() >= self.limits.queue_max {
+            self.fail(write.id, RequestError::Busy);
+        } else {
+            self.writer.enqueue(self.now, write, self.transactions.is_locked());
         }
-        self.drive();
     }
 
     /// Executes queued writes, provided that the engine has been given every entry in the log,
@@ -185,7 +168,7 @@ impl Shard {
             return self.fail_queued(&error);
         }
         let is_unlocked = self.writer.open.is_none()
-            && self.writer.interactive.is_none()
+            && !self.transactions.is_locked()
             && !self.apply_state.is_executing()
             && !self.runs.is_sending();
         if is_unlocked {
@@ -219,7 +202,7 @@ impl Shard {
         }
         // Only writes that can share a batch gain from waiting.
         let shares =
-            |write: &Write| matches!(write.kind, WriteKind::Plain | WriteKind::Idempotent(_));
+            |write: &ShardRequest| matches!(write.op, Op::Write | Op::IdempotentWrite(_));
         if self.writer.queue.front().is_some_and(shares)
             && !self.writer.commit_delay.is_over(self.now, self.writer.queue.len())
         {
@@ -228,9 +211,9 @@ impl Shard {
         let time = self.log_time();
         let writes = self.take_next_writes(time);
         if writes.is_empty() {
-            self.begin_next();
+            self.lock_next(time);
         }
-        if !writes.is_empty() || self.writer.interactive.is_some() {
+        if !writes.is_empty() || self.transactions.is_locked() {
             self.begin_attempt();
             self.writer.clock.lock_taken(self.now, self.limits.session_time_to_live / 10);
         }
@@ -246,7 +229,7 @@ impl Shard {
     }
 
     /// The limits for a batch.
-    fn sql_limits(&self, writes: &[Write]) -> SqlLimits {
+    fn sql_limits(&self, writes: &[ShardRequest]) -> SqlLimits {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let defaults = self.base_sql_limits();
         let time_ms = ms(match writes {
@@ -268,7 +251,7 @@ impl Shard {
         };
         let effect_bytes = usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes));
         SqlLimits {
-            rights: self.rights(),
+            rights: self.policy.rights(),
             protocol: self.policy.protocol,
             effect_bytes,
             spool_bytes,
@@ -285,31 +268,31 @@ impl Shard {
     /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
     /// an indivisible transaction runs alone because it may be slow. Requests that have already run
     /// are answered from their session. A duplicate within the batch stays queued.
-    fn take_next_writes(&mut self, time: u64) -> Vec<Write> {
+    fn take_next_writes(&mut self, time: u64) -> Vec<ShardRequest> {
         let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
         let slow = self.writer.slow;
-        let alone = |write: &Write| write.transaction.is_indivisible() || slow == Some(write.id);
+        let alone = |write: &ShardRequest| write.transaction.is_indivisible() || slow == Some(write.id);
         let batch_max = if self.admission.runs_singly() { 1 } else { self.limits.batch_max };
         while picked.len() < batch_max
             && !picked.last().is_some_and(alone)
             && let Some(write) =
                 self.writer.queue.pop_front_if(|write| picked.is_empty() || !alone(write))
         {
-            match write.kind {
-                WriteKind::Plain => picked.push(write),
-                WriteKind::OpenSession
+            match write.op {
+                Op::Write => picked.push(write),
+                Op::OpenSession
                     if !self.can_evict_sessions()
                         && !self.sessions.has_capacity(time, opens, self.limits.sessions_max) =>
                 {
                     self.fail(write.id, RequestError::Busy);
                 }
-                WriteKind::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
-                WriteKind::OpenSession => {
+                Op::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
+                Op::OpenSession => {
                     opens += 1;
                     picked.push(write);
                 }
-                WriteKind::Idempotent(key) => {
+                Op::IdempotentWrite(key) => {
                     if self.is_new_request(&write, time) {
                         let first = claimed.insert((key.session, key.sequence));
                         if first || faults::active(faults::Fault::OpenDuplicateExecuted) {
@@ -320,8 +303,9 @@ impl Shard {
                         }
                     }
                 }
-                WriteKind::Finish(txn, _) => self.finish_ended(write, txn, time),
-                WriteKind::Begin | WriteKind::Resume(_) => {
+                Op::Commit(txn, ..) => self.commit_ended(&write, txn, time),
+                // The others take the lock for an interactive transaction.
+                _ => {
                     self.writer.queue.push_front(write);
                     break;
                 }
@@ -338,8 +322,8 @@ impl Shard {
     }
 
     /// Returns true if the request has not run yet according to its session. Otherwise answers it.
-    pub(super) fn is_new_request(&mut self, write: &Write, time: u64) -> bool {
-        let Some(key) = write.kind.idempotency_key() else { return true };
+    pub(super) fn is_new_request(&mut self, write: &ShardRequest, time: u64) -> bool {
+        let Some(key) = write.op.idempotency_key() else { return true };
         match self.sessions.deduplicate(key, time, &self.limits) {
             DedupResult::New => return true,
             DedupResult::Duplicate(at, outcome) => {
@@ -370,7 +354,7 @@ impl Shard {
                 None => RequestError::Unavailable(reason),
             };
             self.fail_queued(&error);
-            self.reads.take_waiting().into_iter().for_each(|id| self.fail(id, error.clone()));
+            self.reads.take_waiting().into_iter().for_each(|id| self.fail_read(id, error.clone()));
             if self.apply_state.stalled {
                 self.fail_executing(&error);
             }
@@ -408,7 +392,7 @@ impl Shard {
         let ExecuteResult { mut outcomes, effects, spooled, footprint } = executed;
         self.writer.schema_gate.merge_errors(&writes, &mut outcomes);
         let timed_out = |outcome: &mut Outcome| {
-            outcome.as_ref().is_err_and(|error| error.kind == SqlErrorKind::Timeout)
+            outcome.error().is_some_and(|error| error.kind == SqlErrorKind::Timeout)
         };
         if writes.len() > 1 && outcomes.pop_if(timed_out).is_some() {
             self.writer.slow = writes.get(outcomes.len()).map(|write| write.id);
@@ -438,7 +422,7 @@ impl Shard {
         encode: impl FnOnce(&SessionRecords) -> Bytes,
     ) {
         let bytes = batch.bytes;
-        let ran: Vec<(&Write, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
+        let ran: Vec<(&ShardRequest, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
         let mut records = self.sessions.records(batch.time, &self.limits, &ran);
         if self.can_evict_sessions() {
             records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
@@ -460,8 +444,8 @@ impl Shard {
                 self.rollback_if(bytes > 0);
                 for write in self.unanswered_writes(batch) {
                     self.record_rolled_back(&write);
-                    let error = match write.kind {
-                        WriteKind::Finish(txn, _) => self.ended_transaction_error(txn),
+                    let error = match write.op {
+                        Op::Commit(txn, ..) => self.ended_transaction_error(txn, &write.op),
                         _ => RequestError::Busy,
                     };
                     self.fail(write.id, error);
@@ -470,7 +454,11 @@ impl Shard {
             }
         };
         let ExecutedBatch { writes, outcomes, answered, .. } = batch;
-        self.record_finished(&writes, &outcomes, at);
+        for (write, outcome) in writes.iter().zip(&outcomes) {
+            if let Op::Commit(id, ..) = write.op {
+                self.transactions.record_commit(&self.limits, id, (outcome, at));
+            }
+        }
         let mut results = results(&writes, outcomes, || self.owner_only_error());
         results.retain(|result| !answered.contains(&result.id));
         let mut batch = WriteBatch { at, results, bytes, records };
@@ -487,15 +475,15 @@ impl Shard {
     }
 
     /// The writes of a rolled-back batch that still need a reply.
-    pub(super) fn unanswered_writes(&mut self, batch: ExecutedBatch) -> Vec<Write> {
-        let (answered, unanswered): (Vec<Write>, Vec<Write>) =
+    pub(super) fn unanswered_writes(&mut self, batch: ExecutedBatch) -> Vec<ShardRequest> {
+        let (answered, unanswered): (Vec<ShardRequest>, Vec<ShardRequest>) =
             batch.writes.into_iter().partition(|write| batch.answered.contains(&write.id));
         answered.iter().for_each(|write| self.record_rolled_back(write));
         unanswered
     }
 
     /// Returns writes that were not appended to the head of the queue.
-    pub(super) fn requeue(&mut self, writes: Vec<Write>) {
+    pub(super) fn requeue(&mut self, writes: Vec<ShardRequest>) {
         for write in writes.into_iter().rev() {
             self.record_rolled_back(&write);
             self.writer.queue.push_front(write);
@@ -512,8 +500,8 @@ impl Shard {
     /// all, it is applied from the log like any other.
     pub(super) fn rollback_open(&mut self) {
         if !faults::active(faults::Fault::InteractiveSurvivesTerm) {
-            sometimes!(self.writer.interactive.is_some(), InteractiveAbortedByTerm);
-            self.abort_interactive(crate::interruption::OWNER_CHANGED);
+            sometimes!(self.transactions.is_locked(), InteractiveAbortedByTerm);
+            self.abort_locked(Failover::OwnerChanged);
         }
         let aborted = self.abort_outgoing_run();
         self.rollback_if(aborted.is_some());
@@ -538,22 +526,21 @@ impl Shard {
 /// Pairs each write with its outcome. Owner-only errors are replaced by `owner_only_error`, which
 /// is not final because the static owner may still run the request.
 fn results(
-    writes: &[Write],
+    writes: &[ShardRequest],
     outcomes: Vec<Outcome>,
     owner_only_error: impl Fn() -> RequestError,
 ) -> Vec<ExecutedWrite> {
     let mut opened = 0..=u8::MAX;
-    let pair = |(write, outcome): (&Write, Outcome)| {
-        let result = match (outcome, write.kind) {
+    let pair = |(write, outcome): (&ShardRequest, Outcome)| {
+        let result = match outcome.error() {
             // `take_next_writes` admits at most 256 session openings per batch.
-            (Ok(_), WriteKind::OpenSession) => {
+            None if write.op == Op::OpenSession => {
                 WriteOutcome::Session(opened.next().unwrap_or_default())
             }
-            (Ok(rows), _) => WriteOutcome::Rows(rows),
-            (Err(error), _) if error.kind == SqlErrorKind::OwnerOnly => {
+            Some(error) if error.kind == SqlErrorKind::OwnerOnly => {
                 WriteOutcome::Refused(owner_only_error())
             }
-            (Err(error), _) => WriteOutcome::Sql(error),
+            _ => WriteOutcome::Executed(outcome),
         };
         ExecutedWrite { id: write.id, deadline: write.deadline, outcome: result }
     };

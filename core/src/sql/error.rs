@@ -63,12 +63,73 @@ impl SqlError {
     }
 }
 
+/// Why an interactive transaction has ended without committing.
+#[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
+pub enum Loss {
+    /// It lost its server or its owner. A failover client replays such a transaction.
+    #[error(transparent)]
+    Failover(#[from] Failover),
+    /// The error of a statement rolled it back, as `ON CONFLICT ROLLBACK` does.
+    #[error("SQLite rolled it back with error {}: {}", .0.code, .0)]
+    Statement(SqlError),
+    /// It was ended for this reason, which is meant for people.
+    #[error("{0}")]
+    Aborted(String),
+}
+
+impl Loss {
+    /// See [`Loss::Aborted`].
+    pub fn aborted(reason: impl Into<String>) -> Self {
+        Self::Aborted(reason.into())
+    }
+}
+
+/// The ways in which a transaction loses its server or its owner.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Failover {
+    #[error("the shard's owner changed after the transaction began")]
+    OwnerChanged,
+    #[error("the shard's owner changed before the transaction committed")]
+    OwnerChangedAtCommit,
+    #[error("ownership of the shard is being transferred to another server")]
+    OwnerTransferring,
+    #[error("the connection to the server that runs the transaction was lost")]
+    OwnerDisconnected,
+    #[error("the server that holds the transaction did not respond")]
+    OwnerSilent,
+    #[error("the connection to the server was lost while a statement was running")]
+    ServerDisconnected,
+    #[error("the copy on which the transaction ran has failed")]
+    CopyFailed,
+    #[error("the server that holds its read snapshot is unreachable")]
+    HolderUnreachable,
+    #[error("the copy that held its read snapshot was removed")]
+    HolderRemoved,
+    #[error(
+        "its read snapshot no longer exists (it expired, its server restarted or the database was \
+         dropped)"
+    )]
+    SnapshotUnknown,
+}
+
+/// Whether a request that returned an error has changed the database.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Applied {
+    /// It certainly has not.
+    No,
+    /// It was committed.
+    Yes,
+    /// The client has to check.
+    Unknown,
+}
+
 /// Why a request failed, or why its outcome is unknown.
 #[derive(Clone, PartialEq, Debug, Error, Serialize, Deserialize)]
 pub enum RequestError {
     /// The transaction failed and was rolled back.
     #[error(transparent)]
-    Sql(SqlError),
+    Sql(#[from] SqlError),
     /// Not run: another node owns the shard, or it currently has no owner.
     #[error("this node does not own the shard")]
     NotOwner {
@@ -176,23 +237,61 @@ pub enum RequestError {
     )]
     TransactionLost {
         /// Why it ended.
-        reason: String,
+        reason: Loss,
     },
+    /// Not run: the transaction has run other steps than the request assumes; see
+    /// [`StepCount`](super::StepCount). It is still open.
+    #[error("the request repeats or skips a step of its transaction, and was not run")]
+    OutOfOrder,
+    /// Not run: the request exceeds the size that this hop accepts.
+    #[error("request is longer than {max} bytes; split it")]
+    TooLarge {
+        /// The limit in bytes.
+        max: usize,
+    },
+    /// Not run: the client lacks the required role.
+    #[error("{0}; no changes were made")]
+    Denied(String),
+    /// Not run: the cluster does not accept the client's credentials.
+    #[error("the cluster rejected this client: {0}")]
+    Unauthenticated(String),
+    /// A failover client has stopped retrying, and no attempt was applied. Holds the last failure.
+    #[error("request timed out and was not applied: {0}")]
+    GaveUp(String),
+    /// A failover client has stopped retrying, and no server could report whether an attempt was
+    /// applied. Holds the last failure.
+    #[error("outcome unknown: {0}. Check whether the request was applied before retrying")]
+    Unconfirmed(String),
     /// Not run: the copy that got the request is damaged or may be wrong. The node that received
     /// the request tries another copy, and reports [`RequestError::Unavailable`] if there is none.
     #[error("shard is unavailable: {0}")]
     CopyUnusable(String),
 }
 
-/// Starts the message of [`RequestError::request_too_large`]. Part of the protocol.
-const REQUEST_TOO_LARGE: &str = "request is longer than ";
-
 impl RequestError {
-    /// Not run: the request exceeds the `max` bytes that one server accepts.
+    /// The error for a request to a transaction that has ended for `reason`.
+    pub fn lost(reason: impl Into<Loss>) -> Self {
+        Self::TransactionLost { reason: reason.into() }
+    }
+
+    /// Whether the request has changed the database despite this error.
     #[must_use]
-    pub fn request_too_large(max: usize, advice: &str) -> Self {
-        let message = format!("{REQUEST_TOO_LARGE}{max} bytes; {advice}");
-        Self::Sql(SqlError { kind: SqlErrorKind::TooLarge, code: 0, message, statement: 0 })
+    pub fn applied(&self) -> Applied {
+        match self {
+            Self::CommittedBelowQuorum { .. } | Self::AlreadyDone { .. } => Applied::Yes,
+            // The session no longer says what became of an earlier attempt.
+            Self::OutcomeUnknown
+            | Self::Unconfirmed(_)
+            | Self::SessionExpired
+            | Self::Superseded => Applied::Unknown,
+            _ => Applied::No,
+        }
+    }
+
+    /// The category of the error, if it is that of a statement.
+    #[must_use]
+    pub fn sql_kind(&self) -> Option<SqlErrorKind> {
+        if let Self::Sql(error) = self { Some(error.kind) } else { None }
     }
 
     /// The entry as which the request was committed despite this error, if any.
@@ -208,31 +307,13 @@ impl RequestError {
     /// Other errors describe only the current attempt.
     #[must_use]
     pub fn is_final(&self) -> bool {
-        match self {
-            // Another server may have a higher limit and may have run an earlier attempt.
-            Self::Sql(error) if error.kind == SqlErrorKind::TooLarge => {
-                !error.message.starts_with(REQUEST_TOO_LARGE)
-            }
+        matches!(
+            self,
             Self::Sql(_)
-            | Self::CommittedBelowQuorum { .. }
-            | Self::AlreadyDone { .. }
-            | Self::TransactionLost { .. }
-            | Self::Superseded => true,
-            Self::NotOwner { .. }
-            | Self::OwnerAway { .. }
-            | Self::NoQuorum { .. }
-            | Self::OutcomeUnknown
-            | Self::Busy
-            | Self::TimedOut
-            | Self::UnknownDatabase { .. }
-            | Self::UnknownShard { .. }
-            | Self::StaleToken { .. }
-            | Self::TokenOfAnotherHistory { .. }
-            | Self::Unavailable(_)
-            | Self::CopyUnusable(_)
-            | Self::Restoring
-            | Self::NotStaged(_)
-            | Self::SessionExpired => false,
-        }
+                | Self::CommittedBelowQuorum { .. }
+                | Self::AlreadyDone { .. }
+                | Self::TransactionLost { .. }
+                | Self::Superseded
+        )
     }
 }

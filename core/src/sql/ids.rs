@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, DatabaseId, Index, LogId, Term};
+use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 
 /// A position in a shard's log. It alone identifies how much of the log a copy has applied.
 #[derive(
@@ -15,6 +15,11 @@ pub struct Position {
     pub index: Index,
     /// The entry's term. Two logs that have the same term at an index are identical up to it.
     pub term: Term,
+}
+
+impl Position {
+    /// The position before the first entry.
+    pub const ZERO: Self = Self { index: Index::ZERO, term: Term(0) };
 }
 
 /// Identifies a shard across all clusters. Never reused.
@@ -34,16 +39,67 @@ pub struct TransactionId {
     /// The shard. Needed because terms and numbers restart with each log, and a dropped database
     /// may be recreated under the same name.
     pub shard: ShardId,
-    /// The term of the owner that began it.
-    pub term: Term,
-    /// Unique within that term.
+    /// Where it is open.
+    pub home: Home,
+    /// Unique within its home.
     pub number: u64,
+}
+
+/// The server on which a transaction is open.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Home {
+    /// The shard's owner, whose log ended with this entry when the transaction began. The
+    /// transaction may write, and ends with that entry's term.
+    Owner(Position),
+    /// Any server with a copy. The transaction only reads, from a snapshot of that copy. Its number
+    /// is random, so that it is not reused after a restart.
+    Holder(NodeId),
+}
+
+impl TransactionId {
+    /// The term of the owner that began it; `None` for a read-only transaction.
+    #[must_use]
+    pub fn term(self) -> Option<Term> {
+        match self.home {
+            Home::Owner(last) => Some(last.term),
+            Home::Holder(_) => None,
+        }
+    }
+
+    /// The server that holds its snapshot, if it is a read-only transaction.
+    #[must_use]
+    pub fn holder(self) -> Option<NodeId> {
+        match self.home {
+            Home::Owner(_) => None,
+            Home::Holder(node) => Some(node),
+        }
+    }
 }
 
 impl fmt::Display for TransactionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.term.0, self.number)
+        match self.home {
+            Home::Owner(last) => write!(f, "{}-{}", last.term.0, self.number),
+            Home::Holder(node) => write!(f, "{}-{:x}", node.short(), self.number),
+        }
     }
+}
+
+/// A random number with which a client names a transaction before it knows its id. It makes a
+/// `Begin` safe to repeat, and lets the client roll back one whose response it never saw.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct TransactionKey(pub u64);
+
+/// The log position that a client has observed. The client sends it with its next read to get
+/// `readYourWrites` consistency.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ConsistencyToken {
+    /// The database. A database recreated under the same name has a different id.
+    pub database: DatabaseId,
+    /// The shard's log. Log ids are never reused.
+    pub log: LogId,
+    /// The last entry observed: its index (LSN) and term.
+    pub at: Position,
 }
 
 /// Identifies a session. Unique within one log of one cluster.

@@ -1,15 +1,28 @@
 //! The types in which SQL travels from a client to SQLite and back.
+//!
+//! A request is an [`Op`] and a [`Transaction`]. Every hop passes both on unchanged, with its own
+//! id and deadline, and the [`Response`] returns the same way. This module depends only on ids.
 
+mod classify;
 mod error;
 mod ids;
+mod journal;
+pub mod lexer;
 mod request;
 mod response;
+mod spool;
 mod state;
 mod value;
 
-pub use error::{RequestError, SqlError, SqlErrorKind};
-pub use ids::{IdempotencyKey, Position, SessionId, ShardId, TransactionId};
-pub use request::{Consistency, ConsistencyToken, Op, SqlRequest};
-pub use response::{Outcome, Reply};
-pub use state::ConnectionState;
-pub use value::{Column, Rows, Statement, Transaction, Value};
+pub use classify::{BeginMode, SavepointCommand, StatementKind};
+pub use error::{Applied, Failover, Loss, RequestError, SqlError, SqlErrorKind};
+pub use ids::{
+    ConsistencyToken, Home, IdempotencyKey, Position, SessionId, ShardId, TransactionId,
+    TransactionKey,
+};
+pub use journal::{Digest, Journal, JournalStep};
+pub use request::{Consistency, Op, Origin, Request, Resume, StepCount, TransactionMode};
+pub use response::{Outcome, Reply, Response};
+pub use spool::{SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
+pub use state::{ConnectionState, StateChange};
+pub use value::{Column, Description, Rows, Statement, Transaction, Value};

@@ -1,43 +1,210 @@
-//! Requests.
+//! Requests, and the operations that they perform.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{IdempotencyKey, Position, TransactionId};
+use super::ids::{
+    ConsistencyToken, IdempotencyKey, Position, SessionId, TransactionId, TransactionKey,
+};
+use super::journal::Journal;
+use super::spool::SpoolRequest;
 use super::value::Transaction;
-use crate::ids::{DatabaseId, LogId};
-use crate::shard::Upload;
-use crate::snapshot_read::SnapshotRequest;
-use crate::spool::SpoolRequest;
+use crate::ids::NodeId;
 
-/// A SQL request for one shard of a database.
-#[derive(Clone, PartialEq, Debug)]
-pub struct SqlRequest {
+/// A request for one shard of a database.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Request {
     /// The name of the database.
     pub database: String,
     /// The shard name; `None` means `main`.
     pub shard: Option<String>,
-    /// The statements to run.
+    /// The operation.
+    pub op: Op,
+    /// The statements to run, if the operation takes any.
     pub transaction: Transaction,
-    /// The kind of request, including the consistency level of a read.
-    pub kind: Op,
-    /// How long to wait for the reply. A transaction that is already executing then continues, up
-    /// to the transaction time limit.
+    /// How long the request may wait, including retries. Extended while it makes progress.
     pub timeout: Duration,
 }
 
-impl SqlRequest {
-    /// A request that rolls back an interactive transaction, even if it has pending steps.
+/// The number of steps of an interactive transaction whose results the client has received. A step
+/// counts if it succeeded or failed with [`RequestError::Sql`].
+///
+/// The owner refuses a step or commit whose count differs from its own with
+/// [`RequestError::OutOfOrder`]. No step therefore runs twice, and no commit includes a step that
+/// the client does not know of.
+///
+/// [`RequestError::Sql`]: super::RequestError::Sql
+/// [`RequestError::OutOfOrder`]: super::RequestError::OutOfOrder
+pub type StepCount = u64;
+
+/// The operation that a request performs.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Op {
+    /// Runs a read-only transaction.
+    Read(Consistency),
+    /// Runs a transaction that may write. If its outcome is unknown, the client has to check.
+    Write,
+    /// Runs a transaction that may write, exactly once even if the request is retried.
+    IdempotentWrite(IdempotencyKey),
+    /// Opens a session. Takes no statements.
+    OpenSession,
+    /// Begins an interactive transaction. Only a read-only one takes statements.
+    Begin(TransactionKey, TransactionMode),
+    /// Begins a transaction that continues a lost one. Takes no statements.
+    Resume(Arc<Resume>),
+    /// Runs the next statements of an interactive transaction, until one fails. Only that statement
+    /// is rolled back, unless the error says that the transaction is lost.
+    Step(TransactionId, StepCount),
+    /// Commits an interactive transaction. Takes no statements.
+    ///
+    /// With an idempotency key the request is safe to retry. Without one it must be sent only once,
+    /// because the owner may no longer know that the first attempt committed.
+    Commit(TransactionId, StepCount, Option<IdempotencyKey>),
+    /// Rolls back an interactive transaction. Succeeds even if it has already ended.
+    Rollback(TransactionId),
+    /// Rolls back the transaction that the owner has begun with this key, or keeps it from
+    /// beginning. For a client that has stopped waiting for its id.
+    Abandon(TransactionKey),
+    /// Reads or releases a spooled result.
+    Spool(SpoolRequest),
+}
+
+/// The kind of an interactive transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TransactionMode {
+    /// Holds the write lock until it ends.
+    Immediate,
+    /// Takes the write lock, but gives it up to waiting writers while it only reads.
+    Deferred,
+    /// Reads from a snapshot of any copy with this consistency, and blocks nothing. It begins only
+    /// if its first statements succeed.
+    ReadOnly(Consistency),
+}
+
+/// A request to run the journal of a lost transaction in a new one. The new transaction begins only
+/// if every step has the same result as before, so that the client cannot tell the two apart.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Resume {
+    /// The key of the new transaction.
+    pub key: TransactionKey,
+    /// The lost transaction. It is rolled back if it is still open.
+    pub replaces: TransactionId,
+    /// Proves that the shard's content has not been replaced since.
+    pub origin: Origin,
+    /// The steps so far.
+    pub journal: Journal,
+}
+
+/// Ties a transaction to the content on which it began.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Origin {
+    /// For a transaction that may write: a session that was opened before it began. A restore
+    /// discards all sessions.
+    Session(SessionId),
+    /// For a read-only transaction: the position of its snapshot. It moves only forwards.
+    Position(Position),
+}
+
+impl Op {
+    /// The consistency of the state that the request starts to read, unless it takes the write lock
+    /// or continues a transaction.
     #[must_use]
-    pub fn abandon(
-        transaction: TransactionId,
-        database: String,
-        shard: Option<String>,
-        timeout: Duration,
-    ) -> Self {
-        let kind = Op::Rollback(transaction);
-        Self { database, shard, transaction: Transaction::default(), kind, timeout }
+    pub fn consistency(&self) -> Option<Consistency> {
+        match self {
+            Self::Read(level) | Self::Begin(_, TransactionMode::ReadOnly(level)) => Some(*level),
+            Self::Resume(resume) => match resume.origin {
+                Origin::Position(at) => Some(Consistency::AtLeast(at)),
+                Origin::Session(_) => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// The consistency level of a read or of a new read-only transaction, for modification.
+    pub fn consistency_mut(&mut self) -> Option<&mut Consistency> {
+        match self {
+            Self::Read(level) | Self::Begin(_, TransactionMode::ReadOnly(level)) => Some(level),
+            _ => None,
+        }
+    }
+
+    /// The open transaction that the request continues or ends.
+    #[must_use]
+    pub fn transaction(&self) -> Option<TransactionId> {
+        match self {
+            Self::Step(id, _) | Self::Commit(id, ..) | Self::Rollback(id) => Some(*id),
+            _ => None,
+        }
+    }
+
+    /// The key of the transaction that the request begins.
+    #[must_use]
+    pub fn begins(&self) -> Option<TransactionKey> {
+        match self {
+            Self::Begin(key, _) => Some(*key),
+            Self::Resume(resume) => Some(resume.key),
+            _ => None,
+        }
+    }
+
+    /// The only server that can serve the request, because it holds its snapshot or its spool.
+    #[must_use]
+    pub fn holder(&self) -> Option<NodeId> {
+        match self {
+            Self::Spool(request) => Some(request.id.holder),
+            _ => self.transaction()?.holder(),
+        }
+    }
+
+    /// Whether the request needs only the right to read.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.consistency().is_some() || self.holder().is_some()
+    }
+
+    /// Whether any sufficiently fresh copy may serve the request.
+    #[must_use]
+    pub fn can_use_any_copy(&self) -> bool {
+        self.consistency().is_some_and(Consistency::can_use_any_copy)
+    }
+
+    /// Whether the request may commit a change, so that its outcome can be unknown.
+    #[must_use]
+    pub fn may_commit(&self) -> bool {
+        matches!(self, Self::Write | Self::IdempotentWrite(_) | Self::Commit(..))
+            && !self.is_read_only()
+    }
+
+    /// Whether the request may be sent again although an earlier attempt may have run.
+    #[must_use]
+    pub fn is_repeatable(&self) -> bool {
+        !matches!(self, Self::Write | Self::Step(..) | Self::Commit(_, _, None))
+            || self.is_read_only()
+    }
+
+    /// Whether the request continues or ends an open transaction, or uses a spooled result.
+    /// Refusing it under load would keep resources in use that others wait for.
+    #[must_use]
+    pub fn is_essential(&self) -> bool {
+        self.transaction().is_some() || matches!(self, Self::Abandon(_) | Self::Spool(_))
+    }
+
+    /// The request's idempotency key, if it has one.
+    #[must_use]
+    pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
+        match self {
+            Self::IdempotentWrite(key) | Self::Commit(_, _, Some(key)) => Some(key),
+            _ => None,
+        }
+    }
+
+    /// The approximate memory size in bytes of a request with this operation and `transaction`.
+    #[must_use]
+    pub fn bytes_with(&self, transaction: &Transaction) -> usize {
+        let journal = if let Self::Resume(resume) = self { resume.journal.bytes() } else { 0 };
+        journal + transaction.bytes()
     }
 }
 
@@ -46,16 +213,17 @@ impl SqlRequest {
 pub enum Consistency {
     /// Whatever the local copy has applied.
     Local,
-    /// At least the entry at this position (read-your-writes). Fails with
-    /// [`RequestError::TokenOfAnotherHistory`] if the log has a different entry there.
+    /// At least the entry at this position. Fails with `TokenOfAnotherHistory` if the log has a
+    /// different entry there.
     AtLeast(Position),
     /// Every write acknowledged before the read began. Only the owner can serve this.
     Linearizable,
-    /// [`Consistency::Local`] if `readQuorum` is 1, otherwise [`Consistency::Linearizable`].
-    /// Resolved by the node that receives the request.
+    /// The database's default. A copy first catches up with the writes that the owner has
+    /// acknowledged, but waits for at most a second. The node that receives the request makes this
+    /// [`Consistency::Linearizable`] if `readQuorum` exceeds 1, and [`Consistency::Local`] if
+    /// `readYourWrites` is off.
     AsConfigured,
-    /// The configured consistency, and at least the token's position. Resolved by the node that
-    /// receives the request.
+    /// Like [`Consistency::AsConfigured`], and at least the token's position.
     Since(ConsistencyToken),
     /// Like [`Consistency::Linearizable`], and the log must contain the entry at this position.
     LinearizableAtLeast(Position),
@@ -65,80 +233,16 @@ impl Consistency {
     /// Whether any sufficiently fresh copy may serve the read. Otherwise only the owner may.
     #[must_use]
     pub fn can_use_any_copy(self) -> bool {
-        matches!(self, Self::Local | Self::AtLeast(_))
-    }
-}
-
-/// The log position that a client has observed. The client sends it with its next read to get
-/// `readYourWrites` consistency.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ConsistencyToken {
-    /// The database. A database recreated under the same name has a different id.
-    pub database: DatabaseId,
-    /// The shard's log. Log ids are never reused.
-    pub log: LogId,
-    /// The last entry observed: its index (LSN) and term.
-    pub at: Position,
-}
-
-/// The operation that a SQL request performs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Op {
-    /// Runs a transaction that may write.
-    Write,
-    /// Runs a read-only transaction.
-    Read(Consistency),
-    /// Compares the shard's copies at one log position. Has no statements.
-    Compare,
-    /// Replaces the shard's content with an uploaded file. Has no statements.
-    Restore(Upload),
-    /// Runs a transaction that may write, exactly once even if the request is retried.
-    IdempotentWrite(IdempotencyKey),
-    /// Opens a session. Has no statements.
-    OpenSession,
-    /// Begins an interactive transaction, which blocks other writes while open. Has no statements,
-    /// or [`super::deferred_begin`].
-    Begin,
-    /// Runs the next statements of an interactive transaction.
-    Step(TransactionId),
-    /// Commits an interactive transaction. Has no statements.
-    ///
-    /// With an idempotency key the request is safe to retry. Without one it must be sent only once,
-    /// because the owner may no longer know that the first attempt committed.
-    Finish(TransactionId, Option<IdempotencyKey>),
-    /// Rolls back an interactive transaction. Has no statements, and succeeds even if the
-    /// transaction has already ended.
-    Rollback(TransactionId),
-}
-
-impl Op {
-    /// Whether any sufficiently fresh copy may serve the request. Otherwise only the owner may.
-    #[must_use]
-    pub fn can_use_any_copy(&self) -> bool {
-        matches!(self, Self::Read(consistency) if consistency.can_use_any_copy())
+        !matches!(self, Self::Linearizable | Self::LinearizableAtLeast(_))
     }
 
-    /// Whether the request continues or ends an open transaction, or uses a snapshot or a spooled
-    /// result. Refusing it under load would keep resources in use that others wait for.
+    /// The entry that the read must reflect in any case.
     #[must_use]
-    pub fn is_essential(&self, transaction: &Transaction) -> bool {
-        let statements = transaction.statements();
+    pub fn at_least(self) -> Option<Position> {
         match self {
-            Self::Step(_) | Self::Finish(..) | Self::Rollback(_) => true,
-            Self::Read(_) => {
-                SnapshotRequest::of(statements).and_then(SnapshotRequest::holder).is_some()
-                    || SpoolRequest::of(statements).is_some()
-            }
-            _ => false,
-        }
-    }
-
-    /// The request's idempotency key, if it has one.
-    #[must_use]
-    pub fn idempotency_key(&self) -> Option<&IdempotencyKey> {
-        match self {
-            Self::IdempotentWrite(key) | Self::Finish(_, Some(key)) => Some(key),
-            _ => None,
+            Self::AtLeast(at) | Self::LinearizableAtLeast(at) => Some(at),
+            Self::Since(token) => Some(token.at),
+            Self::Local | Self::Linearizable | Self::AsConfigured => None,
         }
     }
 }

@@ -3,68 +3,151 @@
 use serde::{Deserialize, Serialize};
 
 use super::error::{RequestError, SqlError};
-use super::ids::{Position, SessionId, TransactionId};
+use super::ids::{Position, SessionId, ShardId, TransactionId};
+use super::state::StateChange;
 use super::value::Rows;
-use crate::shard::CopyHash;
 
-/// The result of each statement of a transaction, or the error that rolled it back.
-pub type Outcome = Result<Vec<Rows>, SqlError>;
+/// What the engine returns for a [`Transaction`](super::Transaction).
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The result of each statement, or the error of the one that failed.
+    pub result: Result<Vec<Rows>, SqlError>,
+    /// Present if the transaction was sent with a connection state and reached SQLite.
+    pub state: Option<StateChange>,
+}
 
-/// The reply to a request.
+impl From<Result<Vec<Rows>, SqlError>> for Outcome {
+    fn from(result: Result<Vec<Rows>, SqlError>) -> Self {
+        Self { result, state: None }
+    }
+}
+
+impl Outcome {
+    /// The error of the statement that failed, if one did.
+    #[must_use]
+    pub fn error(&self) -> Option<&SqlError> {
+        self.result.as_ref().err()
+    }
+
+    /// The response that reports this outcome. `success` builds its reply from the rows.
+    pub fn respond(self, success: impl FnOnce(Vec<Rows>) -> Reply) -> Response {
+        let reply = self.result.map_or_else(|error| Reply::Failed(error.into()), success);
+        Response { reply, state: self.state, shard: None }
+    }
+}
+
+/// The response to a request.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Response {
+    /// The result of the operation.
+    pub reply: Reply,
+    /// See [`Outcome::state`].
+    pub state: Option<StateChange>,
+    /// The shard that the request was for, as the node that received it has resolved it. `None` if
+    /// the request was rejected before that, or the node now belongs to another cluster.
+    pub shard: Option<ShardId>,
+}
+
+impl From<Reply> for Response {
+    fn from(reply: Reply) -> Self {
+        Self { reply, state: None, shard: None }
+    }
+}
+
+impl From<RequestError> for Response {
+    fn from(error: RequestError) -> Self {
+        Reply::Failed(error).into()
+    }
+}
+
+/// The result of an operation.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Reply {
     /// Success. A write was acknowledged at this position; a read saw the copy as of this position.
     Done {
-        /// The position in the shard's log.
+        /// The position in the shard's log. Zero after a rollback.
         at: Position,
         /// The result of each statement.
         rows: Vec<Rows>,
     },
     /// The request failed, or its outcome is unknown.
     Failed(RequestError),
-    /// Reply to [`Op::Compare`]: the hash of each copy at the same log position.
-    Compared {
-        /// One item per configured copy.
-        copies: Vec<CopyHash>,
-    },
-    /// Reply to [`Op::OpenSession`].
+    /// A session was opened.
     Session {
         /// The new session.
         session: SessionId,
     },
-    /// Reply to [`Op::Begin`].
+    /// A transaction was begun or resumed.
     Began {
-        /// The new, empty transaction.
+        /// The new transaction.
         transaction: TransactionId,
-    },
-    /// Reply to [`Op::Step`]. The transaction is still open.
-    Stepped {
-        /// The results of the statements that ran, in order.
+        /// The position of a read-only transaction's snapshot, otherwise zero.
+        at: Position,
+        /// The results of the statements with which a read-only transaction began.
         rows: Vec<Rows>,
-        /// The error of the next statement, if it failed. That statement was rolled back, unless it
-        /// failed with `OR FAIL`, and later ones were not run.
-        error: Option<SqlError>,
     },
+    /// All statements of a step succeeded. The transaction is still open.
+    Stepped {
+        /// The result of each statement.
+        rows: Vec<Rows>,
+    },
+    /// A page of a spool. Empty unless the request was a read.
+    Page(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 impl Reply {
+    /// The success of a request that has neither rows nor a position.
+    pub const EMPTY: Self = Self::Done { at: Position::ZERO, rows: Vec::new() };
+
     /// The log position of the write or read, if the reply reports one.
     #[must_use]
     pub fn applied_at(&self) -> Option<Position> {
-        match self {
-            Self::Done { at, .. } => Some(*at),
+        let at = match self {
+            Self::Done { at, .. } | Self::Began { at, .. } => Some(*at),
             Self::Failed(error) => error.applied_at(),
             _ => None,
+        };
+        at.filter(|at| *at != Position::ZERO)
+    }
+
+    /// The error, if the request failed.
+    #[must_use]
+    pub fn error(&self) -> Option<&RequestError> {
+        if let Self::Failed(error) = self { Some(error) } else { None }
+    }
+
+    /// The result of each statement. Empty if the request failed.
+    #[must_use]
+    pub fn rows(&self) -> &[Rows] {
+        match self {
+            Self::Done { rows, .. } | Self::Began { rows, .. } | Self::Stepped { rows } => rows,
+            Self::Failed(_) | Self::Session { .. } | Self::Page(_) => &[],
         }
+    }
+
+    /// Takes the result of each statement.
+    ///
+    /// # Errors
+    /// The request failed.
+    pub fn into_rows(self) -> Result<Vec<Rows>, RequestError> {
+        match self {
+            Self::Done { rows, .. } | Self::Began { rows, .. } | Self::Stepped { rows } => Ok(rows),
+            Self::Failed(error) => Err(error),
+            Self::Session { .. } | Self::Page(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Whether the statements of a step have run, so that it counts towards the transaction's
+    /// [`StepCount`](super::StepCount).
+    #[must_use]
+    pub fn completes_step(&self) -> bool {
+        matches!(self, Self::Stepped { .. } | Self::Failed(RequestError::Sql(_)))
     }
 
     /// Whether the reply is the definitive outcome of a session request. See
     /// [`RequestError::is_final`].
     #[must_use]
     pub fn is_final(&self) -> bool {
-        match self {
-            Self::Failed(error) => error.is_final(),
-            _ => true,
-        }
+        self.error().is_none_or(RequestError::is_final)
     }
 }

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::classify::StatementKind;
+use super::spool::SpooledRows;
 use super::state::ConnectionState;
 
 /// A SQL parameter or column value.
@@ -21,6 +23,19 @@ pub enum Value {
     Blob(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
+impl Value {
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Text(text) => text.len(),
+                Self::Blob(bytes) => bytes.len(),
+                Self::Null | Self::Integer(_) | Self::Real(_) => 0,
+            }
+    }
+}
+
 /// One SQL statement with its parameters.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Statement {
@@ -30,6 +45,8 @@ pub struct Statement {
     pub args: Vec<Value>,
     /// Named parameters (`:name`, `@name` and `$name`). The prefix is optional.
     pub named: Vec<(String, Value)>,
+    /// Compile the statement without running it, and return its columns and [`Description`].
+    pub describe: bool,
 }
 
 impl Statement {
@@ -42,42 +59,49 @@ impl Statement {
     /// A statement with positional parameters.
     #[must_use]
     pub fn with(sql: impl Into<String>, args: impl Into<Vec<Value>>) -> Self {
-        Self { sql: sql.into(), args: args.into(), named: Vec::new() }
+        Self { sql: sql.into(), args: args.into(), ..Self::default() }
     }
 
-    /// Returns the first keyword of `sql`, skipping comments and whitespace.
+    /// A request for the [`Description`] of `sql`.
     #[must_use]
-    pub fn first_word(sql: &str) -> &str {
-        let mut rest = sql;
-        loop {
-            let is_skipped = |c: char| c.is_whitespace() || c == ';' || c == '\u{feff}';
-            rest = rest.trim_start_matches(is_skipped);
-            if let Some(comment) = rest.strip_prefix("--") {
-                rest = comment.split_once('\n').map_or("", |(_, after)| after);
-            } else if let Some(comment) = rest.strip_prefix("/*") {
-                rest = comment.split_once("*/").map_or("", |(_, after)| after);
-            } else {
-                let end = rest.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(rest.len());
-                return &rest[..end];
-            }
-        }
+    pub fn described(sql: impl Into<String>) -> Self {
+        Self { describe: true, ..Self::new(sql) }
+    }
+
+    /// The kind of the statement. Describing any statement is a query.
+    #[must_use]
+    pub fn kind(&self) -> StatementKind {
+        if self.describe { StatementKind::Query } else { StatementKind::of(&self.sql) }
+    }
+
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let named = self.named.iter().map(|(name, value)| name.len() + value.bytes());
+        let args = self.args.iter().map(Value::bytes);
+        size_of::<Self>() + self.sql.len() + args.chain(named).sum::<usize>()
     }
 }
 
-/// Statements that run atomically.
+/// Statements that run together, with everything else that the engine needs to run them.
 ///
 /// Clones share the statements. A request can be hundreds of megabytes long, and copying it would
 /// delay the node's heartbeats.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Transaction {
     statements: Arc<Vec<Statement>>,
+    /// The state of the client's connection, if it acts as one. The response then reports changes.
+    pub state: Option<ConnectionState>,
+    /// The most bytes of rows that the response may contain; the engine's own limit applies too.
+    /// Further rows are [spooled](crate::spool). With `None` they are an error.
+    pub inline_bytes: Option<u32>,
 }
 
 impl Transaction {
     /// A transaction that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
-        Self { statements: Arc::new(statements) }
+        Self { statements: Arc::new(statements), state: None, inline_bytes: None }
     }
 
     /// The statements, in execution order.
@@ -91,43 +115,21 @@ impl Transaction {
         Arc::make_mut(&mut self.statements)
     }
 
-    /// Takes the statements. Copies them if a clone exists.
-    #[must_use]
-    pub fn into_statements(self) -> Vec<Statement> {
-        Arc::unwrap_or_clone(self.statements)
-    }
-
     /// Whether this is a single statement that may scan whole tables and that the application
     /// cannot split into smaller ones: a schema change, `REINDEX`, `ANALYZE` or `VACUUM`.
     #[must_use]
     pub fn is_indivisible(&self) -> bool {
-        let ([statement], _) = ConnectionState::split(&self.statements) else { return false };
-        let word = Statement::first_word(&statement.sql);
-        INDIVISIBLE.iter().any(|known| word.eq_ignore_ascii_case(known))
+        use StatementKind::{Analyze, Ddl, Vacuum};
+        matches!(self.statements(), [only] if matches!(only.kind(), Ddl | Analyze | Vacuum))
     }
 
     /// Approximate memory size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let value = |value: &Value| {
-            size_of::<Value>()
-                + match value {
-                    Value::Text(text) => text.len(),
-                    Value::Blob(bytes) => bytes.len(),
-                    Value::Null | Value::Integer(_) | Value::Real(_) => 0,
-                }
-        };
-        let statement = |statement: &Statement| {
-            let named = statement.named.iter().map(|(name, arg)| name.len() + value(arg));
-            let args = statement.args.iter().map(value);
-            size_of::<Statement>() + statement.sql.len() + args.chain(named).sum::<usize>()
-        };
-        self.statements.iter().map(statement).sum()
+        let temp = self.state.as_ref().map_or(0, |state| state.temp.len());
+        temp + self.statements.iter().map(Statement::bytes).sum::<usize>()
     }
 }
-
-/// The leading keywords of statements that cannot be split.
-const INDIVISIBLE: [&str; 6] = ["alter", "analyze", "create", "drop", "reindex", "vacuum"];
 
 /// A result column.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -138,6 +140,17 @@ pub struct Column {
     pub decltype: Option<String>,
 }
 
+/// The properties of a compiled statement, apart from its columns.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Description {
+    /// The name of each parameter, with its prefix; `None` for `?` and for unused numbers.
+    pub parameters: Vec<Option<String>>,
+    /// Whether it is an `EXPLAIN`.
+    pub is_explain: bool,
+    /// Whether running it would change the database.
+    pub writes: bool,
+}
+
 /// The result of one statement.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Rows {
@@ -145,8 +158,20 @@ pub struct Rows {
     pub columns: Vec<Column>,
     /// The rows.
     pub rows: Vec<Vec<Value>>,
+    /// The handle to the rows if they did not fit in the response. `rows` is then empty.
+    pub spooled: Option<Box<SpooledRows>>,
+    /// Present if the statement was described instead of run.
+    pub description: Option<Box<Description>>,
     /// Rows inserted, updated or deleted by the statement itself, not by triggers or cascades.
     pub affected: u64,
     /// The rowid of the last row that the statement inserted, if it inserted one.
     pub last_insert_rowid: Option<i64>,
+}
+impl Rows {
+    /// Approximate memory size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let names = self.columns.iter().map(|column| size_of_val(column) + column.name.len());
+        size_of::<Self>() + self.rows.iter().flatten().map(Value::bytes).chain(names).sum::<usize>()
+    }
 }

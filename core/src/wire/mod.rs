@@ -114,10 +114,10 @@ pub enum Packet {
         id: u64,
         /// The shard's log.
         log: LogId,
+        /// The operation.
+        op: Op,
         /// The statements to run.
         transaction: Transaction,
-        /// The operation, including a read's consistency level.
-        kind: Op,
         /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
     },
@@ -142,7 +142,7 @@ pub enum Packet {
         /// The request's ID.
         id: u64,
         /// The result.
-        reply: Reply,
+        response: Response,
     },
     /// Begins or ends a comparison of the copies at a mark in the shard's log.
     Verify {

@@ -1,6 +1,6 @@
 //! Interactive transactions of the in-memory engine.
 
-use super::{Change, MemoryEngine, encode, revert, sql};
+use super::{outcome_of, Change, MemoryEngine, encode, revert, sql};
 use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult};
 use crate::sql::{Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
@@ -27,26 +27,22 @@ impl MemoryEngine {
         let mut interactive = self.interactive.take().ok_or(not_open("step"))?;
         interactive.results_left = interactive.limits.result_bytes;
         let mut changes = self.open.take().unwrap_or_default();
-        let mut stepped = StepResult::default();
-        for numbered in step.statements().iter().enumerate() {
+        let statements = step.statements().iter().enumerate();
+        let mut lost = false;
+        let result = statements.map(|numbered| {
             let before = changes.len();
-            match self.run_statement(&mut interactive, numbered, &mut changes) {
-                Ok(rows) => stepped.rows.push(rows),
-                Err(error) => {
-                    stepped.lost =
-                        error.kind == SqlErrorKind::Constraint && sql::rolls_back(&numbered.1.sql);
-                    let kept = if stepped.lost { 0 } else { before };
-                    changes.drain(kept..).rev().for_each(|c| revert(&mut self.tables, &c));
-                    stepped.error = Some(error);
-                    break;
-                }
-            }
-        }
-        stepped.changed = !changes.is_empty();
-        if !stepped.lost {
+            self.run_statement(&mut interactive, numbered, &mut changes).inspect_err(|error| {
+                lost = error.kind == SqlErrorKind::Constraint && sql::rolls_back(&numbered.1.sql);
+                let kept = if lost { 0 } else { before };
+                changes.drain(kept..).rev().for_each(|c| revert(&mut self.tables, &c));
+            })
+        });
+        let outcome = outcome_of(step, result.collect());
+        let changed = !changes.is_empty();
+        if !lost {
             (self.interactive, self.open) = (Some(interactive), Some(changes));
         }
-        Ok(stepped)
+        Ok(StepResult { outcome, lost, changed })
     }
 
     fn run_statement(
@@ -70,7 +66,7 @@ impl MemoryEngine {
     pub(super) fn finish_interactive(&mut self) -> Result<ExecuteResult, Fault> {
         let Interactive { limits, .. } = self.interactive.take().ok_or(not_open("finish"))?;
         self.open.take_if(|changes| changes.is_empty());
-        Ok(self.execute_result(vec![Ok(Vec::new())], &limits))
+        Ok(self.execute_result(vec![Ok(Vec::new()).into()], &limits))
     }
 }
 

@@ -22,12 +22,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ContentHash, Effect, Engine, ExecuteResult, Fault, Footprint, MetadataRecord, Reader,
-    SqlLimits, StepResult, Trimmed, WriteRights,
+    SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
 };
-use crate::snapshot_read::SnapshotKey;
-use crate::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction, Value};
+use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction, Value};
 pub use flaw::Flaw;
 use interactive::Interactive;
+
+/// The outcome of `transaction`. This engine leaves a client's connection state as it is.
+fn outcome_of(transaction: &Transaction, result: Result<Vec<Rows>, SqlError>) -> Outcome {
+    Outcome { result, state: transaction.state.as_ref().map(|state| state.report()) }
+}
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
 
@@ -411,7 +415,7 @@ impl Engine for MemoryEngine {
             }
             bytes += if outcome.is_ok() { size } else { 0 };
             batch_changes.extend(changes);
-            outcomes.push(outcome);
+            outcomes.push(outcome_of(transaction, outcome));
         }
         self.open = (!batch_changes.is_empty()).then_some(batch_changes);
         Ok(self.execute_result(outcomes, limits))
@@ -535,7 +539,7 @@ impl Reader for MemoryEngine {
             }),
             other => other,
         };
-        Ok((self.at, outcome))
+        Ok((self.at, outcome_of(transaction, outcome)))
     }
 }
 

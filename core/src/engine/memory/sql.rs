@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Change, Tables};
 use crate::engine::WriteRights;
-use crate::sql::{Column, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
+use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
 /// The words of an `INSERT` that follow the table name.
 const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",", "?", ")"];
@@ -15,7 +15,7 @@ pub(super) fn run(
     transaction: &Transaction,
     rights: WriteRights,
     changes: &mut Vec<Change>,
-) -> Outcome {
+) -> Result<Vec<Rows>, SqlError> {
     let each = transaction.statements().iter().enumerate();
     each.map(|(number, statement)| run_one(tables, (number, statement), rights, changes)).collect()
 }

@@ -41,8 +41,6 @@ pub struct NodeLimits {
     pub essential_reserve: usize,
     /// Maximum number of read snapshots of all copies. Each holds a SQLite connection.
     pub snapshots_max: usize,
-    /// Maximum number of its clients' transactions that a graceful shutdown waits for.
-    pub tracked_transactions_max: usize,
     /// Maximum number of messages held for logs that do not exist yet. Enough for the election of
     /// every shard of the largest database.
     pub early_messages_max: usize,
@@ -87,7 +85,6 @@ impl Default for NodeLimits {
             sql_requests_max: 16 * 1024,
             essential_reserve: 4096,
             snapshots_max: 256,
-            tracked_transactions_max: 256,
             early_messages_max: 1024,
             outgoing_transfers_max: 4,
             incoming_transfers_max: 4,

@@ -179,11 +179,8 @@ pub enum Output {
     SqlReply {
         /// The request's id.
         id: CommandId,
-        /// The reply.
-        reply: SqlReply,
-        /// The shard that the request was for. `None` if the request was rejected before routing,
-        /// or the node now belongs to another cluster.
-        shard: Option<ShardId>,
+        /// The response.
+        response: Response,
     },
     /// Call a copy's SQL engine. [`EngineCallKind`] says which calls are followed by an
     /// [`Input::Engine`](super::Input::Engine).

@@ -89,6 +89,10 @@ impl Node {
             if self.hand_over_shards() {
                 return;
             }
+            // Peers may have forwarded requests until they learned of the new owner.
+            if !self.sql.is_idle() && self.now + self.config.timings.drain() < self.leaving.deadline {
+                return;
+            }
             match self.shard_vote_need() {
                 VoteNeed::NotNeeded => self.finish_leaving(reason),
                 VoteNeed::Needed => {}
@@ -121,11 +125,10 @@ impl Node {
         }
     }
 
-    /// Whether a transaction would be lost if this node stopped now: one that is open here, or one
-    /// of a client of this node.
+    /// Whether a transaction that is open here, or a response, would be lost if this node stopped now.
     fn has_open_transactions(&self) -> bool {
-        self.shards().any(|(_, shard)| shard.has_open_transaction() || shard.snapshot_count() > 0)
-            || self.sql.has_open_transactions(self.now, self.config.timings.drain())
+        !self.sql.is_idle()
+            || self.shards().any(|(_, shard)| shard.has_open_transaction() || shard.snapshot_count() > 0)
     }
 
     /// Whether this node is a dynamic coordinator while other voters are also shutting down. If it

@@ -7,8 +7,6 @@ pub(crate) mod duties;
 mod early_messages;
 mod idle;
 pub(crate) mod index;
-mod open_transactions;
-pub(crate) mod read_watermark;
 pub(crate) mod registry;
 pub(crate) mod sql_router;
 pub(crate) mod stuck;

@@ -241,7 +241,6 @@ impl Node {
     /// Forgets everything about shards and servers that `config` no longer lists.
     fn close_dropped_shards(&mut self, config: &Configuration) {
         let listed = config.shards_by_log();
-        self.sql.watermarks.retain_listed(config.cluster, &listed);
         // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
         // shards.
         let was_dropped = |log: &&LogId| **log <= config.last_log && !listed.contains_key(*log);
@@ -565,6 +564,11 @@ impl Node {
                     coalesced.entry(link).or_default().push((log, message));
                 }
             }
+            if let Some((owner, number)) = shard.next_owner_query()
+                && let Some(link) = self.links.usable(owner)
+            {
+                push_packet(&mut self.out, link, &Packet::OwnerQuery { log, number });
+            }
             while let Some(call) = shard.next_call() {
                 self.out.push_back(Output::Engine { log, call });
             }
@@ -589,7 +593,7 @@ impl Node {
             let used_stage = shard.take_used_stage();
             let restored = shard.last_restored();
             // Collect all replies first, because handling one may make the shard produce more.
-            let replies: Vec<_> = iter::from_fn(|| shard.next_reply()).collect();
+            let replies: Vec<_> = iter::from_fn(|| shard.next_response()).collect();
             let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
             let ballots: Vec<_> = iter::from_fn(|| shard.next_ballot()).collect();
             let short_of_space = shard.take_reclaim_request(self.space.next_request());
@@ -604,8 +608,8 @@ impl Node {
             for id in progress {
                 self.sql.on_shard_progress(context!(self), log, id);
             }
-            for (id, reply) in replies {
-                self.sql.on_shard_reply(sql_context!(self), id, reply);
+            for (id, response) in replies {
+                self.sql.on_shard_response(sql_context!(self), id, response);
             }
             if let Some(owner) = new_owner {
                 self.sql.on_owner_changed(context!(self), log, owner);

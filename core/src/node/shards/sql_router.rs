@@ -3,7 +3,6 @@
 
 mod progress;
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -11,34 +10,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand_core::Rng as _;
 
-use super::open_transactions::OpenTransactions;
-use super::read_watermark::ReadWatermarks;
 use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
-use crate::engine::{Pace, SqlLimits};
+use crate::engine::SqlLimits;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
-use crate::node::sync::restore::Restores;
-use crate::node::sync::verify::{Completion, Verifications};
 use crate::node::{Output, State};
-use crate::protocol::Protocol;
-use crate::shard::{
-    Read, RequestId, SnapshotAccess, TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
-};
-use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
-use crate::spool::SpoolRequest;
+use crate::shard::{RequestId, ShardRequest, too_many_snapshots};
 use crate::sql::{
-    Consistency, Op, Position, Reply, RequestError, ShardId, SqlRequest, Transaction,
+    Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response, ShardId, Transaction,
 };
 use crate::time::Time;
 use crate::transfer::CopyState;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
-use crate::{faults, interruption, wire};
+use crate::{faults, wire};
 
 /// The retry interval for a request that found no server to run it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -48,9 +38,8 @@ const LOCAL_READ_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SqlRequester {
-    /// A client of this node. `as_configured` marks a default read, which waits for the watermark
-    /// only on a best-effort basis.
-    Local { id: CommandId, shard: ShardId, as_configured: bool },
+    /// A client of this node.
+    Local { id: CommandId, shard: ShardId },
     /// A peer that forwarded the request.
     Peer { link: LinkId, id: u64 },
 }
@@ -59,8 +48,8 @@ enum SqlRequester {
 struct PendingSql {
     requester: SqlRequester,
     log: LogId,
+    op: Op,
     transaction: Transaction,
-    kind: Op,
     deadline: Time,
     /// Where the request is running; `None` while it waits for a retry.
     location: Option<SqlLocation>,
@@ -76,18 +65,6 @@ struct PendingSql {
     _memory: Reservation,
 }
 
-impl PendingSql {
-    fn snapshot_request(&self) -> Option<SnapshotRequest> {
-        let Op::Read(_) = self.kind else { return None };
-        SnapshotRequest::of(self.transaction.statements())
-    }
-
-    fn spool_request(&self) -> Option<SpoolRequest> {
-        let Op::Read(_) = self.kind else { return None };
-        SpoolRequest::of(self.transaction.statements())
-    }
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SqlLocation {
     Local,
@@ -100,14 +77,10 @@ pub(crate) struct SqlRouter {
     pending: BTreeMap<RequestId, PendingSql>,
     /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
-    pub(crate) verify: Verifications,
-    pub(crate) restores: Restores,
-    pub(crate) watermarks: ReadWatermarks,
-    transactions: OpenTransactions,
 }
 
-/// A request's shard, statements, kind and timeout.
-type RoutedRequest = (LogId, Transaction, Op, Duration);
+/// A request's shard, operation, statements and timeout.
+type RoutedRequest = (LogId, Op, Transaction, Duration);
 
 /// A [`Context`] plus the reports about all copies, which show whether a shard is stuck.
 pub(crate) struct SqlContext<'a, 'b> {
@@ -142,97 +115,31 @@ pub(crate) use sql_context;
 
 impl SqlRouter {
     pub(crate) fn next(&self) -> Option<Time> {
-        let first = self.waiting.first().map(|(at, _)| *at);
-        first.into_iter().chain(self.verify.next()).min()
+        self.waiting.first().map(|(at, _)| *at)
     }
 
-    /// Whether a client has a request pending in an interactive transaction, or has used one that
-    /// is still open within the last `period`.
-    pub(crate) fn has_open_transactions(&self, now: Time, period: Duration) -> bool {
-        let in_transaction =
-            |pending: &PendingSql| matches!(pending.kind, Op::Begin | Op::Step(_) | Op::Finish(..));
-        self.transactions.last_used().is_some_and(|used| now.since(used) < period)
-            || self.pending.values().any(in_transaction)
+    /// Whether every request has been answered.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
     }
 
-    pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: SqlRequest) {
-        let SqlRequest { database, shard, transaction, kind, timeout } = request;
-        let as_configured = kind == Op::Read(Consistency::AsConfigured);
-        let is_draining = cx.state == State::Leaving && continues_transaction(kind, &transaction);
+    pub(crate) fn on_sql(&mut self, cx: &mut SqlContext, id: CommandId, request: Request) {
+        let Request { database, shard, mut op, transaction, timeout } = request;
+        // A node that is shutting down lets open transactions finish.
+        let is_draining = cx.state == State::Leaving && op.is_essential();
         let target = shard_named(cx, &database, shard.as_deref(), is_draining);
-        let resolved =
-            target.and_then(|target| Ok((target, self.resolve_kind(cx, &database, target, kind)?)));
-        let (target, kind) = match resolved {
-            Ok(resolved) => resolved,
-            Err(error) => {
-                let reply = match (kind, error) {
-                    // A rollback of a transaction that no longer exists succeeds.
-                    (Op::Rollback(_), RequestError::TransactionLost { .. }) => {
-                        Reply::Done { at: Position::default(), rows: Vec::new() }
-                    }
-                    (_, error) => Reply::Failed(error),
-                };
-                cx.out.push_back(Output::SqlReply { id, reply, shard: None });
-                return;
+        let target = target.and_then(|target| resolve(cx, target, &mut op));
+        match target {
+            Ok(shard) => {
+                let requester = SqlRequester::Local { id, shard };
+                self.enqueue(cx, requester, (shard.log, op, transaction, timeout));
             }
-        };
-        let requester = SqlRequester::Local { id, shard: target, as_configured };
-        self.enqueue(cx, requester, (target.log, transaction, kind, timeout));
-    }
-
-    /// Resolves the consistency level of a read, and validates tokens, sessions and transaction ids
-    /// against the shard.
-    fn resolve_kind(
-        &self,
-        cx: &View,
-        database: &str,
-        target: ShardId,
-        kind: Op,
-    ) -> Result<Op, RequestError> {
-        // Look the shard up lazily: writes, which are the majority, do not need it.
-        let shard = LazyCell::new(|| cx.listed_shard(target.log));
-        let linearizable = || shard.is_some_and(ShardRef::reads_are_linearizable);
-        let consistency = match kind {
-            Op::Read(Consistency::AsConfigured) => {
-                let read_own_writes = || {
-                    shard.is_some_and(ShardRef::read_your_writes)
-                        && !faults::active(Fault::ReadWatermarkIgnored)
-                };
-                match self.watermarks.get(target).filter(|_| read_own_writes()) {
-                    _ if linearizable() => Consistency::Linearizable,
-                    Some(at) => Consistency::AtLeast(at),
-                    None => Consistency::Local,
-                }
+            // A rollback of a transaction that no longer exists succeeds.
+            Err(RequestError::TransactionLost { .. }) if matches!(op, Op::Rollback(_)) => {
+                cx.out.push_back(Output::SqlReply { id, response: Reply::EMPTY.into() });
             }
-            Op::Read(Consistency::Since(token)) => {
-                if (token.database, token.log) != (target.database, target.log) {
-                    let database = database.chars().take(80).collect();
-                    return Err(RequestError::StaleToken { database });
-                }
-                // A read with a token is never weaker than one without.
-                if linearizable() {
-                    Consistency::LinearizableAtLeast(token.at)
-                } else {
-                    Consistency::AtLeast(token.at)
-                }
-            }
-            // Copies fetch the uploaded file from this node.
-            Op::Restore(upload) => {
-                return Ok(Op::Restore(Upload { node: cx.id(), ..upload }));
-            }
-            // The session belongs to a dropped database of the same name, or to another cluster.
-            Op::IdempotentWrite(key) | Op::Finish(_, Some(key))
-                if key.log != target.log || is_other_cluster(cx, key.cluster) =>
-            {
-                return Err(RequestError::SessionExpired);
-            }
-            Op::Step(txn) | Op::Finish(txn, _) | Op::Rollback(txn) if txn.shard != target => {
-                let reason = "its database was dropped or belongs to another cluster".to_owned();
-                return Err(RequestError::TransactionLost { reason });
-            }
-            other => return Ok(other),
-        };
-        Ok(Op::Read(consistency))
+            Err(error) => cx.out.push_back(Output::SqlReply { id, response: error.into() }),
+        }
     }
 
     /// Handles a forwarded request, which is never forwarded again. Only servers of the cluster may
@@ -244,27 +151,27 @@ impl SqlRouter {
         request: RoutedRequest,
     ) {
         // While this node shuts down, new transactions wait for the next owner.
-        let is_too_late = cx.state == State::Leaving && request.2 == Op::Begin;
+        let is_too_late = cx.state == State::Leaving && request.1.begins().is_some();
         if !cx.is_server(peer) || is_too_late {
-            let reply = Reply::Failed(RequestError::NotOwner { owner: None });
-            self.send_reply(cx, SqlRequester::Peer { link, id }, reply);
-            return;
+            let error = RequestError::NotOwner { owner: None };
+            return send_response(cx, SqlRequester::Peer { link, id }, error.into());
         }
         self.enqueue(cx, SqlRequester::Peer { link, id }, request);
     }
 
     fn enqueue(&mut self, cx: &mut SqlContext, requester: SqlRequester, request: RoutedRequest) {
-        let (log, transaction, kind, timeout) = request;
-        let Some(memory) = self.admit(cx, requester, (log, kind), &transaction) else {
-            return self.send_reply(cx, requester, Reply::Failed(RequestError::Busy));
+        let (log, op, transaction, timeout) = request;
+        let bytes = op.bytes_with(&transaction);
+        let Some(memory) = self.admit(cx, requester, log, (bytes, op.is_essential())) else {
+            return send_response(cx, requester, RequestError::Busy.into());
         };
         self.last_id += 1;
         let (id, deadline) = (RequestId(self.last_id), cx.now + timeout);
         let pending = PendingSql {
             requester,
             log,
+            op,
             transaction,
-            kind,
             deadline,
             location: None,
             next: cx.now,
@@ -284,22 +191,19 @@ impl SqlRouter {
         &self,
         cx: &View,
         requester: SqlRequester,
-        (log, kind): (LogId, Op),
-        transaction: &Transaction,
+        log: LogId,
+        (bytes, is_essential): (usize, bool),
     ) -> Option<Reservation> {
-        let is_essential = kind.is_essential(transaction);
         let limits = &cx.config.node_limits;
         // Each shard may always have one request, if it is tiny. Otherwise the requests that wait
         // for one shard could starve all others, and two full nodes could wait for each other.
-        let is_exempt = || {
-            transaction.bytes() <= TINY_BYTES_MAX
-                && self.pending.values().all(|pending| pending.log != log)
-        };
+        let is_exempt =
+            || bytes <= TINY_BYTES_MAX && self.pending.values().all(|pending| pending.log != log);
         let reserve = usize::from(is_essential) * limits.essential_reserve;
         if self.pending.len() >= limits.sql_requests_max + reserve && !is_exempt() {
             return None;
         }
-        let (budget, bytes) = (&cx.config.request_memory, transaction.bytes());
+        let budget = &cx.config.request_memory;
         match requester {
             // A listener has admitted it, but this copy stays even if the client disconnects.
             SqlRequester::Local { .. } => Some(budget.charge(bytes)),
@@ -315,137 +219,70 @@ impl SqlRouter {
     /// Runs a request locally, forwards it, or schedules a retry.
     fn dispatch(&mut self, cx: &mut SqlContext, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
-        if let Some(request) = pending.spool_request() {
-            return self.dispatch_to_spool(cx, id, request);
-        }
-        let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
+        let (log, op) = (pending.log, &pending.op);
         let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
-        let snapshot = pending.snapshot_request();
-        let holder = snapshot.and_then(SnapshotRequest::holder);
-        let now = cx.now;
-        if let Some(reply) = closed_transaction_reply(cx.shards, log, kind).filter(|_| !forwarded) {
-            return self.finish(cx, id, reply);
+        if let Some(reply) = closed_transaction_reply(cx.shards, log, op).filter(|_| !forwarded) {
+            return self.finish(cx, id, reply.into());
         }
         // A new read or write on a stuck shard would otherwise time out.
-        let writes = matches!(kind, Op::Write | Op::IdempotentWrite(_));
-        if (writes || matches!(kind, Op::Read(_) | Op::OpenSession | Op::Begin))
+        if !op.is_essential()
             && let Some(stuck) = stuck::stuck_shard(cx, cx.shards, cx.copies, log)
         {
             return self.fail(cx, id, RequestError::Unavailable(stuck.to_string()));
         }
         // Leave time for a fallback in case the copy does not reach the required position.
-        let deadline = match kind {
-            Op::Read(Consistency::AtLeast(_)) if !forwarded => {
-                deadline.min(now + (deadline.since(now) / 2).min(LOCAL_READ_WAIT))
-            }
-            _ => deadline,
+        let deadline = match fallback(pending) {
+            Some((_, wait)) => cx.now + (pending.deadline.since(cx.now) / 2).min(wait),
+            None => pending.deadline,
         };
-        let is_avoided = kind.can_use_any_copy() && pending.unusable.contains(&cx.id());
-        let runs_here = || !is_avoided && can_run_locally(cx, log, kind);
-        if forwarded || holder.map_or_else(runs_here, |h| h == cx.id()) {
-            let transaction = pending.transaction.clone();
+        let is_avoided = op.can_use_any_copy() && pending.unusable.contains(&cx.id());
+        let runs_here = || !is_avoided && can_run_locally(cx, log, op);
+        if forwarded || op.holder().map_or_else(runs_here, |holder| holder == cx.id()) {
+            let (op, transaction) = (op.clone(), pending.transaction.clone());
             self.set_location(id, SqlLocation::Local);
-            if let (Some(request), Op::Read(consistency)) = (snapshot, kind) {
-                let read = Read { id, transaction, consistency, snapshot: None, deadline };
-                if let Err(error) = serve_snapshot_request(cx, log, request, read) {
-                    self.fail(cx, id, error);
-                }
-                return;
-            }
-            let Some(shard) = cx.shards.touch(log) else {
-                return self.fail(cx, id, RequestError::NotOwner { owner: None });
-            };
-            let write = |kind, transaction| Write { id, transaction, kind, deadline };
-            let empty = Transaction::default();
-            match kind {
-                Op::Write => shard.write(now, write(WriteKind::Plain, transaction)),
-                Op::IdempotentWrite(key) => {
-                    shard.write(now, write(WriteKind::Idempotent(key), transaction))
-                }
-                Op::OpenSession => shard.write(now, write(WriteKind::OpenSession, empty)),
-                Op::Begin => shard.write(now, write(WriteKind::Begin, transaction)),
-                Op::Step(transaction_id) => {
-                    shard.step(now, TransactionStep { id, transaction_id, transaction, deadline })
-                }
-                Op::Finish(txn, key) => {
-                    shard.write(now, write(WriteKind::Finish(txn, key), empty));
-                }
-                Op::Rollback(txn) => shard.rollback_interactive(now, id, txn),
-                Op::Read(consistency) => {
-                    let read = Read { id, transaction, consistency, snapshot: None, deadline };
-                    shard.read(now, read);
-                }
-                Op::Compare => {
-                    let (reports, request) = (&cx.copies.reports, Some((id, deadline)));
-                    let began =
-                        self.verify.compare_copies(cx, reports, (log, Pace::Urgent), request);
-                    if let Err(error) = began {
-                        self.on_shard_reply(cx, id, Reply::Failed(error));
-                    }
-                }
-                Op::Restore(upload) => match self.restores.restore(cx, id, log, upload, deadline) {
-                    Ok(()) => self.drive_restores(cx),
-                    Err(error) => self.on_shard_reply(cx, id, Reply::Failed(error)),
-                },
+            if let Err(error) = run_locally(cx, log, ShardRequest { id, op, transaction, deadline }) {
+                self.fail(cx, id, error);
             }
             return;
         }
-        let link =
-            holder.or_else(|| self.forward_target(cx, id)).and_then(|node| cx.links.usable(node));
-        let Some(link) = link else {
-            let lost = |_| transaction_lost(interruption::HOLDER_UNREACHABLE);
-            match holder.map(lost).or_else(|| self.check_quorum_timeout(cx, id)) {
+        let target = op.holder().or_else(|| self.forward_target(cx, id));
+        match (target.and_then(|node| cx.links.usable(node)), op) {
+            (Some(link), _) => self.forward(cx, id, link, deadline),
+            // No other server has the rows, so wait for a broken link to come back.
+            (None, Op::Spool(_)) => self.retry_later(cx.now, id),
+            (None, op) if op.holder().is_some() => {
+                self.fail(cx, id, RequestError::lost(Failover::HolderUnreachable));
+            }
+            (None, _) => match self.check_quorum_timeout(cx, id) {
                 Some(error) => self.fail(cx, id, error),
                 None => self.retry_later(cx.now, id),
-            }
-            return;
-        };
-        // Forward one large request at a time, because a link's write queue is bounded.
-        let is_large = |transaction: &Transaction| transaction.bytes() > PACKET_BYTES_MAX;
-        let on_link = |p: &PendingSql| p.location == Some(SqlLocation::Remote(link));
-        if is_large(&pending.transaction)
-            && self
-                .pending
-                .iter()
-                .any(|(other, p)| *other != id && on_link(p) && is_large(&p.transaction))
-        {
-            return self.retry_later(now, id);
+            },
         }
-        let transaction = pending.transaction.clone();
+    }
+
+    fn forward(&mut self, cx: &mut Context, id: RequestId, link: LinkId, deadline: Time) {
+        let Some(pending) = self.pending.get(&id) else { return };
+        // Forward one large request at a time, because a link's write queue is bounded.
+        let is_large = |p: &PendingSql| p.op.bytes_with(&p.transaction) > PACKET_BYTES_MAX;
+        let is_in_the_way = |(other, p): (&RequestId, &PendingSql)| {
+            *other != id && p.location == Some(SqlLocation::Remote(link)) && is_large(p)
+        };
+        if is_large(pending) && self.pending.iter().any(is_in_the_way) {
+            return self.retry_later(cx.now, id);
+        }
+        let (log, op, transaction) = (pending.log, pending.op.clone(), pending.transaction.clone());
         self.set_location(id, SqlLocation::Remote(link));
-        let left_ms = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX);
+        let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
-        let packet = Packet::Sql { id: id.0, log, transaction, kind, timeout_ms };
-        if let Err(error) = send_sql(cx, link, &packet) {
+        if let Err(error) = send_sql(cx, link, &Packet::Sql { id: id.0, log, op, transaction, timeout_ms }) {
             self.fail(cx, id, error);
         }
     }
 
-    /// Passes a request for a spooled result to its holder. The state of the shard is irrelevant.
-    fn dispatch_to_spool(&mut self, cx: &mut Context, id: RequestId, request: SpoolRequest) {
-        let Some(pending) = self.pending.get(&id) else { return };
-        let forwarded = matches!(pending.requester, SqlRequester::Peer { .. });
-        if forwarded || request.id.holder == cx.id() {
-            self.set_location(id, SqlLocation::Local);
-            return cx.out.push_back(Output::Spool { id, request });
-        }
-        // No other server has the rows, so wait for a broken link to come back.
-        let link = cx.links.usable(request.id.holder);
-        let Some(link) = link.filter(|link| cx.links.supports(*link, Protocol::SPOOLED_RESULTS))
-        else {
-            return self.retry_later(cx.now, id);
-        };
-        let (log, kind, transaction) = (pending.log, pending.kind, pending.transaction.clone());
-        let timeout_ms = pending.deadline.since(cx.now).as_millis();
-        let timeout_ms = u32::try_from(timeout_ms).unwrap_or(u32::MAX).max(1);
-        self.set_location(id, SqlLocation::Remote(link));
-        cx.send_packet(link, &Packet::Sql { id: id.0, log, transaction, kind, timeout_ms });
-    }
-
-    /// The pending requests that match `filter`, with their kinds.
+    /// The pending requests that match `filter`, with their operations.
     fn matching(&self, filter: impl Fn(&PendingSql) -> bool) -> Vec<(RequestId, Op)> {
-        self.pending.iter().filter(|(_, p)| filter(p)).map(|(id, p)| (*id, p.kind)).collect()
+        self.pending.iter().filter(|(_, p)| filter(p)).map(|(id, p)| (*id, p.op.clone())).collect()
     }
 
     fn set_location(&mut self, id: RequestId, place: SqlLocation) {
@@ -470,17 +307,10 @@ impl SqlRouter {
         let owner = pending.owner_hint.or(leader).filter(|node| *node != cx.id());
         let shard = cx.listed_shard(pending.log)?;
         let connected = |node: &NodeId| *node != cx.id() && cx.links.usable(*node).is_some();
-        if pending.kind.can_use_any_copy() {
-            let needs_snapshot = pending.snapshot_request().is_some();
-            let too_old = |node: &NodeId| {
-                let link = cx.links.usable(*node);
-                needs_snapshot
-                    && !link.is_some_and(|link| cx.links.supports(link, Protocol::SNAPSHOT_READS))
-            };
+        if pending.op.can_use_any_copy() {
             let servers = shard.servers().map(|(node, _)| node);
-            let servers = servers.filter(|node| !pending.unusable.contains(node));
-            let serving = servers.filter(|node| is_online(shard, *node) && connected(node));
-            return serving.min_by_key(too_old);
+            let mut servers = servers.filter(|node| !pending.unusable.contains(node));
+            return servers.find(|node| is_online(shard, *node) && connected(node));
         }
         let candidate = || shard.candidates().into_iter().find(connected);
         // A master with an unusable copy may still be the leader, and can report the problem.
@@ -492,9 +322,9 @@ impl SqlRouter {
     /// than an election takes.
     fn check_quorum_timeout(&mut self, cx: &Context, id: RequestId) -> Option<RequestError> {
         let pending = self.pending.get_mut(&id)?;
-        let (log, kind) = (pending.log, pending.kind);
+        let log = pending.log;
         let lost =
-            !kind.can_use_any_copy() && availability::is_quorum_unreachable(cx, cx.shards, log);
+            !pending.op.can_use_any_copy() && availability::is_quorum_unreachable(cx, cx.shards, log);
         let (now, grace) = (cx.now, cx.config.timings.election_max * 2);
         if !lost {
             pending.quorum_lost_since = None;
@@ -507,65 +337,39 @@ impl SqlRouter {
         })
     }
 
-    pub(crate) fn on_shard_reply(&mut self, cx: &mut SqlContext, id: RequestId, reply: Reply) {
+    pub(crate) fn on_shard_response(&mut self, cx: &mut SqlContext, id: RequestId, response: Response) {
         if self.pending.get(&id).is_some_and(|p| p.location == Some(SqlLocation::Local)) {
-            self.on_reply(cx, id, reply);
+            self.on_response(cx, id, response);
+        } else {
+            discard(cx, &response);
         }
     }
 
-    /// Handles the results of comparisons and restores.
-    pub(crate) fn complete(
+    pub(crate) fn on_peer_response(
         &mut self,
         cx: &mut SqlContext,
-        done: impl IntoIterator<Item = Completion>,
-    ) {
-        for (id, reply) in done {
-            self.on_shard_reply(cx, id, reply);
-        }
-    }
-
-    /// Advances the restores that are due, and replies to those that have ended.
-    pub(crate) fn drive_restores(&mut self, cx: &mut SqlContext) {
-        for log in self.restores.run_restores(cx) {
-            let done = self.restores.drive_restore(cx.cx, cx.copies, log);
-            self.complete(cx, done);
-        }
-    }
-
-    pub(crate) fn on_peer_reply(
-        &mut self,
-        cx: &mut SqlContext,
-        link: LinkId,
-        id: u64,
-        reply: Reply,
+        (link, id): (LinkId, u64),
+        response: Response,
     ) {
         let id = RequestId(id);
         if self.pending.get(&id).is_some_and(|p| p.location == Some(SqlLocation::Remote(link))) {
-            self.on_reply(cx, id, reply);
+            self.on_response(cx, id, response);
         }
     }
 
-    fn on_reply(&mut self, cx: &mut SqlContext, id: RequestId, reply: Reply) {
+    fn on_response(&mut self, cx: &mut SqlContext, id: RequestId, response: Response) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        if let Reply::Failed(error) = &reply
-            && let Some(consistency) = fallback_consistency(pending, error)
-            && cx.now < pending.deadline
-        {
-            if let Op::Read(Consistency::AtLeast(at)) = pending.kind
-                && let SqlRequester::Local { shard, .. } = pending.requester
-                && consistency == Consistency::Local
-            {
-                self.watermarks.discard(shard, at);
-            }
-            pending.kind = Op::Read(consistency);
-            return self.dispatch(cx, id);
-        }
         let is_local = matches!(pending.requester, SqlRequester::Local { .. });
-        match reply {
+        let can_retry = is_local && cx.now < pending.deadline;
+        match (response.reply.error(), fallback(pending)) {
+            (Some(RequestError::TimedOut), Some((stronger, _))) if can_retry => {
+                if let Some(consistency) = pending.op.consistency_mut() {
+                    *consistency = stronger;
+                }
+                self.dispatch(cx, id);
+            }
             // Nothing was executed, and there is time left to find the owner.
-            Reply::Failed(RequestError::NotOwner { owner })
-                if is_local && cx.now < pending.deadline =>
-            {
+            (Some(&RequestError::NotOwner { owner }), _) if can_retry => {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
                 match new_owner {
@@ -573,28 +377,32 @@ impl SqlRouter {
                     None => self.retry_later(cx.now, id),
                 }
             }
-            // Retrying is safe, because the session deduplicates the write.
-            Reply::Failed(RequestError::OutcomeUnknown)
-                if is_local
-                    && pending.kind.idempotency_key().is_some()
-                    && cx.now < pending.deadline =>
+            (Some(RequestError::OutcomeUnknown), _)
+                if can_retry && pending.op.idempotency_key().is_some() =>
             {
-                pending.maybe_applied = true;
-                self.retry_later(cx.now, id);
+                self.repeat(cx.now, id);
             }
-            Reply::Failed(RequestError::CopyUnusable(reason)) if is_local => {
-                self.try_another_copy(cx, id, reason);
+            (Some(RequestError::CopyUnusable(reason)), _) if is_local => {
+                self.try_another_copy(cx, id, reason.clone());
             }
-            reply => self.finish(cx, id, reply),
+            _ => self.finish(cx, id, response),
         }
+    }
+
+    /// Retries a request although its last attempt may have run.
+    fn repeat(&mut self, now: Time, id: RequestId) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.maybe_applied |= pending.op.may_commit();
+        }
+        self.retry_later(now, id);
     }
 
     /// Retries a request that met an unusable copy, if another copy may be able to run it. A request
     /// for the owner waits until the shard has moved.
     fn try_another_copy(&mut self, cx: &mut SqlContext, id: RequestId, reason: String) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        if pending.snapshot_request().and_then(SnapshotRequest::holder).is_some() {
-            return self.fail(cx, id, transaction_lost(interruption::COPY_FAILED));
+        if pending.op.holder().is_some() {
+            return self.fail(cx, id, RequestError::lost(Failover::CopyFailed));
         }
         pending.unusable.extend(match pending.location {
             Some(SqlLocation::Remote(link)) => cx.links.all.get(&link).map(|link| link.peer),
@@ -619,61 +427,21 @@ impl SqlRouter {
     }
 
     fn fail(&mut self, cx: &mut Context, id: RequestId, error: RequestError) {
-        self.finish(cx, id, Reply::Failed(error));
+        self.finish(cx, id, error.into());
     }
 
-    fn finish(&mut self, cx: &mut Context, id: RequestId, reply: Reply) {
+    fn finish(&mut self, cx: &mut Context, id: RequestId, response: Response) {
         let Some(pending) = self.pending.remove(&id) else { return };
         // The failure of this attempt says nothing about an earlier one with an unknown outcome.
-        let unknown = pending.maybe_applied && !reply.is_final();
-        let reply = if unknown { Reply::Failed(RequestError::OutcomeUnknown) } else { reply };
+        let unknown = pending.maybe_applied && !response.reply.is_final();
+        let response = if unknown { RequestError::OutcomeUnknown.into() } else { response };
         self.waiting.remove(&(pending.deadline, id));
         self.waiting.remove(&(pending.next, id));
-        if let SqlRequester::Local { .. } = pending.requester {
-            let tracked_max = cx.config.node_limits.tracked_transactions_max;
-            self.transactions.record(cx.now, pending.kind, &reply, tracked_max);
-        }
-        self.send_reply(cx, pending.requester, reply);
-    }
-
-    fn send_reply(&mut self, cx: &mut Context, requester: SqlRequester, reply: Reply) {
-        match requester {
-            SqlRequester::Local { id, shard, .. } => {
-                self.watermarks.record(shard, &reply);
-                // Log and database ids are meaningless in another cluster.
-                let shard = Some(shard).filter(|s| serves_cluster(cx, s.cluster));
-                cx.out.push_back(Output::SqlReply { id, reply, shard });
-            }
-            SqlRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
-                let applied_at = reply.applied_at();
-                if send_sql(cx, link, &Packet::SqlReply { id, reply }).is_err() {
-                    let reply = Reply::Failed(match applied_at {
-                        Some(at) => RequestError::AlreadyDone { at },
-                        None => RequestError::OutcomeUnknown,
-                    });
-                    cx.send_packet(link, &Packet::SqlReply { id, reply });
-                }
-            }
-            SqlRequester::Peer { .. } => {
-                if let Reply::Began { transaction } = reply {
-                    // The requester is gone, and the open transaction would block all other writes.
-                    self.last_id += 1;
-                    if let Some(shard) = cx.shards.touch(transaction.shard.log) {
-                        shard.rollback_interactive(
-                            cx.view.now,
-                            RequestId(self.last_id),
-                            transaction,
-                        );
-                    }
-                }
-            }
-        }
+        send_response(cx, pending.requester, response);
     }
 
     /// Retries the requests that are due, and fails those past their deadline.
     pub(crate) fn drive(&mut self, cx: &mut SqlContext) {
-        let done = self.verify.drive(cx);
-        self.complete(cx, done);
         while let Some((at, id)) = self.waiting.first().copied().filter(|(at, _)| *at <= cx.now) {
             self.waiting.remove(&(at, id));
             let Some(pending) = self.pending.get(&id) else { continue };
@@ -691,27 +459,27 @@ impl SqlRouter {
             self.waiting.insert((until, id));
             return;
         }
-        let error = match (pending.location, pending.kind) {
+        let error = match (pending.location, &pending.op) {
             // The engine may be stuck in this read or an earlier one. A late result is discarded.
-            (Some(SqlLocation::Local), Op::Read(_)) => RequestError::TimedOut,
+            (Some(_), op) if op.is_read_only() => RequestError::TimedOut,
             // The local shard enforces the deadline itself and knows whether the write was applied.
             (Some(SqlLocation::Local), _) => {
                 self.waiting.insert((cx.now + RETRY_INTERVAL * 5, id));
                 return;
             }
-            (Some(SqlLocation::Remote(link)), Op::Step(transaction)) => {
+            (Some(SqlLocation::Remote(link)), &Op::Step(transaction, _)) => {
                 // Roll back without waiting for a reply. If the packet is lost, the idle timeout
                 // ends the transaction.
                 self.last_id += 1;
-                let (id, log, kind) = (self.last_id, pending.log, Op::Rollback(transaction));
+                let (id, log, op) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
                 let transaction = Transaction::default();
-                cx.send_packet(link, &Packet::Sql { id, log, transaction, kind, timeout_ms });
-                transaction_lost("the server that runs the transaction did not respond in time")
+                cx.send_packet(link, &Packet::Sql { id, log, op, transaction, timeout_ms });
+                aborted("the server that runs the transaction did not respond in time")
             }
-            (Some(_), kind) if may_commit(kind) => RequestError::OutcomeUnknown,
+            (Some(_), op) if op.may_commit() => RequestError::OutcomeUnknown,
             (Some(_), _) => RequestError::TimedOut,
-            (None, _) if pending.spool_request().is_some() => {
+            (None, Op::Spool(_)) => {
                 let reason = "the server that holds the result is unreachable";
                 RequestError::Unavailable(reason.to_owned())
             }
@@ -722,12 +490,12 @@ impl SqlRouter {
 
     /// Fails the requests that were running on the local copy of a dropped shard.
     pub(crate) fn on_shard_dropped(&mut self, cx: &mut Context, log: LogId) {
-        self.verify.forget(log);
         let here = |p: &PendingSql| p.log == log && p.location == Some(SqlLocation::Local);
-        for (id, kind) in self.matching(here) {
-            let error = match kind {
-                kind if may_commit(kind) => RequestError::OutcomeUnknown,
-                Op::Step(_) => transaction_lost("its database was dropped"),
+        for (id, op) in self.matching(here) {
+            let error = match op {
+                op if op.may_commit() => RequestError::OutcomeUnknown,
+                Op::Step(..) if op.is_read_only() => RequestError::lost(Failover::HolderRemoved),
+                Op::Step(..) => aborted("its database was dropped"),
                 _ => RequestError::Unavailable("its database was dropped".to_owned()),
             };
             self.fail(cx, id, error);
@@ -737,74 +505,136 @@ impl SqlRouter {
     /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
     /// be paused and never reply.
     pub(crate) fn on_owner_changed(&mut self, cx: &mut Context, log: LogId, owner: NodeId) {
+        let needs_owner = |op: &Op| !op.can_use_any_copy() && op.holder().is_none();
         let elsewhere = |p: &PendingSql| match p.location {
-            Some(SqlLocation::Remote(link)) if p.log == log && !p.kind.can_use_any_copy() => {
+            Some(SqlLocation::Remote(link)) if p.log == log && needs_owner(&p.op) => {
                 cx.links.all.get(&link).is_some_and(|link_state| link_state.peer != owner)
             }
             _ => false,
         };
-        for (id, _) in self.matching(elsewhere) {
-            let Some(pending) = self.pending.get_mut(&id) else { continue };
-            match pending.kind {
-                Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => pending.maybe_applied = true,
-                Op::Read(_) | Op::OpenSession | Op::Begin | Op::Rollback(_) => {}
-                // The retry reports that the transaction is lost.
-                Op::Step(txn) if cx.shards.shard(log).is_some_and(|s| s.is_term_over(txn)) => {}
-                // These are not safe to repeat, so keep waiting for the previous owner.
-                Op::Write | Op::Restore(_) | Op::Compare | Op::Step(_) | Op::Finish(_, None) => {
-                    continue;
-                }
+        for (id, op) in self.matching(elsewhere) {
+            // The retry of such a step reports that its transaction is lost.
+            let is_lost = matches!(op, Op::Step(transaction, _)
+                if cx.shards.shard(log).is_some_and(|shard| shard.is_term_over(transaction)));
+            if let Some(pending) = self.pending.get_mut(&id).filter(|_| is_lost || op.is_repeatable()) {
+                pending.owner_hint = Some(owner);
+                self.repeat(cx.now, id);
             }
-            pending.owner_hint = Some(owner);
-            self.retry_later(cx.now, id);
         }
     }
 
-    /// Retries or fails the requests that were forwarded on a closed link. A write may have been
-    /// applied.
+    /// Retries or fails the requests that were forwarded on a closed link. They may have run.
     pub(crate) fn link_down(&mut self, cx: &mut SqlContext, link: LinkId) {
-        self.verify.link_down(cx, link);
-        for (id, kind) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
-            match kind {
-                Op::Write | Op::Restore(_) | Op::Finish(_, None) => {
-                    self.fail(cx, id, RequestError::OutcomeUnknown);
-                }
-                // It is unknown which statements of the step ran, so the transaction cannot
-                // continue.
-                Op::Step(_) => {
-                    self.fail(cx, id, transaction_lost(interruption::OWNER_DISCONNECTED));
-                }
-                // Retrying is safe, because the session deduplicates the write.
-                Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => {
-                    if let Some(pending) = self.pending.get_mut(&id) {
-                        pending.maybe_applied = true;
-                    }
-                    self.retry_later(cx.now, id);
-                }
-                Op::Read(_) | Op::Compare | Op::OpenSession | Op::Begin | Op::Rollback(_) => {
-                    self.retry_later(cx.now, id)
-                }
+        for (id, op) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
+            if op.is_repeatable() {
+                self.repeat(cx.now, id);
+            } else if op.may_commit() {
+                self.fail(cx, id, RequestError::OutcomeUnknown);
+            } else {
+                self.fail(cx, id, RequestError::lost(Failover::OwnerDisconnected));
             }
         }
     }
 }
 
-/// Sends a request or reply, in fragments if it exceeds the packet size.
+/// Resolves the consistency level of `op`, and validates its token, session and transaction against
+/// the shard. Returns the shard's id.
+fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, RequestError> {
+    let target = ShardId::of(shard);
+    if let Some(consistency) = op.consistency_mut() {
+        let token = match *consistency {
+            Consistency::AsConfigured => None,
+            Consistency::Since(token) if (token.database, token.log) == (target.database, target.log) => {
+                Some(token.at)
+            }
+            Consistency::Since(_) => {
+                return Err(RequestError::StaleToken { database: shard.database_name.to_owned() });
+            }
+            _ => return Ok(target),
+        };
+        if shard.reads_are_linearizable() {
+            *consistency = token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast);
+        } else if !shard.read_your_writes() {
+            *consistency = token.map_or(Consistency::Local, Consistency::AtLeast);
+        }
+    }
+    // The session belongs to a dropped database of the same name, or to another cluster.
+    if op.idempotency_key().is_some_and(|key| key.log != target.log || is_other_cluster(cx, key.cluster)) {
+        return Err(RequestError::SessionExpired);
+    }
+    let transaction = if let Op::Resume(resume) = op { Some(resume.replaces) } else { op.transaction() };
+    if transaction.is_some_and(|transaction| transaction.shard != target) {
+        return Err(aborted("its database was dropped or belongs to another cluster"));
+    }
+    Ok(target)
+}
+
+/// Passes a request to the local copy, or to the driver if it concerns a spool.
+fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<(), RequestError> {
+    if let Op::Spool(spool) = request.op {
+        cx.out.push_back(Output::Spool { id: request.id, request: spool });
+        return Ok(());
+    }
+    let missing = match request.op.holder() {
+        Some(_) => RequestError::lost(Failover::HolderRemoved),
+        None => RequestError::NotOwner { owner: None },
+    };
+    let now = cx.now;
+    if request.op.begins().is_none() || !request.op.is_read_only() {
+        cx.shards.touch(log).ok_or(missing)?.request(now, request);
+        return Ok(());
+    }
+    let snapshots_max = cx.config.node_limits.snapshots_max;
+    if cx.shards.all.values().map(|shard| shard.snapshot_count()).sum::<usize>() >= snapshots_max {
+        return Err(too_many_snapshots(snapshots_max, "node"));
+    }
+    let (id, number) = (cx.listed_shard(log).map(ShardId::of), cx.rng.next_u64());
+    let (shard, id) = cx.shards.touch(log).zip(id).ok_or(missing)?;
+    shard.begin_read_only(now, request, (id, number));
+    Ok(())
+}
+
+fn send_response(cx: &mut Context, requester: SqlRequester, mut response: Response) {
+    match requester {
+        SqlRequester::Local { id, shard } => {
+            // Log and database ids are meaningless in another cluster.
+            response.shard = Some(shard).filter(|shard| serves_cluster(cx, shard.cluster));
+            cx.out.push_back(Output::SqlReply { id, response });
+        }
+        SqlRequester::Peer { link, id } if cx.links.all.contains_key(&link) => {
+            let applied_at = response.reply.applied_at();
+            if send_sql(cx, link, &Packet::SqlReply { id, response }).is_err() {
+                let done = |at| RequestError::AlreadyDone { at };
+                let response = applied_at.map_or(RequestError::OutcomeUnknown, done).into();
+                cx.send_packet(link, &Packet::SqlReply { id, response });
+            }
+        }
+        SqlRequester::Peer { .. } => discard(cx, &response),
+    }
+}
+
+/// Drops a local response that no one awaits. A transaction that it has begun would block all other
+/// writes, or pin the WAL.
+fn discard(cx: &mut Context, response: &Response) {
+    let now = cx.now;
+    if let Reply::Began { transaction, .. } = response.reply
+        && let Some(shard) = cx.shards.touch(transaction.shard.log)
+    {
+        shard.discard_unclaimed(now, transaction);
+    }
+}
+
+/// Sends a request or response, in fragments if it exceeds the packet size.
 ///
 /// # Errors
-/// The message is too large for the peer. Nothing was sent.
+/// The message is too large. Nothing was sent.
 fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), RequestError> {
     let bytes = Bytes::from(wire::encode_packet(packet));
-    let can_split = cx.links.supports(link, Protocol::FRAGMENTS);
-    let (max, advice) = match can_split {
-        true => (MESSAGE_BYTES_MAX, "split it"),
-        false => (PACKET_BYTES_MAX, "split it or finish the upgrade"),
-    };
-    if bytes.len() > max {
-        return Err(RequestError::request_too_large(max, advice));
+    if bytes.len() > MESSAGE_BYTES_MAX {
+        return Err(RequestError::TooLarge { max: MESSAGE_BYTES_MAX });
     }
     let limits = &cx.config.node_limits;
-    if bytes.len() <= limits.unfragmented_bytes_max || !can_split {
+    if bytes.len() <= limits.unfragmented_bytes_max {
         cx.out.push_back(Output::Packet { link, bytes });
     } else {
         let fragments = wire::fragments::split(bytes, limits.fragment_bytes);
@@ -813,33 +643,24 @@ fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), Reque
     Ok(())
 }
 
-/// The consistency level to use after a copy failed to reach a read's position. A default read
-/// accepts the local state; a read with a token goes to the owner.
-fn fallback_consistency(pending: &PendingSql, error: &RequestError) -> Option<Consistency> {
-    let Op::Read(Consistency::AtLeast(at)) = pending.kind else { return None };
-    match (error, pending.requester) {
-        (
-            RequestError::TimedOut | RequestError::TokenOfAnotherHistory { .. },
-            SqlRequester::Local { as_configured: true, .. },
-        ) => Some(Consistency::Local),
-        (RequestError::TimedOut, SqlRequester::Local { .. }) => {
-            Some(Consistency::LinearizableAtLeast(at))
+/// For a local client's read with a token: the consistency level that sends it to the owner, and
+/// how long a copy has to reach the token before that is used.
+fn fallback(pending: &PendingSql) -> Option<(Consistency, Duration)> {
+    if matches!(pending.requester, SqlRequester::Peer { .. }) || matches!(pending.op, Op::Resume(_)) {
+        return None;
+    }
+    match pending.op.consistency()? {
+        Consistency::AtLeast(at) => Some((Consistency::LinearizableAtLeast(at), LOCAL_READ_WAIT)),
+        // The copy may spend half of this time waiting for the owner.
+        Consistency::Since(token) => {
+            Some((Consistency::LinearizableAtLeast(token.at), LOCAL_READ_WAIT * 2))
         }
         _ => None,
     }
 }
 
-/// Whether a request of this kind may commit a change, so that its outcome can be unknown.
-fn may_commit(kind: Op) -> bool {
-    use Op::*;
-    match kind {
-        Write | IdempotentWrite(_) | Finish(..) | Restore(_) => true,
-        Read(_) | Compare | OpenSession | Begin | Step(_) | Rollback(_) => false,
-    }
-}
-
-fn transaction_lost(reason: &str) -> RequestError {
-    RequestError::TransactionLost { reason: reason.to_owned() }
+fn aborted(reason: &str) -> RequestError {
+    RequestError::lost(Loss::aborted(reason))
 }
 
 fn is_online(shard: ShardRef<'_>, node: NodeId) -> bool {
@@ -855,23 +676,12 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
     cx.cluster_config.is_some_and(|config| config.cluster == cluster)
 }
 
-/// Whether a request belongs to a transaction that is already open. A node that is shutting down
-/// still accepts these.
-fn continues_transaction(kind: Op, transaction: &Transaction) -> bool {
-    let snapshot = || SnapshotRequest::of(transaction.statements());
-    match kind {
-        Op::Step(_) | Op::Finish(..) | Op::Rollback(_) => true,
-        Op::Read(_) => snapshot().and_then(SnapshotRequest::holder).is_some(),
-        _ => false,
-    }
-}
-
-fn shard_named(
-    cx: &View,
+fn shard_named<'a>(
+    cx: &View<'a>,
     database: &str,
     shard: Option<&str>,
     is_draining: bool,
-) -> Result<ShardId, RequestError> {
+) -> Result<ShardRef<'a>, RequestError> {
     let config = cx.cluster_config.filter(|_| cx.accepts_requests() || is_draining);
     let Some(config) = config else {
         let reason = match cx.state {
@@ -884,7 +694,7 @@ fn shard_named(
     };
     let shard = shard.unwrap_or(MAIN);
     match (config.databases.contains_key(database), config.shard(database, shard)) {
-        (_, Some(found)) => Ok(ShardId::of(found)),
+        (_, Some(found)) => Ok(found),
         // Its configuration stays as it is until it has rejoined.
         _ if cx.raft.is_some_and(|raft| raft.abstains()) => Err(RequestError::Unavailable(
             "this node's log is damaged, so it does not know recent databases".to_owned(),
@@ -899,54 +709,21 @@ fn shard_named(
     }
 }
 
-/// Passes a read that ends with the marker of `request` to the local copy.
-fn serve_snapshot_request(
-    cx: &mut Context,
-    log: LogId,
-    request: SnapshotRequest,
-    mut read: Read,
-) -> Result<(), RequestError> {
-    let snapshots_max = cx.config.node_limits.snapshots_max;
-    let counts = cx.shards.all.values().map(|shard| shard.snapshot_count());
-    if request == SnapshotRequest::Open && counts.sum::<usize>() >= snapshots_max {
-        return Err(too_many_snapshots(snapshots_max, "node"));
+/// The reply for a transaction whose term is known to be over, if this node can tell it. Only the
+/// owner knows the outcome of a commit with an idempotency key.
+fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, op: &Op) -> Option<Reply> {
+    let transaction = op.transaction().filter(|_| op.idempotency_key().is_none())?;
+    let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(transaction))?;
+    match (op, shard.ended_transaction_error(transaction, op)) {
+        (Op::Rollback(_), _) => Some(Reply::EMPTY),
+        (Op::Commit(..), RequestError::OutcomeUnknown) => None,
+        (_, error) => Some(Reply::Failed(error)),
     }
-    let (now, holder) = (cx.now, cx.id());
-    let shard = cx.shards.touch(log).ok_or_else(|| match request {
-        SnapshotRequest::Open => RequestError::NotOwner { owner: None },
-        _ => transaction_lost(interruption::HOLDER_REMOVED),
-    })?;
-    read.transaction.statements_mut().pop();
-    read.snapshot = Some(match request {
-        SnapshotRequest::Open => {
-            SnapshotAccess::Open(SnapshotId { holder, key: SnapshotKey(cx.rng.next_u64()) })
-        }
-        SnapshotRequest::Read(snapshot) => SnapshotAccess::Existing(snapshot.key),
-        SnapshotRequest::Close(snapshot) => {
-            shard.close_snapshot(now, read.id, snapshot.key);
-            return Ok(());
-        }
-    });
-    shard.read(now, read);
-    Ok(())
 }
 
-/// The reply for an interactive transaction that is known to be closed. A commit with an
-/// idempotency key is excluded, because only the owner knows its outcome.
-fn closed_transaction_reply(shards: &ShardRegistry, log: LogId, kind: Op) -> Option<Reply> {
-    let (Op::Step(txn) | Op::Finish(txn, None) | Op::Rollback(txn)) = kind else {
-        return None;
-    };
-    let shard = shards.all.get(&log).filter(|shard| shard.is_term_over(txn))?;
-    Some(match kind {
-        Op::Rollback(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
-        _ => Reply::Failed(shard.ended_transaction_error(txn)),
-    })
-}
-
-fn can_run_locally(cx: &Context, log: LogId, kind: Op) -> bool {
+fn can_run_locally(cx: &Context, log: LogId, op: &Op) -> bool {
     let Some(shard) = cx.shards.all.get(&log) else { return false };
-    if !kind.can_use_any_copy() {
+    if !op.can_use_any_copy() {
         return shard.log().is_leader();
     }
     cx.listed_shard(log).is_some_and(|listed| is_online(listed, cx.id()))
@@ -962,8 +739,7 @@ fn extended_read_deadline(cx: &Context, id: RequestId, pending: &PendingSql) -> 
         Some(SqlLocation::Remote(_)) => true,
         None => false,
     };
-    let reads = matches!(pending.kind, Op::Read(_));
-    (reads && runs && cx.now < until).then_some(until)
+    (pending.op.is_read_only() && runs && cx.now < until).then_some(until)
 }
 
 #[cfg(test)]
@@ -977,8 +753,8 @@ mod tests {
         let (mut node, mut sql) = (Fixture::new(), SqlRouter::default());
         let copies = &Copies::default();
         let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
-        let requester = SqlRequester::Local { id: CommandId(1), shard, as_configured: false };
-        let write = (shard.log, Transaction::default(), Op::Write, Duration::from_secs(1));
+        let requester = SqlRequester::Local { id: CommandId(1), shard };
+        let write = (shard.log, Op::Write, Transaction::default(), Duration::from_secs(1));
         sql.enqueue(&mut SqlContext { cx: &mut node.context(), copies }, requester, write);
         sql.set_location(RequestId(1), SqlLocation::Remote(LinkId(5)));
         assert!(node.outputs().is_empty());
@@ -986,7 +762,7 @@ mod tests {
         sql.link_down(&mut SqlContext { cx: &mut node.context(), copies }, LinkId(5));
         let unknown = Reply::Failed(RequestError::OutcomeUnknown);
         assert!(
-            matches!(&node.outputs()[..], [Output::SqlReply { reply, .. }] if *reply == unknown)
+            matches!(&node.outputs()[..], [Output::SqlReply { response, .. }] if response.reply == unknown)
         );
         assert_eq!(sql.next(), None);
     }

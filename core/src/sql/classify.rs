@@ -1,40 +1,43 @@
 //! Classifies SQL statements by their first keywords.
 //!
-//! The result is used only for routing; SQLite decides what a statement really does. A statement
-//! that looks like a read is tried as one, and transaction control is handled by the stream.
+//! The result is used only for routing and scheduling; SQLite decides what a statement really does.
 
-use quorate_io::sqlite::lexer::{Token, Tokens};
-
-pub(super) use quorate_io::sqlite::lexer::statements;
+use super::lexer::{Lexeme, Token, Tokens, lexemes};
 
 /// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum StatementKind {
+pub enum StatementKind {
+    /// `BEGIN`.
     Begin(BeginMode),
     /// `COMMIT` or `END`.
     Commit,
     /// `ROLLBACK`, not to a savepoint.
     Rollback,
-    /// `PRAGMA foreign_keys`, which is per-stream state. Holds the new value, or `None` for a
-    /// query.
+    /// `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`; see [`SavepointCommand`].
+    Savepoint,
+    /// `PRAGMA foreign_keys`, with the new value unless it is a query.
     ForeignKeys(Option<bool>),
-    /// Looks like a read. `may_write` is set for `WITH` and `PRAGMA`, which can also write.
-    Read {
-        may_write: bool,
-    },
-    /// Any other statement.
-    Write,
-}
-
-impl StatementKind {
-    pub(super) fn controls_transaction(self) -> bool {
-        matches!(self, Self::Begin(_) | Self::Commit | Self::Rollback)
-    }
+    /// Any other pragma. It may write, or change the connection's settings.
+    Pragma,
+    /// `SELECT`, `VALUES` or `EXPLAIN`.
+    Query,
+    /// `WITH`, which usually starts a query but may write.
+    With,
+    /// `INSERT`, `REPLACE`, `UPDATE` or `DELETE`.
+    Dml,
+    /// `CREATE`, `ALTER`, `DROP` or `REINDEX`, which each copy's own SQLite has to interpret.
+    Ddl,
+    /// `ANALYZE`.
+    Analyze,
+    /// `VACUUM`.
+    Vacuum,
+    /// Anything else, such as `ATTACH` or a syntax error.
+    Other,
 }
 
 /// The mode of a `BEGIN` statement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum BeginMode {
+pub enum BeginMode {
     /// The transaction may or may not write.
     Deferred,
     /// The transaction will write.
@@ -43,89 +46,152 @@ pub(super) enum BeginMode {
     ReadOnly,
 }
 
-/// Classifies a statement.
-pub(super) fn kind(statement: &str) -> StatementKind {
-    let mut tokens = Tokens(statement).filter(|token| *token != Token::Space);
-    match Tokens(statement).find(|token| *token != Token::Space) {
-        Some(word) if word.is("select") => return StatementKind::Read { may_write: false },
-        Some(word) if word.is("insert") || word.is("update") => return StatementKind::Write,
-        _ => {}
-    }
-    let mut words: Vec<String> = Vec::new();
-    let mut words_only = true;
-    for token in tokens.by_ref().take(4) {
-        match token {
-            Token::Word(word) if words_only => words.push(word.to_ascii_lowercase()),
-            // SQLite ignores leading semicolons.
-            Token::Semicolon if words.is_empty() => {}
-            Token::Semicolon => break,
-            _ => words_only = false,
+/// The kinds that the first keyword alone determines, the most frequent first.
+const KEYWORDS: [(&str, StatementKind); 16] = [
+    ("select", StatementKind::Query),
+    ("insert", StatementKind::Dml),
+    ("update", StatementKind::Dml),
+    ("delete", StatementKind::Dml),
+    ("with", StatementKind::With),
+    ("replace", StatementKind::Dml),
+    ("values", StatementKind::Query),
+    ("explain", StatementKind::Query),
+    ("savepoint", StatementKind::Savepoint),
+    ("release", StatementKind::Savepoint),
+    ("create", StatementKind::Ddl),
+    ("alter", StatementKind::Ddl),
+    ("drop", StatementKind::Ddl),
+    ("reindex", StatementKind::Ddl),
+    ("analyze", StatementKind::Analyze),
+    ("vacuum", StatementKind::Vacuum),
+];
+
+impl StatementKind {
+    /// Classifies one statement.
+    #[must_use]
+    pub fn of(sql: &str) -> Self {
+        // SQLite ignores leading semicolons.
+        let tokens = Tokens(sql).filter(|token| *token != Token::Space);
+        let mut tokens = tokens.skip_while(|token| *token == Token::Semicolon);
+        let Some(first) = tokens.next() else { return Self::Other };
+        if let Some((_, kind)) = KEYWORDS.iter().find(|(keyword, _)| first.is(keyword)) {
+            return *kind;
+        }
+        let rest: Vec<Token<'_>> =
+            tokens.take_while(|token| *token != Token::Semicolon).take(8).collect();
+        let is_plain = match rest.as_slice() {
+            [] => true,
+            [word] => word.is("transaction"),
+            _ => false,
+        };
+        match first {
+            _ if first.is("pragma") => foreign_keys(&rest).map_or(Self::Pragma, Self::ForeignKeys),
+            _ if first.is("begin") => begin(&rest).map_or(Self::Other, Self::Begin),
+            _ if is_plain && (first.is("commit") || first.is("end")) => Self::Commit,
+            _ if is_plain && first.is("rollback") => Self::Rollback,
+            _ if first.is("rollback") && rest.iter().any(|word| word.is("to")) => Self::Savepoint,
+            _ => Self::Other,
         }
     }
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let transaction = |words: &[&str]| matches!(words, [] | ["transaction"]) && words_only;
-    match words.as_slice() {
-        ["begin", rest @ ..] if words_only => {
-            begin(rest).map_or(StatementKind::Write, StatementKind::Begin)
-        }
-        ["commit" | "end", rest @ ..] if transaction(rest) => StatementKind::Commit,
-        ["rollback", rest @ ..] if transaction(rest) => StatementKind::Rollback,
-        ["pragma", ..] => foreign_keys(statement)
-            .map_or(StatementKind::Read { may_write: true }, StatementKind::ForeignKeys),
-        ["with", ..] => StatementKind::Read { may_write: true },
-        ["select" | "values" | "explain" | "describe", ..] => {
-            StatementKind::Read { may_write: false }
-        }
-        _ => StatementKind::Write,
+
+    /// Whether the statement begins or ends a transaction.
+    #[must_use]
+    pub fn controls_transaction(self) -> bool {
+        matches!(self, Self::Begin(_) | Self::Commit | Self::Rollback)
+    }
+
+    /// Whether the statement writes, even if it happens to change nothing.
+    #[must_use]
+    pub fn writes(self) -> bool {
+        matches!(self, Self::Dml | Self::Ddl | Self::Analyze | Self::Vacuum)
+    }
+
+    /// Whether the statement is worth trying as a read.
+    #[must_use]
+    pub fn may_only_read(self) -> bool {
+        matches!(self, Self::Query | Self::With | Self::Pragma | Self::ForeignKeys(None))
+    }
+
+    /// Whether the statement may change its transaction or connection without writing.
+    #[must_use]
+    pub fn is_stateful(self) -> bool {
+        matches!(self, Self::Savepoint | Self::Pragma | Self::ForeignKeys(_))
     }
 }
 
-/// Whether the statement is `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`, which require an interactive
-/// transaction.
-pub(super) fn is_savepoint_statement(statement: &str) -> bool {
-    let words = Tokens(statement).filter(|token| *token != Token::Space).take(3);
-    let words: Vec<Token<'_>> = words.collect();
-    match words.as_slice() {
-        [first, ..] if first.is("savepoint") || first.is("release") => true,
-        [first, rest @ ..] => first.is("rollback") && rest.iter().any(|word| word.is("to")),
-        [] => false,
+/// A savepoint statement, with the savepoint's name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SavepointCommand {
+    /// `SAVEPOINT`.
+    Set(String),
+    /// `RELEASE`.
+    Release(String),
+    /// `ROLLBACK TO`.
+    RollbackTo(String),
+}
+
+impl SavepointCommand {
+    /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
+    #[must_use]
+    pub fn parse(sql: &str) -> Option<Self> {
+        if StatementKind::of(sql) != StatementKind::Savepoint {
+            return None;
+        }
+        let mut words = lexemes(sql);
+        words.retain(|word| word.token != Token::Semicolon);
+        // The last word is the name, even if it looks like a keyword.
+        let name = words.pop().filter(Lexeme::is_name)?.name().into_owned();
+        let are = |keywords: &str| {
+            let keywords = keywords.split(' ');
+            keywords.clone().count() == words.len()
+                && keywords.zip(&words).all(|(keyword, word)| word.token.is(keyword))
+        };
+        let rollbacks = [
+            "rollback to",
+            "rollback to savepoint",
+            "rollback transaction to",
+            "rollback transaction to savepoint",
+        ];
+        if are("savepoint") {
+            Some(Self::Set(name))
+        } else if are("release") || are("release savepoint") {
+            Some(Self::Release(name))
+        } else {
+            rollbacks.into_iter().any(are).then_some(Self::RollbackTo(name))
+        }
     }
 }
 
-/// Whether the statement is `VACUUM`, which works only as the sole statement of a request.
-pub(super) fn is_vacuum(statement: &str) -> bool {
-    quorate_core::sql::Statement::first_word(statement).eq_ignore_ascii_case("vacuum")
-}
-
-/// `BEGIN [DEFERRED|IMMEDIATE|EXCLUSIVE] [TRANSACTION] [READONLY]`.
-fn begin(words: &[&str]) -> Option<BeginMode> {
-    let mode = |word: &str| match word {
-        "deferred" => Some(BeginMode::Deferred),
-        "immediate" | "exclusive" | "concurrent" => Some(BeginMode::Immediate),
-        "readonly" => Some(BeginMode::ReadOnly),
-        _ => None,
-    };
+/// Parses what follows `BEGIN`: a mode and `TRANSACTION`, both optional and in either order.
+fn begin(words: &[Token<'_>]) -> Option<BeginMode> {
+    const MODES: [(&str, BeginMode); 5] = [
+        ("deferred", BeginMode::Deferred),
+        ("immediate", BeginMode::Immediate),
+        ("exclusive", BeginMode::Immediate),
+        ("concurrent", BeginMode::Immediate),
+        ("readonly", BeginMode::ReadOnly),
+    ];
+    let mode = |word: &Token<'_>| MODES.iter().find(|(name, _)| word.is(name)).map(|found| found.1);
     match words {
-        [] | ["transaction"] => Some(BeginMode::Deferred),
-        [word] | [word, "transaction"] | ["transaction", word] => mode(word),
+        [] => Some(BeginMode::Deferred),
+        [word] if word.is("transaction") => Some(BeginMode::Deferred),
+        [word] => mode(word),
+        [word, other] | [other, word] if other.is("transaction") => mode(word),
         _ => None,
     }
 }
 
-/// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `None` for any other statement.
-fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
-    let tokens: Vec<Token<'_>> =
-        Tokens(pragma).filter(|token| *token != Token::Space).take(8).collect();
-    let rest = match tokens.as_slice() {
-        [_, schema, Token::Other('.'), name, rest @ ..]
+/// Parses what follows `PRAGMA` if it is `[main.]foreign_keys [= value]`.
+fn foreign_keys(tokens: &[Token<'_>]) -> Option<Option<bool>> {
+    let rest = match tokens {
+        [schema, Token::Other('.'), name, rest @ ..]
             if schema.is("main") && name.is("foreign_keys") =>
         {
             rest
         }
-        [_, name, rest @ ..] if name.is("foreign_keys") => rest,
+        [name, rest @ ..] if name.is("foreign_keys") => rest,
         _ => return None,
     };
-    let rest = rest.strip_suffix(&[Token::Semicolon]).unwrap_or(rest);
     let value = match rest {
         [] => return Some(None),
         [Token::Other('='), value] | [Token::Other('('), value, Token::Other(')')] => value,

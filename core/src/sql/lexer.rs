@@ -1,4 +1,4 @@
-//! A minimal SQL lexer, used to split scripts into statements.
+//! A minimal SQL lexer, with which scripts are split and statements are classified.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -117,6 +117,15 @@ pub fn statements(script: &str) -> Vec<&str> {
     parts
 }
 
+/// The first keyword of `sql`, or an empty string if it does not start with one.
+#[must_use]
+pub fn first_word(sql: &str) -> &str {
+    match Tokens(sql).find(|token| !matches!(token, Token::Space | Token::Semicolon)) {
+        Some(Token::Word(word)) => word,
+        _ => "",
+    }
+}
+
 /// An incremental scanner that tracks whether the input so far ends between statements.
 #[derive(Default)]
 pub struct Scanner {
@@ -207,14 +216,26 @@ impl<'s> Iterator for Tokens<'s> {
 
 /// A token other than whitespace, with its position in the text.
 #[derive(Clone, Debug)]
-pub(crate) struct Lexeme<'s> {
-    pub(crate) token: Token<'s>,
-    pub(crate) span: Range<usize>,
+pub struct Lexeme<'s> {
+    /// The token.
+    pub token: Token<'s>,
+    /// Its byte range.
+    pub span: Range<usize>,
 }
 
 impl<'s> Lexeme<'s> {
+    /// Whether this is a word or a complete quoted name.
+    #[must_use]
+    pub fn is_name(&self) -> bool {
+        match self.token {
+            Token::Word(_) => true,
+            Token::Quoted(text) => missing_delimiter(text).is_none(),
+            Token::Space | Token::Semicolon | Token::Other(_) => false,
+        }
+    }
+
     /// The word or quoted name without its quotes. Empty for any other token.
-    pub(crate) fn name(&self) -> Cow<'s, str> {
+    pub fn name(&self) -> Cow<'s, str> {
         match self.token {
             Token::Word(word) => word.into(),
             Token::Quoted(text) if missing_delimiter(text).is_none() => {
@@ -230,13 +251,13 @@ impl<'s> Lexeme<'s> {
     }
 
     /// Whether this is `name`, quoted or not, ignoring case.
-    pub(crate) fn names(&self, name: &str) -> bool {
+    pub fn names(&self, name: &str) -> bool {
         self.name().eq_ignore_ascii_case(name)
     }
 }
 
 /// Splits `sql` into lexemes. Unlike in [`Tokens`], a doubled quote does not end a quoted token.
-pub(crate) fn lexemes(sql: &str) -> Vec<Lexeme<'_>> {
+pub fn lexemes(sql: &str) -> Vec<Lexeme<'_>> {
     let (mut lexemes, mut rest) = (Vec::<Lexeme<'_>>::new(), sql);
     while let Some((token, tail)) = token(rest) {
         let span = sql.len() - rest.len()..sql.len() - tail.len();

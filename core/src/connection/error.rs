@@ -1,0 +1,55 @@
+//! The errors of statements on a connection.
+
+use thiserror::Error;
+
+use crate::sql::{Loss, RequestError};
+
+/// Why a statement failed on a [`Connection`](super::Connection).
+#[derive(Clone, PartialEq, Debug, Error)]
+pub enum ConnectionError {
+    /// Its request failed.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// `BEGIN` inside a transaction.
+    #[error("cannot start a transaction within a transaction")]
+    NestedBegin,
+    /// `COMMIT` outside a transaction.
+    #[error("cannot commit - no transaction is active")]
+    NothingToCommit,
+    /// `ROLLBACK` outside a transaction.
+    #[error("cannot rollback - no transaction is active")]
+    NothingToRollBack,
+    /// No open savepoint has this name.
+    #[error("no such savepoint: {0}")]
+    NoSuchSavepoint(String),
+    /// The open savepoints exceed their size limit.
+    #[error("too many savepoints, or their names are too long")]
+    TooManySavepoints,
+    /// A write in a read-only transaction.
+    #[error("cannot write in a READONLY transaction; no changes were made")]
+    ReadOnlyTransaction,
+    /// `COMMIT` while a deferred foreign key is violated.
+    #[error(
+        "FOREIGN KEY constraint failed. Nothing was committed and the transaction is still open; \
+         fix the violation and COMMIT again, or ROLLBACK"
+    )]
+    DeferredViolation,
+    /// A statement in a transaction that has been aborted.
+    #[error(
+        "the transaction is lost: {0}. No changes were made; send ROLLBACK, then retry the \
+         transaction from BEGIN"
+    )]
+    Lost(Loss),
+    /// `COMMIT` of a transaction that has been aborted.
+    #[error(
+        "cannot commit, the transaction is lost: {0}. No changes were made; retry the transaction \
+         from BEGIN"
+    )]
+    LostAtCommit(Loss),
+    /// The transaction has gone on without this copy of the connection, which is outdated.
+    #[error(
+        "the transaction has run a request whose response this connection has not seen. If that was \
+         a commit, check whether it was applied; otherwise send ROLLBACK"
+    )]
+    Outdated,
+}

@@ -1,0 +1,311 @@
+//! Transactions on a connection.
+//!
+//! A transaction that may write is opened at the shard's owner and takes the write lock at `BEGIN`.
+//! If it is `DEFERRED`, the owner may demote it to a snapshot while it only reads. A `READONLY`
+//! transaction blocks nothing, because it reads from a snapshot from the start.
+
+use std::mem;
+
+use serde::{Deserialize, Serialize};
+
+use super::savepoints::Savepoints;
+use super::{Connection, ConnectionError, Transport};
+use crate::sql::{
+    BeginMode, Loss, Op, Reply, RequestError, Rows, SqlError, SqlErrorKind, Statement,
+    StatementKind, StepCount, Transaction, TransactionId, TransactionKey, TransactionMode,
+};
+
+/// The transaction state of a connection.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(super) enum TransactionState {
+    /// No transaction is open.
+    #[default]
+    Autocommit,
+    /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
+    /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
+    CommitFailed,
+    /// A statement rolled the transaction back (`OR ROLLBACK`), and the client has no way to ask.
+    /// Writes fail until it ends the transaction, because they would otherwise autocommit.
+    RolledBack,
+    /// A `Begin` is in flight.
+    Beginning(TransactionKey),
+    /// In a read-only transaction. The first read opens its snapshot.
+    ReadOnly(Option<TransactionId>),
+    /// In a transaction that is open at the owner.
+    Open(OpenTransaction),
+    /// The transaction was aborted. Statements fail until the client ends it, because they would
+    /// otherwise autocommit. The id is set unless the server is known to have released it.
+    Lost(Loss, Option<TransactionId>),
+    /// The transaction has run steps that this connection has not seen. Statements fail until the
+    /// client ends it. It is not rolled back before that, because the request may have been a
+    /// duplicate of one that the client has had its response to.
+    Outdated(TransactionId),
+}
+
+/// A transaction that is open at the owner.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct OpenTransaction {
+    id: TransactionId,
+    steps: StepCount,
+    /// Whether any statement other than a query has been sent.
+    may_have_written: bool,
+    /// Whether `COMMIT` would fail because of a deferred foreign key.
+    pub(super) violates_foreign_key: bool,
+}
+
+/// Whether running a statement that rolled back its transaction again would not help: it failed
+/// with `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK, …)` or a full disk.
+fn is_own_failure(error: &SqlError) -> bool {
+    error.kind == SqlErrorKind::Constraint || error.is_disk_full()
+}
+
+impl Connection {
+    /// Whether a transaction is open and usable.
+    #[must_use]
+    pub fn in_transaction(&self) -> bool {
+        matches!(self.transaction, TransactionState::ReadOnly(_) | TransactionState::Open(_))
+    }
+
+    /// Whether a transaction is open at the owner.
+    #[must_use]
+    pub fn is_writing(&self) -> bool {
+        matches!(self.transaction, TransactionState::Open(_))
+    }
+
+    /// Whether the next statement would autocommit. False while a transaction is lost: drivers send
+    /// `COMMIT` and `ROLLBACK` only inside a transaction, and the client must either see the error
+    /// or roll back.
+    #[must_use]
+    pub fn is_autocommit(&self) -> bool {
+        matches!(self.transaction, TransactionState::Autocommit | TransactionState::CommitFailed)
+    }
+
+    /// Ends the current transaction, and returns the request that releases it on its server. For a
+    /// connection that is dropped, possibly in the middle of a statement.
+    #[must_use]
+    pub fn abandon(&mut self) -> Option<Op> {
+        match mem::take(&mut self.transaction) {
+            TransactionState::Beginning(key) => Some(Op::Abandon(key)),
+            TransactionState::Open(OpenTransaction { id, .. }) | TransactionState::Outdated(id) => {
+                Some(Op::Rollback(id))
+            }
+            TransactionState::ReadOnly(id) | TransactionState::Lost(_, id) => id.map(Op::Rollback),
+            TransactionState::Autocommit
+            | TransactionState::CommitFailed
+            | TransactionState::RolledBack => None,
+        }
+    }
+
+    /// Rolls back the current transaction, if any. If that request fails, the server ends the
+    /// transaction once it is idle.
+    pub async fn roll_back(&mut self, transport: &mut impl Transport) {
+        if let Some(op) = self.abandon() {
+            Box::pin(transport.send(op, Transaction::default())).await;
+        }
+    }
+
+    /// Fails if a statement of this kind cannot run in the current state.
+    pub(super) fn check_usable(&mut self, kind: StatementKind) -> Result<(), ConnectionError> {
+        match &self.transaction {
+            _ if matches!(kind, StatementKind::Commit | StatementKind::Rollback) => {}
+            // A later ROLLBACK must not appear to undo this statement.
+            TransactionState::CommitFailed => self.transaction = TransactionState::Autocommit,
+            _ if kind.controls_transaction() => {}
+            TransactionState::Lost(loss, _) => return Err(ConnectionError::Lost(loss.clone())),
+            TransactionState::Outdated(_) => return Err(ConnectionError::Outdated),
+            TransactionState::Beginning(_) => {
+                return Err(ConnectionError::Lost(Loss::aborted("its BEGIN was interrupted")));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Fails if the client still believes that it is in a transaction that was rolled back.
+    pub(super) fn check_not_rolled_back(&self) -> Result<(), ConnectionError> {
+        match self.transaction {
+            TransactionState::RolledBack => {
+                Err(ConnectionError::Lost(Loss::aborted("an earlier statement rolled it back")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that the server has ended the transaction.
+    pub(super) fn lose(&mut self, loss: Loss) -> ConnectionError {
+        self.transaction = TransactionState::Lost(loss.clone(), None);
+        ConnectionError::Lost(loss)
+    }
+
+    /// Runs `BEGIN`.
+    pub(super) async fn begin(
+        &mut self,
+        transport: &mut impl Transport,
+        mode: BeginMode,
+    ) -> Result<(), ConnectionError> {
+        if self.in_transaction() {
+            return Err(ConnectionError::NestedBegin);
+        }
+        // If this fails too, statements must still not autocommit.
+        let otherwise = self.transaction.clone();
+        self.roll_back(transport).await;
+        self.savepoints = Savepoints::default();
+        let mode = match mode {
+            BeginMode::Deferred => TransactionMode::Deferred,
+            BeginMode::Immediate => TransactionMode::Immediate,
+            BeginMode::ReadOnly => {
+                self.transaction = TransactionState::ReadOnly(None);
+                return Ok(());
+            }
+        };
+        let key = transport.transaction_key();
+        self.transaction = TransactionState::Beginning(key);
+        self.transaction = match self.send(transport, Op::Begin(key, mode), Transaction::default()).await {
+            Reply::Began { transaction: id, .. } => TransactionState::Open(OpenTransaction {
+                id,
+                steps: 0,
+                may_have_written: false,
+                violates_foreign_key: false,
+            }),
+            // A reader needs only a snapshot.
+            Reply::Failed(RequestError::Denied(_)) if mode == TransactionMode::Deferred => {
+                TransactionState::ReadOnly(None)
+            }
+            reply => {
+                self.transaction = otherwise;
+                return Err(reply.into_rows().err().unwrap_or(RequestError::OutcomeUnknown).into());
+            }
+        };
+        Ok(())
+    }
+
+    /// Runs statements in one request until one fails. Requires [`Self::is_writing`], and that none
+    /// of them controls the transaction or its savepoints.
+    ///
+    /// # Errors
+    /// A statement failed; [`SqlError::statement`] says which.
+    pub async fn execute_all(
+        &mut self,
+        transport: &mut impl Transport,
+        statements: Vec<Statement>,
+    ) -> Result<Vec<Rows>, ConnectionError> {
+        self.step(transport, Transaction::new(statements)).await
+    }
+
+    async fn step(
+        &mut self,
+        transport: &mut impl Transport,
+        request: Transaction,
+    ) -> Result<Vec<Rows>, ConnectionError> {
+        let TransactionState::Open(open) = &mut self.transaction else {
+            return Err(ConnectionError::Lost(Loss::aborted("it is not open at the owner")));
+        };
+        open.may_have_written |= request.statements().iter().any(|it| it.kind() != StatementKind::Query);
+        let (id, steps) = (open.id, open.steps);
+        let reply = self.send(transport, Op::Step(id, steps), request).await;
+        if let TransactionState::Open(open) = &mut self.transaction {
+            open.steps += u64::from(reply.completes_step());
+        }
+        let loss = match reply.into_rows() {
+            Ok(rows) => return Ok(rows),
+            // The transaction is intact.
+            Err(
+                error @ (RequestError::Sql(_)
+                | RequestError::TooLarge { .. }
+                | RequestError::Busy
+                | RequestError::TimedOut
+                | RequestError::GaveUp(_)),
+            ) => return Err(error.into()),
+            Err(RequestError::OutOfOrder | RequestError::AlreadyDone { .. }) => {
+                self.transaction = TransactionState::Outdated(id);
+                return Err(ConnectionError::Outdated);
+            }
+            Err(RequestError::TransactionLost { reason: Loss::Statement(error) }) if is_own_failure(&error) => {
+                self.transaction = match self.sees_autocommit {
+                    true => TransactionState::Autocommit,
+                    false => TransactionState::RolledBack,
+                };
+                return Err(RequestError::Sql(error).into());
+            }
+            Err(RequestError::TransactionLost { reason }) => reason,
+            // The statement may have run, so the transaction must never be committed.
+            Err(RequestError::OutcomeUnknown) => Loss::aborted("the node running it is not responding"),
+            Err(other) => Loss::Aborted(other.to_string()),
+        };
+        self.transaction = TransactionState::Lost(loss.clone(), Some(id));
+        Err(ConnectionError::Lost(loss))
+    }
+
+    /// Runs an autocommit statement in a transaction of its own, and commits even if it fails. This
+    /// keeps the changes that SQLite keeps with `OR FAIL`.
+    pub(super) async fn run_and_commit(
+        &mut self,
+        transport: &mut impl Transport,
+        request: Transaction,
+    ) -> Result<Vec<Rows>, ConnectionError> {
+        self.begin(transport, BeginMode::Immediate).await?;
+        let result = self.step(transport, request).await;
+        let committed = if self.in_transaction() { self.commit(transport).await } else { Ok(()) };
+        self.roll_back(transport).await;
+        committed.and(result)
+    }
+
+    /// Runs `COMMIT`. As in SQLite, a deferred foreign key violation leaves the transaction open.
+    ///
+    /// The owner reports violations with every step, so such a `COMMIT` is never sent to it. A
+    /// commit that is sent always ends the transaction, which makes it safe to deliver twice.
+    pub(super) async fn commit(&mut self, transport: &mut impl Transport) -> Result<(), ConnectionError> {
+        let result = match self.transaction.clone() {
+            TransactionState::Autocommit | TransactionState::CommitFailed => {
+                return Err(ConnectionError::NothingToCommit);
+            }
+            TransactionState::Open(open) if open.violates_foreign_key => {
+                return Err(ConnectionError::DeferredViolation);
+            }
+            TransactionState::Open(open) => self.commit_at_owner(transport, open).await,
+            TransactionState::ReadOnly(_) => Ok(()),
+            TransactionState::RolledBack | TransactionState::Beginning(_) => {
+                Err(ConnectionError::NothingToCommit)
+            }
+            TransactionState::Lost(loss, _) => Err(ConnectionError::LostAtCommit(loss)),
+            TransactionState::Outdated(_) => Err(ConnectionError::Outdated),
+        };
+        self.roll_back(transport).await;
+        if result.is_err() {
+            self.transaction = TransactionState::CommitFailed;
+        }
+        result
+    }
+
+    /// Leaves the transaction open in `self` if it may still be open at the owner.
+    async fn commit_at_owner(
+        &mut self,
+        transport: &mut impl Transport,
+        open: OpenTransaction,
+    ) -> Result<(), ConnectionError> {
+        let commit = Op::Commit(open.id, open.steps, None);
+        let result = match self.send(transport, commit, Transaction::default()).await.into_rows() {
+            Ok(_) => Ok(()),
+            Err(RequestError::TransactionLost { reason }) => Err(ConnectionError::LostAtCommit(reason)),
+            Err(RequestError::OutOfOrder | RequestError::AlreadyDone { .. }) => {
+                return Err(ConnectionError::Outdated);
+            }
+            Err(RequestError::OutcomeUnknown) if !open.may_have_written => {
+                let loss = Loss::aborted("the shard's owner has changed or is not responding");
+                return Err(ConnectionError::LostAtCommit(loss));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.transaction = TransactionState::Autocommit;
+        result
+    }
+
+    /// Runs `ROLLBACK`.
+    pub(super) async fn rollback(&mut self, transport: &mut impl Transport) -> Result<(), ConnectionError> {
+        if self.transaction == TransactionState::Autocommit {
+            return Err(ConnectionError::NothingToRollBack);
+        }
+        self.roll_back(transport).await;
+        Ok(())
+    }
+}
