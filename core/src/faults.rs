@@ -120,8 +120,6 @@ faults! {
     BackupLossIgnored = "backup-loss-ignored",
     /// One wall clock decides which backups are old enough to be pruned.
     PrunedByWallClock = "pruned-by-wall-clock",
-    /// A server that runs an older release is sent packets that it cannot decode.
-    SentToOlderRelease = "sent-to-an-older-release",
     /// A copy commits the chunks of a run that has no commit entry.
     AbandonedRunCommitted = "abandoned-run-committed",
     /// A deposed owner does not apply the chunks that it skipped while their transaction was open.

@@ -149,7 +149,7 @@ impl Incarnation {
     /// An incarnation of the current release.
     #[must_use]
     pub const fn new(number: u64, nonce: u64) -> Self {
-        Self { number, nonce, protocol: Protocol::NEWEST }
+        Self { number, nonce, protocol: Protocol::CURRENT }
     }
 }
 

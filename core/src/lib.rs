@@ -88,7 +88,7 @@ pub use node::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
     Reply, State, Status, StopReason, SyncMethod, Timings,
 };
-pub use protocol::{Protocol, SqliteVersion};
+pub use protocol::{MIGRATION_ADVICE, Protocol, SqliteVersion};
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{

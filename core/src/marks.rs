@@ -178,8 +178,6 @@ marks! {
     StragglerFollows = "straggler-follows",
     /// Two clusters that both hold databases meet, and neither can dissolve.
     SplitSeen = "split-seen",
-    /// A packet is withheld from a server whose older release could not decode it.
-    PacketWithheldFromOlderRelease = "packet-withheld-from-older-release",
     /// A node fails a request immediately because too few servers are reachable.
     QuorumUnreachable = "quorum-unreachable",
 

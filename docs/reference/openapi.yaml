@@ -554,7 +554,6 @@ components:
         tie_breaker: { type: boolean }
         answering: { type: boolean }
         heard_ms: { type: [integer, "null"] }
-        older_release: { type: boolean }
     Copy:
       type: object
       required: [database, shard, server, status, lsn, state]

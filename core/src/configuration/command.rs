@@ -262,8 +262,7 @@ pub enum ConfigCommand {
         /// The change.
         change: UserChange,
     },
-    /// As `DissolveImporting`, but some databases are archived instead of imported. Requires
-    /// [`crate::Protocol::MERGE`].
+    /// As `DissolveImporting`, but some databases are archived instead of imported.
     DissolveArchiving {
         /// The cluster to join.
         into: ClusterId,
@@ -274,8 +273,7 @@ pub enum ConfigCommand {
         /// The databases to archive.
         archived: BTreeSet<DatabaseId>,
     },
-    /// Deletes the record that a cluster has ended, so that an operator can merge the two. Requires
-    /// [`crate::Protocol::MERGE`].
+    /// Deletes the record that a cluster has ended, so that an operator can merge the two.
     Readmit {
         /// The other cluster.
         cluster: ClusterId,

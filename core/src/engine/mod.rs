@@ -27,7 +27,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::protocol::Protocol;
 use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction};
 
 /// The kinds of write that the shard's current leader may execute.
@@ -47,8 +46,6 @@ pub enum WriteRights {
 pub struct SqlLimits {
     /// The kinds of write that are allowed.
     pub rights: WriteRights,
-    /// The oldest protocol among the shard's servers. Statements that need a later one are refused.
-    pub protocol: Protocol,
     /// Time limit of one transaction, in milliseconds. For an interactive transaction it applies
     /// to each [`Engine::step`].
     pub time_ms: u64,
@@ -83,17 +80,10 @@ impl SqlLimits {
     #[must_use]
     pub fn too_large(&self) -> SqlError {
         let bytes = self.transaction_bytes();
-        let message = match self.spool_bytes {
-            0 => format!(
-                "transaction is too large: its changes exceed the maximum log entry size of \
-                 {bytes} bytes, which applies while a server of this shard runs an older release; \
-                 finish the upgrade, or split the transaction"
-            ),
-            _ => format!(
-                "transaction is too large: its changes exceed the limit of {bytes} bytes; raise \
+        let message = format!(
+            "transaction is too large: its changes exceed the limit of {bytes} bytes; raise \
                  --max-transaction-size, or split the transaction"
-            ),
-        };
+        );
         SqlError { kind: SqlErrorKind::TooLarge, code: 0, message, statement: 0 }
     }
 }
@@ -102,7 +92,6 @@ impl Default for SqlLimits {
     fn default() -> Self {
         Self {
             rights: WriteRights::Owner,
-            protocol: Protocol::NEWEST,
             time_ms: 10_000,
             batch_ms: 10_000,
             // SQLite holds several copies of a row while it updates it.

@@ -21,7 +21,7 @@ impl LocalIdentity {
     /// Adds a new incarnation to the recovered identity.
     pub(super) fn new(mut identity: Identity, config: &NodeConfig, nonce: u64) -> Self {
         let number = identity.incarnations.last().map_or(0, |s| s.number).saturating_add(1);
-        let incarnation = Incarnation { number, nonce, protocol: config.protocol };
+        let incarnation = Incarnation::new(number, nonce);
         identity.incarnations.push(incarnation);
         if identity.incarnations.len() > Identity::INCARNATIONS_MAX {
             identity.incarnations.remove(0);

@@ -346,13 +346,9 @@ impl Node {
             return;
         }
         let Some(link_state) = self.links.all.get_mut(&link) else { return };
-        let packet = wire::decode_packet(bytes);
-        // When emulating an older release, treat newer packets as undecodable.
-        let supported = packet.ok().filter(|packet| packet.protocol() <= self.config.protocol);
-        let Some(packet) = supported else {
+        let Ok(packet) = wire::decode_packet(bytes) else {
             self.counters.packets_bad += 1;
-            // An accepted peer may run a newer release. Keep the link, so that its other packets
-            // are not lost.
+            // Keep an accepted link, so that its other packets are not lost.
             if !link_state.accepted {
                 self.close(link);
             }

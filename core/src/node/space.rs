@@ -12,7 +12,6 @@ use super::persist::PersistQueue;
 use super::{Event, Node, Output};
 use crate::configuration::ShardRef;
 use crate::ids::{LinkId, NodeId, PersistId};
-use crate::protocol::Protocol;
 use crate::shard::Shard;
 use crate::space::{Disk, DiskSpace, SpaceLevel, Urgency};
 use crate::time::Time;
@@ -171,7 +170,7 @@ impl SpaceManager {
     /// Sends the state of this node's disk over `link`.
     pub(super) fn send_report(&self, cx: &mut Context, link: LinkId, answered: u64) {
         if let Some(space) = self.measured
-            && cx.links.supports(link, Protocol::LARGE_TRANSACTIONS)
+            && cx.links.all.contains_key(&link)
         {
             cx.send_packet(link, &Packet::DiskSpace { space, level: self.level, answered });
         }
@@ -206,8 +205,7 @@ impl SpaceManager {
     pub(super) fn send_request(&mut self, cx: &mut Context, servers: &[NodeId]) {
         self.last_request += 1;
         for node in servers.iter().copied() {
-            let link = cx.links.usable(node);
-            match link.filter(|link| cx.links.supports(*link, Protocol::LARGE_TRANSACTIONS)) {
+            match cx.links.usable(node) {
                 _ if node == cx.id() => self.on_request(node, self.last_request),
                 Some(link) => {
                     cx.send_packet(link, &Packet::ReclaimSpace { number: self.last_request });

@@ -194,7 +194,7 @@ impl Raft {
         let RoleState::Leader(leading) = &mut self.role_state else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
         progress.mark_active(now);
-        // Earlier releases echo the round of a heartbeat from an earlier term.
+        // A round that has not begun confirms nothing.
         if round <= leading.round {
             progress.round = progress.round.max(round);
         }

@@ -11,7 +11,6 @@ use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SqlLimits, StepResult, Trimmed,
 };
 use crate::ids::{Generation, NodeId};
-use crate::protocol::Protocol;
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::sql::{
     Consistency, Outcome, Position, RequestError, Rows, ShardId, SqlError, Transaction,
@@ -45,8 +44,6 @@ pub struct ShardPolicy {
     pub asynchronous: bool,
     /// The preferred owner. The leader transfers leadership to it once it has caught up.
     pub preferred: Option<NodeId>,
-    /// The oldest protocol version among the servers that hold a copy of the shard.
-    pub protocol: Protocol,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a

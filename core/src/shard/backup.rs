@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::{Shard, entry};
 use crate::backup::Stamp;
 use crate::ids::Index;
-use crate::protocol::Protocol;
 use crate::raft::{Entry, UnreadableEntry};
 
 /// The shard's inputs from continuous backup.

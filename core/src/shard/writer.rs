@@ -18,7 +18,6 @@ use crate::engine::{ExecuteResult, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
-use crate::protocol::Protocol;
 use crate::raft::{Membership, ProposeError};
 use crate::sql::{Outcome, Position, RequestError, SqlErrorKind};
 use crate::time::Time;
@@ -257,21 +256,15 @@ impl Shard {
         SqlLimits { time_ms, batch_ms, ..defaults }
     }
 
-    /// The rights and size limits of every transaction. Effects may be spooled only if all of the
-    /// shard's servers understand chunk entries.
+    /// The rights and size limits of every transaction.
     pub(super) fn base_sql_limits(&self) -> SqlLimits {
         let (defaults, cap) = (SqlLimits::default(), self.limits.transaction_bytes_max);
-        let (entry_bytes, spool_bytes) = match self.policy.protocol >= Protocol::LARGE_TRANSACTIONS
-        {
-            true => (self.limits.entry_bytes_max, cap),
-            false => (defaults.effect_bytes, 0),
-        };
+        let entry_bytes = self.limits.entry_bytes_max;
         let effect_bytes = usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes));
         SqlLimits {
             rights: self.rights(),
-            protocol: self.policy.protocol,
             effect_bytes,
-            spool_bytes,
+            spool_bytes: cap,
             measures_footprint: self.admission.needs_footprints(),
             ..defaults
         }
@@ -298,12 +291,6 @@ impl Shard {
         {
             match write.kind {
                 WriteKind::Plain => picked.push(write),
-                WriteKind::OpenSession
-                    if !self.can_evict_sessions()
-                        && !self.sessions.has_capacity(time, opens, self.limits.sessions_max) =>
-                {
-                    self.fail(write.id, RequestError::Busy);
-                }
                 WriteKind::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
                 WriteKind::OpenSession => {
                     opens += 1;
@@ -330,11 +317,6 @@ impl Shard {
         deferred.append(&mut self.writer.queue);
         self.writer.queue = deferred;
         picked
-    }
-
-    /// Whether all of the shard's servers understand entries that evict sessions.
-    fn can_evict_sessions(&self) -> bool {
-        self.policy.protocol >= Protocol::SESSION_EVICTION
     }
 
     /// Returns true if the request has not run yet according to its session. Otherwise answers it.
@@ -440,10 +422,8 @@ impl Shard {
         let bytes = batch.bytes;
         let ran: Vec<(&Write, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
         let mut records = self.sessions.records(batch.time, &self.limits, &ran);
-        if self.can_evict_sessions() {
-            records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
-            sometimes!(!records.evicted.is_empty(), SessionEvicted);
-        }
+        records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
+        sometimes!(!records.evicted.is_empty(), SessionEvicted);
         let has_changes = bytes > 0 || !records.is_empty();
         let proposed =
             has_changes.then(|| self.raft.propose(self.with_commit_time(encode(&records))));

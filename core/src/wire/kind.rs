@@ -1,9 +1,8 @@
 //! Classifies packets from their first bytes, so that traffic can be counted and prioritized
 //! without decoding it.
 
-use super::{Packet, Request};
+use super::Packet;
 use crate::packet_kind::PacketKind;
-use crate::protocol::Protocol;
 use crate::raft::Body;
 
 impl PacketKind {
@@ -48,26 +47,6 @@ fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 impl Packet {
-    /// The protocol version that a peer needs to decode this packet.
-    #[must_use]
-    pub fn protocol(&self) -> Protocol {
-        match self {
-            Self::RelayedConfig(_) => Protocol::CONFIG_RELAY,
-            Self::AckWatermarks { .. } => Protocol::ACK_WATERMARKS,
-            Self::DiskSpace { .. } | Self::ReclaimSpace { .. } => Protocol::LARGE_TRANSACTIONS,
-            Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
-            Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
-            Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
-            Self::Merge(_) | Self::Request { request: Request::Yield { .. }, .. } => {
-                Protocol::MERGE
-            }
-            Self::Fragment { .. } => Protocol::FRAGMENTS,
-            Self::SqlProgress { .. } | Self::SqlCancel { .. } => Protocol::SQL_PROGRESS,
-            Self::Backups { .. } => Protocol::BACKUP,
-            _ => Protocol::FIRST,
-        }
-    }
-
     /// The packet's category.
     #[must_use]
     pub fn kind(&self) -> PacketKind {

@@ -59,8 +59,6 @@ pub struct ClusterSummary {
     pub version: ConfigVersion,
     /// Id, name and node address of each server.
     pub servers: Vec<(NodeId, String, SocketAddr)>,
-    /// Whether every server speaks [`crate::Protocol::MERGE`].
-    pub upgraded: bool,
     /// Which databases this cluster may archive in favour of the other's.
     pub mode: MergeMode,
     /// The databases.

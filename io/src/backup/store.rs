@@ -17,8 +17,10 @@ use quorate_core::{ClusterId, Index, NodeId};
 
 use super::{BackupError, names};
 
-/// The first bytes of a decompressed segment. The last one is the format version.
-const SEGMENT_MAGIC: &[u8] = b"QRTLOG\x01";
+/// The first bytes of a decompressed segment, which [`SEGMENT_FORMAT`] follows.
+const SEGMENT_MAGIC: &[u8] = b"QRTLOG";
+/// The format version of a segment and of the log entries in it.
+pub(super) const SEGMENT_FORMAT: u8 = 2;
 /// Contains a dot, which no database name does.
 const WATERMARKS: &str = "quorate.watermarks";
 const SNAPSHOTS: &str = "snapshots";
@@ -245,7 +247,7 @@ impl BackupStore {
         let path = self.segment_path(timeline, segment.name());
         let encode = move || {
             let mut encoder = compressor()?;
-            let plain = postcard::to_extend(&segment, SEGMENT_MAGIC.to_vec());
+            let plain = postcard::to_extend(&segment, [SEGMENT_MAGIC, &[SEGMENT_FORMAT]].concat());
             std::io::Write::write_all(&mut encoder, &plain.map_err(std::io::Error::other)?)?;
             encoder.finish()
         };
@@ -263,8 +265,13 @@ impl BackupStore {
         let path = self.segment_path(timeline, name);
         let compressed = self.objects.get(&path).await.map_err(missing)?.bytes().await?;
         let plain = zstd::decode_all(&compressed[..]).map_err(|error| damaged(&path, error))?;
-        let body = plain.strip_prefix(SEGMENT_MAGIC);
-        let body = body.ok_or_else(|| damaged(&path, "it is empty or has a newer format"))?;
+        let body = match plain.strip_prefix(SEGMENT_MAGIC).and_then(<[u8]>::split_first) {
+            Some((&SEGMENT_FORMAT, body)) => body,
+            Some((&found, _)) => {
+                return Err(BackupError::Format { object: path.to_string(), found });
+            }
+            None => return Err(damaged(&path, "it is not a log segment")),
+        };
         let segment: Segment = postcard::from_bytes(body).map_err(|error| damaged(&path, error))?;
         if segment.name() != name {
             return Err(damaged(&path, "its content does not match its name"));

@@ -302,3 +302,13 @@ fn page_check_accepts_virtual_tables_and_functions_in_the_schema() {
     assert!(matches!(output, BackupOutput::Snapshot(_)), "{output:?}");
     assert_eq!((fixture.rows(lsn(5)), fixture.problems()), (Ok(0), vec![]));
 }
+
+#[test]
+fn segment_of_an_earlier_build_is_refused_with_advice() {
+    let mut fixture = Fixture::new();
+    fixture.insert(1);
+    let earlier = zstd::encode_all(&b"QRTLOG\x01entries"[..], 1).unwrap();
+    std::fs::write(fixture.object(2, ".log.zst"), earlier).unwrap();
+    let message = fixture.rows(RestoreTarget::Latest).unwrap_err();
+    assert!(message.contains("has format 1") && message.contains("`quorate backup`"), "{message}");
+}

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use quorate_core::{LogId, NodeId, PersistId};
 use thiserror::Error;
 
-/// The format version of the data directory, stored in FORMAT. Since version 2, each incarnation
-/// records the protocol versions that its release supports.
-pub(super) const FORMAT_VERSION: &str = "quorate 2";
+/// The format version of the data directory, stored in FORMAT. It covers the encodings of the
+/// log entries too.
+pub(super) const FORMAT_VERSION: &str = "quorate 3";
 
 /// An error that makes a data directory unusable.
 #[derive(Debug, Clone, Error)]
@@ -38,9 +38,10 @@ pub enum StoreError {
     /// The directory was written in an unsupported format.
     #[error(
         "unsupported data directory format: {} has format {found:?}, but this release reads {:?}; \
-         run the Quorate release that wrote it",
+         nothing was changed; {}",
         dir.display(),
-        FORMAT_VERSION
+        FORMAT_VERSION,
+        quorate_core::MIGRATION_ADVICE
     )]
     Format {
         /// The directory.

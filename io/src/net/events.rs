@@ -70,7 +70,8 @@ pub enum NetNotice {
     /// A peer uses a different handshake version.
     #[error(
         "incompatible node protocol: {peer} uses version {theirs} and this node uses version \
-         {ours}; run compatible Quorate releases"
+         {ours}; all servers of a cluster need the same one; {}",
+        quorate_core::MIGRATION_ADVICE
     )]
     VersionMismatch {
         /// The peer's address.

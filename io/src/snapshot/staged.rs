@@ -119,14 +119,6 @@ impl UploadFile {
         self.file = Some(File::open(&self.path).map_err(|error| io_fault(&self.path, &error))?);
         Ok(())
     }
-
-    /// Checks that servers with `protocol` can use the file. Call after [`Self::check`].
-    ///
-    /// # Errors
-    /// [`AdoptError`].
-    pub fn check_protocol(&self, protocol: quorate_core::Protocol) -> Result<(), AdoptError> {
-        crate::sqlite::check_protocol(&self.path, protocol)
-    }
 }
 
 impl Drop for UploadFile {

@@ -110,7 +110,7 @@ pub(crate) use execute::watch::StatementWatch;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
 pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};
-pub(crate) use files::adopt::{check_adopted, check_protocol, write_position};
+pub(crate) use files::adopt::{check_adopted, write_position};
 pub use files::builder::{BuildError, DatabaseBuilder, scratch_directory};
 pub(crate) use files::integrity::check_copy_pages;
 pub use files::integrity::check_file_pages;

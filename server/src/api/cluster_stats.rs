@@ -54,7 +54,6 @@ pub(crate) struct ShardRow {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) why: Option<String>,
     /// Seconds since the last scrub. `None` if there was none since the owner's node started.
-    #[serde(default)]
     pub(crate) scrubbed_seconds: Option<u64>,
     /// Copies that must store a write.
     pub(crate) write_quorum: QuorumView,

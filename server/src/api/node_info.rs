@@ -18,7 +18,6 @@ pub(crate) struct NodeInfo {
     /// Native-protocol listen address.
     pub(crate) client: Option<SocketAddr>,
     /// Whether the HTTP and client ports use TLS.
-    #[serde(default)]
     pub(crate) tls: bool,
 }
 

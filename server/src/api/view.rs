@@ -12,7 +12,7 @@ use quorate_core::node::{
     StuckShard,
 };
 use quorate_core::transfer::CopyReport;
-use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
+use quorate_core::{Counters, LogId, NoQuorum, NodeId, State, Status};
 use quorate_io::backup::wall_clock;
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
@@ -42,17 +42,14 @@ pub(crate) struct StatusView {
     /// The quorum of the configuration log.
     pub(crate) quorum: QuorumView,
     /// Everything that is wrong, most urgent first.
-    #[serde(default)]
     pub(crate) conditions: Vec<ConditionReport>,
     /// Details if the quorum is lost.
     pub(crate) no_quorum: Option<NoQuorum>,
     /// Shards that still need this node's vote after an operator removed it.
-    #[serde(default)]
     pub(crate) needed_by: Vec<String>,
     /// Peers whose handshake with this node was recently refused, by either side.
     pub(crate) refused: Vec<SocketAddr>,
     /// The discovery sources and the outcome of their latest lookups.
-    #[serde(default)]
     pub(crate) discovery: Vec<SeedSource>,
     /// Why discovery keeps this node from bootstrapping a cluster, if it does.
     pub(crate) bootstrap_blocker: Option<BootstrapBlocker>,
@@ -63,7 +60,6 @@ pub(crate) struct StatusView {
     /// IDs of other clusters in this group that could not be merged automatically.
     pub(crate) split_with: Vec<String>,
     /// Cluster ID and reason, for each cluster in `split_with` where a database import is blocked.
-    #[serde(default)]
     pub(crate) clashes: Vec<(String, String)>,
     /// Progress towards the `--expect` server count.
     pub(crate) expect: Option<ExpectView>,
@@ -74,16 +70,12 @@ pub(crate) struct StatusView {
     /// Position of the configuration log.
     pub(crate) log: LogView,
     /// The incomplete copies, with reason and progress.
-    #[serde(default)]
     pub(crate) copies: Vec<CopyStatusView>,
     /// Shards that are unavailable because no online server has a copy.
-    #[serde(default)]
     pub(crate) unserved: Vec<UnservedShard>,
     /// Shards where no reachable copy can apply the log.
-    #[serde(default)]
     pub(crate) stuck: Vec<StuckShard>,
     /// Continuous backup, if any server has it enabled.
-    #[serde(default)]
     pub(crate) backup: Option<BackupView>,
     /// Protocol counters since the node started.
     pub(crate) counters: Counters,
@@ -140,9 +132,6 @@ pub(crate) struct ServerView {
     /// Milliseconds since the responding node last heard from it. `None` if it has not since
     /// starting.
     pub(crate) heard_ms: Option<u64>,
-    /// Whether it was last started with an older release than the responding node's.
-    #[serde(default)]
-    pub(crate) older_release: bool,
 }
 
 /// The quorum of the configuration log.
@@ -266,7 +255,6 @@ fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
         tie_breaker: status.tie_breaker == Some(*id),
         answering: status.node == *id,
         heard_ms: status.heard_ms.get(id).copied(),
-        older_release: server.incarnation.is_some_and(|start| start.protocol < Protocol::NEWEST),
     };
     let mut all: Vec<ServerView> = configuration.servers.iter().map(view).collect();
     all.sort_by(|a, b| a.name.cmp(&b.name));
@@ -317,10 +305,8 @@ pub(crate) struct LayoutView {
     pub(crate) servers: Vec<LayoutServer>,
     pub(crate) databases: Vec<String>,
     /// Owner and copies of each shard.
-    #[serde(default)]
     pub(crate) shards: Vec<LayoutShard>,
     /// The incomplete copies.
-    #[serde(default)]
     pub(crate) copies: Vec<CopyStatusView>,
 }
 

@@ -32,6 +32,10 @@ use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Peer, Principal, authenticate_client, client_rights};
 use crate::http::{App, WRITE_TIMEOUT};
 
+/// The reason given to a client of another protocol version.
+const VERSION_REFUSAL: &str = "the client uses an incompatible protocol version; use the client \
+    library, shell or proxy of the server's build";
+
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;
 /// Bounds the memory that a slow client can hold. With N times this many bytes unsent, the client
@@ -90,7 +94,7 @@ pub(super) async fn serve(
         None => return Ok(()),
         Some(Ok(hello)) if hello.magic == MAGIC => hello,
         Some(Ok(_)) | Some(Err(WireError::Malformed)) => {
-            refuse(&mut writer, "the client uses an incompatible protocol version", true).await?;
+            refuse(&mut writer, VERSION_REFUSAL, true).await?;
             return Err(ConnectionError::VersionMismatch);
         }
         Some(Err(error @ WireError::TooLong)) => {

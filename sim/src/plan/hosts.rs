@@ -63,8 +63,6 @@ pub struct HostPlan {
     pub returns_after_leaving: bool,
     /// Whether a directory that is rejected as stale is replaced by an empty one.
     pub replaces_stale_directory: bool,
-    /// The time in nanoseconds until which it runs an older release, or 0 if it never does.
-    pub upgraded_at: u64,
 }
 
 impl HostPlan {
@@ -96,10 +94,7 @@ impl fmt::Display for HostPlan {
         if let Some(outage) = self.provider_outage {
             write!(f, " provider outage {} ms", outage / MS)?;
         }
-        match self.upgraded_at {
-            0 => Ok(()),
-            at => write!(f, " older release until {} ms", at / MS),
-        }
+        Ok(())
     }
 }
 
@@ -142,17 +137,6 @@ fn provider_outages(seed: u64, hosts: &mut [HostPlan]) {
     }
     for host in hosts.iter_mut().filter(|host| host.seeds.contains(&address(host.index))) {
         host.provider_outage = Some(rng.below(6_000 * MS));
-    }
-}
-
-/// In some runs, servers undergo a rolling upgrade while faults are injected.
-pub(super) fn upgrade(seed: u64, hosts: &mut [HostPlan], faults_until: u64) {
-    let mut rng = SimRng::new(seed ^ 0x0bde, RngStream::Plan);
-    if !rng.one_in(4) {
-        return;
-    }
-    for host in hosts {
-        host.upgraded_at = if rng.one_in(3) { 0 } else { rng.between(1, faults_until - 1) };
     }
 }
 

@@ -222,7 +222,6 @@ impl Plan {
         let mut hosts = hosts::draw(seed, &mut rng);
         let mut defaults = hosts::defaults(&mut rng, &hosts);
         let faults_until = rng.between(10_000, 60_000) * MS;
-        hosts::upgrade(seed, &mut hosts, faults_until);
         let all = (1_u32 << hosts.len()) - 1;
         let initial_partition = rng.one_in(4).then(|| {
             let side = u32::try_from(rng.bits() & u64::from(all)).unwrap_or(0);
@@ -278,11 +277,6 @@ impl Plan {
         let mut overload = SimRng::new(seed, RngStream::Overload);
         if let Some(plan) = databases.as_mut().filter(|_| overload.one_in(4)) {
             plan.shrink_session_table(&mut overload, failover.as_ref().map_or(&[], |f| &f.apps));
-            if hosts.iter().any(|host| host.upgraded_at > 0) {
-                // A server that is removed before its upgrade may rule out eviction for good.
-                let time_to_live = &mut plan.limits.session_time_to_live;
-                *time_to_live = (*time_to_live).min(std::time::Duration::from_secs(5));
-            }
         }
         if let Some(plan) = databases.as_mut().filter(|_| overload.one_in(6)) {
             // An eighth of it is for tiny requests, which have about 200 bytes.

@@ -11,7 +11,7 @@ use quorate_core::backup::{
 };
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault};
-use quorate_core::{ClusterId, Index, Input, LogId, Node, Protocol, Term, WallTime};
+use quorate_core::{ClusterId, Index, Input, LogId, Node, Term, WallTime};
 
 use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};
@@ -81,12 +81,6 @@ impl World {
             let stored = self.store.timelines.entry((cluster, log)).or_default();
             stored.record_proposal(time, shard.log().term(), shard.log().last_index());
         }
-    }
-
-    /// The backup settings of the release that a host runs.
-    pub(super) fn backup_settings(&self, host: usize) -> Option<BackupSettings> {
-        let plan = self.plan.backup.filter(|_| self.protocol(host) >= Protocol::BACKUP);
-        plan.map(|plan| plan.settings)
     }
 
     pub(super) fn record_commit_time(&mut self, cluster: ClusterId, log: LogId, commit: Index) {

@@ -27,8 +27,6 @@ pub(crate) struct ProcessId {
 /// link at which it happens, and `trace_id` a message's id in the recording, if there is one.
 #[derive(Clone, Debug)]
 pub(crate) enum SimEvent {
-    /// A host is upgraded to the newest release.
-    Upgrade(usize),
     /// A datagram arrives.
     Datagram { to: usize, from: SocketAddr, trace_id: Option<MessageId>, bytes: Bytes },
     /// A packet arrives.

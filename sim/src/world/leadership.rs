@@ -64,11 +64,8 @@ impl World {
         &self,
         host: usize,
         log: LogId,
-        SqlLimits { rights, protocol, .. }: SqlLimits,
+        SqlLimits { rights, .. }: SqlLimits,
     ) -> CheckResult {
-        ensure(protocol <= self.protocol(host), "executed-with-newer-protocol", || {
-            format!("host {host} writes effects to {log:?} that need {protocol:?}")
-        })?;
         let host = &self.hosts[host];
         let (Some(node), Some(leadership)) = (&host.node, host.leaderships.get(&log)) else {
             return Ok(());

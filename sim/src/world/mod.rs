@@ -143,9 +143,6 @@ impl World {
             if let Some(at) = host.start_at {
                 queue.push(at, SimEvent::Start { host: index, boot: 0 });
             }
-            if host.upgraded_at > 0 {
-                queue.push(host.upgraded_at, SimEvent::Upgrade(index));
-            }
         }
         let schedule = schedule(&plan);
         for (index, due) in schedule.iter().enumerate() {
@@ -279,7 +276,6 @@ impl World {
                 self.on_datagram(to, from, trace_id, bytes)?;
             }
             SimEvent::Packet { link, side, packet } => self.on_packet(link, side, packet)?,
-            SimEvent::Upgrade(host) => self.upgrade(host)?,
             SimEvent::DialArrives { process, addr, trace_id } => {
                 self.on_dial(process, addr, trace_id)?
             }

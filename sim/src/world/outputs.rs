@@ -424,14 +424,6 @@ impl World {
         let Some(link_state) = self.network.links.get(link) else { return Ok((false, None)) };
         let to = link_state.nodes[1 - side];
         let other = link_state.ends[1 - side];
-        if self.is_alive(other) && packet.protocol() > self.protocol(other.host) {
-            let detail = format!(
-                "host {host} sends a packet that the older release on host {} cannot decode: \
-                     {packet:?}",
-                other.host
-            );
-            return Err(Violation::new("sent-to-older-release", detail));
-        }
         let mut trace_id = None;
         if self.trace.is_on() {
             let blocked = !self.network.partitions.stream_open(host, other.host);

@@ -5,9 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use quorate_core::budget::MemoryBudget;
 use quorate_core::configuration::Addresses;
 use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
-use quorate_core::{
-    Input, Limits, Node, NodeConfig, NodeId, Protocol, Recovered, StopReason, Window,
-};
+use quorate_core::{Input, Limits, Node, NodeConfig, NodeId, Recovered, StopReason, Window};
 
 use super::failover::client_address;
 use super::{Host, NEVER, ObservedRaftState, PendingCrash, ProcessId, SimEvent, World};
@@ -163,11 +161,10 @@ impl World {
             multicast: host_state.plan.multicast,
             defaults: self.plan.defaults.clone(),
             timings: self.plan.timings.clone(),
-            protocol: self.protocol(host),
-            sqlite_version: quorate_core::SqliteVersion::UNREPORTED,
+            sqlite_version: quorate_core::SqliteVersion(3_054_001),
             import_target: None,
             join: self.join_options(host),
-            backup: self.backup_settings(host),
+            backup: self.plan.backup.map(|plan| plan.settings),
         }
     }
 
@@ -179,19 +176,6 @@ impl World {
             targets: targets.collect(),
             ..JoinOptions::default()
         }
-    }
-
-    /// The protocol version of the release that a host currently runs.
-    pub(super) fn protocol(&self, host: usize) -> Protocol {
-        let older = self.now < self.hosts[host].plan.upgraded_at;
-        if older { Protocol::FIRST } else { Protocol::NEWEST }
-    }
-
-    /// Upgrades a host by killing its process, which then restarts with the newest release.
-    pub(super) fn upgrade(&mut self, host: usize) -> CheckResult {
-        trace_host!(self, host, Process, "host {host} is upgraded to the newest release");
-        let down = self.rng.fault.between(50, 2_000) * MS;
-        self.kill(host, false, Some(down))
     }
 
     /// Kills a host's process. A random prefix of its pending writes survives. If `down` is given,

@@ -57,7 +57,6 @@ const FAULTS: &[&str] = &[
     "backup-resumed-at-commit",
     "backup-loss-ignored",
     "pruned-by-wall-clock",
-    "sent-to-an-older-release",
     "abandoned-run-committed",
     "run-not-replayed",
     "compacted-into-a-run",

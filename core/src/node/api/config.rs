@@ -8,7 +8,7 @@ use crate::budget::MemoryBudget;
 use crate::configuration::{Addresses, Defaults, Registration, Role};
 use crate::ids::ClusterId;
 use crate::node::{LocalAccess, NodeLimits, SeedSource};
-use crate::protocol::{Protocol, SqliteVersion};
+use crate::protocol::SqliteVersion;
 use crate::raft::Limits;
 use crate::shard::ShardLimits;
 
@@ -108,8 +108,6 @@ pub struct NodeConfig {
     pub shards: Option<ShardLimits>,
     /// The budget for SQL requests in progress, which the driver may share with its listeners.
     pub request_memory: MemoryBudget,
-    /// The protocol version: [`Protocol::NEWEST`], unless the node emulates an older release.
-    pub protocol: Protocol,
     /// The SQLite version that its engines use.
     pub sqlite_version: SqliteVersion,
     /// The cluster into which this node imports its databases after its former cluster dissolved
@@ -167,8 +165,7 @@ impl NodeConfig {
             node_limits: NodeLimits::default(),
             shards: None,
             request_memory: MemoryBudget::default(),
-            protocol: Protocol::NEWEST,
-            sqlite_version: SqliteVersion::UNREPORTED,
+            sqlite_version: SqliteVersion(3_054_001),
             import_target: None,
             join: JoinOptions::default(),
             backup: None,

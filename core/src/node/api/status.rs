@@ -24,7 +24,6 @@ pub struct NoQuorum {
     /// The total number of voters.
     pub voters: u32,
     /// How to recover if the voters cannot return; `None` during an ordinary election.
-    #[serde(default)]
     pub advice: Option<Box<RecoveryAdvice>>,
 }
 

@@ -11,7 +11,6 @@ use crate::configuration::{CopyStatus, ShardRef};
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId};
 use crate::node::context::{Context, View, context, view};
 use crate::node::{Node, Reply};
-use crate::protocol::Protocol;
 use crate::raft::Raft;
 use crate::shard::Shard;
 use crate::time::Time;
@@ -112,11 +111,6 @@ impl Node {
             return !self.barrier_holds(version, scope);
         }
         let Some(link) = self.links.usable(node) else { return false };
-        if !self.links.supports(link, Protocol::BARRIER) || self.config.protocol < Protocol::BARRIER
-        {
-            // An older release only announces its configuration version.
-            return self.links.info(node).is_none_or(|info| info.version < version);
-        }
         self.send_packet(link, &Packet::Barrier { id: id.0, version, scope: scope.clone() });
         true
     }

@@ -9,10 +9,8 @@ use std::sync::Arc;
 
 use crate::configuration::Configuration;
 use crate::ids::LinkId;
-use crate::marks::sometimes;
 use crate::node::Node;
 use crate::node::context::view;
-use crate::protocol::Protocol;
 use crate::wire::{Packet, PeerInfo};
 
 impl Node {
@@ -29,10 +27,6 @@ impl Node {
             || !link.info.as_ref().is_some_and(is_behind)
             || link.config_sent >= config.version
         {
-            return;
-        }
-        if !link.supports(Protocol::CONFIG_RELAY) {
-            sometimes!(PacketWithheldFromOlderRelease);
             return;
         }
         link.config_sent = config.version;

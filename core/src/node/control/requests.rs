@@ -20,7 +20,6 @@ use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::node::context::{Context, View, context, view};
 use crate::node::peers::admission;
 use crate::node::{Command, CommandError, Node, Output, Reply, State};
-use crate::protocol::Protocol;
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo, Request, Response};
 
@@ -331,11 +330,7 @@ impl Node {
             return self.respond(waiter, Response::NotCoordinator { coordinator });
         }
         if !admission::admits(view!(self), link, &request) {
-            // An older release cannot decode the reason; it is in this node's log.
-            if self.links.supports(link, Protocol::SAFE_DEFAULTS) {
-                self.respond(waiter, Response::Refused(Rejection::DefaultPassword));
-            }
-            return;
+            return self.respond(waiter, Response::Refused(Rejection::DefaultPassword));
         }
         self.on_request(from, waiter, request);
     }

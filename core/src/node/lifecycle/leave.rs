@@ -9,7 +9,6 @@ use crate::node::context::view;
 use crate::node::control::barrier::membership_is_committed;
 use crate::node::peers::links::Link;
 use crate::node::{CommandError, Node, Reply, State, StopReason};
-use crate::protocol::Protocol;
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 
@@ -240,9 +239,7 @@ impl Node {
     fn awaits_relayed_config(&self) -> bool {
         let can_relay = |link: &Link| {
             let cluster = link.info.as_ref().and_then(|info| info.cluster);
-            link.usable()
-                && link.supports(Protocol::CONFIG_RELAY)
-                && cluster == self.identity.cluster
+            link.usable() && cluster == self.identity.cluster
         };
         self.is_removed()
             && view!(self).is_server(self.id())

@@ -17,7 +17,6 @@ use crate::node::persist::AfterPersist;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::shards::sql_router::sql_context;
 use crate::node::{Event, Node, Output, StopReason};
-use crate::protocol::Protocol;
 use crate::storage::StorageOp;
 use crate::time::Time;
 use crate::wire::fragments::Reassembly;
@@ -48,11 +47,6 @@ pub(crate) struct Link {
 impl Link {
     pub(crate) fn usable(&self) -> bool {
         self.accepted && self.welcomed
-    }
-
-    pub(crate) fn supports(&self, protocol: Protocol) -> bool {
-        let remote = self.hello.as_ref().map(|hello| hello.incarnation.protocol);
-        remote.is_some_and(|remote| remote >= protocol) || faults::active(Fault::SentToOlderRelease)
     }
 }
 
@@ -100,11 +94,6 @@ impl Links {
     /// The ids of the links that match `filter`, in ascending order.
     pub(crate) fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
         self.all.iter().filter(|(_, link)| filter(link)).map(|(id, _)| *id).collect()
-    }
-
-    /// Whether the link is open and its peer's release supports `protocol`.
-    pub(crate) fn supports(&self, link: LinkId, protocol: Protocol) -> bool {
-        self.all.get(&link).is_some_and(|link| link.supports(protocol))
     }
 
     /// The address that `peer` advertises.
@@ -348,9 +337,7 @@ impl Node {
         link.accepted = true;
         self.links.update_primary(peer);
         self.send_acknowledged_positions(id, peer);
-        if self.sqlite_versions.exchange(context!(self), id, peer, incarnation) {
-            self.refresh_all_policies();
-        }
+        self.sqlite_versions.send(context!(self), id);
         self.send_packet(id, &Packet::Welcome { incarnation });
         self.maybe_usable(id);
     }

@@ -15,7 +15,6 @@ use crate::configuration::{Configuration, TokenHash};
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::view;
 use crate::node::{Event, Node, Output};
-use crate::protocol::Protocol;
 use crate::wire::Packet;
 
 /// Above this size, the table drops nodes that the configuration does not know.
@@ -82,7 +81,7 @@ impl Node {
     fn local_peer(&self, id: LinkId) -> Option<NodeId> {
         let link = self.links.all.get(&id).filter(|link| link.same_host)?;
         let same_cluster = link.info.as_ref()?.cluster? == self.identity.known_cluster()?;
-        (same_cluster && link.supports(Protocol::SAFE_DEFAULTS)).then_some(link.peer)
+        same_cluster.then_some(link.peer)
     }
 
     /// Sends the table if the peer lacks it. Must follow this node's `PeerInfo` on the link.

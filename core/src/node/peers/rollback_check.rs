@@ -13,7 +13,6 @@ use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, Term};
 use crate::node::Node;
 use crate::node::context::{View, view};
 use crate::node::shards::registry::ShardRegistry;
-use crate::protocol::Protocol;
 use crate::raft::{AckWatermark, Raft};
 use crate::wire::{Packet, StaleReason};
 
@@ -26,8 +25,7 @@ impl Node {
     }
 
     pub(crate) fn send_acknowledged_positions(&mut self, link: LinkId, peer: NodeId) {
-        let supported = self.links.supports(link, Protocol::ACK_WATERMARKS);
-        let Some(cluster) = self.identity.known_cluster().filter(|_| supported) else { return };
+        let Some(cluster) = self.identity.known_cluster() else { return };
         let positions =
             self.logs().filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
         let positions: Vec<(LogId, AckWatermark)> = positions.collect();

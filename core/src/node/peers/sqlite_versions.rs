@@ -8,9 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::configuration::ShardRef;
-use crate::ids::{Incarnation, LinkId, NodeId};
+use crate::ids::{LinkId, NodeId};
 use crate::node::context::{Context, View};
-use crate::protocol::{Protocol, SqliteVersion};
 use crate::wire::{Packet, VERSIONS_MAX, VersionReport};
 
 /// The latest report about each peer.
@@ -20,35 +19,13 @@ pub(crate) struct SqliteVersions {
 }
 
 impl SqliteVersions {
-    /// The last known version of a server, given its last incarnation in the cluster configuration.
-    fn get(&self, node: NodeId, incarnation: Option<Incarnation>) -> Option<SqliteVersion> {
-        let implied = incarnation.and_then(|incarnation| implied_report(node, incarnation));
-        let reports = implied.iter().chain(self.reports.get(&node));
-        reports.max_by_key(|report| report.incarnation).map(|report| report.version)
-    }
-
-    /// Sends the known versions to a newly accepted peer, or records the version of an old release.
-    /// Returns whether a known version changed.
-    pub(crate) fn exchange(
-        &mut self,
-        cx: &mut Context,
-        link: LinkId,
-        peer: NodeId,
-        incarnation: Incarnation,
-    ) -> bool {
-        if let Some(report) = implied_report(peer, incarnation) {
-            return self.on_reports(cx, peer, &[report]);
-        }
-        if cx.config.protocol >= Protocol::SQLITE_VERSIONS {
-            let (version, incarnation) =
-                (cx.config.sqlite_version, cx.identity.incarnation().number);
-            let own = VersionReport { node: cx.id(), incarnation, version };
-            let others = self.reports.values().copied();
-            let others = others.filter(|report| cx.is_server(report.node));
-            let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
-            cx.send_packet(link, &Packet::SqliteVersions(reports));
-        }
-        false
+    /// Sends the known versions to a newly accepted peer.
+    pub(crate) fn send(&self, cx: &mut Context, link: LinkId) {
+        let (version, incarnation) = (cx.config.sqlite_version, cx.identity.incarnation().number);
+        let own = VersionReport { node: cx.id(), incarnation, version };
+        let others = self.reports.values().copied().filter(|report| cx.is_server(report.node));
+        let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
+        cx.send_packet(link, &Packet::SqliteVersions(reports));
     }
 
     /// Records the reports of a peer. Returns whether a known version changed.
@@ -78,7 +55,7 @@ impl SqliteVersions {
         let (me, local) = (cx.id(), cx.config.sqlite_version);
         let version_of = |node: NodeId| match node == me {
             true => Some(local),
-            false => self.get(node, shard.config.last_incarnation(node)),
+            false => self.reports.get(&node).map(|report| report.version),
         };
         let nodes = shard.shard.copies.keys().copied().chain([me]);
         let versions = nodes.filter_map(|node| Some((node, version_of(node)?)));
@@ -96,11 +73,4 @@ impl SqliteVersions {
             Vec::from_iter(servers).join(", ")
         ))
     }
-}
-
-/// The version of a server whose release is too old to report it.
-fn implied_report(node: NodeId, incarnation: Incarnation) -> Option<VersionReport> {
-    let report =
-        VersionReport { node, incarnation: incarnation.number, version: SqliteVersion::UNREPORTED };
-    (incarnation.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
 }

@@ -16,7 +16,6 @@ use crate::backup::{
 use crate::ids::{Index, LinkId, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{Context, View};
-use crate::protocol::Protocol;
 use crate::time::{Time, WallTime};
 use crate::wire::{LOGS_MAX, Packet};
 
@@ -84,7 +83,7 @@ pub(crate) struct Backups {
 /// Sends a message, unless the link has closed.
 fn send(cx: &mut Context, link: LinkId, message: BackupMessage) {
     if let Some(cluster) = cx.identity.known_cluster()
-        && cx.links.supports(link, Protocol::BACKUP)
+        && cx.links.all.contains_key(&link)
     {
         cx.send_packet(link, &Packet::Backups { cluster, message });
     }

@@ -413,11 +413,8 @@ impl Node {
 
     fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
-        let holders = shard.shard.copies.keys().filter(|node| **node != self.id());
-        let incarnations = holders.filter_map(|node| shard.config.last_incarnation(*node));
         ShardPolicy {
             shard: Some(ShardId::of(shard)),
-            protocol: incarnations.map(|start| start.protocol).fold(self.config.protocol, Ord::min),
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),

@@ -26,7 +26,6 @@ use crate::node::sync::Copies;
 use crate::node::sync::restore::Restores;
 use crate::node::sync::verify::{Completion, Verifications};
 use crate::node::{Output, State};
-use crate::protocol::Protocol;
 use crate::shard::{
     Read, RequestId, SnapshotAccess, TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
 };
@@ -431,9 +430,7 @@ impl SqlRouter {
             return cx.out.push_back(Output::Spool { id, request });
         }
         // No other server has the rows, so wait for a broken link to come back.
-        let link = cx.links.usable(request.id.holder);
-        let Some(link) = link.filter(|link| cx.links.supports(*link, Protocol::SPOOLED_RESULTS))
-        else {
+        let Some(link) = cx.links.usable(request.id.holder) else {
             return self.retry_later(cx.now, id);
         };
         let (log, kind, transaction) = (pending.log, pending.kind, pending.transaction.clone());
@@ -471,16 +468,9 @@ impl SqlRouter {
         let shard = cx.listed_shard(pending.log)?;
         let connected = |node: &NodeId| *node != cx.id() && cx.links.usable(*node).is_some();
         if pending.kind.can_use_any_copy() {
-            let needs_snapshot = pending.snapshot_request().is_some();
-            let too_old = |node: &NodeId| {
-                let link = cx.links.usable(*node);
-                needs_snapshot
-                    && !link.is_some_and(|link| cx.links.supports(link, Protocol::SNAPSHOT_READS))
-            };
             let servers = shard.servers().map(|(node, _)| node);
-            let servers = servers.filter(|node| !pending.unusable.contains(node));
-            let serving = servers.filter(|node| is_online(shard, *node) && connected(node));
-            return serving.min_by_key(too_old);
+            let mut servers = servers.filter(|node| !pending.unusable.contains(node));
+            return servers.find(|node| is_online(shard, *node) && connected(node));
         }
         let candidate = || shard.candidates().into_iter().find(connected);
         // A master with an unusable copy may still be the leader, and can report the problem.
@@ -795,16 +785,11 @@ impl SqlRouter {
 /// The message is too large for the peer. Nothing was sent.
 fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), RequestError> {
     let bytes = Bytes::from(wire::encode_packet(packet));
-    let can_split = cx.links.supports(link, Protocol::FRAGMENTS);
-    let (max, advice) = match can_split {
-        true => (MESSAGE_BYTES_MAX, "split it"),
-        false => (PACKET_BYTES_MAX, "split it or finish the upgrade"),
-    };
-    if bytes.len() > max {
-        return Err(RequestError::request_too_large(max, advice));
+    if bytes.len() > MESSAGE_BYTES_MAX {
+        return Err(RequestError::request_too_large(MESSAGE_BYTES_MAX, "split it"));
     }
     let limits = &cx.config.node_limits;
-    if bytes.len() <= limits.unfragmented_bytes_max || !can_split {
+    if bytes.len() <= limits.unfragmented_bytes_max {
         cx.out.push_back(Output::Packet { link, bytes });
     } else {
         let fragments = wire::fragments::split(bytes, limits.fragment_bytes);

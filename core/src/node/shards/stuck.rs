@@ -36,7 +36,6 @@ pub struct StuckShard {
     pub unreachable: Vec<String>,
     /// The other reachable copies that the operator can choose, because they have applied the log
     /// but differ from the first.
-    #[serde(default)]
     pub alternatives: Vec<StuckCopy>,
 }
 

@@ -25,7 +25,6 @@ pub struct RecoveryAdvice {
     /// The id of the cluster that this one has already been recovered as.
     pub recovered_as: Option<String>,
     /// The server that gives the advice.
-    #[serde(default)]
     pub adviser: String,
 }
 

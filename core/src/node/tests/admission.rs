@@ -10,21 +10,17 @@ fn add_user(world: &mut World) {
 
 #[test]
 fn only_local_and_returning_nodes_are_admitted() {
-    let mut world = on_hosts(&[1, 2, 1, 3, 4]);
+    let mut world = on_hosts(&[1, 2, 1, 3]);
     start_members(&mut world, &[0, 1], &[0, 1]);
     add_user(&mut world);
     world.stop(1);
     world.wait(SECOND * 20, |w| w[1].stopped.is_some() && w.has_converged(&[0]));
     start_members(&mut world, &[1, 2], &[0, 1, 2]);
 
-    world[4].config.protocol = Protocol::ACK_WATERMARKS;
     world.start(3);
-    world.start(4);
     world.run(SECOND * 5);
     assert!(world.has_converged(&[0, 1, 2]), "{world:?}");
-    let refusal = |node| world.status(node).join_refused;
-    assert_eq!(refusal(3), Some(Rejection::DefaultPassword));
-    assert_eq!(refusal(4), None, "an older release could not decode it");
+    assert_eq!(world.status(3).join_refused, Some(Rejection::DefaultPassword));
 }
 
 #[test]

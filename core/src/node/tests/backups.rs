@@ -271,20 +271,6 @@ fn rolled_back_server_does_not_continue_the_backup() {
 }
 
 #[test]
-fn entries_have_no_time_while_a_server_runs_an_older_release() {
-    let (mut world, _) = backed_up(3, |machine| {
-        if machine.config.name.as_deref() == Some("n2") {
-            (machine.config.protocol, machine.config.backup) = (Protocol::MERGE, None);
-        }
-    });
-    insert_keys(&mut world, 0, 0..5);
-    world.run(SECOND * 2);
-    assert!(world.store.segments.keys().all(|name| name.committed == WallTime(0)));
-    assert_eq!(world.store.keys_at(world.now).0, rows(0..5));
-    assert_eq!(world.status(2).counters.packets_bad, 0);
-}
-
-#[test]
 fn copy_found_corrupt_by_a_backup_snapshot_is_replaced() {
     let settings = BackupSettings { snapshot_interval: SECOND * 10, ..BackupSettings::default() };
     let (mut world, log) = backed_up(3, |machine| machine.config.backup = Some(settings));

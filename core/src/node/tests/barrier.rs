@@ -11,11 +11,9 @@ fn wait(world: &mut World, scope: BarrierScope) -> Vec<NodeId> {
 }
 
 #[test]
-fn a_new_database_is_usable_despite_a_silent_server_and_an_old_release() {
+fn a_new_database_is_usable_despite_a_silent_server() {
     let mut world = cluster(5, &Defaults::default());
-    world.kill(3);
-    world[3].config.protocol = Protocol::ACK_WATERMARKS;
-    world.start(3);
+
     world.run(SECOND * 2);
     world[2].sync_latency = SECOND;
     (0..4).for_each(|at| world.cut(at, 4));
@@ -25,7 +23,6 @@ fn a_new_database_is_usable_despite_a_silent_server_and_an_old_release() {
         let shard = world.node(at).shard(log(&world, at, "demo")).unwrap();
         assert!(shard.is_open() && shard.log().leader().is_some());
     }
-    assert_eq!(world.status(3).counters.packets_bad, 0);
 }
 
 #[test]

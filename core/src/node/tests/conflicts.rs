@@ -113,19 +113,11 @@ fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
 }
 
 #[test]
-fn opting_out_or_an_older_cluster_prevents_archiving() {
+fn opting_out_prevents_archiving() {
     let mut world = conflicting_clusters(2, 1);
     world[JOINER].config.join.auto_archive = false;
     world.restart(JOINER);
     assert_stays_split(&mut world, JOINER);
-
-    world[JOINER].config.join.auto_archive = true;
-    (0..2).for_each(|at| world[at].config.protocol = Protocol::ACK_WATERMARKS);
-    (0..3).for_each(|at| world.restart(at));
-    assert_stays_split(&mut world, JOINER);
-    let refused = Reply::Failed(MergeError::OlderRelease.into());
-    assert_eq!(request_merge(&mut world, JOINER, 0), refused);
-    assert!((0..2).all(|at| world.status(at).counters.packets_bad == 0));
 }
 
 #[test]

@@ -13,14 +13,12 @@ fn accepts(world: &World, node: usize, token: u8) -> bool {
 }
 
 #[test]
-fn tokens_reach_neither_other_hosts_nor_older_releases() {
+fn tokens_do_not_reach_other_hosts() {
     let mut world = on_hosts(&[1, 1, 2, 1]);
     set_token(&mut world, 0, 1);
-    world[3].config.protocol = Protocol::ACK_WATERMARKS;
     start_members(&mut world, &[0, 1, 2, 3], &[0, 1, 2, 3]);
     world.run(SECOND);
-    assert_eq!([1, 2, 3].map(|node| accepts(&world, node, 1)), [true, false, false]);
-    assert_eq!(world.status(3).counters.packets_bad, 0);
+    assert_eq!([1, 2, 3].map(|node| accepts(&world, node, 1)), [true, false, true]);
 }
 
 #[test]

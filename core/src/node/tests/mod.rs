@@ -63,7 +63,7 @@ use crate::ids::*;
 use crate::marks::reaches;
 use crate::node::shards::registry::DirtyLogs;
 use crate::node::*;
-use crate::protocol::{Protocol, SqliteVersion};
+use crate::protocol::SqliteVersion;
 use crate::raft::{Entry, Payload, Raft, Snapshot};
 use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
 use crate::sql::{

@@ -92,17 +92,12 @@ fn write_is_interrupted_and_rolled_back_when_its_client_or_forwarder_is_gone() {
     }
 }
 
-/// Simulator seeds 1680 and 30001678.
 #[test]
-fn progress_of_an_unknown_request_is_not_cancelled_in_an_older_release() {
-    for (protocol, is_cancelled) in [(Protocol::NEWEST, true), (Protocol::MERGE, false)] {
-        let mut world = cluster(2, &Defaults::default());
-        world[1].config.protocol = protocol;
-        world.restart(1);
-        world.run(SECOND * 5);
-        let (link, sent) = (world.link_between(0, 1).unwrap(), world.packets);
-        let bytes = wire::encode_packet(&Packet::SqlProgress { id: 1 }).into();
-        world.input(0, Input::Packet { link, bytes });
-        assert_eq!(world.packets - sent, usize::from(is_cancelled));
-    }
+fn progress_of_an_unknown_request_is_answered_with_a_cancellation() {
+    let mut world = cluster(2, &Defaults::default());
+    world.run(SECOND * 5);
+    let (link, sent) = (world.link_between(0, 1).unwrap(), world.packets);
+    let bytes = wire::encode_packet(&Packet::SqlProgress { id: 1 }).into();
+    world.input(0, Input::Packet { link, bytes });
+    assert_eq!(world.packets - sent, 1);
 }

@@ -84,18 +84,6 @@ fn an_absent_server_counts_with_its_last_version_until_it_is_removed() {
 }
 
 #[test]
-fn an_old_release_counts_as_the_version_it_bundles() {
-    let mut world = three_servers();
-    world[2].config.protocol = Protocol::ACK_WATERMARKS;
-    world.restart(2);
-    world.run(SECOND * 3);
-    assert_done(&write(&mut world, 0, sql("DROP TABLE t", &[])));
-    (0..2).for_each(|at| upgrade(&mut world, at));
-    assert_refused(&write(&mut world, 0, ddl()));
-    assert_eq!(world.status(2).counters.packets_bad, 0);
-}
-
-#[test]
 fn a_server_without_a_copy_does_not_count() {
     let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1"]));
     upgrade(&mut world, 2);

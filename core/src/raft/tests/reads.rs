@@ -41,7 +41,7 @@ fn heartbeat_from_an_earlier_term_confirms_no_read() {
     net.inject(A, B, Message { term: Term(term.0 - 1), body });
     net.deliver_all(B, A);
     assert_eq!(net.host(A).reads, []);
-    // The reply of an earlier release.
+    // A reply that names a round which has not begun.
     net.inject(B, A, Message { term, body: Body::HeartbeatReply { round: round + 100 } });
     assert_eq!(net.host(A).reads, []);
 }

@@ -8,7 +8,6 @@ use super::super::*;
 use super::world::*;
 use crate::engine::Engine as _;
 use crate::marks::reaches;
-use crate::protocol::Protocol;
 use crate::space::{Disk, DiskSpace, SpaceLevel};
 use crate::sql::{Consistency, SqlErrorKind, Transaction};
 
@@ -219,15 +218,4 @@ fn run_is_rejected_when_the_owner_lacks_disk_space() {
         set_free_bytes(&mut world, 1 << 20);
         world.write_ok(owner, insert(1));
     }
-}
-
-#[test]
-fn shard_with_an_older_server_proposes_no_chunks() {
-    let (mut world, owner) = with_small_entries();
-    world.sql.effect_bytes = 40;
-    world.update_policy(|policy| policy.protocol = Protocol(4));
-    let id = world.write_and_settle(owner, large());
-    let RequestError::Sql(error) = world.error(id) else { panic!("{:?}", world.error(id)) };
-    assert_eq!(error.kind, SqlErrorKind::TooLarge);
-    assert!(error.message.contains("older release"), "{error}");
 }

@@ -216,29 +216,6 @@ fn session_used_by_a_batch_is_not_evicted_by_it() {
 }
 
 #[test]
-fn only_expired_sessions_make_room_during_a_rolling_upgrade() {
-    let (mut world, _) = World::with_owner(&[A, B, C]);
-    world.policy.protocol = crate::Protocol(4);
-    world.limits.sessions_max = 2;
-    world.limits.session_time_to_live = Duration::from_secs(5);
-    let owner = world.restart_and_elect();
-    let old = [(); 2].map(|()| world.session(owner));
-    let third = world.send_and_settle(owner, Transaction::default(), WriteKind::OpenSession);
-    assert_eq!(world.error(third), RequestError::Busy);
-    // Nothing is written meanwhile, and only an entry removes sessions from the table.
-    world.run(5000);
-    let new = [(); 2].map(|()| world.session(owner));
-    assert!(new.iter().all(|session| !old.contains(session)));
-    let third = world.send(owner, Transaction::default(), WriteKind::OpenSession);
-    world.run(200);
-    assert_eq!(world.error(third), RequestError::Busy);
-    for node in [A, B, C] {
-        let metadata = world.hosts[&node].engine.committed_metadata();
-        assert_eq!(metadata.len(), 3, "{node:?} keeps only two sessions and its identity record");
-    }
-}
-
-#[test]
 fn session_ids_are_unique_and_unknown_ids_are_rejected() {
     let (mut world, owner, session) = with_session();
     let wrong_term =

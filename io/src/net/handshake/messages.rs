@@ -30,9 +30,8 @@ use super::session::{Session, TAG_BYTES};
 use super::{Established, HandshakeError};
 use crate::net::credentials::Credentials;
 
-/// The version of the handshake. The packets on a link are versioned separately
-/// (`quorate_core::Protocol`), so that different releases can run in one cluster.
-pub const PROTOCOL_VERSION: u16 = 1;
+/// The version of the handshake and of the packets that follow it. Any other is refused.
+pub const PROTOCOL_VERSION: u16 = quorate_core::Protocol::CURRENT.0;
 /// The first bytes that each side sends.
 pub const MAGIC: [u8; 4] = *b"QRTN";
 /// Size of the header (magic and version), which has the same format in every version.

@@ -39,7 +39,8 @@ pub enum HandshakeError {
     /// The peer uses a different handshake version.
     #[error(
         "incompatible node protocol: the peer uses version {theirs} and this node uses version \
-         {ours}; run compatible Quorate releases"
+         {ours}; all servers of a cluster need the same one; {}",
+        quorate_core::MIGRATION_ADVICE
     )]
     VersionMismatch {
         /// The peer's version.

@@ -323,3 +323,9 @@ proptest! {
         });
     }
 }
+
+#[test]
+fn version_mismatch_says_how_to_move_the_data() {
+    let message = HandshakeError::VersionMismatch { theirs: 1, ours: PROTOCOL_VERSION }.to_string();
+    assert!(message.contains("version 1") && message.contains("`quorate backup`"), "{message}");
+}

@@ -1,7 +1,6 @@
 //! Runs client SQL under the authorizer and the resource limits.
 
 pub(crate) mod authorizer;
-pub(crate) mod compatibility;
 mod conflict;
 pub(crate) mod counters;
 pub(crate) mod describe;
@@ -13,6 +12,7 @@ pub(crate) mod pragmas;
 pub(crate) mod reader;
 pub(crate) mod results;
 pub(crate) mod savepoints;
+pub(crate) mod schema_text;
 pub(crate) mod settings;
 pub(crate) mod statement;
 pub(crate) mod temp_image;

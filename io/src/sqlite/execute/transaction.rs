@@ -10,7 +10,6 @@ use quorate_core::sql::{
 };
 use rusqlite::config::DbConfig;
 
-use super::compatibility;
 use super::conflict::kept_changes;
 use super::describe::strip_describe;
 use super::executor::Executor;
@@ -382,7 +381,6 @@ impl Executor {
             return self.statements.describe(&self.conn, sql, limits);
         }
         if let Some(alter) = AlterColumn::parse(&statement.sql) {
-            compatibility::check_statement(&statement.sql, limits.protocol)?;
             flags.schema = true;
             return self.alter_column(&alter);
         }

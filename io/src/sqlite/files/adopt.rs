@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
-use quorate_core::Protocol;
 use quorate_core::engine::{Fault, MetadataRecord};
 use quorate_core::sql::Position;
 use rusqlite::config::DbConfig;
@@ -23,7 +22,7 @@ use super::open::{
 };
 use crate::sqlite::checksum::{self, MAGIC, wal_mark::WalMark};
 use crate::sqlite::errors::{code_and_message, fault};
-use crate::sqlite::execute::{authorizer, compatibility, extensions};
+use crate::sqlite::execute::{authorizer, extensions, schema_text};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::lexer::Token;
 use crate::sqlite::replicate::schema::find_forbidden_name;
@@ -86,7 +85,7 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     }
     // The integrity check would fail on a vector index, with a less helpful message.
     check_definitions(&conn, |sql| {
-        let mut functions = compatibility::functions_of(sql);
+        let mut functions = schema_text::functions_of(sql);
         let index = functions.find(|name| name.eq_ignore_ascii_case(extensions::VECTOR_INDEX));
         index.map(extensions::vector_index_refusal)
     })?;
@@ -106,14 +105,6 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     WalMark::remove(&open::with_suffix(path, "-wal"));
     convert(path, reserved)?;
     Ok(sync(path)?)
-}
-
-/// Checks that servers with `protocol` can use the schema of an adopted file.
-///
-/// # Errors
-/// They cannot, or the file cannot be read.
-pub(crate) fn check_protocol(path: &Path, protocol: Protocol) -> Result<(), AdoptError> {
-    check_definitions(&open_standalone(path)?, |sql| compatibility::schema_refusal(sql, protocol))
 }
 
 /// Fails if `refusal` returns a reason for the SQL text of a schema object.
@@ -237,7 +228,7 @@ fn check_collations(conn: &Connection) -> Result<(), AdoptError> {
         conn.prepare("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL")?;
     for sql in statement.query_map([], |row| row.get::<_, Vec<u8>>(0))? {
         let sql = String::from_utf8_lossy(&sql?).into_owned();
-        let tokens: Vec<Token<'_>> = compatibility::significant_tokens(&sql).collect();
+        let tokens: Vec<Token<'_>> = schema_text::significant_tokens(&sql).collect();
         for pair in tokens.windows(2) {
             if let [Token::Word(first), Token::Word(last) | Token::Quoted(last)] = pair
                 && pair[0].is("collate")
@@ -325,7 +316,7 @@ fn check_schema(conn: &Connection) -> Result<(), AdoptError> {
 
 /// Checks that a virtual table uses a supported module.
 fn check_module(name: &str, sql: &str) -> Result<(), AdoptError> {
-    let module = compatibility::module_of(sql)
+    let module = schema_text::module_of(sql)
         .ok_or_else(|| format!("virtual table {name}: its module name cannot be parsed"));
     module
         .and_then(|module| authorizer::check_module(name, module))

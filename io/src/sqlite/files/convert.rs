@@ -12,7 +12,7 @@ use super::adopt::AdoptError;
 use super::open::{io_fault, with_suffix};
 use crate::snapshot::check_disk_space;
 use crate::sqlite::checksum::{self, RESERVED_BYTES};
-use crate::sqlite::execute::{compatibility, extensions};
+use crate::sqlite::execute::{extensions, schema_text};
 use crate::sqlite::ffi::collation;
 use crate::sqlite::replicate::hash::content_hash;
 use crate::sqlite::vacuum::{AutoVacuum, vacuum_into};
@@ -70,7 +70,7 @@ fn add_placeholders(conn: &Connection) -> rusqlite::Result<()> {
     };
     let known = "SELECT 1 FROM pragma_function_list WHERE name = ?1 COLLATE NOCASE";
     let mut names: Vec<&str> =
-        tables.iter().flat_map(|sql| compatibility::functions_of(sql)).collect();
+        tables.iter().flat_map(|sql| schema_text::functions_of(sql)).collect();
     names.sort_unstable();
     names.dedup();
     for name in names {

@@ -3,7 +3,7 @@
 //! Adding a constraint or a column scans the table, and the outcome can depend on the clock or on
 //! `random()`. A follower that repeated the scan could reject a committed entry. Instead it edits
 //! `sqlite_schema` as described in <https://www.sqlite.org/lang_altertable.html#otheralter>. The
-//! edit is an ordinary script, so earlier releases apply it too.
+//! edit is an ordinary script.
 
 use rusqlite::Connection;
 

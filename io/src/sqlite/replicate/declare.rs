@@ -12,7 +12,6 @@ use rusqlite::config::DbConfig;
 use super::capture::CaptureMode;
 use super::catalog::{BUMP_VERSION, RELOAD, literal};
 use crate::sqlite::errors::{ExecError, refusal};
-use crate::sqlite::execute::compatibility;
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::lexer::{Token, Tokens};
 
@@ -73,7 +72,6 @@ impl Executor {
     ) -> Result<Rows, ExecError> {
         // Compiling checks the syntax, the module and the name.
         self.statements.describe(&self.conn, &table.sql, limits)?;
-        compatibility::check_statement(&table.sql, limits.protocol)?;
         let script = table.script();
         self.as_internal(|executor| {
             if executor.has_virtual_tables {

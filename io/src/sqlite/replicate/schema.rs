@@ -14,7 +14,6 @@ use super::sequences::Sequences;
 use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::errors::{ExecError, refusal};
 use crate::sqlite::execute::authorizer::{RESERVED_PREFIX, STATISTICS, StatementInfo, is_reserved};
-use crate::sqlite::execute::compatibility;
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::pragmas::parse_bool;
 use crate::sqlite::execute::settings::Setting;
@@ -34,10 +33,6 @@ impl Executor {
         limits: &SqlLimits,
         budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
-        // Followers evaluate no part of the query in `CREATE TABLE … AS SELECT`.
-        if info.created.is_none() || !info.selects {
-            compatibility::check_statement(&statement.sql, limits.protocol)?;
-        }
         let (before, mode) = self.as_internal(|executor| {
             // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
             if executor.has_virtual_tables {

@@ -103,8 +103,8 @@ impl TableInfo {
         Ok(Self { name, rowid, columns, stored, expressions: Expressions::default(), key })
     }
 
-    /// Loads a table for change capture, with additional checks. The applier skips those checks, so
-    /// that it can still apply entries from earlier releases.
+    /// Loads a table for change capture, with additional checks. The applier skips them, because
+    /// it must apply whatever was committed.
     ///
     /// # Errors
     /// See [`TableError`].

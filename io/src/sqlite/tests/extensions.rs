@@ -1,7 +1,5 @@
 //! `REGEXP`, the percentile and vector functions, Geopoly and `dbstat`.
 
-use quorate_core::Protocol;
-
 use super::*;
 
 /// Checks an expression on the write path and on the read path.
@@ -102,8 +100,8 @@ fn nearest_vectors_are_found_in_both_spellings() {
     evaluates(&mut copies, "vector_distance_cos('[1,0]', '[0,1]')", Value::Real(1.0));
 }
 
-/// Schema changes that earlier releases could not apply or use, given a table `t(a, e)`.
-const NEW_SCHEMA: [&str; 12] = [
+/// Schema changes that use optional functions and modules, given a table `t(a, e)`.
+const EXTENDED_SCHEMA: [&str; 12] = [
     "CREATE TABLE u(a CHECK (a REGEXP 'x'), b AS (vector32('[1]')) STORED)",
     "CREATE INDEX by_text ON t(vector_extract(e))",
     "CREATE INDEX matching ON t(a) WHERE a NOT REGEXP 'y'",
@@ -121,9 +119,8 @@ const TABLE: &str = "CREATE TABLE t(a, e)";
 const INSERT: &str = "INSERT INTO t(a, e) VALUES('x', '[1,2]')";
 
 #[test]
-fn new_schema_waits_for_the_end_of_an_upgrade() {
+fn schema_that_uses_extensions_replicates() {
     let mut copies = Copies::new();
-    copies.limits.protocol = Protocol(4);
     copies.run(&[
         TABLE,
         INSERT,
@@ -133,11 +130,7 @@ fn new_schema_waits_for_the_end_of_an_upgrade() {
         "ALTER TABLE copied ADD COLUMN regexp TEXT",
         "CREATE VIRTUAL TABLE words USING fts5(a)",
     ]);
-    for sql in NEW_SCHEMA {
-        copies.rejects(&[sql], Unsupported, "earlier release (protocol 4)");
-    }
-    copies.limits.protocol = Protocol::SQL_EXTENSIONS;
-    copies.run(&NEW_SCHEMA);
+    copies.run(&EXTENDED_SCHEMA);
     copies.swap();
     copies.run(&[INSERT, "INSERT INTO u(a) VALUES('x')"]);
     copies.rejects(&["INSERT INTO u(a) VALUES('y')"], Constraint, "CHECK");
@@ -145,15 +138,10 @@ fn new_schema_waits_for_the_end_of_an_upgrade() {
 }
 
 #[test]
-fn files_with_new_schema_are_restored_after_an_upgrade() {
-    let mut copies = Copies::restored(&format!("{TABLE}; {INSERT}; {}", NEW_SCHEMA.join(";")));
+fn files_that_use_extensions_are_restored() {
+    let mut copies = Copies::restored(&format!("{TABLE}; {INSERT}; {}", EXTENDED_SCHEMA.join(";")));
     copies.run(&[INSERT, "INSERT INTO old VALUES('x')"]);
     assert_eq!(query(&copies.follower, "SELECT * FROM middle"), [[Value::Real(1.0)]]);
-    let file = copies.dir.path().join("file.db");
-    crate::sqlite::snapshot_to(copies.owner.path(), &file, |_| true).unwrap();
-    let check = |protocol| crate::sqlite::check_protocol(&file, protocol);
-    assert!(check(Protocol(4)).unwrap_err().to_string().contains("earlier release"));
-    assert_eq!(check(Protocol::SQL_EXTENSIONS), Ok(()));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! `VACUUM` and the vacuum pragmas shrink every copy and change no content.
 
-use quorate_core::Protocol;
 use quorate_core::engine::MetadataRecord;
 
 use super::*;
@@ -134,8 +133,6 @@ fn vacuum_fails_in_a_transaction_on_a_reader_and_during_an_upgrade() {
     copies.owner.rollback().unwrap();
     copies.rejects(&["VACUUM other"], SqlErrorKind::Statement, "unknown database");
     assert_eq!(read(&copies.follower, &["VACUUM"]).unwrap_err().kind, SqlErrorKind::ReadOnly);
-    copies.limits.protocol = Protocol(4);
-    copies.rejects(&["VACUUM"], Unsupported, "earlier release");
     copies.limits = SqlLimits { time_ms: 0, ..SqlLimits::default() };
     copies.rejects(&["VACUUM"], Timeout, "VACUUM timed out");
     assert!(disk_bytes(&copies.owner) > 1_000_000);

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rusqlite::Connection;
 
-use crate::sqlite::execute::compatibility::{name, significant_tokens};
+use crate::sqlite::execute::schema_text::{name, significant_tokens};
 use crate::sqlite::lexer::Token;
 
 /// A value of `PRAGMA auto_vacuum`.

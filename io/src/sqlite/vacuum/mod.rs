@@ -14,7 +14,6 @@ mod rebuild;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_core::Protocol;
 use quorate_core::engine::{Fault, SqlLimits};
 use quorate_core::sql::{ConnectionState, Rows, SqlError, SqlErrorKind, Transaction};
 use rusqlite::{Connection, ffi};
@@ -25,7 +24,6 @@ pub(crate) use self::rebuild::vacuum_into;
 use super::SqliteEngine;
 use super::checksum::damage::DamageWatch;
 use super::errors::{ExecError, fault};
-use super::execute::compatibility::upgrade_refusal;
 use super::execute::executor::Executor;
 use super::files::open::{sync_directory, with_suffix};
 
@@ -97,19 +95,14 @@ impl SqliteEngine {
             let end = batch.iter().position(|transaction| command(transaction).is_some());
             return Ok(&batch[..end.unwrap_or(batch.len())]);
         };
-        let supported = limits.protocol >= Protocol::VACUUM;
         let current = AutoVacuum::of(&self.viewer).map_err(fault)?;
         let result = match first {
-            VacuumCommand::Vacuum if !supported => {
-                let message = upgrade_refusal("VACUUM", limits.protocol);
-                Err(SqlError { kind: SqlErrorKind::Unsupported, code: 0, message, statement: 0 })
-            }
             VacuumCommand::Vacuum => {
                 self.rebuild(self.executor.vacuum.next_mode.unwrap_or(current), limits.time_ms)?
             }
             // As in SQLite, the mode of a new database changes without a VACUUM.
             VacuumCommand::SetMode(mode)
-                if supported && mode != current && is_new(&self.viewer).map_err(fault)? =>
+                if mode != current && is_new(&self.viewer).map_err(fault)? =>
             {
                 self.rebuild(mode, limits.time_ms)?
             }
@@ -228,8 +221,7 @@ fn release_pages(conn: &Connection, pages: u32) -> rusqlite::Result<bool> {
     Ok(true)
 }
 
-/// The request to followers. It is encoded as a script that holds only a comment, so releases
-/// that predate it ignore it.
+/// The request to followers. It is encoded as a script that holds only a comment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum VacuumEffect {
     /// Rebuild the file with this mode, after the commit.

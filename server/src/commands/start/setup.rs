@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_core::NodeConfig;
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
 use quorate_core::shard::ShardLimits;
-use quorate_core::{NodeConfig, Protocol};
 use quorate_io::backup::BackupStore;
 use quorate_io::config::{
     ConfigError, DatabaseConfig, Hazelcast, Level, Secret, Settings, Variables,
@@ -93,7 +93,6 @@ pub(super) fn prepare(args: &Start) -> Result<StartupConfig, Failure> {
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
         timings: settings.timings.clone(),
-        protocol: Protocol::NEWEST,
         sqlite_version: quorate_io::sqlite::sqlite_version(),
         import_target: None,
         join: args.membership.join_options(),

@@ -15,7 +15,7 @@ use quorate_core::node::StuckShard;
 use quorate_core::shard::Upload;
 use quorate_core::sql::{Consistency, Op, Reply, RequestError, SqlRequest, Transaction, Value};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{ConfigVersion, NodeId, Protocol};
+use quorate_core::{ConfigVersion, NodeId};
 use quorate_io::snapshot::UploadFile;
 use quorate_io::sqlite::AdoptError;
 use serde::Deserialize;
@@ -52,7 +52,7 @@ pub(crate) async fn restore(
         Err((code, problem)) => return error_response(code, &problem),
     };
     let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
-    let file = match receive_upload(file, body, oldest_protocol(&app, &database, &shard)).await {
+    let file = match receive_upload(file, body).await {
         Ok(file) => file,
         Err(refusal) => return refusal,
     };
@@ -107,22 +107,9 @@ async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
     rows.first().is_none_or(|result| result.rows != [[Value::Integer(0)]])
 }
 
-/// The oldest protocol among the servers that hold a copy of the shard.
-fn oldest_protocol(app: &App, database: &str, shard: &str) -> Protocol {
-    let oldest = app.handle.configuration().and_then(|config| {
-        let holders = config.shard(database, shard)?.shard.copies.keys();
-        holders.filter_map(|node| Some(config.last_incarnation(*node)?.protocol)).min()
-    });
-    oldest.unwrap_or(Protocol::NEWEST)
-}
-
 /// Writes the body to `file` and validates it. If the disk is full, the rest of the body is still
 /// read, so that the client receives the error.
-async fn receive_upload(
-    mut file: UploadFile,
-    body: Body,
-    protocol: Protocol,
-) -> Result<UploadFile, Response> {
+async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
     let mut parts = body.into_data_stream();
     let (mut buffered, mut write_fault): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
     let mut length = 0;
@@ -150,9 +137,7 @@ async fn receive_upload(
         let reason = format!("cannot store the upload: {fault}");
         return Err(rejected(StatusCode::INSUFFICIENT_STORAGE, reason));
     }
-    let (checked, file) =
-        run_blocking(move || (file.check().and_then(|()| file.check_protocol(protocol)), file))
-            .await?;
+    let (checked, file) = run_blocking(move || (file.check(), file)).await?;
     checked.map(|()| file).map_err(|error| match error {
         AdoptError::Failed(_) => rejected(StatusCode::INSUFFICIENT_STORAGE, error),
         _ => rejected(StatusCode::UNPROCESSABLE_ENTITY, error),

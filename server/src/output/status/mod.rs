@@ -160,11 +160,8 @@ fn last_seen(server: &ServerView) -> String {
 }
 
 fn marks(server: &ServerView) -> String {
-    let marks = [
-        server.coordinator.then_some("coordinator"),
-        server.tie_breaker.then_some("tie-breaker"),
-        server.older_release.then_some("older release"),
-    ];
+    let marks =
+        [server.coordinator.then_some("coordinator"), server.tie_breaker.then_some("tie-breaker")];
     marks.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 

@@ -26,7 +26,6 @@ pub(super) fn server(name: &str, port: u16, status: ServerHealth) -> ServerView 
         tie_breaker: name == "db2",
         answering: name == "db1",
         heard_ms: (name == "db2").then_some(42),
-        older_release: name == "db3",
     }
 }
 
@@ -79,7 +78,6 @@ fn each_server_has_one_line_with_its_marks() {
     assert!(line("db1").contains("coordinator") && line("db1").contains("(self)"));
     assert!(line("db2").contains("tie-breaker") && line("db2").contains("42 ms ago"));
     assert!(line("db3").contains("AWAY") && line("db3").contains("never"));
-    assert!(line("db3").contains("older release"));
     assert!(!text.contains('\u{1b}'), "no escape sequences where there is no terminal");
 }
 

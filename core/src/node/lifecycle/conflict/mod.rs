@@ -31,7 +31,6 @@ use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::node::context::view;
 use crate::node::peers::admission;
 use crate::node::{ArchivedShard, CommandError, Node, Output, State};
-use crate::protocol::Protocol;
 use crate::transfer::CopyCall;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode, Packet};
 
@@ -53,9 +52,6 @@ pub enum MergeError {
     /// Only a voter can become the coordinator.
     #[error("this server does not vote; run the command on a master")]
     NotVoter,
-    /// A server does not speak [`Protocol::MERGE`].
-    #[error("a server runs an older release; upgrade both clusters and try again")]
-    OlderRelease,
     /// An operator requested the merge on both sides.
     #[error("the other cluster is being merged into this one; run the command on one side only")]
     Opposed,
@@ -69,11 +65,6 @@ pub enum MergeError {
 
 fn has_ended(record: Option<Absorption>) -> bool {
     matches!(record, Some(Absorption::Done | Absorption::Abandoned))
-}
-
-fn is_upgraded(config: &Configuration) -> bool {
-    let mut servers = config.servers.values();
-    servers.all(|s| s.incarnation.is_some_and(|inc| inc.protocol >= Protocol::MERGE))
 }
 
 impl Node {
@@ -96,7 +87,7 @@ impl Node {
         let config = self.cluster_config.clone().filter(|_| self.state != State::Leaving);
         let config = config.ok_or(not_member.clone())?;
         let other = self.remote_clusters().remove(&into).ok_or(MergeError::Unreachable)?;
-        let (coordinator, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
+        let (_, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
         let no_quorum = self.no_quorum().filter(|quorum| !quorum.missing.is_empty());
         let abandoned = no_quorum.is_some() && other.our_status == Some(Absorption::Abandoned);
         if abandoned {
@@ -117,21 +108,13 @@ impl Node {
         if !self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(self.id())) {
             return Err(MergeError::NotVoter.into());
         }
-        if !is_upgraded(&config) || !self.can_merge_with(coordinator) {
-            return Err(MergeError::OlderRelease.into());
-        }
-        Ok(())
-    }
 
-    /// False if this node or `peer` is known to run a release without [`Protocol::MERGE`].
-    fn can_merge_with(&self, peer: NodeId) -> bool {
-        let remote = self.links.hello(peer).map(|hello| hello.incarnation.protocol);
-        self.config.protocol >= Protocol::MERGE && remote.is_none_or(|p| p >= Protocol::MERGE)
+        Ok(())
     }
 
     /// Returns whether the message was sent.
     fn send_merge(&mut self, peer: NodeId, message: MergeMessage) -> bool {
-        let link = self.links.usable(peer).filter(|_| self.can_merge_with(peer));
+        let link = self.links.usable(peer);
         if let Some(link) = link {
             self.send_packet(link, &Packet::Merge(message));
         }
@@ -157,11 +140,7 @@ impl Node {
                 self.merge.resolver.on_summary(self.now, from, id, summary);
             }
             MergeMessage::Readmit { version } => {
-                if version == config.version
-                    && cluster != config.cluster
-                    && self.is_coordinator()
-                    && is_upgraded(&config)
-                {
+                if version == config.version && cluster != config.cluster && self.is_coordinator() {
                     let command = if config.servers.contains_key(&from) {
                         // The sender left by `recover --unsafe`, and its old entry blocks its name.
                         ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
@@ -235,12 +214,9 @@ impl Node {
     fn summarize(&self, config: &Configuration, other: ClusterId) -> ClusterSummary {
         let resolver = &self.merge.resolver;
         let all_online = config.servers.values().all(|s| s.status == ServerStatus::Online);
-        let upgraded = is_upgraded(config);
         let mode = if resolver.requested(self.now) == Some(other) {
             MergeMode::Requested
-        } else if !self.config.join.auto_archive
-            || (config.servers.len() > 1 && !(all_online && upgraded))
-        {
+        } else if !self.config.join.auto_archive || (config.servers.len() > 1 && !all_online) {
             MergeMode::Disabled
         } else if config.never_had_other_members() && resolver.met_during_startup(self.now, other) {
             MergeMode::Starting { targeted: self.is_join_target(other) }
@@ -261,7 +237,6 @@ impl Node {
             cluster: config.cluster,
             version: config.version,
             servers: servers.collect(),
-            upgraded,
             mode,
             databases: databases.collect(),
         }
@@ -295,7 +270,7 @@ impl Node {
                 || has_ended(config.absorbed.get(&other.cluster).copied());
             self.state == State::Member
                 && other.databases > 0
-                && other.coordinator.is_some_and(|(node, _)| self.can_merge_with(node))
+                && other.coordinator.is_some()
                 && !config.reservations.contains_key(&other.cluster)
                 && requested
                     .map_or(!ended && !config.databases.is_empty(), |into| into == other.cluster)
@@ -344,18 +319,13 @@ impl Node {
         check_compatible(config, remote)?;
         let (me, cluster) = (self.id(), other.cluster);
         if has_ended(other.our_status) || remote.servers.iter().any(|(id, ..)| *id == me) {
-            if !remote.upgraded {
-                return Err(MergeError::OlderRelease);
-            }
             if let Some((coordinator, _)) = other.coordinator {
                 self.send_merge(coordinator, MergeMessage::Readmit { version: other.version });
             }
             return Ok(false);
         }
         let is_missing = |copy: Option<&CopyStatus>| copy != Some(&CopyStatus::Online);
-        let step = if config.absorbed.get(&cluster) == Some(&Absorption::Done)
-            && is_upgraded(config)
-        {
+        let step = if config.absorbed.get(&cluster) == Some(&Absorption::Done) {
             ConfigCommand::Readmit { cluster }
         } else if let Some(node) = config.servers.keys().copied().find(|node| *node != me) {
             let missing = config.shards().find(|shard| is_missing(shard.shard.copies.get(&me)));

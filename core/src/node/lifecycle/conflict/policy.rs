@@ -123,7 +123,6 @@ mod tests {
                         cluster: ClusterId(id),
                         version: ConfigVersion(1),
                         servers: vec![server.clone(); servers],
-                        upgraded: true,
                         mode,
                         databases: vec![database],
                     });

@@ -331,7 +331,6 @@ mod tests {
             cluster,
             version: ConfigVersion(1),
             servers: servers.collect(),
-            upgraded: true,
             mode: MergeMode::Established,
             databases: databases.collect(),
         }

@@ -6,7 +6,6 @@ use super::{SqlLocation, SqlRequester, SqlRouter};
 use crate::ids::{CommandId, LinkId, LogId};
 use crate::node::Output;
 use crate::node::context::Context;
-use crate::protocol::Protocol;
 use crate::shard::{PROGRESS_GRACE, RequestId};
 use crate::wire::Packet;
 
@@ -23,9 +22,7 @@ impl SqlRouter {
 
     /// Handles progress of a request that was forwarded on `link`.
     pub(crate) fn on_peer_progress(&mut self, cx: &mut Context, link: LinkId, id: u64) {
-        if !self.relay_progress(cx, RequestId(id), SqlLocation::Remote(link))
-            && cx.links.supports(link, Protocol::SQL_PROGRESS)
-        {
+        if !self.relay_progress(cx, RequestId(id), SqlLocation::Remote(link)) {
             cx.send_packet(link, &Packet::SqlCancel { id });
         }
     }
@@ -56,11 +53,7 @@ impl SqlRouter {
         match pending.requester {
             SqlRequester::Local { id, .. } => cx.out.push_back(Output::SqlProgress { id }),
             SqlRequester::Peer { link, .. } if !cx.links.all.contains_key(&link) => return false,
-            SqlRequester::Peer { link, id } => {
-                if cx.links.supports(link, Protocol::SQL_PROGRESS) {
-                    cx.send_packet(link, &Packet::SqlProgress { id });
-                }
-            }
+            SqlRequester::Peer { link, id } => cx.send_packet(link, &Packet::SqlProgress { id }),
         }
         true
     }
@@ -72,7 +65,7 @@ impl SqlRouter {
         };
         match pending.location {
             Some(SqlLocation::Local) => cancel_locally(cx, pending.log, *id),
-            Some(SqlLocation::Remote(link)) if cx.links.supports(link, Protocol::SQL_PROGRESS) => {
+            Some(SqlLocation::Remote(link)) if cx.links.all.contains_key(&link) => {
                 cx.send_packet(link, &Packet::SqlCancel { id: id.0 });
             }
             Some(SqlLocation::Remote(_)) | None => {}

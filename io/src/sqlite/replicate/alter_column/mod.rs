@@ -3,7 +3,7 @@
 //! libSQL only replaces the column's text in the schema. Rows and indexes that no longer fit it
 //! would behave differently depending on their physical form, which varies between copies. The
 //! statement therefore becomes a script that also rewrites them. The owner runs that script with a
-//! follower's settings and replicates it, so earlier releases apply it too.
+//! follower's settings and replicates it.
 
 mod syntax;
 

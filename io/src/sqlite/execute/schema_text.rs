@@ -1,60 +1,14 @@
-//! Refuses schema that a server of an earlier release could not use, while one holds the shard.
-//!
-//! Releases before [`Protocol::SQL_EXTENSIONS`] bundle the same version of SQLite, but lack some
-//! functions and modules. Such a server could not apply the statement, or later the rows of the
-//! table. The check reads the SQL text, because SQLite does not resolve the functions of a view, a
-//! trigger or an added column when it creates them.
+//! Finds the modules and functions that a schema statement names. It reads the SQL text, because
+//! SQLite does not resolve the functions of a view, a trigger or an added column when it creates
+//! them.
 
-use quorate_core::Protocol;
-use quorate_core::sql::SqlErrorKind;
-
-use super::extensions;
-use crate::sqlite::errors::{ExecError, refusal};
 use crate::sqlite::lexer::{Token, Tokens};
 
-/// The modules that all releases support.
-const EARLIER_MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
-/// The functions of `SQLITE_ENABLE_PERCENTILE`.
-const PERCENTILES: [&str; 4] = ["median", "percentile", "percentile_cont", "percentile_disc"];
 /// Reserved words after which a name is that of a table, an index or a column.
 const BEFORE_NAMES: [&str; 7] = ["add", "exists", "index", "into", "references", "table", "to"];
 /// The same for pairs of words, of which the second could also be the name of a column.
 const PAIRS_BEFORE_NAMES: [[&str; 2]; 4] =
     [["add", "column"], ["create", "view"], ["drop", "column"], ["rename", "column"]];
-
-/// Fails if the schema statement `sql` needs a later protocol than `protocol`.
-pub(crate) fn check_statement(sql: &str, protocol: Protocol) -> Result<(), ExecError> {
-    schema_refusal(sql, protocol)
-        .map_or(Ok(()), |reason| Err(refusal(SqlErrorKind::Unsupported, reason)))
-}
-
-/// The error message if the schema statement `sql` needs a later protocol than `protocol`.
-pub(crate) fn schema_refusal(sql: &str, protocol: Protocol) -> Option<String> {
-    if protocol >= Protocol::SQL_EXTENSIONS {
-        return None;
-    }
-    let module = module_of(sql)
-        .filter(|module| !EARLIER_MODULES.iter().any(|known| module.eq_ignore_ascii_case(known)));
-    let feature = match module {
-        Some(module) => format!("the module {module}"),
-        None => format!("a schema that uses {}()", functions_of(sql).find(|name| is_new(name))?),
-    };
-    Some(upgrade_refusal(&feature, protocol))
-}
-
-/// The error message for a `feature` that a server with `protocol` lacks.
-pub(crate) fn upgrade_refusal(feature: &str, protocol: Protocol) -> String {
-    format!(
-        "{feature} is refused while a server of an earlier release (protocol {protocol}) holds a \
-         copy of the shard; no changes were made. Finish the upgrade, or use `quorate server \
-         remove` for a server that will not return"
-    )
-}
-
-fn is_new(function: &str) -> bool {
-    let name = function.to_ascii_lowercase();
-    extensions::provides(&name) || PERCENTILES.contains(&&*name) || name.starts_with("geopoly_")
-}
 
 /// The module that a `CREATE VIRTUAL TABLE` statement names.
 pub(crate) fn module_of(sql: &str) -> Option<&str> {
