@@ -251,7 +251,7 @@ impl Shard {
         if bytes > effects.len() as u64 {
             self.start_run(batch, effects);
         } else {
-            self.propose_batch(batch, |records| entry::encode(records, &effects));
+            self.propose_batch(batch, |time, records| entry::encode(time, records, &effects));
         }
     }
 

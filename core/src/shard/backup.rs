@@ -1,8 +1,6 @@
 //! The shard's part in continuous backup: commit times, log retention and reading old entries.
 
-use bytes::Bytes;
-
-use super::{Shard, entry};
+use super::Shard;
 use crate::backup::Stamp;
 use crate::ids::Index;
 use crate::raft::{Entry, UnreadableEntry};
@@ -50,12 +48,8 @@ impl Shard {
         self.raft.take_backup_entries()
     }
 
-    /// Adds the commit time to an entry that is about to be proposed, if the shard is backed up and
-    /// all of its servers can read the result.
-    pub(super) fn with_commit_time(&self, data: Bytes) -> Bytes {
-        match self.backup.wall {
-            Some(wall) if self.policy.protocol >= Protocol::BACKUP => entry::timed(wall, &data),
-            _ => data,
-        }
+    /// The commit time of an entry that is about to be proposed, if the shard is backed up.
+    pub(super) fn commit_time(&self) -> Option<Stamp> {
+        self.backup.wall
     }
 }

@@ -117,9 +117,9 @@ impl Shard {
         if caught_up && copy_index < index && index <= applied && self.raft.is_established_leader()
         {
             sometimes!(UnreadableEntrySkipped);
-            let empty_batch = entry::encode(&SessionRecords::default(), &Bytes::new());
+            let empty_batch = entry::encode(self.commit_time(), &SessionRecords::default(), &[]);
             // If the proposal fails, the peer will ask again.
-            let _proposed = self.raft.propose(self.with_commit_time(empty_batch));
+            let _proposed = self.raft.propose(empty_batch);
         }
         self.drive();
     }

@@ -1,31 +1,31 @@
-//! Encoding of shard log entries. The first byte gives the kind of entry.
+//! Encoding of shard log entries: a [`Header`], followed by the effects if the kind has any.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::types::{SessionRecords, StageId, VerifyMark};
 use crate::backup::Stamp;
-use crate::ids::{Index, Term};
-use crate::time::WallTime;
+use crate::ids::Index;
 
-/// The effects of a batch of transactions.
-const EFFECTS: u8 = 1;
-/// A verification mark: its term and number, each a little-endian `u64`. Changes no content.
-const MARK: u8 = 2;
-/// A restore from a staged file: the stage's term and number, encoded like a mark.
-const RESTORE: u8 = 3;
-/// Like [`EFFECTS`], but the effects are preceded by session records and their length, a
-/// little-endian `u32`.
-const SESSIONS: u8 = 4;
-/// A part of a large transaction's effects, preceded by its number in the run, a little-endian
-/// `u64`. Changes no content by itself.
-const CHUNK: u8 = 5;
-/// Commits a run of chunks: its [`RunSummary`] and the session records.
-const COMMIT: u8 = 6;
-/// A prefix for an entry that changes the content: its commit time, a little-endian `u64`.
-const TIMED: u8 = 16;
-/// Like [`TIMED`], if clocks disagree: the most plausible, the earliest and the latest time.
-const TIMED_IN_DOUBT: u8 = 17;
+/// The start of every entry. The kind and the time can be read without the session records.
+#[derive(Serialize, Deserialize)]
+struct Header<Records> {
+    kind: Kind,
+    /// See [`commit_time`].
+    time: Option<Stamp>,
+    /// `None` if the entry changes no session.
+    sessions: Option<Records>,
+}
+
+/// What an entry does. See [`EntryContent`].
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Kind {
+    Effects,
+    Mark(VerifyMark),
+    Restore(StageId),
+    Chunk(u64),
+    Commit(RunSummary),
+}
 
 /// Identifies a run of chunk entries and their content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,139 +65,82 @@ pub(super) enum EntryContent {
     Commit(RunSummary, SessionRecords),
 }
 
+fn assemble(
+    kind: Kind,
+    time: Option<Stamp>,
+    records: Option<&SessionRecords>,
+    effects: &[u8],
+) -> Bytes {
+    let header = Header { kind, time, sessions: records.filter(|records| !records.is_empty()) };
+    let header = postcard::to_allocvec(&header);
+    let header = header.unwrap_or_else(|e| unreachable!("a header always encodes: {e}"));
+    [&header[..], effects].concat().into()
+}
+
 /// Encodes a batch's session records and effects.
-pub(super) fn encode(records: &SessionRecords, effects: &Bytes) -> Bytes {
-    if records.is_empty() {
-        return [&[EFFECTS], &effects[..]].concat().into();
-    }
-    let records = encode_records(records);
-    let length = u32::try_from(records.len());
-    let length =
-        length.unwrap_or_else(|_| unreachable!("the responses in an entry are bounded in size"));
-    [&[SESSIONS], &length.to_le_bytes()[..], &records, effects].concat().into()
+pub(super) fn encode(time: Option<Stamp>, records: &SessionRecords, effects: &[u8]) -> Bytes {
+    assemble(Kind::Effects, time, Some(records), effects)
 }
 
-/// Encodes session records. Earlier releases reject evictions as trailing bytes.
-fn encode_records(records: &SessionRecords) -> Vec<u8> {
-    let encoded = match records.evicted.is_empty() {
-        true => postcard::to_allocvec(records),
-        false => postcard::to_allocvec(&(records, &records.evicted)),
-    };
-    encoded.unwrap_or_else(|e| unreachable!("records always encode: {e}"))
-}
-
-/// Decodes session records that fill all of `data`.
-fn decode_records(data: &[u8]) -> Option<SessionRecords> {
-    let (mut records, mut rest): (SessionRecords, _) = postcard::take_from_bytes(data).ok()?;
-    if !rest.is_empty() {
-        (records.evicted, rest) = postcard::take_from_bytes(rest).ok()?;
-    }
-    rest.is_empty().then_some(records)
-}
-
-/// Decodes the body of a [`SESSIONS`] entry.
-fn decode_with_sessions(data: &Bytes) -> Option<EntryContent> {
-    let (length, rest) = data.split_first_chunk::<4>()?;
-    let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-    let records = decode_records(rest.get(..length)?)?;
-    Some(EntryContent::Effects(records, data.slice(4 + length..)))
+/// Encodes a batch that has only effects.
+#[must_use]
+pub fn effects_entry(effects: &[u8]) -> Bytes {
+    assemble(Kind::Effects, None, None, effects)
 }
 
 /// Encodes a chunk entry.
 pub(super) fn chunk(number: u64, effects: &[u8]) -> Bytes {
-    [&[CHUNK][..], &number.to_le_bytes(), effects].concat().into()
+    assemble(Kind::Chunk(number), None, None, effects)
 }
 
 /// Encodes the commit entry of a run.
-pub(super) fn commit(run: RunSummary, records: &SessionRecords) -> Bytes {
-    let summary = postcard::to_extend(&run, vec![COMMIT]);
-    let summary = summary.unwrap_or_else(|e| unreachable!("summaries always encode: {e}"));
-    [summary, encode_records(records)].concat().into()
+pub(super) fn commit(time: Option<Stamp>, run: RunSummary, records: &SessionRecords) -> Bytes {
+    assemble(Kind::Commit(run), time, Some(records), &[])
 }
 
 /// Encodes a verification mark.
 pub(super) fn mark(mark: VerifyMark) -> Bytes {
-    encode_id(MARK, mark.term, mark.number)
+    assemble(Kind::Mark(mark), None, None, &[])
 }
 
 /// Encodes a restore entry.
-pub(super) fn restore(stage: StageId) -> Bytes {
-    encode_id(RESTORE, stage.term, stage.number)
+#[must_use]
+pub fn restore_entry(time: Option<Stamp>, stage: StageId) -> Bytes {
+    assemble(Kind::Restore(stage), time, None, &[])
 }
 
-fn encode_id(kind: u8, term: Term, number: u64) -> Bytes {
-    [&[kind][..], &term.0.to_le_bytes(), &number.to_le_bytes()].concat().into()
-}
-
-fn decode_id(rest: &[u8]) -> Option<(Term, u64)> {
-    let (term, number) = rest.split_first_chunk()?;
-    Some((Term(u64::from_le_bytes(*term)), u64::from_le_bytes(number.try_into().ok()?)))
-}
-
-/// Prefixes an encoded entry with its commit time.
-pub(super) fn timed(stamp: Stamp, data: &Bytes) -> Bytes {
-    let times = [stamp.time, stamp.earliest, stamp.latest].map(|time| time.0.to_le_bytes());
-    match stamp.is_certain() {
-        true => [&[TIMED], &times[0][..], data].concat().into(),
-        false => [&[TIMED_IN_DOUBT], times.as_flattened(), data].concat().into(),
-    }
+/// The first two fields of the header.
+fn kind_and_time(data: &[u8]) -> Option<(Kind, Option<Stamp>)> {
+    postcard::take_from_bytes(data).ok().map(|(fields, _)| fields)
 }
 
 /// The time at which the owner finished the entry's transactions and appended it. Present only if
 /// the shard was being backed up.
 #[must_use]
 pub fn commit_time(data: &Bytes) -> Option<Stamp> {
-    time_prefix(data).map(|(stamp, _)| stamp)
-}
-
-/// The commit time, and the length of the prefix that holds it.
-fn time_prefix(data: &[u8]) -> Option<(Stamp, usize)> {
-    let (kind, rest) = data.split_first()?;
-    let time = |bytes: &[u8; 8]| WallTime(u64::from_le_bytes(*bytes));
-    match (*kind, rest.as_chunks().0) {
-        (TIMED, [only, ..]) => Some((Stamp::certain(time(only)), 1 + 8)),
-        (TIMED_IN_DOUBT, [best, min, max, ..]) => {
-            Some((Stamp { time: time(best), earliest: time(min), latest: time(max) }, 1 + 3 * 8))
-        }
-        _ => None,
-    }
-}
-
-/// The entry without its commit time.
-fn untimed(data: &Bytes) -> Bytes {
-    data.slice(time_prefix(data).map_or(0, |(_, len)| len)..)
+    kind_and_time(data)?.1
 }
 
 /// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
 pub(super) fn decode(data: &Bytes) -> Option<EntryContent> {
-    let data = untimed(data);
-    match data.first() {
-        Some(&EFFECTS) => Some(EntryContent::Effects(SessionRecords::default(), data.slice(1..))),
-        Some(&SESSIONS) => decode_with_sessions(&data.slice(1..)),
-        Some(&MARK) => {
-            let (term, number) = decode_id(data.get(1..)?)?;
-            Some(EntryContent::Mark(VerifyMark { term, number }))
+    let (header, rest): (Header<SessionRecords>, _) = postcard::take_from_bytes(data).ok()?;
+    let effects = data.slice(data.len() - rest.len()..);
+    Some(match (header.kind, header.sessions, effects.is_empty()) {
+        (Kind::Effects, records, _) => EntryContent::Effects(records.unwrap_or_default(), effects),
+        (Kind::Chunk(number), None, _) => EntryContent::Chunk(number, effects),
+        (Kind::Commit(run), records, true) => {
+            EntryContent::Commit(run, records.unwrap_or_default())
         }
-        Some(&RESTORE) => {
-            let (term, number) = decode_id(data.get(1..)?)?;
-            Some(EntryContent::Restore(StageId { term, number }))
-        }
-        Some(&CHUNK) => {
-            let number = u64::from_le_bytes(*data.get(1..)?.first_chunk()?);
-            Some(EntryContent::Chunk(number, data.slice(9..)))
-        }
-        Some(&COMMIT) => {
-            let (run, records) = postcard::take_from_bytes(data.get(1..)?).ok()?;
-            Some(EntryContent::Commit(run, decode_records(records)?))
-        }
-        _ => None,
-    }
+        (Kind::Mark(mark), None, true) => EntryContent::Mark(mark),
+        (Kind::Restore(stage), None, true) => EntryContent::Restore(stage),
+        _ => return None,
+    })
 }
 
 /// Whether an entry is a chunk of a large transaction. Chunks never become a copy's position.
 #[must_use]
 pub fn is_chunk(data: &Bytes) -> bool {
-    data.first() == Some(&CHUNK)
+    matches!(kind_and_time(data), Some((Kind::Chunk(_), _)))
 }
 
 /// Whether an entry is a verification mark. Marks never become a copy's position.
@@ -218,13 +161,7 @@ pub fn effects(data: &Bytes) -> Option<Bytes> {
 /// The session records in an entry, if it has any.
 #[must_use]
 pub fn records(data: &Bytes) -> Option<SessionRecords> {
-    let has_records = matches!(untimed(data).first(), Some(&(SESSIONS | COMMIT)));
-    match has_records.then(|| decode(data)).flatten()? {
-        EntryContent::Effects(records, _) | EntryContent::Commit(_, records) => {
-            Some(records).filter(|records| !records.is_empty())
-        }
-        _ => None,
-    }
+    postcard::take_from_bytes::<Header<SessionRecords>>(data).ok()?.0.sessions
 }
 
 /// The staged file that an entry restores, if it is a restore entry.
@@ -239,6 +176,8 @@ pub fn restored_stage(data: &Bytes) -> Option<StageId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::Term;
+    use crate::time::WallTime;
 
     #[test]
     fn entries_round_trip_and_unknown_formats_decode_to_none() {
@@ -250,19 +189,18 @@ mod tests {
             [(&none, &bytes), (&some, &bytes), (&some, &Bytes::new()), (&evicting, &bytes)]
         {
             let expected = EntryContent::Effects(records.clone(), effects.clone());
-            assert_eq!(decode(&encode(records, effects)), Some(expected));
+            assert_eq!(decode(&encode(None, records, effects)), Some(expected));
             let run = RunSummary::starting_at(Index(3));
             let expected = EntryContent::Commit(run, records.clone());
-            assert_eq!(decode(&commit(run, records)), Some(expected));
+            assert_eq!(decode(&commit(None, run, records)), Some(expected));
         }
-        assert_eq!(encode_records(&some), [5, 2, 7, 8, 0], "the released encoding");
-        let encoded = encode(&some, &bytes);
+        let encoded = encode(None, &some, &bytes);
         assert_eq!(records(&encoded), Some(some.clone()));
-        assert_eq!(records(&encode(&none, &bytes)), None);
+        assert_eq!(records(&encode(None, &none, &bytes)), None);
         assert_eq!(decode(&encoded.slice(..6)), None, "a truncated entry must not decode");
         let certain = Stamp::certain(WallTime(9));
         for stamp in [certain, Stamp { earliest: WallTime(1), latest: WallTime(12), ..certain }] {
-            let with_time = timed(stamp, &encoded);
+            let with_time = encode(Some(stamp), &some, &bytes);
             assert_eq!((commit_time(&with_time), commit_time(&encoded)), (Some(stamp), None));
             assert_eq!(decode(&with_time), decode(&encoded));
             assert_eq!(records(&with_time), Some(some.clone()));
@@ -272,12 +210,12 @@ mod tests {
         assert!(is_mark(&mark(verify_mark)) && !is_mark(&encoded));
         assert_eq!(effects(&mark(verify_mark)), None);
         let stage = StageId { term: Term(7), number: 3 };
-        assert_eq!(decode(&restore(stage)), Some(EntryContent::Restore(stage)));
-        assert_eq!(effects(&restore(stage)), None);
-        assert_eq!(restored_stage(&restore(stage)), Some(stage));
+        assert_eq!(decode(&restore_entry(None, stage)), Some(EntryContent::Restore(stage)));
+        assert_eq!(effects(&restore_entry(None, stage)), None);
+        assert_eq!(restored_stage(&restore_entry(None, stage)), Some(stage));
         assert_eq!(restored_stage(&mark(verify_mark)), None);
         let longer = [&mark(verify_mark)[..], &[0]].concat();
-        for invalid in [vec![], vec![5, 1], vec![MARK, 1], vec![RESTORE, 1], longer] {
+        for invalid in [vec![], vec![5, 1], vec![1, 1], vec![2, 1], longer] {
             assert_eq!(decode(&Bytes::from(invalid)), None);
         }
     }

@@ -135,7 +135,7 @@ mod tests {
     fn commit(first: u64, chunks: &[&[u8]]) -> Payload {
         let mut run = RunSummary::starting_at(Index(first));
         chunks.iter().for_each(|bytes| run.add(bytes));
-        Payload::Data(entry::commit(run, &SessionRecords::default()))
+        Payload::Data(entry::commit(None, run, &SessionRecords::default()))
     }
 
     /// Decodes entries, given with their terms, from index 1 and returns the last result.
@@ -157,8 +157,8 @@ mod tests {
 
     #[test]
     fn other_content_or_another_term_abandons_a_run() {
-        let batch = Payload::Data(entry::encode(&SessionRecords::default(), &Bytes::new()));
-        let restore = Payload::Data(entry::restore(StageId::default()));
+        let batch = Payload::Data(entry::effects_entry(&[]));
+        let restore = Payload::Data(entry::restore_entry(None, StageId::default()));
         for next in [(2, Payload::Empty), (1, batch), (1, restore), (1, chunk(0)), (1, chunk(2))] {
             assert!(last(&[(1, chunk(0)), next.clone()]).unwrap().abandons_run, "{next:?}");
         }

@@ -58,7 +58,9 @@ pub use api::{
     CopyHash, EngineCall, EngineCallKind, EngineResponse, Read, RequestId, ShardLimits,
     ShardPolicy, SnapshotAccess, StaticOwner, Supervision, Write,
 };
-pub use entry::{commit_time, effects, is_chunk, is_mark, records, restored_stage};
+pub use entry::{
+    commit_time, effects, effects_entry, is_chunk, is_mark, records, restore_entry, restored_stage,
+};
 pub use identity::CopyIdentity;
 pub use interactive::{TransactionStep, deferred_begin};
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};

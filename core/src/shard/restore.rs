@@ -144,20 +144,19 @@ impl Shard {
         if leads && (busy || self.raft.membership().is_joint()) {
             return;
         }
-        let proposed =
-            match leads {
-                true if self.sealed => Err(RequestError::Busy),
-                false => Err(self.not_owner()),
-                true if !self.is_restore_quorum(&request.holders) => Err(RequestError::NotStaged(
-                    "the shard's membership changed during staging".to_owned(),
-                )),
-                true => self.raft.propose(self.with_commit_time(entry::restore(stage))).map_err(
-                    |error| match error {
-                        ProposeError::NotLeader | ProposeError::Transferring => self.not_owner(),
-                        ProposeError::Busy | ProposeError::TooLarge => RequestError::Busy,
-                    },
-                ),
-            };
+        let proposed = match leads {
+            true if self.sealed => Err(RequestError::Busy),
+            false => Err(self.not_owner()),
+            true if !self.is_restore_quorum(&request.holders) => Err(RequestError::NotStaged(
+                "the shard's membership changed during staging".to_owned(),
+            )),
+            true => self.raft.propose(entry::restore_entry(self.commit_time(), stage)).map_err(
+                |error| match error {
+                    ProposeError::NotLeader | ProposeError::Transferring => self.not_owner(),
+                    ProposeError::Busy | ProposeError::TooLarge => RequestError::Busy,
+                },
+            ),
+        };
         let state = match proposed {
             Ok((index, term)) => RestoreState::Proposed(Position { index, term }),
             Err(error) => RestoreState::Refused(error),

@@ -143,7 +143,7 @@ impl Shard {
             }
         }
         batch.bytes = 0;
-        self.propose_batch(batch, |records| entry::encode(records, &Bytes::new()));
+        self.propose_batch(batch, |time, records| entry::encode(time, records, &[]));
     }
 
     /// Handles the next chunk from the engine's spool.
@@ -206,7 +206,7 @@ impl Shard {
     fn propose_run_commit(&mut self, summary: RunSummary) {
         let own_start = self.runs.own_start;
         let Some(batch) = self.take_outgoing_run() else { return };
-        self.propose_batch(batch, |records| entry::commit(summary, records));
+        self.propose_batch(batch, |time, records| entry::commit(time, summary, records));
         self.runs.own_start = own_start.filter(|_| self.writer.open.is_some());
     }
 
@@ -256,9 +256,11 @@ impl Shard {
             && self.apply_state.next > self.raft.last_index()
         {
             // If the proposal fails, a later call tries again.
-            let _proposed = self.raft.propose(
-                self.with_commit_time(entry::encode(&SessionRecords::default(), &Bytes::new())),
-            );
+            let _proposed = self.raft.propose(entry::encode(
+                self.commit_time(),
+                &SessionRecords::default(),
+                &[],
+            ));
         }
     }
 

@@ -240,9 +240,7 @@ pub struct SessionRecords {
     pub opened: Vec<u64>,
     /// The session requests executed in the entry's batch.
     pub executed: Vec<ExecutedRequest>,
-    /// The keys of the sessions that the entry removes to make room for those that it opens. They
-    /// are encoded after the other fields, and only if there are any.
-    #[serde(skip)]
+    /// The keys of the sessions that the entry removes to make room for those that it opens.
     pub evicted: Vec<u64>,
 }
 

@@ -14,6 +14,7 @@ use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
 use super::types::SessionRecords;
 use super::{CopyState, EngineCallKind, RequestId, Shard, Write, WriteKind};
+use crate::backup::Stamp;
 use crate::engine::{ExecuteResult, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
@@ -417,7 +418,7 @@ impl Shard {
     pub(super) fn propose_batch(
         &mut self,
         batch: ExecutedBatch,
-        encode: impl FnOnce(&SessionRecords) -> Bytes,
+        encode: impl FnOnce(Option<Stamp>, &SessionRecords) -> Bytes,
     ) {
         let bytes = batch.bytes;
         let ran: Vec<(&Write, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
@@ -425,8 +426,7 @@ impl Shard {
         records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
         sometimes!(!records.evicted.is_empty(), SessionEvicted);
         let has_changes = bytes > 0 || !records.is_empty();
-        let proposed =
-            has_changes.then(|| self.raft.propose(self.with_commit_time(encode(&records))));
+        let proposed = has_changes.then(|| self.raft.propose(encode(self.commit_time(), &records)));
         let at = match proposed {
             None => self.apply_state.position,
             Some(Ok((index, term))) => Position { index, term },

@@ -19,8 +19,6 @@ use crate::snapshot::CopyFiles;
 use crate::sqlite::SqliteEngine;
 
 const LOG: LogId = LogId(1);
-/// The first byte of a log entry that holds effects.
-const EFFECTS: u8 = 1;
 
 fn timeline(cluster: u128, log: u64) -> Timeline {
     let (database, shard) = ("demo".to_owned(), "main".to_owned());
@@ -69,7 +67,7 @@ impl Fixture {
         let batch = [Transaction::new(vec![Statement::new(sql)])];
         let effects = self.engine.execute(&batch, &SqlLimits::default()).unwrap().effects;
         self.engine.commit(Position { index, term }, &[]).unwrap();
-        let payload = Payload::Data([&[EFFECTS], &effects[..]].concat().into());
+        let payload = Payload::Data(quorate_core::shard::effects_entry(&effects));
         let entries = vec![Entry { index, term, payload }];
         self.call(BackupOp::PutSegment(
             timeline(1, 1),
