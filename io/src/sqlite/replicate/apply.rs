@@ -54,10 +54,8 @@ pub(crate) struct Applier {
 
 /// How the checksums of STORED generated values are handled while one entry is applied.
 enum StoredChecksums {
-    /// The entry has none: it needs none, or an earlier release wrote it.
+    /// The entry has had none so far.
     Absent,
-    /// The owner's checksums that have not been compared yet.
-    Expected(std::vec::IntoIter<u32>),
     /// The owner's checksum for the next row.
     Next(u32),
     /// This copy is the owner and corrects the captured checksums.
@@ -74,7 +72,6 @@ impl StoredChecksums {
     fn accept(&mut self, checksum: u32) -> bool {
         match self {
             Self::Absent => true,
-            Self::Expected(expected) => expected.next() == Some(checksum),
             Self::Next(expected) => *expected == checksum,
             Self::Correcting { next, corrections } => {
                 let stale = next.take().filter(|(_, captured)| *captured != checksum);
@@ -423,9 +420,6 @@ impl Applier {
                     applied.schema_changed = true;
                 }
                 Segment::Sequences { all, names } => sequences::apply(&self.conn, all, &names)?,
-                Segment::StoredChecksums(checksums) => {
-                    *stored = StoredChecksums::Expected(checksums.into_iter());
-                }
                 Segment::StoredChecksum(checksum) => {
                     stored.announce(checksum, *offset + used as u64)
                 }

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use quorate_core::engine::{Effect, ExecuteResult, Fault, SqlLimits};
 
 use super::apply::{ApplyStream, entry_fault};
-use super::effects::{self, DecodeError};
 use super::spool::{CapturedEffects, Spool};
 use crate::sqlite::errors::fault;
 use crate::sqlite::execute::transaction::BatchOutput;
@@ -29,7 +28,7 @@ impl SqliteEngine {
         limits: &SqlLimits,
     ) -> Result<ExecuteResult, Fault> {
         let BatchOutput { outcomes, effects } = batch;
-        let CapturedEffects { spool, exceeds_entry, has_checksums } = effects;
+        let CapturedEffects { spool, exceeds_entry } = effects;
         if exceeds_entry {
             let total = spool.len();
             self.spool = Some(SpoolReader { spool, offset: 0 });
@@ -37,11 +36,7 @@ impl SqliteEngine {
             let spooled = total - effects.len() as u64;
             return Ok(ExecuteResult { outcomes, effects, spooled, footprint: None });
         }
-        let mut bytes = spool.into_vec().map_err(|error| io_fault(&self.path, &error))?;
-        if has_checksums {
-            bytes = effects::gather_stored_checksums(&bytes)
-                .map_err(|DecodeError(reason)| Fault::Io(reason.to_owned()))?;
-        }
+        let bytes = spool.into_vec().map_err(|error| io_fault(&self.path, &error))?;
         Ok(ExecuteResult { outcomes, effects: bytes.into(), spooled: 0, footprint: None })
     }
 

@@ -99,8 +99,6 @@ pub(crate) struct CapturedEffects {
     pub(crate) spool: Spool,
     /// They exceed one log entry.
     pub(crate) exceeds_entry: bool,
-    /// They contain [`super::effects::Segment::StoredChecksum`] segments.
-    pub(crate) has_checksums: bool,
 }
 
 impl CapturedEffects {

@@ -46,7 +46,7 @@ fn sample_contains_every_kind_of_segment() {
             Segment::Sequences { .. } => 6,
             Segment::ForeignKeys(_) => 7,
             Segment::Statistics(_) => 8,
-            Segment::StoredChecksums(_) | Segment::StoredChecksum(_) => 9,
+            Segment::StoredChecksum(_) => 9,
         });
     }
     assert_eq!(kinds.len(), 9);

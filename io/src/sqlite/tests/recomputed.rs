@@ -174,23 +174,6 @@ fn checksums_and_the_content_hash_cover_stored_values() {
 }
 
 #[test]
-fn entries_of_earlier_releases_still_apply() {
-    let mut bytes = vec![1];
-    effects::put_script(&mut bytes, "--stored:00000000\nCREATE TABLE t(a, s AS (a + 1) STORED)");
-    effects::put_script(&mut bytes, "ALTER TABLE t ADD CHECK (a > 0)");
-    effects::put_table(&mut bytes, "t", 1, 0);
-    let (one, two) = ([1, 2], [1, 4]);
-    effects::put_insert(&mut bytes, 0, Some(1));
-    bytes.extend(one);
-    effects::put_update(&mut bytes, 0, &effects::RowKey::Rowid(1), crc32c::crc32c(&one), None, 1);
-    bytes.push(0);
-    bytes.extend(two);
-    let mut copies = Copies::new();
-    copies.follower.apply(&[Effect { at: at(1), effects: bytes.into() }], &[]).unwrap();
-    assert_eq!(query(&copies.follower, "SELECT * FROM t"), [[int(2), int(3)]]);
-}
-
-#[test]
 fn defaults_and_affinities_give_the_same_values() {
     let mut copies = Copies::with(&[
         "CREATE TABLE t(a DEFAULT (random()), b DEFAULT CURRENT_TIMESTAMP, c TEXT DEFAULT (1.0 / 3))",

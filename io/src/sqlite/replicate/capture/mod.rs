@@ -54,7 +54,6 @@ pub(crate) struct CaptureMark {
     length: u64,
     declared: usize,
     first_number: usize,
-    stored_checksums: u64,
     needs_normalizing: bool,
 }
 
@@ -106,8 +105,6 @@ pub(crate) struct Capture {
     /// store their segments there.
     fts_tables: Vec<String>,
     scratch: Vec<u8>,
-    /// The number of [`effects::Segment::StoredChecksum`] segments.
-    stored_checksums: u64,
     needs_normalizing: bool,
 }
 
@@ -124,7 +121,6 @@ impl Capture {
         self.may_spool = limits.spool_bytes > 0;
         self.declared.clear();
         self.first_number = 0;
-        self.stored_checksums = 0;
         self.needs_normalizing = false;
         self.capture_error = None;
         self.blob_write = None;
@@ -149,7 +145,7 @@ impl Capture {
         let exceeds_entry = self.limits.spool_bytes > 0 && self.exceeds_limit();
         let next = Vec::with_capacity(self.effects.tail.len().min(64 * 1024));
         let spool = std::mem::replace(&mut self.effects, Spool::from(next));
-        CapturedEffects { spool, exceeds_entry, has_checksums: self.stored_checksums > 0 }
+        CapturedEffects { spool, exceeds_entry }
     }
 
     /// Whether applying the batch's effects may give other generated values or index entries than
@@ -178,7 +174,6 @@ impl Capture {
             length: self.effects.len(),
             declared: self.declared.len(),
             first_number: self.first_number,
-            stored_checksums: self.stored_checksums,
             needs_normalizing: self.needs_normalizing,
         }
     }
@@ -186,7 +181,6 @@ impl Capture {
     /// Discards everything captured after `mark`.
     pub(crate) fn rollback_to(&mut self, mark: CaptureMark) {
         self.effects.truncate(mark.length);
-        self.stored_checksums = mark.stored_checksums;
         self.needs_normalizing = mark.needs_normalizing;
         self.capture_error = None;
         self.blob_write = None;
@@ -196,7 +190,7 @@ impl Capture {
 
     /// The size that the batch's effects would have in a log entry.
     pub(crate) fn size(&self) -> u64 {
-        self.effects.len() + effects::gathering_overhead(self.stored_checksums)
+        self.effects.len()
     }
 
     /// Whether the batch exceeds the size of a log entry.
@@ -435,7 +429,6 @@ impl Capture {
             out.truncate(before);
             self.declared.truncate(declared);
         } else {
-            self.stored_checksums += u64::from(checksum.is_some());
             self.after_segment();
         }
         self.scratch.shrink_to(SPILL_BYTES);

@@ -3,8 +3,8 @@
 use rusqlite::types::ValueRef;
 
 use super::{
-    CHECKSUM_DIGITS, COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RowKey, SCRIPT, SEQUENCES,
-    STATISTICS, STORED_CHECKSUM, STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
+    COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RowKey, SCRIPT, SEQUENCES, STATISTICS,
+    STORED_CHECKSUM, Segment, Statistics, TABLE, UPDATE, VERSION,
 };
 
 /// Why effects cannot be decoded.
@@ -78,7 +78,7 @@ impl<'a> Decoder<'a> {
             SCRIPT => {
                 let sql = self.text()?;
                 self.tables.clear();
-                stored_checksums(sql).map_or(Segment::Script(sql), Segment::StoredChecksums)
+                Segment::Script(sql)
             }
             SEQUENCES => self.sequences()?,
             FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
@@ -243,13 +243,6 @@ impl<'a> Decoder<'a> {
         }
         Err(DecodeError("a varint has more than 64 bits"))
     }
-}
-
-/// The checksums in `script`, if it consists of nothing else. A client's statement may start with
-/// the same comment, but then a line break follows.
-fn stored_checksums(script: &str) -> Option<Vec<u32>> {
-    let chunks = script.strip_prefix(STORED_CHECKSUMS)?.as_bytes().chunks(CHECKSUM_DIGITS);
-    chunks.map(|digits| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).collect()
 }
 
 /// The input ends inside a segment.

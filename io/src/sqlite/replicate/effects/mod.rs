@@ -28,12 +28,7 @@ const SCRIPT: u8 = 5;
 const SEQUENCES: u8 = 6;
 const FOREIGN_KEYS: u8 = 7;
 const STATISTICS: u8 = 8;
-const STORED_CHECKSUM: u8 = 16;
-
-/// Starts the script that encodes [`Segment::StoredChecksums`].
-const STORED_CHECKSUMS: &str = "--stored:";
-/// Hexadecimal digits per checksum in that script.
-const CHECKSUM_DIGITS: usize = 8;
+const STORED_CHECKSUM: u8 = 9;
 
 /// Identifies a row within its table.
 #[derive(Clone, PartialEq, Debug)]
@@ -69,12 +64,8 @@ pub(crate) enum Segment<'a> {
     ForeignKeys(bool),
     /// The full content of the statistics tables after ANALYZE.
     Statistics(Vec<Statistics<'a>>),
-    /// One checksum of the old STORED generated values for each update and delete in a table that
-    /// has such columns, in order. Optional, and always the first segment. It is encoded as a
-    /// script that holds only a comment, so releases that predate it ignore it.
-    StoredChecksums(Vec<u32>),
-    /// The same checksum for the next row only. Capture writes this form, which can be streamed.
-    /// It reaches the log only in effects that span several entries.
+    /// The checksum of the old STORED generated values of the next row. It precedes each update and
+    /// delete in a table that has such columns.
     StoredChecksum(u32),
 }
 
@@ -201,38 +192,6 @@ pub(crate) fn put_script(out: &mut Vec<u8>, sql: &str) {
 pub(crate) fn put_stored_checksum(out: &mut Vec<u8>, checksum: u32) {
     out.push(STORED_CHECKSUM);
     out.extend_from_slice(&checksum.to_le_bytes());
-}
-
-/// Replaces all [`Segment::StoredChecksum`] segments with one [`Segment::StoredChecksums`], which
-/// every release can apply.
-pub(crate) fn gather_stored_checksums(effects: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    let (mut comment, mut others) = (STORED_CHECKSUMS.to_owned(), Vec::new());
-    let mut decoder = Decoder::new(effects)?;
-    let mut rest = decoder.rest();
-    while let Some(segment) = decoder.next()? {
-        match segment {
-            Segment::StoredChecksum(checksum) => {
-                comment.push_str(&format!("{checksum:0CHECKSUM_DIGITS$x}"));
-            }
-            _ => others.extend_from_slice(&rest[..rest.len() - decoder.rest().len()]),
-        }
-        rest = decoder.rest();
-    }
-    let mut gathered = vec![VERSION];
-    put_script(&mut gathered, &comment);
-    gathered.append(&mut others);
-    Ok(gathered)
-}
-
-/// An upper bound on the bytes that [`gather_stored_checksums`] adds.
-pub(crate) fn gathering_overhead(count: u64) -> u64 {
-    const TAG_AND_LENGTH: usize = 6;
-    const PER_CHECKSUM: u64 = (CHECKSUM_DIGITS - 1 - size_of::<u32>()) as u64;
-    if count == 0 {
-        0
-    } else {
-        (TAG_AND_LENGTH + STORED_CHECKSUMS.len()) as u64 + count * PER_CHECKSUM
-    }
 }
 
 pub(crate) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {
