@@ -9,7 +9,6 @@ use thiserror::Error;
 use tokio::time::timeout;
 
 use super::error::ConfigLimits;
-use super::hazelcast::Hazelcast;
 use super::interfaces::Interfaces;
 use super::pattern::AddressPattern;
 use super::ports::{Port, parse_port};
@@ -185,23 +184,4 @@ pub(crate) async fn lookup(name: &str) -> io::Result<Vec<IpAddr>> {
 impl Members {
     /// The default of [`Members::port_tries`].
     pub const PORT_TRIES: u16 = 3;
-
-    /// Returns the member list of a file, or `None` if `<tcp-ip>` is disabled.
-    #[must_use]
-    pub fn from_hazelcast(hazelcast: &Hazelcast) -> Option<Self> {
-        let network = &hazelcast.network;
-        let tcp_ip = Some(&network.join.tcp_ip).filter(|tcp_ip| tcp_ip.enabled)?;
-        let required = tcp_ip.required_member.clone();
-        let mut list: Vec<Member> = required.iter().cloned().collect();
-        list.extend(tcp_ip.members.iter().filter(|m| Some(*m) != required.as_ref()).cloned());
-        let tries = hazelcast.properties.tcp_join_port_try_count.as_ref();
-        let port_tries = tries.and_then(|tries| u16::try_from(tries.value).ok());
-        Some(Self {
-            list,
-            required,
-            port: network.port,
-            port_tries: port_tries.unwrap_or(Self::PORT_TRIES),
-            interfaces: network.interfaces.clone(),
-        })
-    }
 }

@@ -6,7 +6,7 @@ use quorate_core::configuration::{
     Configuration, ExecutionMode, PlacementRule, Registration, Role, check_server_name,
 };
 
-use super::{DataCenter, DatabaseConfig, QuorumRule, ShardRules};
+use super::types::{DataCenter, DatabaseConfig, QuorumRule, ShardRules};
 use crate::config::error::{ConfigError, Location, Result};
 use crate::config::hazelcast::{AUTO_REMOVE_SYNTAX, Located, auto_remove_from_ms};
 use crate::config::json::{Json, Kind, join};

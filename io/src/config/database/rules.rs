@@ -5,7 +5,7 @@ use quorate_core::configuration::{
     DatabaseRules, IGNORED_SHARD_NAMES, PlacementRule, Settings, WILDCARD,
 };
 
-use super::{DatabaseConfig, QuorumRule, ShardRules};
+use super::types::{DatabaseConfig, QuorumRule, ShardRules};
 
 impl DatabaseConfig {
     /// Returns the rules for a command that creates or configures a database: the top-level

@@ -9,11 +9,11 @@ use super::super::members::{MEMBER_SYNTAX, Member, Members};
 use super::super::note::Notes;
 use super::super::provider::{ProviderConfig, ProviderOptions};
 use super::super::xml::XmlNode;
-use super::parse::{
+use super::elements::{
     attribute_number, bool_attribute, lenient_if_disabled, note_ignored, note_unknown_attributes,
     patterns, port, text_number, warn_if_repeated,
 };
-use super::{Hazelcast, Join, Multicast, TcpIp};
+use super::types::{Hazelcast, Join, Multicast, TcpIp};
 use crate::config::error::Result;
 
 /// Hazelcast's elements for cloud discovery, including the unsupported ones.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::configuration::AutoRemove;
 
-use super::parse::{describe_range, note_unknown_attributes, number};
+use super::elements::{describe_range, note_unknown_attributes, number};
 use crate::config::error::{ConfigError, Location, Result};
 use crate::config::note::Notes;
 use crate::config::xml::XmlNode;

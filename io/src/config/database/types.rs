@@ -1,0 +1,103 @@
+//! The content of a database configuration file.
+
+use std::collections::BTreeMap;
+
+use quorate_core::configuration::{AutoRemove, ExecutionMode, PlacementRule, Registration, Role};
+
+use crate::config::hazelcast::Located;
+
+/// A parsed database configuration file. Defaults are given in parentheses.
+///
+/// The file's `clusters` are Quorate's shards. Keys are case-sensitive; keyword values are not.
+/// Unknown keys are ignored with a [`Note`](crate::config::Note).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DatabaseConfig {
+    /// `autoDeploy` (true): whether a joining node downloads the databases automatically.
+    pub auto_deploy: bool,
+    /// `executionMode` (undefined).
+    pub execution_mode: ExecutionMode,
+    /// `readQuorum` (1).
+    pub read_quorum: QuorumRule,
+    /// `writeQuorum` (majority).
+    pub write_quorum: QuorumRule,
+    /// `readYourWrites` (true).
+    pub read_your_writes: bool,
+    /// `newNodeStrategy` (static).
+    pub new_node_strategy: Registration,
+    /// `servers`: the role of each server by name, with `*` for all others (master). A server
+    /// listed here is static.
+    pub servers: BTreeMap<String, Role>,
+    /// `dataCenters`, by name. Clients prefer servers in their own data center.
+    pub data_centers: BTreeMap<String, DataCenter>,
+    /// `clusters`: the rules of each shard by name, with `*` for all others.
+    pub shards: BTreeMap<String, ShardRules>,
+    /// `version` (0).
+    pub version: u64,
+    /// `autoRemoveOfflineServers`, if present. This key is a Quorate extension; in OrientDB it is a
+    /// server setting.
+    pub auto_remove: Option<Located<AutoRemove>>,
+}
+
+/// `readQuorum` or `writeQuorum`: how many copies must take part.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QuorumRule {
+    /// A fixed number from 1 to 64.
+    Count(u32),
+    /// `majority`: N/2+1 of the masters.
+    Majority,
+    /// `all` masters.
+    All,
+    /// `localDataCenter`: in OrientDB, a majority of the masters in the local data center. Quorate
+    /// treats it as `majority`.
+    LocalDataCenter,
+}
+
+/// An entry of `dataCenters`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DataCenter {
+    /// `writeQuorum` (majority).
+    pub write_quorum: QuorumRule,
+    /// `servers`, by name.
+    pub servers: Vec<String>,
+}
+
+/// The rules of one shard. `None` or an empty list inherits from `*`, and then from the top level
+/// of the file.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ShardRules {
+    /// `servers`: the servers that hold a copy. The first is the preferred owner unless `owner` is
+    /// set.
+    pub servers: Vec<PlacementRule>,
+    /// `owner`.
+    pub owner: Option<String>,
+    /// `writeQuorum`.
+    pub write_quorum: Option<QuorumRule>,
+    /// `readQuorum`.
+    pub read_quorum: Option<QuorumRule>,
+    /// `readYourWrites`.
+    pub read_your_writes: Option<bool>,
+}
+
+impl Default for DatabaseConfig {
+    /// The configuration used without a file, equal to the file that OrientDB 2.2 ships.
+    fn default() -> Self {
+        let wildcard =
+            ShardRules { servers: vec![PlacementRule::NewNode], ..ShardRules::default() };
+        Self {
+            auto_deploy: true,
+            execution_mode: ExecutionMode::Undefined,
+            read_quorum: QuorumRule::Count(1),
+            write_quorum: QuorumRule::Majority,
+            read_your_writes: true,
+            new_node_strategy: Registration::Static,
+            servers: BTreeMap::from([("*".to_owned(), Role::Master)]),
+            data_centers: BTreeMap::new(),
+            shards: BTreeMap::from([
+                ("internal".to_owned(), ShardRules::default()),
+                ("*".to_owned(), wildcard),
+            ]),
+            version: 0,
+            auto_remove: None,
+        }
+    }
+}
