@@ -144,17 +144,6 @@ impl SessionTable {
         self.time
     }
 
-    /// Whether another session can be opened at log time `time`, in addition to `opening` pending
-    /// ones. Expired sessions do not count, because the opening entry removes them first.
-    pub(super) fn has_capacity(&self, time: u64, opening: usize, sessions_max: usize) -> bool {
-        let expired = self.expiries.range(..=(time, u64::MAX));
-        // Visit only as many expired sessions as are needed.
-        match (self.by_key.len() + opening + 1).checked_sub(sessions_max) {
-            None | Some(0) => true,
-            Some(excess) => expired.take(excess).count() == excess,
-        }
-    }
-
     /// The sessions to evict so that at most `sessions_max` remain after `records`. Sessions that
     /// `records` use are kept, even if the table then exceeds its limit by up to one batch.
     pub(super) fn evictions(&self, records: &SessionRecords, sessions_max: usize) -> Vec<u64> {

@@ -307,6 +307,6 @@ fn segment_of_an_earlier_build_is_refused_with_advice() {
     fixture.insert(1);
     let earlier = zstd::encode_all(&b"QRTLOG\x01entries"[..], 1).unwrap();
     std::fs::write(fixture.object(2, ".log.zst"), earlier).unwrap();
-    let message = fixture.rows(RestoreTarget::Latest).unwrap_err();
+    let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
     assert!(message.contains("has format 1") && message.contains("`quorate backup`"), "{message}");
 }

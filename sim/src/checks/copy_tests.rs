@@ -43,7 +43,7 @@ fn history(keys: &[i64]) -> (Vec<Entry>, MemoryEngine) {
         let batch = [Transaction::new(vec![statement])];
         let executed = copy.execute(&batch, &SqlLimits::default()).expect("it runs");
         copy.commit(at(index), &[]).expect("it commits");
-        let data = [&[1], executed.effects.as_ref()].concat().into();
+        let data = quorate_core::shard::effects_entry(&executed.effects);
         let payload = Payload::Data(data);
         entries.push(Entry { index: Index(index), term: Term(2), payload });
     }
@@ -257,8 +257,8 @@ const STAGE: StageId = StageId { term: Term(2), number: 7 };
 
 /// An entry that restores [`STAGE`].
 fn restore_entry(index: u64) -> Entry {
-    let data = [&[3], STAGE.term.0.to_le_bytes().as_slice(), &STAGE.number.to_le_bytes()].concat();
-    Entry { index: Index(index), term: Term(2), payload: Payload::Data(data.into()) }
+    let data = quorate_core::shard::restore_entry(None, STAGE);
+    Entry { index: Index(index), term: Term(2), payload: Payload::Data(data) }
 }
 
 /// A history in which entry 3 inserts key 5 and entry 4 restores a file that contains key 9.

@@ -12,7 +12,7 @@ use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
-    Output, PersistId, Reply, State, StorageOp, Term, shard, wire,
+    Output, PersistId, Reply, State, StorageOp, Term, wire,
 };
 
 use super::clients::AckKind;

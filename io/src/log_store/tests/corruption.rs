@@ -520,6 +520,15 @@ fn log_of_another_node_is_rejected() {
 }
 
 #[test]
+fn directory_of_an_earlier_build_is_refused_with_advice() {
+    let fs = three_entries(true);
+    let format = format!("quorate 2\nnode {}\n", quorate_core::NodeId(1));
+    fs.tamper(Path::new("/data/FORMAT"), |bytes| *bytes = format.clone().into_bytes());
+    let message = open(&fs, &small()).err().expect("version 2").to_string();
+    assert!(message.contains("quorate 2") && message.contains("`quorate backup`"), "{message}");
+}
+
+#[test]
 fn newer_format_is_rejected() {
     let fs = three_entries(true);
     let path = Path::new("/data/FORMAT");

@@ -144,7 +144,7 @@ async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
         .await
         .ok()?
     {
-        shard::Reply::Done { at, .. } => Some(at),
+        sql::Reply::Done { at, .. } => Some(at),
         _ => None,
     };
     let newest = at(Consistency::Linearizable).await?;

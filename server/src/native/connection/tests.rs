@@ -106,3 +106,20 @@ async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
     assert!(!is_behind(SLOW_CLIENT_BYTES / 2, earlier), "the backlog is below the limit");
     assert!(is_behind(SLOW_CLIENT_BYTES * SLOW_CLIENT_FACTOR_MAX, now));
 }
+
+#[tokio::test]
+async fn client_of_an_earlier_build_is_refused() {
+    let (app, _inbox) = crate::test_support::app();
+    let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
+    let (_layouts_tx, layouts) = watch::channel(Arc::default());
+    let (_stop_tx, stop_rx) = watch::channel(false);
+    let (server_end, mut client_end) = tokio::io::duplex(1024);
+    let mut hello = BytesMut::new();
+    wire::frame(&Hello { magic: *b"QRTC\x01", token: None }, &mut hello);
+    client_end.write_all(&hello).await.unwrap();
+    let served = serve(app, server_end, peer, layouts, stop_rx).await;
+    assert!(matches!(served, Err(ConnectionError::VersionMismatch)));
+    let response = MessageReader::<_, ToClient>::new(client_end, 1024).next().await;
+    let refusal = ToClient::Refused { reason: VERSION_REFUSAL.to_owned(), permanent: true };
+    assert_eq!(response.unwrap().unwrap(), refusal);
+}
