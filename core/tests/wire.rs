@@ -135,6 +135,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
+        Packet::OwnerTask { id, log, task: quorate_core::wire::OwnerTask::Compare, timeout_ms: 5 },
+        Packet::OwnerOutcome { id, outcome: quorate_core::wire::OwnerOutcome::Restoring },
         Packet::Backups {
             cluster,
             message: quorate_core::backup::BackupMessage::Reports(vec![(log, Default::default())]),

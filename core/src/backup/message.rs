@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{Audit, AuditFailure, BackupReport, SnapshotName, Verdict};
+use super::{Audit, AuditFailure, BackupReport, Verdict};
 use crate::ids::LogId;
 use crate::time::WallTime;
 use crate::wire::LOGS_MAX;
@@ -40,20 +40,6 @@ pub enum BackupMessage {
         id: u64,
         /// The verdict or the store's error. `None` if the sender does not know the shard yet.
         outcome: Option<Result<Verdict, String>>,
-    },
-    /// Asks the owner of a shard to store a snapshot now.
-    TakeSnapshot {
-        /// Echoed in the response.
-        id: u64,
-        /// The shard's log.
-        log: LogId,
-    },
-    /// The response to [`BackupMessage::TakeSnapshot`].
-    SnapshotTaken {
-        /// The request's ID.
-        id: u64,
-        /// The stored snapshot, or why there is none.
-        outcome: Result<SnapshotName, SnapshotFailure>,
     },
 }
 
@@ -95,10 +81,7 @@ impl BackupMessage {
             Self::Reports(reports) => {
                 reports.len() <= LOGS_MAX && reports.iter().all(|(_, report)| is_valid(report))
             }
-            Self::Audited { outcome: Some(Err(error)), .. }
-            | Self::SnapshotTaken { outcome: Err(SnapshotFailure::Failed(error)), .. } => {
-                fits(error)
-            }
+            Self::Audited { outcome: Some(Err(error)), .. } => fits(error),
             _ => true,
         }
     }

@@ -158,8 +158,6 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
         | RequestError::UnknownShard { .. }
         | RequestError::StaleToken { .. }
         | RequestError::TokenOfAnotherHistory { .. }
-        | RequestError::Restoring
-        | RequestError::NotStaged(_)
         | RequestError::TransactionLost { .. }
         | RequestError::AlreadyDone { .. }
         | RequestError::Superseded => RetryDecision::Fail,
@@ -615,7 +613,7 @@ impl Client {
                 return self.complete(ticket, transaction_result(reply));
             }
             Reply::Failed(error) => error,
-            Reply::Compared { .. } | Reply::Session { .. } => RequestError::OutcomeUnknown,
+            Reply::Session { .. } => RequestError::OutcomeUnknown,
         };
         let kind = pending.request.kind;
         let token_at = match kind {

@@ -148,11 +148,6 @@ fn denial_reason(kind: Op, rights: AccessLevel) -> Option<&'static str> {
         | Op::Step(_)
         | Op::Finish(..)
         | Op::Rollback(_) => AccessLevel::Write,
-        Op::Compare | Op::Restore(_) => {
-            return Some(
-                "use `quorate verify` and `quorate restore` to compare and restore copies",
-            );
-        }
     };
     (rights < needed).then_some(match needed {
         AccessLevel::Write => "this statement requires the writer role",

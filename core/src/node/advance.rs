@@ -32,6 +32,7 @@ impl Node {
             self.run_imports();
             self.copies.dropped.retry_archiving(context!(self));
             self.run_copies();
+            self.run_owner_tasks();
             self.sql.drive(sql_context!(self));
             self.backups.drive(context!(self));
             self.stats.drive(context!(self));
@@ -220,7 +221,9 @@ impl Node {
             self.copies.dropped.next_archive_retry(),
             self.shards.next(),
             self.sql.next(),
-            self.sql.restores.next(),
+            self.owner_commands.next(),
+            self.verifications.next(),
+            self.restores.next(),
             self.stats.next(),
             self.space.next(),
             self.backups.next(),

@@ -30,6 +30,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use self::context::{context, view};
 use self::identity::LocalIdentity;
 use self::persist::AfterPersist;
+use self::shards::owner_commands::{Assignment, Requester};
 use self::shards::sql_router::sql_context;
 use crate::backup::{BackupReport, Stamp};
 use crate::client::Layout;
@@ -96,6 +97,9 @@ pub struct Node {
     shards: shards::registry::ShardRegistry,
     duties: shards::duties::ShardDuties,
     sql: shards::sql_router::SqlRouter,
+    owner_commands: shards::owner_commands::OwnerCommands,
+    verifications: sync::verify::Verifications,
+    restores: sync::restore::Restores,
     copies: sync::Copies,
     backups: shards::backups::Backups,
     stats: status::stats::StatsCollector,
@@ -149,6 +153,9 @@ impl Node {
             shards: shards::registry::ShardRegistry::default(),
             duties: shards::duties::ShardDuties::default(),
             sql: shards::sql_router::SqlRouter::default(),
+            owner_commands: shards::owner_commands::OwnerCommands::default(),
+            verifications: sync::verify::Verifications::default(),
+            restores: sync::restore::Restores::default(),
             copies: sync::Copies::default(),
             backups: shards::backups::Backups::default(),
             stats: status::stats::StatsCollector::default(),
@@ -392,6 +399,8 @@ impl Node {
             | Packet::Copy { .. }
             | Packet::Copies { .. }
             | Packet::Backups { .. }
+            | Packet::OwnerTask { .. }
+            | Packet::OwnerOutcome { .. }
             | Packet::Verify { .. }
             | Packet::Verified { .. }
             | Packet::Barrier { .. }
@@ -465,11 +474,19 @@ impl Node {
             Packet::SqlReply { id, reply } => {
                 self.sql.on_peer_reply(sql_context!(self), link, id, reply)
             }
+            Packet::OwnerTask { id, log, task, timeout_ms } => {
+                let requester = Requester { link: Some(link), id };
+                let deadline = self.now + Duration::from_millis(timeout_ms.into());
+                self.start_owner_task(peer, Assignment { requester, log, task, deadline });
+            }
+            Packet::OwnerOutcome { id, outcome } => {
+                self.on_owner_outcome((Requester { link: Some(link), id }, outcome));
+            }
             Packet::Verify { log, mark, step } => {
-                self.sql.verify.on_verify(context!(self), (link, peer), (log, mark), step);
+                self.verifications.on_verify(context!(self), (link, peer), (log, mark), step);
             }
             Packet::Verified { log, mark, ballot } => {
-                self.sql.verify.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
+                self.verifications.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
             }
             Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
             Packet::BarrierReached { id } => {

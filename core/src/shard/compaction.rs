@@ -8,8 +8,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-
 use super::types::SessionRecords;
 use super::{Shard, entry};
 use crate::faults::{self, Fault};

@@ -32,6 +32,8 @@ pub enum RestoreState {
     Proposed(Position),
     /// Not appended, and never will be.
     Refused(RequestError),
+    /// Not appended: the copies that have staged the file are no longer a quorum.
+    MembershipChanged,
 }
 
 /// A request to install a staged file as the live copy.
@@ -144,22 +146,19 @@ impl Shard {
         if leads && (busy || self.raft.membership().is_joint()) {
             return;
         }
-        let proposed = match leads {
-            true if self.sealed => Err(RequestError::Busy),
-            false => Err(self.not_owner()),
-            true if !self.is_restore_quorum(&request.holders) => Err(RequestError::NotStaged(
-                "the shard's membership changed during staging".to_owned(),
-            )),
-            true => self.raft.propose(entry::restore_entry(self.commit_time(), stage)).map_err(
-                |error| match error {
-                    ProposeError::NotLeader | ProposeError::Transferring => self.not_owner(),
-                    ProposeError::Busy | ProposeError::TooLarge => RequestError::Busy,
-                },
-            ),
-        };
-        let state = match proposed {
-            Ok((index, term)) => RestoreState::Proposed(Position { index, term }),
-            Err(error) => RestoreState::Refused(error),
+        let state = match leads {
+            true if self.sealed => RestoreState::Refused(RequestError::Busy),
+            false => RestoreState::Refused(self.not_owner()),
+            true if !self.is_restore_quorum(&request.holders) => RestoreState::MembershipChanged,
+            true => match self.raft.propose(entry::restore_entry(self.commit_time(), stage)) {
+                Ok((index, term)) => RestoreState::Proposed(Position { index, term }),
+                Err(ProposeError::NotLeader | ProposeError::Transferring) => {
+                    RestoreState::Refused(self.not_owner())
+                }
+                Err(ProposeError::Busy | ProposeError::TooLarge) => {
+                    RestoreState::Refused(RequestError::Busy)
+                }
+            },
         };
         if let Some(request) = &mut self.restore.requested {
             request.state = state;

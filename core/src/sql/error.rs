@@ -148,9 +148,6 @@ pub enum RequestError {
     /// Not run: this node's copy is missing, incomplete or cannot be opened.
     #[error("shard is unavailable: {0}")]
     Unavailable(String),
-    /// Nothing changed: another restore of the shard is in progress.
-    #[error("a restore of this shard is already in progress; wait for it to finish")]
-    Restoring,
     /// Not run: the session is unknown or has expired. An earlier attempt of the same request may
     /// or may not have been applied.
     #[error("session has expired or is unknown; open a new session")]
@@ -167,9 +164,6 @@ pub enum RequestError {
          discarded"
     )]
     Superseded,
-    /// Nothing changed: the restore file did not reach enough copies.
-    #[error("restore file could not be staged on enough servers; no changes were made: {0}")]
-    NotStaged(String),
     /// The interactive transaction has ended and was rolled back.
     #[error(
         "interactive transaction was aborted and rolled back: {reason}; begin a new transaction"
@@ -230,8 +224,6 @@ impl RequestError {
             | Self::TokenOfAnotherHistory { .. }
             | Self::Unavailable(_)
             | Self::CopyUnusable(_)
-            | Self::Restoring
-            | Self::NotStaged(_)
             | Self::SessionExpired => false,
         }
     }

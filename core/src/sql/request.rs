@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::ids::{IdempotencyKey, Position, TransactionId};
 use super::value::Transaction;
 use crate::ids::{DatabaseId, LogId};
-use crate::shard::Upload;
 use crate::snapshot_read::SnapshotRequest;
 use crate::spool::SpoolRequest;
 
@@ -88,10 +87,6 @@ pub enum Op {
     Write,
     /// Runs a read-only transaction.
     Read(Consistency),
-    /// Compares the shard's copies at one log position. Has no statements.
-    Compare,
-    /// Replaces the shard's content with an uploaded file. Has no statements.
-    Restore(Upload),
     /// Runs a transaction that may write, exactly once even if the request is retried.
     IdempotentWrite(IdempotencyKey),
     /// Opens a session. Has no statements.

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::error::{RequestError, SqlError};
 use super::ids::{Position, SessionId, TransactionId};
 use super::value::Rows;
-use crate::shard::CopyHash;
 
 /// The result of each statement of a transaction, or the error that rolled it back.
 pub type Outcome = Result<Vec<Rows>, SqlError>;
@@ -22,11 +21,6 @@ pub enum Reply {
     },
     /// The request failed, or its outcome is unknown.
     Failed(RequestError),
-    /// Reply to [`Op::Compare`]: the hash of each copy at the same log position.
-    Compared {
-        /// One item per configured copy.
-        copies: Vec<CopyHash>,
-    },
     /// Reply to [`Op::OpenSession`].
     Session {
         /// The new session.

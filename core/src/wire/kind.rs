@@ -15,7 +15,7 @@ impl PacketKind {
             0..=3 | 18..=20 | 27 | 30 => Self::Links,
             4 => Self::of_raft_message(rest),
             5 => Self::Alive,
-            6 | 7 | 21..=23 => Self::Requests,
+            6 | 7 | 21..=23 | 31 | 32 => Self::Requests,
             8 => Self::Batches,
             9 | 12 | 24..=26 => Self::Sql,
             10 | 11 | 17 | 28 => Self::Copies,
@@ -76,6 +76,8 @@ impl Packet {
             | Self::Response { .. }
             | Self::Barrier { .. }
             | Self::BarrierReached { .. }
+            | Self::OwnerTask { .. }
+            | Self::OwnerOutcome { .. }
             | Self::Merge(_) => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
             Self::Sql { .. }

@@ -7,6 +7,7 @@
 pub(crate) mod fragments;
 mod kind;
 mod merge;
+mod owner;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -33,6 +34,7 @@ use crate::transfer::{CopyMessage, CopyReport};
 pub use crate::packet_kind::PacketKind;
 pub use fragments::MESSAGE_BYTES_MAX;
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
+pub use owner::{OwnerOutcome, OwnerTask};
 
 /// Maximum packet size, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -247,6 +249,25 @@ pub enum Packet {
     ReclaimSpace {
         /// Increases with each request of the sender.
         number: u64,
+    },
+    /// An operator command for the owner of a shard. It is never forwarded again, and gets one
+    /// response unless the link is lost.
+    OwnerTask {
+        /// Echoed in the response.
+        id: u64,
+        /// The shard's log.
+        log: LogId,
+        /// What to do.
+        task: OwnerTask,
+        /// The command's remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// The response to a [`Packet::OwnerTask`].
+    OwnerOutcome {
+        /// The request's ID.
+        id: u64,
+        /// The result.
+        outcome: OwnerOutcome,
     },
 }
 
@@ -532,6 +553,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
         Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
+        Packet::OwnerOutcome { outcome, .. } => outcome.is_within_bounds(),
         Packet::Merge(message) => message.is_within_bounds(),
         Packet::Backups { message, .. } => message.is_within_bounds(),
         // The variant and the length of the list take a few more bytes.

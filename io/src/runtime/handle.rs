@@ -272,10 +272,8 @@ impl Handle {
         self.request(|reply_tx| NodeRequest::Snapshot { database, shard, reply_tx }).await
     }
 
-    /// Creates a file into which to upload a database for [`Op::Restore`]. The node need not
+    /// Creates a file into which to upload a database for [`Command::Restore`]. The node need not
     /// hold a copy of the shard. The file is removed when it is dropped.
-    ///
-    /// [`Op::Restore`]: quorate_core::sql::Op::Restore
     ///
     /// # Errors
     /// [`Stopped`] if the node has stopped. The inner error says why the file could not be created.

@@ -273,9 +273,7 @@ fn client_kind(kind: Op, default: ReadConsistency) -> Result<RequestKind, Reques
         Op::Read(Consistency::AtLeast(_) | Consistency::LinearizableAtLeast(_))
         | Op::Finish(_, Some(_))
         | Op::IdempotentWrite(_)
-        | Op::OpenSession
-        | Op::Compare
-        | Op::Restore(_) => {
+        | Op::OpenSession => {
             return Err(RequestError::Unavailable(
                 "the proxy forwards only SQL requests".to_owned(),
             ));
@@ -324,7 +322,7 @@ mod tests {
         let kind = client_kind(configured, ReadConsistency::Local);
         assert_eq!(kind, Ok(RequestKind::Read(ReadConsistency::Local)));
         assert_eq!(client_kind(Op::Write, ReadConsistency::Local), Ok(RequestKind::Write));
-        assert!(client_kind(Op::Compare, ReadConsistency::Session).is_err());
+        assert!(client_kind(Op::OpenSession, ReadConsistency::Session).is_err());
     }
 
     #[test]

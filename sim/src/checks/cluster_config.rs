@@ -145,6 +145,8 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         }
         // These commands do not change the configuration.
         Command::Sync { .. }
+        | Command::Compare { .. }
+        | Command::Restore { .. }
         | Command::BackupSnapshot { .. }
         | Command::CollectStats { .. }
         | Command::Barrier { .. }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::engine::memory::MemoryEngine;
-use quorate_core::shard::StageId;
+use quorate_core::shard::{CopyHash, StageId};
 use quorate_core::sql::{
     Consistency, IdempotencyKey, Position, Reply, RequestError, Rows, SessionId, SqlErrorKind,
     Value,
@@ -157,6 +157,31 @@ impl Checks {
         })
     }
 
+    /// Checks that the copies in a comparison had the committed content at one position.
+    pub(crate) fn check_comparison(
+        &mut self,
+        request: &RequestRecord,
+        copies: &[CopyHash],
+    ) -> CheckResult {
+        let violation =
+            |invariant: &str| Violation::new(invariant, format!("{request:?} received {copies:?}"));
+        let ledger = self.shards.get_mut(&(request.cluster, request.log));
+        let ledger = ledger.ok_or_else(|| violation("replied-before-commit"))?;
+        let hashes = copies.iter().filter_map(|copy| Some((copy.node, copy.hashed.as_ref().ok()?)));
+        for (node, hash) in hashes {
+            // The second half covers only injected flaws, which the model does not have.
+            let mut hash = *hash;
+            hash.hash[16..].fill(0);
+            ledger.content.check_copy(&format!("the copy of {node:?}"), &hash)?;
+        }
+        let mut positions = copies.iter().filter_map(|copy| Some(copy.hashed.as_ref().ok()?.at));
+        let first = positions.next();
+        if positions.any(|at| Some(at) != first) {
+            return Err(violation("compared-at-different-positions"));
+        }
+        Ok(())
+    }
+
     /// Checks the reply that a client received. In a session this is the final reply of the
     /// operation, however often it was retried.
     /// Reports, among others, `replied-before-commit`, `stale-reply`, `acknowledged-lost`,
@@ -186,23 +211,6 @@ impl Checks {
                 Err(bad_reply("own-token-refused", request, reply))
             }
             (Operation::Read(..) | Operation::ReadBank(_), Reply::Failed(_)) => Ok(()),
-            (Operation::Compare, Reply::Compared { copies }) => {
-                let hashes =
-                    copies.iter().filter_map(|copy| Some((copy.node, copy.hashed.as_ref().ok()?)));
-                for (node, hash) in hashes {
-                    // The second half covers only injected flaws, which the model does not have.
-                    let mut hash = *hash;
-                    hash.hash[16..].fill(0);
-                    ledger.content.check_copy(&format!("the copy of {node:?}"), &hash)?;
-                }
-                let mut positions =
-                    copies.iter().filter_map(|copy| Some(copy.hashed.as_ref().ok()?.at));
-                let first = positions.next();
-                if positions.any(|at| Some(at) != first) {
-                    return Err(bad_reply("compared-at-different-positions", request, reply));
-                }
-                Ok(())
-            }
             (Operation::OpenSession, Reply::Session { session }) => {
                 check_successful_write(clients, ledger, request, session.at, reply)?;
                 ledger.content.sessions.check_new_session(*session)
@@ -217,13 +225,9 @@ impl Checks {
                 Err(bad_reply("committed-after-timeout", request, reply))
             }
             (Operation::Compare | Operation::OpenSession | Operation::Step, Reply::Done { .. })
-            | (
-                _,
-                Reply::Compared { .. }
-                | Reply::Session { .. }
-                | Reply::Began { .. }
-                | Reply::Stepped { .. },
-            ) => Err(bad_reply("wrong-reply-type", request, reply)),
+            | (_, Reply::Session { .. } | Reply::Began { .. } | Reply::Stepped { .. }) => {
+                Err(bad_reply("wrong-reply-type", request, reply))
+            }
             (_, Reply::Done { at, rows }) => {
                 check_successful_write(clients, ledger, request, *at, reply)?;
                 let last_restore = ledger.content.last_restore_at(at.index);

@@ -121,9 +121,11 @@ impl From<&Packet> for MessageInfo {
             Packet::Request { .. } => Self::of(18),
             Packet::Response { .. } => Self::of(19),
             Packet::Logs { messages, .. } => summarize_batch(messages),
-            Packet::Sql { log, .. } => with_log(21, log),
+            Packet::Sql { log, .. } | Packet::OwnerTask { log, .. } => with_log(21, log),
             Packet::SqlCancel { .. } => Self::of(21),
-            Packet::SqlReply { .. } | Packet::Fragment { .. } => Self::of(22),
+            Packet::SqlReply { .. } | Packet::OwnerOutcome { .. } | Packet::Fragment { .. } => {
+                Self::of(22)
+            }
             Packet::SqlProgress { .. } => Self::of(22),
             Packet::Copy { log, .. } => with_log(23, log),
             Packet::Copies { copies, .. } => Self { count: Some(copies.len()), ..Self::of(24) },

@@ -77,7 +77,7 @@ impl World {
             process,
             at: self.now,
             record,
-            kind: request.kind,
+            kind: Some(request.kind),
             attempt: Some(attempt),
             watermark: Index::ZERO,
             timeout: request.timeout,

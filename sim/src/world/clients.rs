@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
 use quorate_core::sql::{Consistency, Op, Position, Reply, RequestError, SqlRequest, Transaction};
-use quorate_core::{CommandId, Index, Input, LinkId, LogId};
+use quorate_core::{Command, CommandId, Index, Input, LinkId, LogId};
 
 use super::interactive::Transfers;
 use super::outputs::DeferredCheck;
@@ -28,7 +28,7 @@ use crate::view::{Lane, RequestOutcome, RequestRef, TraceEvent};
 pub(crate) struct DirectClient {
     pub(super) plan: ClientPlan,
     /// The id of the request that it is waiting for.
-    pending_request: Option<u64>,
+    pub(super) pending_request: Option<u64>,
     /// The host that it currently uses.
     host: usize,
     /// Whether the client has to create its table next.
@@ -50,8 +50,8 @@ pub(crate) struct PendingRequest {
     pub at: u64,
     /// The operation and the context for checking its reply.
     pub record: RequestRecord,
-    /// The kind of request.
-    pub kind: Op,
+    /// The kind of request, or `None` for a comparison or a restore.
+    pub kind: Option<Op>,
     /// Set if the request is an attempt of an exactly-once operation.
     pub attempt: Option<Attempt>,
     /// The node's read watermark for the shard when the request was submitted.
@@ -172,9 +172,9 @@ pub(crate) enum AckKind {
 impl AckKind {
     pub(super) fn of(kind: Op) -> Self {
         match kind {
-            Op::Write | Op::OpenSession | Op::Restore(_) | Op::Finish(_, None) => Self::Write,
+            Op::Write | Op::OpenSession | Op::Finish(_, None) => Self::Write,
             Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => Self::SessionWrite,
-            Op::Read(_) | Op::Compare | Op::Begin | Op::Step(_) | Op::Rollback(_) => Self::NoWrite,
+            Op::Read(_) | Op::Begin | Op::Step(_) | Op::Rollback(_) => Self::NoWrite,
         }
     }
 }
@@ -224,7 +224,18 @@ impl World {
                     Operation::Read(_, consistency) | Operation::ReadBank(consistency) => {
                         Op::Read(*consistency)
                     }
-                    Operation::Compare => Op::Compare,
+                    Operation::Compare => {
+                        let timeout = Duration::from_millis(plan.timeout_ms);
+                        let shard = shard.map(str::to_owned);
+                        let command =
+                            (Command::Compare { database: name, shard, timeout }, timeout);
+                        let sender = (host, Some(client_index));
+                        let id =
+                            self.submit_owner_command(sender, (cluster, log), operation, command)?;
+                        self.clients.all[client_index].pending_request =
+                            self.clients.requests.contains_key(&id).then_some(id);
+                        return Ok(());
+                    }
                     _ if plan.sessions.is_some() => {
                         return self.begin_session_operation(client_index, operation, statements);
                     }
@@ -269,16 +280,29 @@ impl World {
         &mut self,
         host: usize,
         client: Option<usize>,
-        (cluster, log): ShardKey,
+        shard: ShardKey,
         operation: Operation,
         request: SqlRequest,
     ) -> Result<u64, Violation> {
+        let kind = (Some(request.kind), request.timeout);
+        let pending = self.pending_request((host, client), shard, operation, kind);
+        self.deliver_request(host, pending, request)
+    }
+
+    /// The state of a request that is about to be submitted.
+    pub(super) fn pending_request(
+        &self,
+        (host, client): (usize, Option<usize>),
+        (cluster, log): ShardKey,
+        operation: Operation,
+        (kind, timeout): (Option<Op>, Duration),
+    ) -> PendingRequest {
         let before = self.checks.shard_progress(cluster, log);
         let record = RequestRecord { cluster, log, operation, before };
-        let (process, kind) = (self.process_of(host), request.kind);
+        let process = self.process_of(host);
         let watermark = self.clients.watermarks.get(process, cluster, log);
-        let (at, timeout, attempt) = (self.now, request.timeout, None);
-        let pending = PendingRequest {
+        let (at, attempt) = (self.now, None);
+        PendingRequest {
             client,
             process,
             at,
@@ -288,8 +312,7 @@ impl World {
             watermark,
             timeout,
             has_progressed: false,
-        };
-        self.deliver_request(host, pending, request)
+        }
     }
 
     pub(super) fn deliver_request(
@@ -298,6 +321,13 @@ impl World {
         pending: PendingRequest,
         request: SqlRequest,
     ) -> Result<u64, Violation> {
+        let id = self.record_request(host, pending);
+        self.deliver(host, Input::Sql { id: CommandId(id), request }, false)?;
+        Ok(id)
+    }
+
+    /// Registers a request that is about to be delivered, and returns its id.
+    pub(super) fn record_request(&mut self, host: usize, pending: PendingRequest) -> u64 {
         let id = self.clients.next();
         let (lane, log) =
             (pending.client.map_or(Lane::Operators, Lane::DirectClient), Some(pending.record.log));
@@ -309,12 +339,11 @@ impl World {
             event,
             "host {host} receives request {id}: {:?} {:?}",
             pending.record,
-            request.kind
+            pending.kind
         );
         self.counts.add(Count::Requests);
         self.clients.requests.insert(id, pending);
-        self.deliver(host, Input::Sql { id: CommandId(id), request }, false)?;
-        Ok(id)
+        id
     }
 
     /// Handles a node's reply to a SQL request. Queues the checks of the reply itself and, in case
@@ -346,8 +375,11 @@ impl World {
         self.check_space_refusal(&request, reply)?;
         self.check_refusal(&request, reply)?;
         let (log, kind) = (request.record.log, request.kind);
-        self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(kind), reply.clone()));
-        self.expect_confirmation((log, kind, request.at), reply);
+        let ack_kind = kind.map_or(AckKind::Write, AckKind::of);
+        self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
+        if let Some(kind) = kind {
+            self.expect_confirmation((log, kind, request.at), reply);
+        }
         self.count_reply(reply);
         self.track_watermark(request.watermark_request(), reply);
         if let Some(attempt) = request.attempt {
@@ -389,7 +421,6 @@ impl World {
             | Reply::Session { .. }
             | Reply::Began { .. }
             | Reply::Stepped { .. } => Count::RequestsDone,
-            Reply::Compared { .. } => Count::Comparisons,
             Reply::Failed(RequestError::NoQuorum { .. }) => Count::RequestsNoQuorum,
             Reply::Failed(RequestError::OutcomeUnknown) => Count::RequestsUnknown,
             Reply::Failed(RequestError::CommittedBelowQuorum { .. }) => Count::RequestsBelowQuorum,

@@ -45,8 +45,8 @@ impl World {
             format!("{request:?} received {reply:?} after {ms} ms")
         };
         let is_batched =
-            matches!(request.kind, Op::Write | Op::IdempotentWrite(_) | Op::OpenSession);
-        if matches!(request.kind, Op::Step(_) | Op::Finish(..)) {
+            matches!(request.kind, Some(Op::Write | Op::IdempotentWrite(_) | Op::OpenSession));
+        if matches!(request.kind, Some(Op::Step(_) | Op::Finish(..))) {
             let is_early = is_timeout(reply) && self.is_well_within(request.at, request.timeout);
             ensure(!is_early, "timed-out-early", describe)?;
         }

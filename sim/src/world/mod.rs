@@ -21,6 +21,7 @@ mod interactive;
 mod leadership;
 mod operator;
 mod outputs;
+mod owner_commands;
 mod poison;
 mod probes;
 mod process;

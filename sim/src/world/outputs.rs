@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::engine::SqlLimits;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
+use quorate_core::shard::CopyHash;
 use quorate_core::sql::SessionId;
 use quorate_core::stats::Traffic;
 use quorate_core::transfer::CopyMessage;
@@ -17,6 +18,7 @@ use quorate_core::{
 
 use super::clients::AckKind;
 use super::failover::is_failover_request;
+use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
 use crate::checks::ShardKey;
 use crate::checks::copies::OnlineGrant;
@@ -38,6 +40,7 @@ pub(super) enum DeferredCheck {
     CommandAck(Box<Command>, ConfigVersion, ConfigVersion),
     SnapshotWritten(LogId, Index, Term),
     MembershipReverted,
+    Comparison(Box<RequestRecord>, Vec<CopyHash>),
     FirstEntry(LogId, Membership, Term),
     /// A node starts a shard's log from a snapshot, which may be an import.
     Import(LogId, Box<Snapshot>),
@@ -103,6 +106,9 @@ impl World {
                 self.network.close(&mut self.queue, self.now, link, side, false);
             }
             Output::Packet { link, bytes } => self.send_packet(host, link, bytes)?,
+            Output::Reply { id, reply } if is_owner_command(id) => {
+                self.on_owner_command_reply(host, id, &reply)?
+            }
             Output::Reply { id, reply } => self.on_command_reply(host, id, &reply)?,
             Output::Event(Event::State(State::Founding)) if self.hosts[host].provider_failing => {
                 let detail = format!("host {host} bootstraps while its discovery provider fails");
@@ -549,6 +555,9 @@ impl World {
                         }
                     }
                 }
+                DeferredCheck::Comparison(request, copies) => {
+                    self.checks.check_comparison(&request, &copies)?
+                }
                 DeferredCheck::ClientReply(request, reply) => {
                     self.checks.check_reply(&request, &reply)?
                 }
@@ -693,6 +702,9 @@ impl World {
             }
             Packet::Sql { id, log, kind, .. } => {
                 self.clients.record_forward(link.id(side), *id, (*log, *kind, self.now));
+            }
+            Packet::OwnerOutcome { outcome: wire::OwnerOutcome::Restored(log, at), .. } => {
+                self.defer(DeferredCheck::WriteQuorum(*log, AckKind::Write, restore_as_write(*at)));
             }
             Packet::SqlReply { id, reply } => {
                 let request = self.clients.take_forwarded(link.id(1 - side), *id);

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, SqlLimits};
-use quorate_core::shard::Upload;
-use quorate_core::sql::{Op, Position, SqlRequest, Statement, Transaction, Value};
-use quorate_core::{Index, LogId};
+use quorate_core::sql::{Position, Statement, Transaction, Value};
+use quorate_core::{Command, Index, LogId};
 
 use super::World;
 use crate::checks::workloads::Operation;
@@ -99,15 +98,9 @@ impl World {
         let file = copy.map_or_else(|| b"rubbish".to_vec(), |copy| copy.to_file());
         self.disks.get_mut(dir).files(target.1).store.uploads.insert(number, file);
         self.counts.add(Count::ContentRestores);
-        let upload = Upload { node: self.disks.get(dir).node, number };
-        let request = SqlRequest {
-            database,
-            shard: Some(shard.to_owned()),
-            transaction: Transaction::default(),
-            kind: Op::Restore(upload),
-            timeout: RESTORE_TIMEOUT,
-        };
-        self.submit_request(host, None, target, Operation::Restore(number), request)?;
+        let (shard, timeout) = (Some(shard.to_owned()), RESTORE_TIMEOUT);
+        let command = (Command::Restore { database, shard, upload: number, timeout }, timeout);
+        self.submit_owner_command((host, None), target, Operation::Restore(number), command)?;
         Ok(())
     }
 }

@@ -2,8 +2,7 @@
 
 use super::super::*;
 use super::world::{LOG, World};
-use crate::ids::{ClusterId, NodeId};
-use crate::shard::Upload;
+use crate::ids::ClusterId;
 use crate::sql::{
     Consistency, IdempotencyKey, Op, Reply, RequestError, SessionId, Statement, Transaction, Value,
 };
@@ -28,14 +27,11 @@ fn executes_read(service: &mut Service, id: u64) -> bool {
 
 #[test]
 fn access_levels_are_enforced() {
-    let restore = Op::Restore(Upload { node: NodeId(1), number: 1 });
     let cases = [
         (READ, Some(AccessLevel::Read)),
         (Op::Write, Some(AccessLevel::Write)),
         (Op::IdempotentWrite(idempotency_key()), Some(AccessLevel::Write)),
         (Op::OpenSession, Some(AccessLevel::Write)),
-        (Op::Compare, None),
-        (restore, None),
     ];
     for (kind, needed) in cases {
         for rights in [AccessLevel::Observe, AccessLevel::Read, AccessLevel::Write] {

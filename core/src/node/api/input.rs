@@ -203,6 +203,26 @@ pub enum Command {
         /// With `full`: resync even a copy that is online and up to date.
         force: bool,
     },
+    /// Compare a shard's copies at one log position.
+    Compare {
+        /// The database.
+        database: String,
+        /// The shard name; `None` means `main`.
+        shard: Option<String>,
+        /// The longest time to wait.
+        timeout: Duration,
+    },
+    /// Replace a shard's content with a file that was uploaded to this node.
+    Restore {
+        /// The database.
+        database: String,
+        /// The shard name; `None` means `main`.
+        shard: Option<String>,
+        /// The number of the upload.
+        upload: u64,
+        /// The longest time to wait.
+        timeout: Duration,
+    },
     /// Store a snapshot of a shard in the continuous backup now, and wait until it is there.
     BackupSnapshot {
         /// The database.

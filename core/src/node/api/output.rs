@@ -13,9 +13,9 @@ use crate::ids::{
 };
 use crate::node::{Event, MergeError, NoQuorum, State};
 use crate::raft::LogRead;
-use crate::shard::{EngineCall, RequestId};
+use crate::shard::{CopyHash, EngineCall, RequestId};
 use crate::spool::SpoolRequest;
-use crate::sql::{Reply as SqlReply, ShardId};
+use crate::sql::{Position, Reply as SqlReply, RequestError, ShardId};
 use crate::stats::{NodeStats, StatsUnavailable};
 use crate::storage::StorageOp;
 use crate::transfer::CopyCall;
@@ -76,6 +76,18 @@ pub enum Reply {
         /// The sync method for each shard name.
         shards: Vec<(String, SyncMethod)>,
     },
+    /// The result of [`Command::Compare`](super::Command::Compare).
+    Compared {
+        /// The hash of each configured copy at the same log position.
+        copies: Vec<CopyHash>,
+    },
+    /// A write quorum has applied [`Command::Restore`](super::Command::Restore).
+    Restored {
+        /// The shard's log.
+        log: LogId,
+        /// The restore entry.
+        at: Position,
+    },
     /// The snapshot that [`Command::BackupSnapshot`](super::Command::BackupSnapshot) has stored.
     BackupSnapshot(SnapshotName),
     /// The result of [`Command::CollectStats`](super::Command::CollectStats).
@@ -94,7 +106,7 @@ pub enum Reply {
 }
 
 /// Why a command failed.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[derive(Clone, PartialEq, Debug, Error)]
 pub enum CommandError {
     /// The cluster rejected the command.
     #[error(transparent)]
@@ -102,6 +114,15 @@ pub enum CommandError {
     /// A merge could not start or was cancelled.
     #[error("clusters were not merged and no database was archived: {0}")]
     Merge(#[from] MergeError),
+    /// A comparison or restore failed in a way that any request to a shard can.
+    #[error(transparent)]
+    Shard(#[from] RequestError),
+    /// Nothing changed: another restore of the shard is in progress.
+    #[error("a restore of this shard is already in progress; wait for it to finish")]
+    Restoring,
+    /// Nothing changed: the restore file did not reach enough copies.
+    #[error("restore file could not be staged on enough servers; no changes were made: {0}")]
+    NotStaged(String),
     /// A requested snapshot is not in the backup.
     #[error(transparent)]
     BackupSnapshot(#[from] SnapshotFailure),

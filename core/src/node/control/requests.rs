@@ -20,8 +20,9 @@ use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::node::context::{Context, View, context, view};
 use crate::node::peers::admission;
 use crate::node::{Command, CommandError, Node, Output, Reply, State};
+use crate::shard::Upload;
 use crate::time::Time;
-use crate::wire::{Packet, PeerInfo, Request, Response};
+use crate::wire::{OwnerTask, Packet, PeerInfo, Request, Response};
 
 /// A requester waiting for the outcome of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -156,6 +157,14 @@ impl Node {
                 let version = self.request_merge(into)?;
                 self.reply(id, Reply::Done { version });
             }
+            // Like SQL requests, these do not need the configuration log.
+            Command::Compare { database, shard, timeout } => {
+                self.start_owner_command(id, (database, shard), OwnerTask::Compare, timeout)?;
+            }
+            Command::Restore { database, shard, upload, timeout } => {
+                let task = OwnerTask::Restore(Upload { node: self.id(), number: upload });
+                self.start_owner_command(id, (database, shard), task, timeout)?;
+            }
             _ if self.state == State::Leaving => return Err(CommandError::Stopping),
             Command::Stop => self.leave(id),
             _ if self.cluster_config.is_none() || self.state != State::Member => {
@@ -171,7 +180,12 @@ impl Node {
                 self.reply(id, Reply::Syncing { shards });
             }
             Command::BackupSnapshot { database, shard, timeout } => {
-                self.backups.request_snapshot(view!(self), id, (database, shard), timeout)?;
+                self.start_owner_command(
+                    id,
+                    (database, shard),
+                    OwnerTask::BackupSnapshot,
+                    timeout,
+                )?;
             }
             change => {
                 let change = self.to_config_command(change)?;

@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use super::dialer::AddressSource;
 use super::rollback_check;
 use crate::configuration::Addresses;
-use crate::faults::Fault;
 use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{View, context, view};
@@ -19,9 +18,9 @@ use crate::node::shards::sql_router::sql_context;
 use crate::node::{Event, Node, Output, StopReason};
 use crate::storage::StorageOp;
 use crate::time::Time;
+use crate::wire;
 use crate::wire::fragments::Reassembly;
 use crate::wire::{Acknowledged, Hello, Packet, PeerInfo, StaleReason};
-use crate::{faults, wire};
 
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -192,6 +191,7 @@ impl Node {
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
         self.requests_link_down(link);
+        self.verifications.link_down(context!(self), link);
         self.sql.link_down(sql_context!(self), link);
         self.stats.link_down(link);
         self.on_disk_link_down(closed.peer);
@@ -207,7 +207,7 @@ impl Node {
             self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
             self.shards.early.forget_peer(closed.peer);
             self.copies.receiver.link_lost(context!(self), closed.peer);
-            self.sql.restores.link_lost(closed.peer);
+            self.restores.link_lost(closed.peer);
         }
     }
 

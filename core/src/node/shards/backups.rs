@@ -7,7 +7,7 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use self::audits::Audits;
-use self::requests::SnapshotRequests;
+use self::requests::SnapshotRequest;
 use crate::backup::{
     AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
     BackupReport, BackupResult, BackupSettings, BackupStatus, READING_INTERVAL, Stamp, Timeline,
@@ -59,8 +59,6 @@ pub(crate) struct Backups {
     archivers: BTreeMap<LogId, Archiver>,
     /// The latest report about each shard in the configuration.
     reports: BTreeMap<LogId, BackupReport>,
-    /// The other server that sent each of those reports.
-    reporters: BTreeMap<LogId, NodeId>,
     calls: BTreeMap<u64, Caller>,
     last_call: u64,
     /// Shards whose next segment is being read from disk. Each occupies an upload slot.
@@ -73,7 +71,7 @@ pub(crate) struct Backups {
     next_report: Time,
     next_watermarks: Time,
     audits: Audits,
-    requests: SnapshotRequests,
+    requests: Vec<SnapshotRequest>,
     /// The driver's wall clock for the next input.
     wall: Option<WallTime>,
     clock: AgreedClock,
@@ -91,7 +89,7 @@ fn send(cx: &mut Context, link: LinkId, message: BackupMessage) {
 
 impl Backups {
     pub(crate) fn next(&self) -> Option<Time> {
-        [self.next_tick, self.next_reading, self.requests.next()].into_iter().flatten().min()
+        [self.next_tick, self.next_reading].into_iter().flatten().min()
     }
 
     pub(crate) fn set_wall_clock(&mut self, wall: WallTime) {
@@ -156,10 +154,6 @@ impl Backups {
                 self.run_audit(cx, Some(link), id, log, audit);
             }
             BackupMessage::Audited { id, outcome } => self.on_audited(cx, Some(link), id, outcome),
-            BackupMessage::TakeSnapshot { id, log } => self.accept_request(cx, Some(link), id, log),
-            BackupMessage::SnapshotTaken { id, outcome } => {
-                self.on_snapshot_taken(cx, Some(link), id, outcome);
-            }
         }
     }
 
@@ -190,7 +184,6 @@ impl Backups {
 
     /// Runs the work that is due. Called after every input.
     pub(crate) fn drive(&mut self, cx: &mut Context) {
-        self.drive_requests(cx);
         let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };
         if self.next_reading.is_none_or(|at| at <= cx.now) {
             self.read_clocks(cx);
@@ -258,7 +251,6 @@ impl Backups {
     /// Forgets the reports about shards that no longer exist.
     pub(crate) fn retain_shards(&mut self, exists: impl Fn(&LogId) -> bool) {
         self.reports.retain(|log, _| exists(log));
-        self.reporters.retain(|log, _| exists(log));
     }
 
     fn update_reports(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
@@ -308,7 +300,6 @@ impl Backups {
                     cx.shards.wake(log);
                 }
                 *known = report;
-                self.reporters.insert(log, peer);
             }
         }
     }

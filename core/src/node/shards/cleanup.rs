@@ -105,7 +105,8 @@ impl Node {
     pub(crate) fn drop_log(&mut self, log: LogId) {
         let name = self.shards.name_of(log);
         self.copies.drop_copies(context!(self), log);
-        self.sql.restores.forget(log);
+        let ended = [self.restores.forget(log), self.verifications.forget(log)];
+        self.complete_owner_tasks(ended.into_iter().flatten());
         self.shards.names.remove(&log);
         let drop_index = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
         self.copies.dropped.insert(log, drop_index, name);

@@ -8,6 +8,8 @@ mod early_messages;
 mod idle;
 pub(crate) mod index;
 mod open_transactions;
+pub(crate) mod owner_commands;
+mod owner_tasks;
 pub(crate) mod read_watermark;
 pub(crate) mod registry;
 pub(crate) mod sql_router;

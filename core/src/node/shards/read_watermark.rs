@@ -19,7 +19,13 @@ pub(crate) struct ReadWatermarks(BTreeMap<ShardId, Position>);
 impl ReadWatermarks {
     /// Raises the watermark to the position in a reply to a local client.
     pub(crate) fn record(&mut self, shard_id: ShardId, reply: &Reply) {
-        let Some(at) = reply.applied_at() else { return };
+        if let Some(at) = reply.applied_at() {
+            self.advance(shard_id, at);
+        }
+    }
+
+    /// Raises a shard's watermark to `at`.
+    pub(crate) fn advance(&mut self, shard_id: ShardId, at: Position) {
         let watermark = self.0.entry(shard_id).or_default();
         if at.index > watermark.index {
             *watermark = at;

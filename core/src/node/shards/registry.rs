@@ -613,10 +613,10 @@ impl Node {
                 restore::install_staged(context!(self), log, install);
             }
             if let Some(stage) = used_stage {
-                self.sql.restores.unstage_locally(context!(self), log, stage);
+                self.restores.unstage_locally(context!(self), log, stage);
             }
             for (mark, ballot) in ballots {
-                self.sql.verify.on_local_ballot(context!(self), (log, mark), ballot);
+                self.verifications.on_local_ballot(context!(self), (log, mark), ballot);
             }
         }
         if let Some(cluster) = cluster {

@@ -17,17 +17,15 @@ use super::registry::ShardRegistry;
 use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
-use crate::engine::{Pace, SqlLimits};
+use crate::engine::SqlLimits;
 use crate::faults::Fault;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
-use crate::node::sync::restore::Restores;
-use crate::node::sync::verify::{Completion, Verifications};
 use crate::node::{Output, State};
 use crate::shard::{
-    Read, RequestId, SnapshotAccess, TransactionStep, Upload, Write, WriteKind, too_many_snapshots,
+    Read, RequestId, SnapshotAccess, TransactionStep, Write, WriteKind, too_many_snapshots,
 };
 use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::spool::SpoolRequest;
@@ -99,8 +97,6 @@ pub(crate) struct SqlRouter {
     pending: BTreeMap<RequestId, PendingSql>,
     /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
-    pub(crate) verify: Verifications,
-    pub(crate) restores: Restores,
     pub(crate) watermarks: ReadWatermarks,
     transactions: OpenTransactions,
 }
@@ -141,8 +137,7 @@ pub(crate) use sql_context;
 
 impl SqlRouter {
     pub(crate) fn next(&self) -> Option<Time> {
-        let first = self.waiting.first().map(|(at, _)| *at);
-        first.into_iter().chain(self.verify.next()).min()
+        self.waiting.first().map(|(at, _)| *at)
     }
 
     /// Whether a client has a request pending in an interactive transaction, or has used one that
@@ -214,10 +209,6 @@ impl SqlRouter {
                 } else {
                     Consistency::AtLeast(token.at)
                 }
-            }
-            // Copies fetch the uploaded file from this node.
-            Op::Restore(upload) => {
-                return Ok(Op::Restore(Upload { node: cx.id(), ..upload }));
             }
             // The session belongs to a dropped database of the same name, or to another cluster.
             Op::IdempotentWrite(key) | Op::Finish(_, Some(key))
@@ -374,18 +365,6 @@ impl SqlRouter {
                     let read = Read { id, transaction, consistency, snapshot: None, deadline };
                     shard.read(now, read);
                 }
-                Op::Compare => {
-                    let (reports, request) = (&cx.copies.reports, Some((id, deadline)));
-                    let began =
-                        self.verify.compare_copies(cx, reports, (log, Pace::Urgent), request);
-                    if let Err(error) = began {
-                        self.on_shard_reply(cx, id, Reply::Failed(error));
-                    }
-                }
-                Op::Restore(upload) => match self.restores.restore(cx, id, log, upload, deadline) {
-                    Ok(()) => self.drive_restores(cx),
-                    Err(error) => self.on_shard_reply(cx, id, Reply::Failed(error)),
-                },
             }
             return;
         }
@@ -500,25 +479,6 @@ impl SqlRouter {
     pub(crate) fn on_shard_reply(&mut self, cx: &mut SqlContext, id: RequestId, reply: Reply) {
         if self.pending.get(&id).is_some_and(|p| p.location == Some(SqlLocation::Local)) {
             self.on_reply(cx, id, reply);
-        }
-    }
-
-    /// Handles the results of comparisons and restores.
-    pub(crate) fn complete(
-        &mut self,
-        cx: &mut SqlContext,
-        done: impl IntoIterator<Item = Completion>,
-    ) {
-        for (id, reply) in done {
-            self.on_shard_reply(cx, id, reply);
-        }
-    }
-
-    /// Advances the restores that are due, and replies to those that have ended.
-    pub(crate) fn drive_restores(&mut self, cx: &mut SqlContext) {
-        for log in self.restores.run_restores(cx) {
-            let done = self.restores.drive_restore(cx.cx, cx.copies, log);
-            self.complete(cx, done);
         }
     }
 
@@ -662,8 +622,6 @@ impl SqlRouter {
 
     /// Retries the requests that are due, and fails those past their deadline.
     pub(crate) fn drive(&mut self, cx: &mut SqlContext) {
-        let done = self.verify.drive(cx);
-        self.complete(cx, done);
         while let Some((at, id)) = self.waiting.first().copied().filter(|(at, _)| *at <= cx.now) {
             self.waiting.remove(&(at, id));
             let Some(pending) = self.pending.get(&id) else { continue };
@@ -712,7 +670,6 @@ impl SqlRouter {
 
     /// Fails the requests that were running on the local copy of a dropped shard.
     pub(crate) fn on_shard_dropped(&mut self, cx: &mut Context, log: LogId) {
-        self.verify.forget(log);
         let here = |p: &PendingSql| p.log == log && p.location == Some(SqlLocation::Local);
         for (id, kind) in self.matching(here) {
             let error = match kind {
@@ -741,7 +698,7 @@ impl SqlRouter {
                 // The retry reports that the transaction is lost.
                 Op::Step(txn) if cx.shards.shard(log).is_some_and(|s| s.is_term_over(txn)) => {}
                 // These are not safe to repeat, so keep waiting for the previous owner.
-                Op::Write | Op::Restore(_) | Op::Compare | Op::Step(_) | Op::Finish(_, None) => {
+                Op::Write | Op::Step(_) | Op::Finish(_, None) => {
                     continue;
                 }
             }
@@ -753,10 +710,9 @@ impl SqlRouter {
     /// Retries or fails the requests that were forwarded on a closed link. A write may have been
     /// applied.
     pub(crate) fn link_down(&mut self, cx: &mut SqlContext, link: LinkId) {
-        self.verify.link_down(cx, link);
         for (id, kind) in self.matching(|p| p.location == Some(SqlLocation::Remote(link))) {
             match kind {
-                Op::Write | Op::Restore(_) | Op::Finish(_, None) => {
+                Op::Write | Op::Finish(_, None) => {
                     self.fail(cx, id, RequestError::OutcomeUnknown);
                 }
                 // It is unknown which statements of the step ran, so the transaction cannot
@@ -771,7 +727,7 @@ impl SqlRouter {
                     }
                     self.retry_later(cx.now, id);
                 }
-                Op::Read(_) | Op::Compare | Op::OpenSession | Op::Begin | Op::Rollback(_) => {
+                Op::Read(_) | Op::OpenSession | Op::Begin | Op::Rollback(_) => {
                     self.retry_later(cx.now, id)
                 }
             }
@@ -818,8 +774,8 @@ fn fallback_consistency(pending: &PendingSql, error: &RequestError) -> Option<Co
 fn may_commit(kind: Op) -> bool {
     use Op::*;
     match kind {
-        Write | IdempotentWrite(_) | Finish(..) | Restore(_) => true,
-        Read(_) | Compare | OpenSession | Begin | Step(_) | Rollback(_) => false,
+        Write | IdempotentWrite(_) | Finish(..) => true,
+        Read(_) | OpenSession | Begin | Step(_) | Rollback(_) => false,
     }
 }
 
@@ -851,7 +807,7 @@ fn continues_transaction(kind: Op, transaction: &Transaction) -> bool {
     }
 }
 
-fn shard_named(
+pub(super) fn shard_named(
     cx: &View,
     database: &str,
     shard: Option<&str>,

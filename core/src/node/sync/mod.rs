@@ -21,7 +21,6 @@ use self::scrubs::Scrubs;
 use super::context::{Context, View, context, view};
 use super::shards::cleanup::DroppedLogs;
 use super::shards::registry::ShardRegistry;
-use super::shards::sql_router::sql_context;
 use super::{Node, SyncMethod};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
@@ -115,7 +114,6 @@ impl Node {
         let Copies { receiver, exports, .. } = &mut self.copies;
         receiver.run_transfers(cx, exports);
         exports.run_exports(cx);
-        self.sql.drive_restores(sql_context!(self));
     }
 
     /// The periodic work: starts transfers and comparisons, removes unused files and sends reports.
@@ -123,9 +121,9 @@ impl Node {
         let cx = context!(self);
         let Copies { receiver, reports, scrubs, .. } = &mut self.copies;
         receiver.begin_transfers(cx, reports);
-        scrubs.run(cx, (receiver, reports), &mut self.sql.verify);
+        scrubs.run(cx, (receiver, reports), &mut self.verifications);
         receiver.clean_up_copy_files(cx);
-        self.sql.restores.sweep_stages(cx);
+        self.restores.sweep_stages(cx);
         self.broadcast_copy_reports();
         let incomplete = |state: &CopyState| {
             matches!(state, CopyState::Receiving(_) | CopyState::NeedsSnapshot(_))
@@ -154,13 +152,13 @@ impl Node {
             | CopyMessage::RetainLog { .. } => exports.on_message(cx, from, log, &message),
             CopyMessage::Stage { .. }
             | CopyMessage::Staged { .. }
-            | CopyMessage::Unstage { .. } => self.sql.restores.on_message(cx, from, log, message),
+            | CopyMessage::Unstage { .. } => self.restores.on_message(cx, from, log, message),
             CopyMessage::Preparing { .. }
             | CopyMessage::Offer { .. }
             | CopyMessage::Refused { .. }
             | CopyMessage::Chunk { .. } => {
                 receiver.on_message(self.now, from, log, &message);
-                self.sql.restores.on_message(cx, from, log, message);
+                self.restores.on_message(cx, from, log, message);
             }
         }
     }
@@ -215,7 +213,7 @@ impl Node {
             | CopyResult::Finished { .. }
             | CopyResult::ReceiveFailed { .. } => {
                 self.copies.receiver.on_answer(self.now, log, &answer);
-                self.sql.restores.staging_answer(context!(self), log, answer);
+                self.restores.staging_answer(context!(self), log, answer);
             }
             CopyResult::RowsChecked { link, result } => {
                 self.on_rows_checked(link, log, result.unwrap_or(Content::Unknown))
@@ -225,7 +223,7 @@ impl Node {
             CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
             CopyResult::Staged { stage, result } => {
                 let failed = result.err().map(|fault| fault.to_string());
-                self.sql.restores.staging_ended(context!(self), log, stage, failed);
+                self.restores.staging_ended(context!(self), log, stage, failed);
             }
             CopyResult::Installed { stage, result } => {
                 if let Some(shard) = self.shards.touch(log) {

@@ -11,19 +11,20 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
-use super::verify::Completion;
 use super::{Copies, HOLD_INTERVAL};
 use crate::ids::{Index, LogId, NodeId, Term};
 use crate::node::Output;
 use crate::node::context::{Context, View};
+use crate::node::shards::owner_commands::{Completion, Requester};
 use crate::raft::Raft;
-use crate::shard::{CopyIdentity, RequestId, RestoreInstall, RestoreState, StageId, Upload};
-use crate::sql::{Reply, RequestError};
+use crate::shard::{CopyIdentity, RestoreInstall, RestoreState, StageId, Upload};
+use crate::sql::RequestError;
 use crate::time::Time;
 use crate::transfer::{
     CopyCall, CopyMessage, CopyResult, CopyState, ReceiverAction, SnapshotReceiver, StageSelector,
     TransferGoal,
 };
+use crate::wire::OwnerOutcome;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,7 +36,7 @@ const REASON_MAX: usize = 200;
 /// A restore that this node leads.
 #[derive(Debug)]
 struct ActiveRestore {
-    id: RequestId,
+    requester: Requester,
     stage: StageId,
     upload: Upload,
     deadline: Time,
@@ -98,22 +99,23 @@ impl Restores {
         machines.chain(next_check).min()
     }
 
-    pub(crate) fn forget(&mut self, log: LogId) {
-        self.running.remove(&log);
+    /// Forgets a dropped shard, and ends its restore.
+    pub(crate) fn forget(&mut self, log: LogId) -> Option<Completion> {
         self.staging.remove(&log);
         self.staged.remove(&log);
         self.swept.remove(&log);
+        Some((self.running.remove(&log)?.requester, RequestError::OutcomeUnknown.into()))
     }
 
     /// Starts restoring a shard that this node leads. The request gets a reply by its deadline.
     pub(crate) fn restore(
         &mut self,
         cx: &Context,
-        id: RequestId,
+        requester: Requester,
         log: LogId,
         upload: Upload,
         deadline: Time,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), OwnerOutcome> {
         let leads = |raft: &Raft| raft.is_established_leader() && !raft.is_transferring();
         let local = cx.shards.shard(log).filter(|local| leads(local.log()));
         let local = local.ok_or(RequestError::NotOwner { owner: None })?;
@@ -121,19 +123,19 @@ impl Restores {
         let active =
             voters.iter().copied().filter(|node| local.log().is_active(now, *node)).collect();
         if self.running.contains_key(&log) {
-            return Err(RequestError::Restoring);
+            return Err(OwnerOutcome::Restoring);
         } else if local.is_ahead_of_log() {
             local.blocked_reason().map(RequestError::Unavailable).map_or(Ok(()), Err)?;
         } else if !local.is_restore_quorum(&active) {
             let (missing, voters) = (voters.difference(&active).copied().collect(), voters.len());
-            return Err(RequestError::NoQuorum { missing, needed: voters / 2 + 1, voters });
+            return Err(RequestError::NoQuorum { missing, needed: voters / 2 + 1, voters }.into());
         }
         let term = local.log().term();
         self.last_stage += 1;
         let stage = StageId { term, number: self.last_stage };
         let remaining = deadline.since(now);
         let running = ActiveRestore {
-            id,
+            requester,
             stage,
             upload,
             deadline,
@@ -183,19 +185,19 @@ impl Restores {
             true => self.await_restore_entry(cx, copies, log),
             false => self.drive_staging(cx, log),
         }?;
-        Some((self.running.remove(&log)?.id, reply))
+        Some((self.running.remove(&log)?.requester, reply))
     }
 
     /// Asks the copies to stage the file, and proposes the entry once enough have.
-    fn drive_staging(&mut self, cx: &mut Context, log: LogId) -> Option<Reply> {
+    fn drive_staging(&mut self, cx: &mut Context, log: LogId) -> Option<OwnerOutcome> {
         let (now, me) = (cx.now, cx.id());
         let (Some(running), Some(local)) = (self.running.get_mut(&log), cx.shards.all.get(&log))
         else {
-            return Some(Reply::Failed(RequestError::NotOwner { owner: None }));
+            return Some(OwnerOutcome::Failed(RequestError::NotOwner { owner: None }));
         };
         if !local.log().is_established_leader() || local.log().term() != running.stage.term {
             let owner = local.log().leader().filter(|leader| *leader != me);
-            return Some(Reply::Failed(RequestError::NotOwner { owner }));
+            return Some(OwnerOutcome::Failed(RequestError::NotOwner { owner }));
         }
         let source_reachable = cx.is_connected(running.upload.node);
         let (stage, upload) = (running.stage, running.upload);
@@ -218,7 +220,7 @@ impl Restores {
         }
         if ended {
             let reason = running.staging_failure_reason(cx, source_lost);
-            return self.abort_restore(cx, log, RequestError::NotStaged(reason));
+            return self.abort_restore(cx, log, OwnerOutcome::NotStaged(reason));
         }
         let resend = now >= running.next_resend;
         running.source_lost_since =
@@ -242,9 +244,9 @@ impl Restores {
         cx: &mut Context,
         copies: &Copies,
         log: LogId,
-    ) -> Option<Reply> {
+    ) -> Option<OwnerOutcome> {
         let (Some(running), Some(local)) = (self.running.get(&log), cx.shards.all.get(&log)) else {
-            return Some(Reply::Failed(RequestError::OutcomeUnknown));
+            return Some(OwnerOutcome::Failed(RequestError::OutcomeUnknown));
         };
         let late = cx.now >= running.deadline;
         match local.restore_state(running.stage) {
@@ -254,22 +256,28 @@ impl Restores {
                 match raft.term_at(at.index) {
                     Some(term) if committed && term == at.term => {
                         if restore_reached_quorum(cx, copies, log, at.index) {
-                            Some(Reply::Done { at, rows: Vec::new() })
+                            Some(OwnerOutcome::Restored(log, at))
                         } else {
-                            late.then_some(Reply::Failed(RequestError::CommittedBelowQuorum { at }))
+                            late.then_some(OwnerOutcome::Failed(
+                                RequestError::CommittedBelowQuorum { at },
+                            ))
                         }
                     }
                     // A different entry was committed at that index, so the restore never will be.
                     Some(term) if committed && term != at.term => {
-                        Some(Reply::Failed(RequestError::NotOwner { owner: raft.leader() }))
+                        Some(OwnerOutcome::Failed(RequestError::NotOwner { owner: raft.leader() }))
                     }
-                    _ => late.then_some(Reply::Failed(RequestError::OutcomeUnknown)),
+                    _ => late.then_some(OwnerOutcome::Failed(RequestError::OutcomeUnknown)),
                 }
             }
-            Some(RestoreState::Refused(error)) => self.abort_restore(cx, log, error.clone()),
+            Some(RestoreState::Refused(error)) => self.abort_restore(cx, log, error.clone().into()),
+            Some(RestoreState::MembershipChanged) => {
+                let reason = "the shard's membership changed during staging".to_owned();
+                self.abort_restore(cx, log, OwnerOutcome::NotStaged(reason))
+            }
             Some(RestoreState::Waiting) if !late => None,
             Some(RestoreState::Waiting) | None => {
-                self.abort_restore(cx, log, RequestError::TimedOut)
+                self.abort_restore(cx, log, RequestError::TimedOut.into())
             }
         }
     }
@@ -279,8 +287,8 @@ impl Restores {
         &mut self,
         cx: &mut Context,
         log: LogId,
-        error: RequestError,
-    ) -> Option<Reply> {
+        failure: OwnerOutcome,
+    ) -> Option<OwnerOutcome> {
         let stage = self.running.get(&log)?.stage;
         let cancelled = cx.shards.touch(log).is_none_or(|local| local.cancel_restore(stage));
         if !cancelled {
@@ -293,7 +301,7 @@ impl Restores {
                 cx.send_copy_message(log, node, CopyMessage::Unstage { stage });
             }
         }
-        Some(Reply::Failed(error))
+        Some(failure)
     }
 
     /// Handles the leader's request to stage a file next to the local copy.
@@ -533,7 +541,7 @@ impl crate::node::Node {
     /// `Some` while this node leads a restore of the shard, with the entry's position once it is
     /// proposed.
     pub(crate) fn restore_progress(&self, log: LogId) -> Option<Option<crate::sql::Position>> {
-        let running = self.sql.restores.running.get(&log)?;
+        let running = self.restores.running.get(&log)?;
         let local = self.shards.all.get(&log)?;
         Some(match local.restore_state(running.stage) {
             Some(RestoreState::Proposed(at)) => Some(*at),
@@ -551,9 +559,14 @@ mod tests {
     fn a_restore_of_a_shard_that_is_not_led_here_is_refused() {
         let mut restores = Restores::default();
         let upload = Upload { node: NodeId(1), number: 1 };
-        let result =
-            restores.restore(&Fixture::new().context(), RequestId(1), LogId(1), upload, Time(1));
-        assert_eq!(result, Err(RequestError::NotOwner { owner: None }));
+        let result = restores.restore(
+            &Fixture::new().context(),
+            Requester { link: None, id: 1 },
+            LogId(1),
+            upload,
+            Time(1),
+        );
+        assert_eq!(result, Err(RequestError::NotOwner { owner: None }.into()));
         assert_eq!(restores.next(), None);
     }
 

@@ -10,10 +10,11 @@ use crate::engine::Pace;
 use crate::ids::{LinkId, LogId, NodeId};
 use crate::node::Event;
 use crate::node::context::Context;
-use crate::shard::{Ballot, CopyHash, HashUnavailable, RequestId, VerifyMark, VerifyStep};
-use crate::sql::{Reply, RequestError};
+use crate::node::shards::owner_commands::{Completion, Requester};
+use crate::shard::{Ballot, CopyHash, HashUnavailable, VerifyMark, VerifyStep};
+use crate::sql::RequestError;
 use crate::time::Time;
-use crate::wire::Packet;
+use crate::wire::{OwnerOutcome, Packet};
 
 /// The time limit of a comparison that no operator waits for, until the first copy has been hashed.
 const AUTOMATIC_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
@@ -27,7 +28,7 @@ struct Comparison {
     mark: VerifyMark,
     pace: Pace,
     /// The operator's request, if there is one.
-    request: Option<RequestId>,
+    request: Option<Requester>,
     began: Time,
     deadline: Time,
     /// The copies that have not answered, with the link on which each was asked.
@@ -59,9 +60,6 @@ impl Comparison {
         self.ballots.values().all(|b| !matches!(b.hashed, Err(TimedOut | Busy | Failed(_))))
     }
 }
-
-/// The result of a request, to be passed back to the SQL router.
-pub(crate) type Completion = (RequestId, Reply);
 
 /// The comparisons that this node leads, at most one per shard, and those of its peers.
 #[derive(Default, Debug)]
@@ -110,7 +108,7 @@ impl Verifications {
         cx: &mut Context,
         reports: &Reports,
         (log, pace): (LogId, Pace),
-        request: Option<(RequestId, Time)>,
+        request: Option<(Requester, Time)>,
     ) -> Result<(), RequestError> {
         let (now, me, nodes) = (cx.now, cx.id(), participants(cx, log));
         // Marks are named by term, so only that term's leader may create them.
@@ -228,10 +226,12 @@ impl Verifications {
         }
     }
 
-    /// Forgets a dropped shard. [`Verifications::drive`] ends its comparison.
-    pub(crate) fn forget(&mut self, log: LogId) {
+    /// Forgets a dropped shard, and fails its comparison.
+    pub(crate) fn forget(&mut self, log: LogId) -> Option<Completion> {
         self.peer_requests.remove(&log);
         self.conclusive.remove(&log);
+        let error = RequestError::Unavailable("its database was dropped".to_owned());
+        Some((self.running.remove(&log)?.request?, error.into()))
     }
 
     /// Ends the comparisons that are complete or have timed out. After a loss of leadership the
@@ -250,10 +250,10 @@ impl Verifications {
             let request = comparison.request;
             let reply = if leads(cx, log, comparison.mark) {
                 self.conclusive.extend(comparison.is_conclusive().then_some(log));
-                Reply::Compared { copies: announce_verdicts(cx, log, comparison) }
+                OwnerOutcome::Compared(announce_verdicts(cx, log, comparison))
             } else {
                 let owner = cx.shards.leader(log).filter(|leader| *leader != cx.id());
-                Reply::Failed(RequestError::NotOwner { owner })
+                OwnerOutcome::Failed(RequestError::NotOwner { owner })
             };
             done.extend(request.map(|id| (id, reply)));
         }

@@ -181,7 +181,7 @@ fn both_sides_of_a_restore_entry_are_restorable() {
     reaches!(BackupAfterRestore);
     let (mut world, _) = backed_up(3, |_| {});
     let before = insert_until(&mut world, 0, 0..5);
-    assert_done(&restore::restore(&mut world, 0, restore::file(50..55)));
+    assert_restored(&restore::restore(&mut world, 0, restore::file(50..55)));
     world.run(SECOND * 3);
     insert_keys(&mut world, 0, 55..56);
     world.run(SECOND * 2);
@@ -195,7 +195,7 @@ fn points_directly_after_a_restore_are_restorable() {
     // The segment with this write delays the next one by a whole interval.
     let before = insert_until(&mut world, 0, 0..1);
     world.run(SECOND / 4);
-    assert_done(&restore::restore(&mut world, 0, restore::file(50..55)));
+    assert_restored(&restore::restore(&mut world, 0, restore::file(50..55)));
     let times = [55, 56, 57].map(|key| (key, insert_until(&mut world, 0, key..key + 1)));
     world.run(SECOND * 3);
     assert_eq!(world.store.keys_at(before).0, rows(0..1));

@@ -403,8 +403,8 @@ fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
 }
 
 fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, HashResult> {
-    match world.query(at, "demo", Op::Compare, Transaction::default()) {
-        Reply::Compared { copies } => {
+    match world.call(at, SECOND * 8, compare_demo()) {
+        crate::Reply::Compared { copies } => {
             copies.into_iter().map(|copy| (copy.node, copy.hashed)).collect()
         }
         other => panic!("{other:?}"),
@@ -740,7 +740,10 @@ fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
 #[test]
 fn comparison_forwarded_to_a_follower_leaves_no_state() {
     let (mut world, log, owner, other) = owner_and_follower();
-    forward(&mut world, owner, other, (log, Transaction::default(), Op::Compare), 5000);
+    let link = world.link_between(other, owner).unwrap();
+    let task = crate::wire::OwnerTask::Compare;
+    let packet = crate::wire::Packet::OwnerTask { id: 1, log, task, timeout_ms: 5000 };
+    world.input(other, Input::Packet { link, bytes: encode_packet(&packet).into() });
     world.run(SECOND / 10);
     let result = compare(&mut world, owner);
     assert!(result.len() == 3 && result.values().all(Result::is_ok), "{result:?}");
@@ -756,7 +759,7 @@ fn comparisons_that_fail_to_start_leave_no_waiters() {
     let (now, node) = (world.now, world[owner].node.as_mut().unwrap());
     node.shards.touch(log).unwrap().transfer_ownership(now, to);
     for _ in 0..40 {
-        world.sql(owner, "demo", Op::Compare, Transaction::default());
+        world.command(owner, compare_demo());
         world.run(SECOND / 1000);
     }
     world.heal();
@@ -772,13 +775,13 @@ fn comparison_is_restarted_by_the_next_owner() {
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     // The owner's messages are dropped, so the marker is lost with its term.
     others.into_iter().for_each(|other| world.block(owner, other));
-    let id = world.sql(owner, "demo", Op::Compare, Transaction::default());
+    let id = world.command(owner, compare_demo());
     let deposed = |w: &World| w.node(owner).shard(log).is_some_and(|s| !s.log().is_leader());
     assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
-    world.wait(SECOND * 2, |w| w[owner].sql_replies.contains_key(&id));
-    let Reply::Compared { copies } = &world[owner].sql_replies[&id] else {
-        panic!("{:?}", world[owner].sql_replies[&id]);
+    world.wait(SECOND * 2, |w| w[owner].replies.contains_key(&id));
+    let crate::Reply::Compared { copies } = &world[owner].replies[&id] else {
+        panic!("{:?}", world[owner].replies[&id]);
     };
     assert!(copies.len() == 3 && copies.iter().all(|copy| copy.hashed.is_ok()), "{copies:?}");
 }

@@ -539,3 +539,18 @@ pub(super) fn await_keys_everywhere(world: &mut World, database: &str, shard: &s
 pub(super) fn rows(keys: Range<i64>) -> Vec<i64> {
     keys.collect()
 }
+
+/// The command that compares the copies of `demo`.
+pub(super) fn compare_demo() -> Command {
+    Command::Compare { database: "demo".to_owned(), shard: None, timeout: SECOND * 5 }
+}
+
+/// The command that restores `demo` from an upload.
+pub(super) fn restore_demo(upload: u64, timeout: Duration) -> Command {
+    Command::Restore { database: "demo".to_owned(), shard: None, upload, timeout }
+}
+
+#[track_caller]
+pub(super) fn assert_restored(reply: &Reply) {
+    assert_matches!(reply, Reply::Restored { .. });
+}

@@ -37,8 +37,8 @@ fn filled(servers: usize) -> (World, LogId, Vec<usize>) {
 }
 
 fn compare(world: &mut World, at: usize) -> Vec<Verdict> {
-    match world.query(at, "demo", Op::Compare, Transaction::default()) {
-        Reply::Compared { copies } => copies.into_iter().map(|copy| copy.verdict).collect(),
+    match world.call(at, SECOND * 8, compare_demo()) {
+        crate::Reply::Compared { copies } => copies.into_iter().map(|copy| copy.verdict).collect(),
         other => panic!("{other:?}"),
     }
 }

@@ -2,7 +2,6 @@
 //! nothing changes.
 
 use super::*;
-use crate::sql::Reply;
 
 /// A database file with the table `t` and these keys.
 pub(super) fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
@@ -21,8 +20,12 @@ fn start_restore(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
     let log = log(world, at, "demo");
     let number = 77;
     world[at].files.entry(log).or_default().uploads.insert(number, content);
-    let upload = Upload { node: NodeId(0), number };
-    world.sql(at, "demo", Op::Restore(upload), Transaction::default())
+    world.command(at, restore_demo(number, SECOND * 5))
+}
+
+fn await_restore(world: &mut World, at: usize, id: CommandId) -> Reply {
+    world.wait(SECOND * 8, |w| w[at].replies.contains_key(&id));
+    world[at].replies[&id].clone()
 }
 
 #[test]
@@ -34,19 +37,18 @@ fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     let files = world[source].files.get_mut(&log).unwrap();
     files.uploads.insert(upload.number, file(FILE));
     world[slow].file_latency = SECOND * 60;
-    let (kind, timeout) = (Op::Restore(upload), SECOND * 200);
-    let id = world.submit(source, ("demo", None), kind, Transaction::default(), timeout);
+    let id = world.command(source, restore_demo(upload.number, SECOND * 200));
     world.run(SECOND);
     world[slow].file_latency = STEP;
     world.run(SECOND * 70);
-    assert_done(&world[source].sql_replies[&id]);
+    assert_restored(&world[source].replies[&id]);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), FILE.collect::<Vec<_>>(), "{at}"));
     assert!(world[slow].files[&log].backups.len() == 1, "the slow copy used its staged file");
 }
 
 pub(super) fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
     let id = start_restore(world, at, content);
-    await_reply(world, at, id)
+    await_restore(world, at, id)
 }
 
 fn with_small_chunks(count: usize) -> (World, LogId) {
@@ -128,7 +130,7 @@ fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
             let (mut world, log) = with_small_chunks(count);
             let before = lsn(&world, at, log);
             let reply = restore(&mut world, at, file(FILE));
-            let Reply::Done { at: entry, .. } = reply else { panic!("{reply:?}") };
+            let Reply::Restored { at: entry, .. } = reply else { panic!("{reply:?}") };
             assert!(entry.index > before.index, "{entry:?} {before:?}");
             world.run(SECOND);
             for machine in &world.machines {
@@ -150,20 +152,20 @@ fn restore_discards_earlier_writes_and_keeps_later_ones() {
     let mut key = 1000;
     let id = start_restore(&mut world, 1, file(FILE));
     let mut acked = Vec::new();
-    while !world[1].sql_replies.contains_key(&id) {
+    while !world[1].replies.contains_key(&id) {
         match write(&mut world, 0, insert(key)) {
-            Reply::Done { at, .. } => acked.push((at, key)),
+            SqlReply::Done { at, .. } => acked.push((at, key)),
             other => panic!("{other:?}"),
         }
         key += 1;
         assert!(key < 3000, "{world:?}");
     }
     for _ in 0..10 {
-        let Reply::Done { at, .. } = write(&mut world, 2, insert(key)) else { panic!() };
+        let SqlReply::Done { at, .. } = write(&mut world, 2, insert(key)) else { panic!() };
         acked.push((at, key));
         key += 1;
     }
-    let Reply::Done { at: entry, .. } = await_reply(&mut world, 1, id) else {
+    let Reply::Restored { at: entry, .. } = await_restore(&mut world, 1, id) else {
         panic!("the restore failed")
     };
     world.run(SECOND);
@@ -186,22 +188,23 @@ fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
             let victim = [owner, at, (owner + 2) % 3][role];
             let id = start_restore(&mut world, at, file(FILE));
             (0..steps).for_each(|_| world.run(STEP));
-            let outcome = world[at].sql_replies.get(&id).cloned();
+            let outcome = world[at].replies.get(&id).cloned();
             world.crash(victim, steps % 3);
             world.run(SECOND / 10);
             world.start(victim);
             let outcome = match (&outcome, victim == at) {
                 (Some(outcome), _) => Some(outcome.clone()),
                 (None, true) => None,
-                (None, false) => Some(await_reply(&mut world, at, id)),
+                (None, false) => Some(await_restore(&mut world, at, id)),
             };
-            let restored = outcome.as_ref().is_some_and(is_success);
+            let restored =
+                outcome.as_ref().is_some_and(|reply| matches!(reply, Reply::Restored { .. }));
             ever_restored |= restored;
             assert_converged(&mut world, log, restored);
             let stored = keys(&world, 0, log);
             if let Some(Reply::Failed(error)) = &outcome
-                && !matches!(error, RequestError::OutcomeUnknown)
-                && !matches!(error, RequestError::CommittedBelowQuorum { .. })
+                && !matches!(error, CommandError::Shard(RequestError::OutcomeUnknown))
+                && !matches!(error, CommandError::Shard(RequestError::CommittedBelowQuorum { .. }))
             {
                 assert_eq!(stored.len(), 21, "the restore failed but was applied: {error}");
             }
@@ -242,7 +245,7 @@ fn copy_without_the_staged_file_gets_a_snapshot() {
     let away = (owner + 1) % 3;
     world.kill(away);
     world.run(SECOND);
-    assert_done(&restore(&mut world, owner, file(FILE)));
+    assert_restored(&restore(&mut world, owner, file(FILE)));
     world.start(away);
     assert_converged(&mut world, log, true);
     let fetched = |event: &Event| matches!(event, Event::TransferCompleted { .. });
@@ -256,7 +259,7 @@ fn staged_file_survives_a_restart() {
     let id = start_restore(&mut world, owner, file(FILE));
     world.wait(SECOND * 5, |w| !w[late].files[&log].staged.is_empty());
     world.kill(late);
-    assert_done(&await_reply(&mut world, owner, id));
+    assert_restored(&await_restore(&mut world, owner, id));
     assert_eq!(world[late].files[&log].staged.len(), 1);
     world.start(late);
     assert_converged(&mut world, log, true);
@@ -289,8 +292,11 @@ fn restore_needs_the_write_quorum_of_its_own_entry() {
         !stored.is_joint() && stored.incoming.voters.len() == 2
     };
     world.wait(SECOND * 3, shrunk);
-    let reply = await_reply(&mut world, owner, id);
-    assert_matches!(reply, Reply::Failed(RequestError::CommittedBelowQuorum { .. }));
+    let reply = await_restore(&mut world, owner, id);
+    assert_matches!(
+        reply,
+        Reply::Failed(CommandError::Shard(RequestError::CommittedBelowQuorum { .. }))
+    );
     assert_eq!(keys(&world, owner, log), FILE.collect::<Vec<i64>>());
 }
 
@@ -300,11 +306,11 @@ fn concurrent_restore_is_rejected() {
     let first = start_restore(&mut world, 0, file(FILE));
     world.run(STEP * 3);
     let second = restore(&mut world, 1, file(0..3));
-    assert_eq!(second, Reply::Failed(RequestError::Restoring));
-    assert_done(&await_reply(&mut world, 0, first));
+    assert_eq!(second, Reply::Failed(CommandError::Restoring));
+    assert_restored(&await_restore(&mut world, 0, first));
     assert_converged(&mut world, log, true);
     // A new restore is allowed after the first has finished.
-    assert_done(&restore(&mut world, 1, file(FILE)));
+    assert_restored(&restore(&mut world, 1, file(FILE)));
     assert_converged(&mut world, log, true);
 }
 
@@ -316,7 +322,10 @@ fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
     world.run(SECOND / 2);
     world.command(0, Command::Change(drop_database("demo")));
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
-    assert_eq!(world[0].sql_replies[&id], Reply::Failed(RequestError::OutcomeUnknown));
+    assert_eq!(
+        world[0].replies[&id],
+        Reply::Failed(CommandError::Shard(RequestError::OutcomeUnknown))
+    );
     world.run(SECOND * 5);
     let sleeps = (0..20).any(|_| {
         world.run(STEP * 7);
@@ -330,7 +339,7 @@ fn invalid_file_is_rejected_and_changes_nothing() {
     let (mut world, log) = with_small_chunks(3);
     let before = lsn(&world, 0, log);
     let reply = restore(&mut world, 1, vec![255; 300]);
-    let Reply::Failed(RequestError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
+    let Reply::Failed(CommandError::NotStaged(reason)) = &reply else { panic!("{reply:?}") };
     assert!(reason.contains("the file is not a database"), "{reason}");
     world.run(SECOND);
     assert_eq!(lsn(&world, 0, log), before);
@@ -351,9 +360,9 @@ fn restore_tolerates_a_full_disk_only_on_a_minority() {
         }
         let reply = restore(&mut world, owner, file(FILE));
         match full {
-            1 => assert!(is_success(&reply), "{reply:?}"),
+            1 => assert_restored(&reply),
             _ => {
-                let refused = matches!(&reply, Reply::Failed(RequestError::NotStaged(reason))
+                let refused = matches!(&reply, Reply::Failed(CommandError::NotStaged(reason))
                     if reason.contains("no space"));
                 assert!(refused, "{reply:?}");
                 assert_eq!(keys(&world, owner, log).len(), 20);
@@ -369,7 +378,7 @@ fn restore_without_a_quorum_leaves_no_staged_file() {
     let (mut world, log, owner) = three_servers();
     let id = start_restore(&mut world, owner, file(FILE));
     (0..3).filter(|m| *m != owner).for_each(|other| world.kill(other));
-    let reply = await_reply(&mut world, owner, id);
+    let reply = await_restore(&mut world, owner, id);
     assert_matches!(reply, Reply::Failed(_));
     (0..3).filter(|m| *m != owner).for_each(|other| world.start(other));
     assert_converged(&mut world, log, false);
@@ -381,8 +390,8 @@ fn restore_without_a_quorum_leaves_no_staged_file() {
 #[test]
 fn token_from_before_a_restore_is_still_valid() {
     let (mut world, _) = with_small_chunks(3);
-    let Reply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
-    assert_done(&restore(&mut world, 2, file(FILE)));
+    let SqlReply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
+    assert_restored(&restore(&mut world, 2, file(FILE)));
     let all = select_all();
     for machine in 0..3 {
         let read = Op::Read(Consistency::AtLeast(at));

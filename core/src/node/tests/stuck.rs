@@ -30,16 +30,15 @@ fn backup(world: &World, log: LogId) -> Vec<u8> {
 }
 
 fn start_restore(world: &mut World, log: LogId, file: Vec<u8>) -> CommandId {
-    let upload = Upload { node: world.id(0), number: world.next_command };
-    world[0].files.entry(log).or_default().uploads.insert(upload.number, file);
-    world.submit(0, ("demo", None), Op::Restore(upload), Transaction::default(), SECOND * 120)
+    let upload = world.next_command;
+    world[0].files.entry(log).or_default().uploads.insert(upload, file);
+    world.command(0, restore_demo(upload, SECOND * 120))
 }
 
 pub(super) fn restore(world: &mut World, log: LogId, file: Vec<u8>) {
     let id = start_restore(world, log, file);
-    world.wait(SECOND * 121, |w| w[0].sql_replies.contains_key(&id));
-    let reply = &world[0].sql_replies[&id];
-    assert_done(reply);
+    world.wait(SECOND * 121, |w| w[0].replies.contains_key(&id));
+    assert_restored(&world[0].replies[&id]);
 }
 
 fn assert_recovered(world: &mut World, log: LogId, kept: i64) {

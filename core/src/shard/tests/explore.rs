@@ -243,7 +243,6 @@ impl Expectations {
                     self.done.insert(key);
                 }
                 Reply::Failed(RequestError::OutcomeUnknown)
-                | Reply::Compared { .. }
                 | Reply::Session { .. }
                 | Reply::Began { .. }
                 | Reply::Stepped { .. } => {}

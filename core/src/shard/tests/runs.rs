@@ -9,7 +9,7 @@ use super::world::*;
 use crate::engine::Engine as _;
 use crate::marks::reaches;
 use crate::space::{Disk, DiskSpace, SpaceLevel};
-use crate::sql::{Consistency, SqlErrorKind, Transaction};
+use crate::sql::{Consistency, Transaction};
 
 const ROWS: usize = 40;
 

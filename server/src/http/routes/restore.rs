@@ -12,10 +12,9 @@ use futures_util::StreamExt as _;
 use quorate_core::configuration::MAIN;
 use quorate_core::engine::Fault;
 use quorate_core::node::StuckShard;
-use quorate_core::shard::Upload;
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, SqlRequest, Transaction, Value};
+use quorate_core::sql::{Consistency, Reply as SqlReply, RequestError, Value};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{ConfigVersion, NodeId};
+use quorate_core::{Command, ConfigVersion, Reply};
 use quorate_io::snapshot::UploadFile;
 use quorate_io::sqlite::AdoptError;
 use serde::Deserialize;
@@ -23,7 +22,7 @@ use tracing::{info, warn};
 
 use super::barrier;
 use super::copies::snapshot_result;
-use super::sql::shard_error_response;
+use super::sql::{command_error_response, shard_error_response};
 use crate::api::maintenance::RestoreResponse;
 use crate::http::{App, error_response};
 
@@ -59,21 +58,18 @@ pub(crate) async fn restore(
     let (bytes, number) = (file.bytes(), file.number());
     info!(database, shard, bytes, "restore started");
     let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
-    let request = SqlRequest {
+    let command = Command::Restore {
         database: database.clone(),
         shard: Some(shard.clone()),
-        transaction: Transaction::default(),
-        // The node fills in its own ID.
-        kind: Op::Restore(Upload { node: NodeId(0), number }),
+        upload: number,
         timeout,
     };
     let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
     let recovered_from = StuckShard::find(&stuck, &database, &shard);
-    let response = app.handle.sql(request).await;
+    let response = app.handle.command(command).await;
     drop(file);
-    let log = response.as_ref().ok().and_then(|result| result.shard).map(|shard| shard.log);
-    match response.map(|result| result.reply) {
-        Ok(Reply::Done { at, .. }) => {
+    match response {
+        Ok(Reply::Restored { log, at }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "restore completed");
             if let Some(StuckShard { applied, reason, .. }) = &recovered_from {
@@ -82,14 +78,13 @@ pub(crate) async fn restore(
             }
             let version =
                 app.handle.configuration().map_or(ConfigVersion::ZERO, |config| config.version);
-            let entry = |log| BarrierScope::Entry { log, index: at.index };
-            let scope = log.map_or(BarrierScope::Configuration, entry);
+            let scope = BarrierScope::Entry { log, index: at.index };
             let pending = barrier::wait(&app, version, scope).await;
             Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending }).into_response()
         }
         Ok(Reply::Failed(error)) => {
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
-            shard_error_response(&app, &error)
+            command_error_response(&app, &error)
         }
         _ => shard_error_response(&app, &RequestError::OutcomeUnknown),
     }
@@ -100,7 +95,7 @@ pub(crate) async fn restore(
 async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
     let (sql, timeout) = ("PRAGMA foreign_keys", Duration::from_secs(3));
     let reply = app.read((database, shard), sql, Consistency::Linearizable, timeout).await;
-    let Ok(Reply::Done { rows, .. }) = reply else {
+    let Ok(SqlReply::Done { rows, .. }) = reply else {
         warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");
         return true;
     };

@@ -8,6 +8,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_core::CommandError;
 use quorate_core::spool::{SpooledRows, allow_spooling};
 use quorate_core::sql::{
     Consistency, ConsistencyToken, Op, Position, Reply, RequestError, Rows, ShardId, SqlErrorKind,
@@ -271,6 +272,19 @@ pub(crate) fn shard_error_response(app: &App, error: &RequestError) -> Response 
     backend_error_response(&Backend::Node(app.clone()), &error.clone().into())
 }
 
+/// Like [`backend_error_response`], for a comparison or a restore.
+pub(crate) fn command_error_response(app: &App, error: &CommandError) -> Response {
+    let (code, kind) = match error {
+        CommandError::Shard(error) => return shard_error_response(app, error),
+        CommandError::Busy => return shard_error_response(app, &RequestError::Busy),
+        CommandError::Restoring => (StatusCode::CONFLICT, "restoring"),
+        CommandError::NotStaged(_) => (StatusCode::BAD_GATEWAY, "not-staged"),
+        _ => return shard_error_response(app, &RequestError::OutcomeUnknown),
+    };
+    let body = json!({ "error": error.to_string(), "outcome": "nothing-done", "kind": kind });
+    (code, Json(body)).into_response()
+}
+
 /// Builds an error response. Its `outcome` field says whether the request was applied:
 /// `nothing-done`, `done` or `unknown`.
 fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
@@ -312,11 +326,9 @@ pub(crate) fn classify(error: &BackendError) -> (StatusCode, &'static str, &'sta
         RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. } => {
             not_applied(StatusCode::GONE, "stale-token")
         }
-        RequestError::Restoring => not_applied(StatusCode::CONFLICT, "restoring"),
         RequestError::TransactionLost { .. } => {
             not_applied(StatusCode::CONFLICT, "transaction-lost")
         }
-        RequestError::NotStaged(_) => not_applied(StatusCode::BAD_GATEWAY, "not-staged"),
         RequestError::Busy => not_applied(StatusCode::TOO_MANY_REQUESTS, "busy"),
         RequestError::NotOwner { .. } => unavailable("no-owner"),
         RequestError::OwnerAway { .. } => unavailable(OWNER_AWAY),

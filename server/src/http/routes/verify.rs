@@ -8,9 +8,10 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Configuration, MAIN, Role, ShardRef};
 use quorate_core::engine::ContentHash;
 use quorate_core::shard::{CopyHash, HashUnavailable, Verdict};
-use quorate_core::sql::{Op, Reply, RequestError, SqlRequest, Transaction};
+use quorate_core::sql::RequestError;
+use quorate_core::{Command, Reply};
 
-use super::sql::{ShardParam, shard_error_response};
+use super::sql::{ShardParam, command_error_response, shard_error_response};
 use crate::api::maintenance::{Comparison, CopyView, VerifyBody};
 use crate::http::App;
 use crate::http::body::JsonBodyOrDefault;
@@ -26,16 +27,11 @@ pub(crate) async fn verify(
     JsonBodyOrDefault(body): JsonBodyOrDefault<VerifyBody>,
 ) -> Response {
     let timeout = body.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
-    let request = SqlRequest {
-        database: database.clone(),
-        shard: params.shard.clone(),
-        transaction: Transaction::default(),
-        kind: Op::Compare,
-        timeout,
-    };
-    let copies = match app.handle.sql(request).await.map(|response| response.reply) {
+    let command =
+        Command::Compare { database: database.clone(), shard: params.shard.clone(), timeout };
+    let copies = match app.handle.command(command).await {
         Ok(Reply::Compared { copies }) => copies,
-        Ok(Reply::Failed(error)) => return shard_error_response(&app, &error),
+        Ok(Reply::Failed(error)) => return command_error_response(&app, &error),
         _ => return shard_error_response(&app, &RequestError::TimedOut),
     };
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
