@@ -219,7 +219,7 @@ impl Plan {
     pub fn from_seed(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, RngStream::Plan);
         let timings = timings(&mut rng);
-        let mut hosts = hosts::draw(seed, &mut rng);
+        let hosts = hosts::draw(seed, &mut rng);
         let mut defaults = hosts::defaults(&mut rng, &hosts);
         let faults_until = rng.between(10_000, 60_000) * MS;
         let all = (1_u32 << hosts.len()) - 1;

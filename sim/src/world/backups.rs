@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::backup::{
-    BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, SnapshotName, Timeline,
-    Verdict,
+    BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Timeline, Verdict,
 };
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault};

@@ -105,7 +105,7 @@ pub struct Multicast {
 
 impl Multicast {
     /// The settings that OrientDB ships, used when no discovery method is configured.
-    fn orientdb() -> Self {
+    pub(super) fn orientdb() -> Self {
         Self { enabled: true, group: Ipv4Addr::new(235, 1, 1, 1), port: 2434, ..Self::default() }
     }
 }

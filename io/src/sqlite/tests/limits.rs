@@ -153,13 +153,13 @@ fn full_batch_defers_and_oversized_effects_are_rejected() {
     copies.assert_same();
     let outcomes = copies.batch(&[put(9_000), put(20_000), put(100)]);
     assert!(outcomes[0].is_ok());
-    assert_kind(outcomes[1].as_ref().unwrap_err(), TooLarge, "entry");
+    assert_kind(outcomes[1].as_ref().unwrap_err(), TooLarge, "its changes exceed");
     copies.assert_same();
     assert_eq!(query(&copies.owner, "SELECT count(*) FROM t WHERE length(a) = 20000"), [[int(0)]]);
     copies.rejects(
         &["CREATE TABLE made AS SELECT zeroblob(6000) UNION ALL SELECT zeroblob(6001)"],
         TooLarge,
-        "entry",
+        "its changes exceed",
     );
     copies.finish();
 }
@@ -172,7 +172,7 @@ fn statement_with_oversized_effects_is_stopped_early() {
         &["INSERT INTO t WITH RECURSIVE n(i) AS
         (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT hex(i) FROM n"],
         TooLarge,
-        "entry",
+        "its changes exceed",
     );
     assert!(start.elapsed() < Duration::from_secs(5));
     copies.finish();

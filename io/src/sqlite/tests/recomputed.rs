@@ -2,7 +2,6 @@
 //! directly and runs `integrity_check` on each.
 
 use super::*;
-use crate::sqlite::replicate::effects;
 
 const INSERT_JSON: &str = "INSERT INTO t(a) VALUES(json('[1]'))";
 

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::sql::{Consistency, Position};
-use quorate_core::{Command, CommandError, Reply, Status, shard};
+use quorate_core::{Command, CommandError, Reply, Status, sql};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 
 use super::admin::change_response;

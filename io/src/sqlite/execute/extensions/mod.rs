@@ -42,11 +42,6 @@ pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     })
 }
 
-/// Whether `name` is one of the functions.
-pub(crate) fn provides(name: &str) -> bool {
-    FUNCTIONS.iter().any(|(known, ..)| name.eq_ignore_ascii_case(known))
-}
-
 /// The error message for a use of the vector index feature `name`.
 pub(crate) fn vector_index_refusal(name: &str) -> String {
     format!(
