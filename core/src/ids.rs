@@ -149,7 +149,7 @@ impl Incarnation {
     /// An incarnation of the current release.
     #[must_use]
     pub const fn new(number: u64, nonce: u64) -> Self {
-        Self { number, nonce, protocol: Protocol::NEWEST }
+        Self { number, nonce, protocol: Protocol::CURRENT }
     }
 }
 
@@ -165,3 +165,13 @@ pub struct PersistId(pub u64);
 /// reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CommandId(pub u64);
+
+/// A random number that all servers of a cluster know, and no client does.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ClusterSecret(pub u128);
+
+impl fmt::Debug for ClusterSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClusterSecret(..)")
+    }
+}

@@ -80,14 +80,14 @@ pub mod wire;
 
 pub use faults::Fault;
 pub use ids::{
-    ClusterId, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index, LinkId, LogId,
-    NodeId, PersistId, Term,
+    ClusterId, ClusterSecret, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index,
+    LinkId, LogId, NodeId, PersistId, Term,
 };
 pub use node::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
     Reply, State, Status, StopReason, SyncMethod, Timings,
 };
-pub use protocol::{Protocol, SqliteVersion};
+pub use protocol::{MIGRATION_ADVICE, Protocol, SqliteVersion};
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{

@@ -90,6 +90,7 @@ fn bodies() -> Vec<Body> {
 
 fn config() -> Configuration {
     let bootstrap = ConfigCommand::Bootstrap {
+        secret: quorate_core::ClusterSecret::default(),
         cluster: ClusterId(5),
         group: "default".to_owned(),
         node: NodeId(1),
@@ -135,6 +136,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
+        Packet::OwnerTask { id, log, task: quorate_core::wire::OwnerTask::Compare, timeout_ms: 5 },
+        Packet::OwnerOutcome { id, outcome: quorate_core::wire::OwnerOutcome::Restoring },
         Packet::Backups {
             cluster,
             message: quorate_core::backup::BackupMessage::Reports(vec![(log, Default::default())]),

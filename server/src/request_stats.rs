@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_core::sql::{Op, Reply, RequestError, SqlRequest};
+use quorate_core::sql::{Op, Reply, RequestError, Request};
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use quorate_io::sqlite::SqlSummary;
@@ -37,7 +37,7 @@ impl RequestStats {
     pub(crate) async fn run(
         &self,
         node: &Handle,
-        request: SqlRequest,
+        request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<SqlResponse, Stopped> {
         let (kind, start) = (kind_label(&request.kind), Instant::now());

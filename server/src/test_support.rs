@@ -69,6 +69,7 @@ pub(crate) fn bootstrapped() -> Configuration {
     let mut config = None;
     let node = SocketAddr::from(([127, 0, 0, 1], 2434));
     let bootstrap = ConfigCommand::Bootstrap {
+        secret: quorate_core::ClusterSecret::default(),
         cluster: ClusterId(1),
         group: "demo".to_owned(),
         node: NodeId(1),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::limits::ClientLimits;
 use super::layout::Layout;
+use super::limits::ClientLimits;
 use crate::ids::{LogId, NodeId};
 use crate::sql::{Request, Response};
 use crate::transfer::CopyReport;

@@ -19,9 +19,15 @@ use crate::time::Time;
 
 impl Client {
     /// Sends a request, whose timeout is that for the server, and returns its wire ID.
-    pub(super) fn transmit(&mut self, connection: ConnectionId, flight: InFlightKind, request: Request) -> u64 {
+    pub(super) fn transmit(
+        &mut self,
+        connection: ConnectionId,
+        flight: InFlightKind,
+        request: Request,
+    ) -> u64 {
         let id = self.requests.next_wire_id();
-        let deadline = self.now + request.timeout + max_overrun(&request.op) + self.config.idle_timeout;
+        let deadline =
+            self.now + request.timeout + max_overrun(&request.op) + self.config.idle_timeout;
         let message = ToServer::Sql { id, request };
         self.requests.in_flight.insert(id, InFlight { connection, kind: flight, deadline });
         self.out.push_back(Output::Send(connection, message));

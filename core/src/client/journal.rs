@@ -79,7 +79,10 @@ impl Journals {
             self.remove(oldest);
         }
         let journal = Ok(Journal::default());
-        self.open.insert(id, Tracked { current: id, shard, origin, journal, pending: None, last_used: now });
+        self.open.insert(
+            id,
+            Tracked { current: id, shard, origin, journal, pending: None, last_used: now },
+        );
     }
 
     /// Appends a step, unless that makes the journal too large.

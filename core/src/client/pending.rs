@@ -158,4 +158,3 @@ impl NoQuorumReports {
         now.since(self.reported_at.1) >= NO_QUORUM_GRACE
     }
 }
-

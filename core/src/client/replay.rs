@@ -28,8 +28,8 @@ use super::pending::{PendingRequest, ShardKey};
 use super::session::SessionKey;
 use crate::marks::sometimes;
 use crate::sql::{
-    Digest, Failover, JournalStep, Loss, Op, Origin, Reply, Request, RequestError, Response, Resume,
-    TransactionId, TransactionKey,
+    Digest, Failover, JournalStep, Loss, Op, Origin, Reply, Request, RequestError, Response,
+    Resume, TransactionId, TransactionKey,
 };
 use crate::time::Time;
 
@@ -167,7 +167,9 @@ impl Replays {
         response: Response,
     ) -> (Continuation, Release) {
         let PendingRequest { mut request, deadline, begun_in, .. } = done;
-        if let (&Reply::Began { transaction: id, at, .. }, Op::Begin(key, _)) = (&response.reply, &mut request.op) {
+        if let (&Reply::Began { transaction: id, at, .. }, Op::Begin(key, _)) =
+            (&response.reply, &mut request.op)
+        {
             if now + request.timeout / 2 < deadline && self.is_replay_expected(now, config, id) {
                 *key = TransactionKey(rng.next_u64());
                 let release = Some((request.shard_key(), id));
@@ -176,10 +178,19 @@ impl Replays {
                 return (Continuation::Send(retry), release);
             }
             if let Some((_, session)) = begun_in {
-                self.journals.open((now, config), id, request.shard_key(), Origin::Session(session));
+                self.journals.open(
+                    (now, config),
+                    id,
+                    request.shard_key(),
+                    Origin::Session(session),
+                );
             } else if let Some(digest) = Digest::of_response(&response) {
                 self.journals.open((now, config), id, request.shard_key(), Origin::Position(at));
-                self.journals.append(id, JournalStep { transaction: request.transaction, digest }, config);
+                self.journals.append(
+                    id,
+                    JournalStep { transaction: request.transaction, digest },
+                    config,
+                );
             }
         }
         (Continuation::Complete(response), None)
@@ -218,7 +229,11 @@ impl Replays {
                 (open.pending, open.last_used) = (None, now);
                 // Without a digest, the step did not run.
                 let digest = open.journal().ok().and_then(|_| Digest::of_response(response))?;
-                self.journals.append(id, JournalStep { transaction: request.transaction, digest }, config);
+                self.journals.append(
+                    id,
+                    JournalStep { transaction: request.transaction, digest },
+                    config,
+                );
             }
         }
         None
@@ -226,7 +241,10 @@ impl Replays {
 
     /// Forgets a failed transaction. It is released if the application has no id to do so.
     fn forget(&mut self, id: TransactionId) -> Release {
-        self.journals.remove(id).filter(|open| open.current != id).map(|open| (open.shard, open.current))
+        self.journals
+            .remove(id)
+            .filter(|open| open.current != id)
+            .map(|open| (open.shard, open.current))
     }
 
     /// Returns the `Resume` request for a transaction that was lost during `request`.
@@ -268,7 +286,10 @@ impl Replays {
         match open.and_then(|open| open.journal().map(drop).map(|()| open)) {
             Ok(open) => open.current = transaction,
             Err(obstacle) => {
-                return (Err(not_replayed(cause, obstacle)), Some((request.shard_key(), transaction)));
+                return (
+                    Err(not_replayed(cause, obstacle)),
+                    Some((request.shard_key(), transaction)),
+                );
             }
         }
         sometimes!(matches!(request.op, Op::Step(..)), TransactionReplayed);

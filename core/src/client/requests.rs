@@ -51,8 +51,6 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
         | RequestError::UnknownShard { .. }
         | RequestError::StaleToken { .. }
         | RequestError::TokenOfAnotherHistory { .. }
-        | RequestError::Restoring
-        | RequestError::NotStaged(_)
         | RequestError::TransactionLost { .. }
         | RequestError::AlreadyDone { .. }
         | RequestError::OutOfOrder
@@ -164,7 +162,10 @@ impl Client {
             };
         } else if let Some(consistency) = op.consistency_mut() {
             *consistency = self.consistency(ticket, *consistency);
-        } else if op.begins().is_some() && !op.is_read_only() && !self.has_session(ticket, connection) {
+        } else if op.begins().is_some()
+            && !op.is_read_only()
+            && !self.has_session(ticket, connection)
+        {
             return true;
         }
         let Some(pending) = self.requests.pending.get(&ticket) else { return true };
@@ -172,7 +173,9 @@ impl Client {
         let (timeout, attempt) = (pending.deadline.since(self.now), self.config.attempt_timeout());
         let until_margin = timeout.saturating_sub(pending.reply_margin()).max(timeout / 2);
         let timeout = match op {
-            _ if op.is_read_only() && pending.last_error != Some(RequestError::Busy) => timeout.min(attempt),
+            _ if op.is_read_only() && pending.last_error != Some(RequestError::Busy) => {
+                timeout.min(attempt)
+            }
             // The owner is reachable, so wait in its queue for as long as possible.
             _ if pending.last_error == Some(RequestError::Busy) => until_margin,
             // A step of a transaction cannot be retried on another server, so it gets all of the
@@ -299,7 +302,12 @@ impl Client {
     }
 
     /// Handles a server's response.
-    pub(super) fn on_response(&mut self, connection: ConnectionId, wire_id: u64, response: Response) {
+    pub(super) fn on_response(
+        &mut self,
+        connection: ConnectionId,
+        wire_id: u64,
+        response: Response,
+    ) {
         let (connection, wire_id) = match self.requests.in_flight.first_key_value() {
             Some((first, sent))
                 if faults::active(Fault::ReplyOfEarlierConnection)
@@ -425,7 +433,12 @@ impl Client {
         self.requests.sessions_due.insert((session.not_before, shard));
     }
 
-    fn on_request_response(&mut self, ticket: TicketId, connection: ConnectionId, mut response: Response) {
+    fn on_request_response(
+        &mut self,
+        ticket: TicketId,
+        connection: ConnectionId,
+        mut response: Response,
+    ) {
         let Some(request) = self.requests.pending.get(&ticket).map(|p| &p.request) else { return };
         let (shard, op) = (request.shard_key(), request.op.clone());
         // A lagging server still reads a dropped database, whose position may have been forgotten.
@@ -444,7 +457,9 @@ impl Client {
             pending.may_have_begun = false;
             // A retried write may have run long ago, so only a first execution refreshes the session.
             let first_run = pending.sequence.filter(|_| !pending.in_doubt);
-            if let (Some((key, _)), Some(session)) = (first_run, self.requests.sessions.get_mut(&shard)) {
+            if let (Some((key, _)), Some(session)) =
+                (first_run, self.requests.sessions.get_mut(&shard))
+            {
                 session.touch(key, self.now);
             }
             if op.may_commit() {
@@ -617,20 +632,28 @@ impl Client {
     fn complete(&mut self, ticket: TicketId, response: Response) {
         let Some(done) = self.remove_request(ticket) else { return };
         self.abandon(&done);
-        let (next, release) =
-            self.replays.on_response((self.now, &self.config, &mut self.rng), ticket, done, response);
+        let (next, release) = self.replays.on_response(
+            (self.now, &self.config, &mut self.rng),
+            ticket,
+            done,
+            response,
+        );
         if let Some((shard, id)) = release {
             self.release(&shard, Op::Rollback(id));
         }
         match next {
-            Continuation::Complete(response) => self.out.push_back(Output::Completed(ticket, response)),
+            Continuation::Complete(response) => {
+                self.out.push_back(Output::Completed(ticket, response))
+            }
             Continuation::Send(next) => self.enqueue(ticket, next),
         }
     }
 
     /// Fails a step or commit whose outcome is unknown, and rolls its transaction back.
     pub(super) fn lose_transaction(&mut self, ticket: TicketId, loss: Loss) {
-        let Some(PendingRequest { request, .. }) = self.requests.pending.get(&ticket) else { return };
+        let Some(PendingRequest { request, .. }) = self.requests.pending.get(&ticket) else {
+            return;
+        };
         if let Some(id) = request.op.transaction() {
             let shard = request.shard_key();
             self.complete(ticket, RequestError::lost(loss).into());
@@ -650,7 +673,8 @@ impl Client {
     /// transaction ends after its idle timeout.
     fn release(&mut self, shard: &ShardKey, op: Op) {
         let Some(connection) = self.choose(None) else { return };
-        let (id, request) = (self.requests.next_wire_id(), Request::to(shard, op, ROLLBACK_TIMEOUT));
+        let (id, request) =
+            (self.requests.next_wire_id(), Request::to(shard, op, ROLLBACK_TIMEOUT));
         self.out.push_back(Output::Send(connection, ToServer::Sql { id, request }));
     }
 

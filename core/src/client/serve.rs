@@ -111,8 +111,11 @@ impl Service {
         }
         self.in_flight.insert(id, bytes);
         self.bytes += bytes;
-        let longest =
-            if request.transaction.is_indivisible() { TIMEOUT_MAX_INDIVISIBLE } else { TIMEOUT_MAX };
+        let longest = if request.transaction.is_indivisible() {
+            TIMEOUT_MAX_INDIVISIBLE
+        } else {
+            TIMEOUT_MAX
+        };
         request.timeout = request.timeout.min(longest);
         Ok(ServiceAction::Execute(id, request))
     }

@@ -11,7 +11,7 @@ use super::database::Database;
 use super::reservation::ImportReservation;
 use super::server::{Registration, Role, Server};
 use super::user::User;
-use crate::ids::{ClusterId, ConfigVersion, Incarnation, LogId, NodeId};
+use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// When an unreachable dynamic server is removed (`autoRemoveOfflineServers`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -89,6 +89,8 @@ pub struct Configuration {
     /// The id that the cluster had when it was bootstrapped, before any recovery. Shard copies are
     /// stamped with it.
     pub origin: ClusterId,
+    /// The key with which any server signs what clients bring back to another.
+    pub secret: ClusterSecret,
     /// The group name.
     pub group: String,
     /// Increases by one with every change.

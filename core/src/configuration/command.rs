@@ -12,7 +12,7 @@ use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::rules::{DatabaseRules, ShardRules};
 use super::server::{Addresses, Registration, Role, Server, ServerStatus};
 use super::user::UserChange;
-use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
+use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 
 /// Why a server is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,6 +43,8 @@ pub enum ConfigCommand {
     Bootstrap {
         /// The new cluster's id.
         cluster: ClusterId,
+        /// The new cluster's secret.
+        secret: ClusterSecret,
         /// The group name.
         group: String,
         /// The first server.
@@ -262,8 +264,7 @@ pub enum ConfigCommand {
         /// The change.
         change: UserChange,
     },
-    /// As `DissolveImporting`, but some databases are archived instead of imported. Requires
-    /// [`crate::Protocol::MERGE`].
+    /// As `DissolveImporting`, but some databases are archived instead of imported.
     DissolveArchiving {
         /// The cluster to join.
         into: ClusterId,
@@ -274,8 +275,7 @@ pub enum ConfigCommand {
         /// The databases to archive.
         archived: BTreeSet<DatabaseId>,
     },
-    /// Deletes the record that a cluster has ended, so that an operator can merge the two. Requires
-    /// [`crate::Protocol::MERGE`].
+    /// Deletes the record that a cluster has ended, so that an operator can merge the two.
     Readmit {
         /// The other cluster.
         cluster: ClusterId,

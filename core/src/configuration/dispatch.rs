@@ -5,7 +5,7 @@ use super::command::{Applied, ConfigCommand, change, server_mut};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{archiving, databases, import, merge, servers, users};
-use crate::ids::{ClusterId, ConfigVersion, Incarnation, LogId, NodeId};
+use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
 ///
@@ -17,6 +17,7 @@ pub fn apply(
 ) -> Result<Applied, Rejection> {
     if let ConfigCommand::Bootstrap {
         cluster,
+        secret,
         group,
         node,
         name,
@@ -30,7 +31,7 @@ pub fn apply(
         }
         check_server_name(name)?;
         let first_server = (*node, name.as_str(), *addresses, *incarnation);
-        *state = Some(initial_config(*cluster, group, first_server, defaults));
+        *state = Some(initial_config((*cluster, *secret), group, first_server, defaults));
         return Ok(Applied::Changed);
     }
     let Some(config) = state.as_mut() else { return Err(Rejection::InvalidBootstrapState) };
@@ -65,7 +66,7 @@ fn check_size(before: &Configuration, after: &Configuration) -> Result<(), Rejec
 }
 
 fn initial_config(
-    cluster: ClusterId,
+    (cluster, secret): (ClusterId, ClusterSecret),
     group: &str,
     (node, name, addresses, incarnation): (NodeId, &str, Addresses, Incarnation),
     defaults: &Defaults,
@@ -85,6 +86,7 @@ fn initial_config(
     Configuration {
         cluster,
         origin: cluster,
+        secret: secret,
         group: group.to_owned(),
         version,
         servers: [(node, first_server)].into(),

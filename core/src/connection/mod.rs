@@ -24,8 +24,8 @@ pub use self::error::ConnectionError;
 use self::savepoints::Savepoints;
 use self::transaction::TransactionState;
 use crate::sql::{
-    ConnectionState, Consistency, ConsistencyToken, Column, Op, Reply, RequestError, Response, Rows,
-    SavepointCommand, SqlErrorKind, Statement, StatementKind, Transaction, TransactionKey,
+    Column, ConnectionState, Consistency, ConsistencyToken, Op, Reply, RequestError, Response,
+    Rows, SavepointCommand, SqlErrorKind, Statement, StatementKind, Transaction, TransactionKey,
     TransactionMode, Value,
 };
 
@@ -77,7 +77,8 @@ impl Connection {
         statement: Statement,
     ) -> Result<Rows, ConnectionError> {
         let mut kind = statement.kind();
-        let savepoint = (kind == StatementKind::Savepoint).then(|| SavepointCommand::parse(&statement.sql));
+        let savepoint =
+            (kind == StatementKind::Savepoint).then(|| SavepointCommand::parse(&statement.sql));
         let savepoint = savepoint.flatten();
         if savepoint.as_ref().is_some_and(|command| self.is_committed_by(command)) {
             kind = StatementKind::Commit;
@@ -148,7 +149,9 @@ impl Connection {
         let may_write = kind != StatementKind::Query && !only_reads;
         let error = match self.read(transport, request.clone()).await {
             Ok(rows) => return Ok(rows),
-            Err(RequestError::TransactionLost { reason }) if only_reads => return Err(self.lose(reason)),
+            Err(RequestError::TransactionLost { reason }) if only_reads => {
+                return Err(self.lose(reason));
+            }
             Err(error) => error,
         };
         // Go to the owner if the statement writes after all, or if the copy may lack a new column.
@@ -209,7 +212,12 @@ impl Connection {
     }
 
     /// Sends a request with the connection's state, and adopts what its response reports.
-    async fn send(&mut self, transport: &mut impl Transport, op: Op, mut request: Transaction) -> Reply {
+    async fn send(
+        &mut self,
+        transport: &mut impl Transport,
+        op: Op,
+        mut request: Transaction,
+    ) -> Reply {
         if !request.statements().is_empty() {
             request.state = Some(self.state.clone());
         }
@@ -223,12 +231,14 @@ impl Connection {
         }
         if let (Some(shard), Some(at)) = (shard, reply.applied_at()) {
             let token = ConsistencyToken { database: shard.database, log: shard.log, at };
-            let is_older = |seen: ConsistencyToken| ConsistencyToken { at, ..seen } != token || seen.at < at;
+            let is_older =
+                |seen: ConsistencyToken| ConsistencyToken { at, ..seen } != token || seen.at < at;
             if self.seen.is_none_or(is_older) {
                 self.seen = Some(token);
             }
-        } else if let Some(RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. }) =
-            reply.error()
+        } else if let Some(
+            RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. },
+        ) = reply.error()
         {
             // Report this only once: the history that the token refers to is gone permanently.
             self.seen = None;

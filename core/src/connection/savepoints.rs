@@ -46,7 +46,9 @@ impl Connection {
         statement: Statement,
     ) -> Result<(), ConnectionError> {
         let (name, kept) = match command {
-            SavepointCommand::Set(name) => return self.set_savepoint(transport, name, statement).await,
+            SavepointCommand::Set(name) => {
+                return self.set_savepoint(transport, name, statement).await;
+            }
             SavepointCommand::Release(name) => (name, 0),
             SavepointCommand::RollbackTo(name) => (name, 1),
         };

@@ -160,7 +160,10 @@ impl Connection {
         };
         let key = transport.transaction_key();
         self.transaction = TransactionState::Beginning(key);
-        self.transaction = match self.send(transport, Op::Begin(key, mode), Transaction::default()).await {
+        self.transaction = match self
+            .send(transport, Op::Begin(key, mode), Transaction::default())
+            .await
+        {
             Reply::Began { transaction: id, .. } => TransactionState::Open(OpenTransaction {
                 id,
                 steps: 0,
@@ -200,7 +203,8 @@ impl Connection {
         let TransactionState::Open(open) = &mut self.transaction else {
             return Err(ConnectionError::Lost(Loss::aborted("it is not open at the owner")));
         };
-        open.may_have_written |= request.statements().iter().any(|it| it.kind() != StatementKind::Query);
+        open.may_have_written |=
+            request.statements().iter().any(|it| it.kind() != StatementKind::Query);
         let (id, steps) = (open.id, open.steps);
         let reply = self.send(transport, Op::Step(id, steps), request).await;
         if let TransactionState::Open(open) = &mut self.transaction {
@@ -220,7 +224,9 @@ impl Connection {
                 self.transaction = TransactionState::Outdated(id);
                 return Err(ConnectionError::Outdated);
             }
-            Err(RequestError::TransactionLost { reason: Loss::Statement(error) }) if is_own_failure(&error) => {
+            Err(RequestError::TransactionLost { reason: Loss::Statement(error) })
+                if is_own_failure(&error) =>
+            {
                 self.transaction = match self.sees_autocommit {
                     true => TransactionState::Autocommit,
                     false => TransactionState::RolledBack,
@@ -229,7 +235,9 @@ impl Connection {
             }
             Err(RequestError::TransactionLost { reason }) => reason,
             // The statement may have run, so the transaction must never be committed.
-            Err(RequestError::OutcomeUnknown) => Loss::aborted("the node running it is not responding"),
+            Err(RequestError::OutcomeUnknown) => {
+                Loss::aborted("the node running it is not responding")
+            }
             Err(other) => Loss::Aborted(other.to_string()),
         };
         self.transaction = TransactionState::Lost(loss.clone(), Some(id));
@@ -254,7 +262,10 @@ impl Connection {
     ///
     /// The owner reports violations with every step, so such a `COMMIT` is never sent to it. A
     /// commit that is sent always ends the transaction, which makes it safe to deliver twice.
-    pub(super) async fn commit(&mut self, transport: &mut impl Transport) -> Result<(), ConnectionError> {
+    pub(super) async fn commit(
+        &mut self,
+        transport: &mut impl Transport,
+    ) -> Result<(), ConnectionError> {
         let result = match self.transaction.clone() {
             TransactionState::Autocommit | TransactionState::CommitFailed => {
                 return Err(ConnectionError::NothingToCommit);
@@ -286,7 +297,9 @@ impl Connection {
         let commit = Op::Commit(open.id, open.steps, None);
         let result = match self.send(transport, commit, Transaction::default()).await.into_rows() {
             Ok(_) => Ok(()),
-            Err(RequestError::TransactionLost { reason }) => Err(ConnectionError::LostAtCommit(reason)),
+            Err(RequestError::TransactionLost { reason }) => {
+                Err(ConnectionError::LostAtCommit(reason))
+            }
             Err(RequestError::OutOfOrder | RequestError::AlreadyDone { .. }) => {
                 return Err(ConnectionError::Outdated);
             }
@@ -301,7 +314,10 @@ impl Connection {
     }
 
     /// Runs `ROLLBACK`.
-    pub(super) async fn rollback(&mut self, transport: &mut impl Transport) -> Result<(), ConnectionError> {
+    pub(super) async fn rollback(
+        &mut self,
+        transport: &mut impl Transport,
+    ) -> Result<(), ConnectionError> {
         if self.transaction == TransactionState::Autocommit {
             return Err(ConnectionError::NothingToRollBack);
         }

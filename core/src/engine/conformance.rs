@@ -123,7 +123,7 @@ fn expect_ok<T>(result: Result<T, Fault>) -> T {
 
 /// Returns the rows. Panics if the transaction failed.
 fn rows(outcome: &Outcome) -> &[Rows] {
-    outcome.as_ref().unwrap_or_else(|error| panic!("the transaction failed: {error}"))
+    outcome.result.as_ref().unwrap_or_else(|error| panic!("the transaction failed: {error}"))
 }
 
 #[track_caller]
@@ -166,7 +166,7 @@ fn failed_transaction_rolls_back_alone<B: EngineHarness>(harness: &mut B) {
     duplicate.statements_mut().extend(insert(1, 0).into_statements());
     let ExecuteResult { outcomes, .. } = execute(&mut copy, &[insert(3, 30), duplicate, add(3, 1)]);
     rows(&outcomes[0]);
-    let error = outcomes[1].as_ref().err();
+    let error = outcomes[1].error();
     assert_eq!(error.map(|e| (e.kind, e.statement)), Some((SqlErrorKind::Constraint, 1)));
     assert_eq!(rows(&outcomes[2])[0].affected, 1, "a transaction must see the earlier ones");
     expect_ok(copy.commit(at(4), &[]));
@@ -329,7 +329,7 @@ fn effect_size_is_limited<B: EngineHarness>(harness: &mut B) {
     expect_ok(copy.commit(at(4), &[]));
     let limits = SqlLimits { effect_bytes: 5_000, ..SqlLimits::default() };
     let executed = expect_ok(copy.execute(&[large(4), insert(5, 5)], &limits));
-    let kind = executed.outcomes[0].as_ref().err().map(|error| error.kind);
+    let kind = executed.outcomes[0].error().map(|error| error.kind);
     assert_eq!(kind, Some(SqlErrorKind::TooLarge));
     rows(&executed.outcomes[1]);
     expect_ok(copy.commit(at(5), &[]));
@@ -347,7 +347,7 @@ fn caretaker_cannot_insert<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     let limits = SqlLimits { rights: WriteRights::Caretaker, ..SqlLimits::default() };
     let executed = expect_ok(copy.execute(&[insert(3, 30), add(1, 1)], &limits));
-    let kind = executed.outcomes[0].as_ref().err().map(|error| error.kind);
+    let kind = executed.outcomes[0].error().map(|error| error.kind);
     assert_eq!(kind, Some(SqlErrorKind::OwnerOnly));
     rows(&executed.outcomes[1]);
     expect_ok(copy.commit(at(4), &[]));
@@ -358,13 +358,13 @@ fn reader_cannot_write<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     for write in [insert(3, 30), add(1, 1), single("DROP TABLE t", &[])] {
         let (_, outcome) = harness.query(&mut copy, &write);
-        let kind = outcome.as_ref().err().map(|error| error.kind);
+        let kind = outcome.error().map(|error| error.kind);
         assert_eq!(kind, Some(SqlErrorKind::ReadOnly), "{write:?}: {outcome:?}");
     }
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
     let (position, outcome) = harness.query(&mut copy, &single("SELECT v FROM nowhere", &[]));
     assert_eq!(position, at(3));
-    assert_eq!(outcome.err().map(|error| error.kind), Some(SqlErrorKind::Statement));
+    assert_eq!(outcome.result.err().map(|error| error.kind), Some(SqlErrorKind::Statement));
 }
 
 fn record(key: u64, value: &'static [u8]) -> MetadataRecord {
@@ -405,7 +405,7 @@ fn metadata_is_atomic<B: EngineHarness>(harness: &mut B) {
 fn empty_transaction_succeeds<B: EngineHarness>(harness: &mut B) {
     let mut copy = harness.fresh();
     let executed = execute(&mut copy, &[Transaction::default()]);
-    assert_eq!(executed.outcomes, [Ok(Vec::new())]);
+    assert_eq!(executed.outcomes, [Ok(Vec::new()).into()]);
     assert!(executed.effects.is_empty());
     write(&mut copy, 1, create());
 }
@@ -446,8 +446,8 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
             expect_ok(copy.begin(&SqlLimits::default()));
             for statements in &batch {
                 let stepped = expect_ok(copy.step(statements));
-                let error = stepped.error.map(|error| (error.kind, error.statement));
-                let rows: Vec<_> = stepped.rows.iter().map(summarize).collect();
+                let error = stepped.outcome.error().map(|error| (error.kind, error.statement));
+                let rows: Vec<_> = stepped.outcome.result.iter().flatten().map(summarize).collect();
                 append(&mut line, &(rows, error, stepped.lost));
             }
             expect_ok(copy.finish())
@@ -455,7 +455,7 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
             execute(&mut copy, &batch)
         };
         for outcome in &executed.outcomes {
-            let brief = outcome.as_ref().map_err(|error| (error.kind, error.statement));
+            let brief = outcome.result.as_ref().map_err(|error| (error.kind, error.statement));
             append(&mut line, &brief.map(|rows| rows.iter().map(summarize).collect::<Vec<_>>()));
         }
         match (executed.effects.is_empty(), rng.next_u32() % 8) {
@@ -477,7 +477,7 @@ pub fn transcript<B: EngineHarness>(harness: &mut B, seed: u64, steps: u64) -> V
         }
         let (position, outcome) = harness.query(&mut copy, &select_all());
         append(&mut line, &position);
-        let brief = outcome.map_err(|error| error.kind);
+        let brief = outcome.result.map_err(|error| error.kind);
         append(&mut line, &brief.map(|rows| rows.iter().map(summarize).collect::<Vec<_>>()));
         lines.push(line);
     }

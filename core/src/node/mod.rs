@@ -30,6 +30,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 use self::context::{context, view};
 use self::identity::LocalIdentity;
 use self::persist::AfterPersist;
+use self::shards::owner_commands::{Assignment, Requester};
 use self::shards::sql_router::sql_context;
 use crate::backup::{BackupReport, Stamp};
 use crate::client::Layout;
@@ -96,6 +97,9 @@ pub struct Node {
     shards: shards::registry::ShardRegistry,
     duties: shards::duties::ShardDuties,
     sql: shards::sql_router::SqlRouter,
+    owner_commands: shards::owner_commands::OwnerCommands,
+    verifications: sync::verify::Verifications,
+    restores: sync::restore::Restores,
     copies: sync::Copies,
     backups: shards::backups::Backups,
     stats: status::stats::StatsCollector,
@@ -149,6 +153,9 @@ impl Node {
             shards: shards::registry::ShardRegistry::default(),
             duties: shards::duties::ShardDuties::default(),
             sql: shards::sql_router::SqlRouter::default(),
+            owner_commands: shards::owner_commands::OwnerCommands::default(),
+            verifications: sync::verify::Verifications::default(),
+            restores: sync::restore::Restores::default(),
             copies: sync::Copies::default(),
             backups: shards::backups::Backups::default(),
             stats: status::stats::StatsCollector::default(),
@@ -327,7 +334,9 @@ impl Node {
                 self.backups.on_log_read(log);
             }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
-            Input::Spool { id, reply } => self.sql.on_shard_response(sql_context!(self), id, reply.into()),
+            Input::Spool { id, reply } => {
+                self.sql.on_shard_response(sql_context!(self), id, reply.into())
+            }
             Input::DiskSpace(space) => self.on_disk_space(space, false),
             Input::SpaceReclaimed(space) => self.on_disk_space(space, true),
             Input::Backup(result) => self.backups.on_result(context!(self), result),
@@ -346,13 +355,9 @@ impl Node {
             return;
         }
         let Some(link_state) = self.links.all.get_mut(&link) else { return };
-        let packet = wire::decode_packet(bytes);
-        // When emulating an older release, treat newer packets as undecodable.
-        let supported = packet.ok().filter(|packet| packet.protocol() <= self.config.protocol);
-        let Some(packet) = supported else {
+        let Ok(packet) = wire::decode_packet(bytes) else {
             self.counters.packets_bad += 1;
-            // An accepted peer may run a newer release. Keep the link, so that its other packets
-            // are not lost.
+            // Keep an accepted link, so that its other packets are not lost.
             if !link_state.accepted {
                 self.close(link);
             }
@@ -398,6 +403,8 @@ impl Node {
             | Packet::Copy { .. }
             | Packet::Copies { .. }
             | Packet::Backups { .. }
+            | Packet::OwnerTask { .. }
+            | Packet::OwnerOutcome { .. }
             | Packet::Verify { .. }
             | Packet::Verified { .. }
             | Packet::Barrier { .. }
@@ -481,11 +488,19 @@ impl Node {
                     shard.on_owner_answer(self.now, number, index);
                 }
             }
+            Packet::OwnerTask { id, log, task, timeout_ms } => {
+                let requester = Requester { link: Some(link), id };
+                let deadline = self.now + Duration::from_millis(timeout_ms.into());
+                self.start_owner_task(peer, Assignment { requester, log, task, deadline });
+            }
+            Packet::OwnerOutcome { id, outcome } => {
+                self.on_owner_outcome((Requester { link: Some(link), id }, outcome));
+            }
             Packet::Verify { log, mark, step } => {
-                self.sql.verify.on_verify(context!(self), (link, peer), (log, mark), step);
+                self.verifications.on_verify(context!(self), (link, peer), (log, mark), step);
             }
             Packet::Verified { log, mark, ballot } => {
-                self.sql.verify.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
+                self.verifications.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
             }
             Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
             Packet::BarrierReached { id } => {

@@ -13,12 +13,12 @@ use bytes::Bytes;
 
 use super::writer::ExecutedBatch;
 use super::{Shard, entry};
-use crate::sql::Op;
 use crate::engine::Footprint;
 use crate::ids::NodeId;
 use crate::marks::sometimes;
 use crate::raft::{Body, Entry, Message, Payload, Quorum, size_of_entry};
 use crate::space::{Disk, Disks, SpaceLevel, megabytes};
+use crate::sql::Op;
 use crate::sql::{Outcome, RequestError, SqlError};
 use crate::time::Time;
 
@@ -167,9 +167,7 @@ impl Shard {
         let error = RequestError::Unavailable(full_disk_message(disk));
         for write in std::mem::take(&mut self.writer.queue) {
             match write.op {
-                Op::IdempotentWrite(_) | Op::OpenSession => {
-                    self.fail(write.id, error.clone())
-                }
+                Op::IdempotentWrite(_) | Op::OpenSession => self.fail(write.id, error.clone()),
                 _ => self.writer.queue.push_back(write),
             }
         }
@@ -252,7 +250,7 @@ impl Shard {
         if bytes > effects.len() as u64 {
             self.start_run(batch, effects);
         } else {
-            self.propose_batch(batch, |records| entry::encode(records, &effects));
+            self.propose_batch(batch, |time, records| entry::encode(time, records, &effects));
         }
     }
 
@@ -415,7 +413,12 @@ fn refusal(
     if disk.level >= if enlarges { SpaceLevel::Full } else { SpaceLevel::Exhausted } {
         return SqlError::disk_full(format!("no changes were made: {}", full_disk_message(disk)));
     }
-    let rows: u64 = outcomes.iter().flat_map(|outcome| &outcome.result).flatten().map(|rows| rows.affected).sum();
+    let rows: u64 = outcomes
+        .iter()
+        .flat_map(|outcome| &outcome.result)
+        .flatten()
+        .map(|rows| rows.affected)
+        .sum();
     // Leave a margin, because smaller transactions are not exactly proportional.
     let percent = u64::try_from(u128::from(room) * 90 / u128::from(needed)).unwrap_or_default();
     let part = match rows * percent / 100 {

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::types::{HashResult, Verdict, VerifyMark};
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SqlLimits, SnapshotKey, StepResult, Trimmed, WriteRights,
+    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SnapshotKey, SqlLimits,
+    StepResult, Trimmed, WriteRights,
 };
-use crate::ids::{Generation, NodeId};
-use crate::protocol::Protocol;
 use crate::faults;
+use crate::ids::{Generation, NodeId};
 use crate::sql::{Op, Outcome, Position, RequestError, ShardId, Transaction};
 use crate::time::Time;
 
@@ -43,8 +43,6 @@ pub struct ShardPolicy {
     pub asynchronous: bool,
     /// The preferred owner. The leader transfers leadership to it once it has caught up.
     pub preferred: Option<NodeId>,
-    /// The oldest protocol version among the servers that hold a copy of the shard.
-    pub protocol: Protocol,
     /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
     /// The static owner, if it is another server. When this node leads the log it is then only a

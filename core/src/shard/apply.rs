@@ -8,12 +8,12 @@ use bytes::Bytes;
 use super::log_decoder::{DecodedEntry, LogAction};
 use super::session::SessionTable;
 use super::{CopyIdentity, CopyState, EngineCallKind, RequestId, Shard, ShardRequest, entry};
-use crate::sql::Op;
 use crate::engine::{Effect, Fault, MetadataRecord};
 use crate::faults;
 use crate::ids::{Generation, Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Entry, Payload, UnreadableEntry};
+use crate::sql::Op;
 use crate::sql::{Failover, Position, TransactionId};
 use crate::time::Time;
 

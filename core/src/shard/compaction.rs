@@ -8,8 +8,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-
 use super::types::SessionRecords;
 use super::{Shard, entry};
 use crate::faults::{self, Fault};
@@ -110,16 +108,15 @@ impl Shard {
     pub fn advance_copy_position(&mut self, now: Time, index: Index) {
         self.now = now;
         let (applied, copy_index) = (self.apply_state.applied, self.apply_state.position.index);
-        let idle = self.writer.open.is_none()
-            && !self.transactions.is_locked()
-            && !self.runs.is_sending();
+        let idle =
+            self.writer.open.is_none() && !self.transactions.is_locked() && !self.runs.is_sending();
         let caught_up = applied == self.raft.last_index() && self.is_open() && idle;
         if caught_up && copy_index < index && index <= applied && self.raft.is_established_leader()
         {
             sometimes!(UnreadableEntrySkipped);
-            let empty_batch = entry::encode(&SessionRecords::default(), &Bytes::new());
+            let empty_batch = entry::encode(self.commit_time(), &SessionRecords::default(), &[]);
             // If the proposal fails, the peer will ask again.
-            let _proposed = self.raft.propose(self.with_commit_time(empty_batch));
+            let _proposed = self.raft.propose(empty_batch);
         }
         self.drive();
     }

@@ -87,11 +87,20 @@ impl Shard {
     }
 
     pub(super) fn transaction_deadline(&self) -> Option<Time> {
-        if self.transactions.is_empty() { None } else { self.transactions.next_deadline(context!(self)) }
+        if self.transactions.is_empty() {
+            None
+        } else {
+            self.transactions.next_deadline(context!(self))
+        }
     }
 
     /// Begins or resumes a read-only transaction. Its id gets the random `number`.
-    pub fn begin_read_only(&mut self, now: Time, request: ShardRequest, (shard, number): (ShardId, u64)) {
+    pub fn begin_read_only(
+        &mut self,
+        now: Time,
+        request: ShardRequest,
+        (shard, number): (ShardId, u64),
+    ) {
         self.now = now;
         let id = TransactionId { shard, home: Home::Holder(self.raft.node()), number };
         self.with_transactions(|table, cx| table.begin_read_only(cx, id, request));
@@ -173,7 +182,8 @@ impl Shard {
         if !self.raft.is_leader() || is_outdated {
             return self.fail(request.id, self.not_owner());
         }
-        let Some(request) = self.with_transactions(|table, cx| table.offer_begin(cx, request)) else {
+        let Some(request) = self.with_transactions(|table, cx| table.offer_begin(cx, request))
+        else {
             return;
         };
         // A retry takes the place of the earlier attempt, whose sender tries again if it still waits.

@@ -55,10 +55,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use api::{
-    CopyHash, EngineCall, EngineCallKind, EngineResponse, RequestId, ShardLimits,
-    ShardPolicy, ShardRequest, StaticOwner, Supervision,
+    CopyHash, EngineCall, EngineCallKind, EngineResponse, RequestId, ShardLimits, ShardPolicy,
+    ShardRequest, StaticOwner, Supervision,
 };
-pub use entry::{commit_time, effects, is_chunk, is_mark, records, restored_stage};
+pub use entry::{
+    commit_time, effects, effects_entry, is_chunk, is_mark, records, restore_entry, restored_stage,
+};
 pub use identity::CopyIdentity;
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;

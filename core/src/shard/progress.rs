@@ -12,10 +12,10 @@ use std::time::Duration;
 use super::api::Supervision;
 use super::apply::PendingEngineCall;
 use super::{EngineCallKind, RequestId, Shard, ShardRequest};
-use crate::sql::Op;
 use crate::ids::Index;
-use crate::sql::RequestError;
 use crate::sql::Loss;
+use crate::sql::Op;
+use crate::sql::RequestError;
 use crate::time::Time;
 
 /// The interval between probes while requests are running.

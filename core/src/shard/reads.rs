@@ -164,7 +164,9 @@ impl Shard {
         let state = &self.apply_state;
         // A new leader knows only that earlier owners acknowledged nothing beyond its log.
         self.raft.is_leader().then(|| match self.raft.term_at(state.applied) {
-            Some(term) if term == self.raft.term() => state.position.index.max(state.last_acknowledged),
+            Some(term) if term == self.raft.term() => {
+                state.position.index.max(state.last_acknowledged)
+            }
             _ => self.raft.last_index(),
         })
     }
@@ -197,8 +199,7 @@ impl Shard {
             if let FreshWait::Answer(_) = fresh.wait {
                 fresh.wait = self.acknowledged_index().map_or(fresh.wait, FreshWait::Applied);
             }
-            let is_fresh =
-                matches!(fresh.wait, FreshWait::Applied(index) if index <= self.apply_state.applied);
+            let is_fresh = matches!(fresh.wait, FreshWait::Applied(index) if index <= self.apply_state.applied);
             if is_fresh || now >= fresh.until {
                 sometimes!(!is_fresh, ReadWithoutOwner);
                 self.wait_for_required(fresh.read);

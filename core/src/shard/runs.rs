@@ -20,11 +20,11 @@ use super::log_decoder::LogDecoder;
 use super::types::SessionRecords;
 use super::writer::ExecutedBatch;
 use super::{CopyState, EngineCallKind, RequestId, Shard, ShardRequest};
-use crate::sql::Op;
 use crate::engine::{Effect, Footprint};
 use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
+use crate::sql::Op;
 use crate::sql::{Position, RequestError, SqlError};
 
 /// A run whose commit entry the owner has not proposed yet.
@@ -144,7 +144,7 @@ impl Shard {
             }
         }
         batch.bytes = 0;
-        self.propose_batch(batch, |records| entry::encode(records, &Bytes::new()));
+        self.propose_batch(batch, |time, records| entry::encode(time, records, &[]));
     }
 
     /// Handles the next chunk from the engine's spool.
@@ -207,7 +207,7 @@ impl Shard {
     fn propose_run_commit(&mut self, summary: RunSummary) {
         let own_start = self.runs.own_start;
         let Some(batch) = self.take_outgoing_run() else { return };
-        self.propose_batch(batch, |records| entry::commit(summary, records));
+        self.propose_batch(batch, |time, records| entry::commit(time, summary, records));
         self.runs.own_start = own_start.filter(|_| self.writer.open.is_some());
     }
 
@@ -257,9 +257,11 @@ impl Shard {
             && self.apply_state.next > self.raft.last_index()
         {
             // If the proposal fails, a later call tries again.
-            let _proposed = self.raft.propose(
-                self.with_commit_time(entry::encode(&SessionRecords::default(), &Bytes::new())),
-            );
+            let _proposed = self.raft.propose(entry::encode(
+                self.commit_time(),
+                &SessionRecords::default(),
+                &[],
+            ));
         }
     }
 

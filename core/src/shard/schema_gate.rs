@@ -23,7 +23,8 @@ impl SchemaGate {
         reason: Option<&str>,
     ) -> Vec<Transaction> {
         self.refused.clear();
-        let filter = |write: &ShardRequest| match self.refuse(write.id, &write.transaction, reason) {
+        let filter = |write: &ShardRequest| match self.refuse(write.id, &write.transaction, reason)
+        {
             Some(_) => Transaction::default(),
             None => write.transaction.clone(),
         };
@@ -65,7 +66,8 @@ impl SchemaGate {
         reason: Option<&str>,
     ) -> Option<usize> {
         let reason = reason?;
-        let statement = transaction.statements().iter().position(|it| it.kind() == StatementKind::Ddl)?;
+        let statement =
+            transaction.statements().iter().position(|it| it.kind() == StatementKind::Ddl)?;
         let (kind, message) = (SqlErrorKind::Unsupported, reason.to_owned());
         self.refused.insert(id, SqlError { kind, code: 0, message, statement });
         Some(statement)

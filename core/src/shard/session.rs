@@ -33,12 +33,14 @@ use serde::{Deserialize, Serialize};
 use super::api::WriteOutcome;
 use super::types::{ExecutedRequest, SessionRecords, decode, key};
 use super::{CopyIdentity, ShardLimits, ShardRequest};
-use crate::sql::Op;
 use crate::engine::MetadataRecord;
 use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
-use crate::sql::{SessionId, IdempotencyKey, Outcome, Position, RequestError, SqlError, SqlErrorKind};
+use crate::sql::Op;
+use crate::sql::{
+    IdempotencyKey, Outcome, Position, RequestError, SessionId, SqlError, SqlErrorKind,
+};
 
 /// The format version of a session's metadata record.
 const FORMAT: u8 = 1;
@@ -141,17 +143,6 @@ impl SessionTable {
 
     pub(super) fn time(&self) -> u64 {
         self.time
-    }
-
-    /// Whether another session can be opened at log time `time`, in addition to `opening` pending
-    /// ones. Expired sessions do not count, because the opening entry removes them first.
-    pub(super) fn has_capacity(&self, time: u64, opening: usize, sessions_max: usize) -> bool {
-        let expired = self.expiries.range(..=(time, u64::MAX));
-        // Visit only as many expired sessions as are needed.
-        match (self.by_key.len() + opening + 1).checked_sub(sessions_max) {
-            None | Some(0) => true,
-            Some(excess) => expired.take(excess).count() == excess,
-        }
     }
 
     /// The sessions to evict so that at most `sessions_max` remain after `records`. Sessions that
@@ -354,9 +345,12 @@ mod tests {
 
     #[test]
     fn only_a_truncated_success_is_reported_as_already_done() {
-        let cached = |response: Bytes| cached_outcome(&CachedResponse { at: Position::ZERO, response });
+        let cached =
+            |response: Bytes| cached_outcome(&CachedResponse { at: Position::ZERO, response });
         let failure = Outcome::from(Err(SqlError::disk_full("full".to_owned())));
-        assert!(matches!(cached(encode(&failure)), WriteOutcome::Executed(known) if known == failure));
+        assert!(
+            matches!(cached(encode(&failure)), WriteOutcome::Executed(known) if known == failure)
+        );
         let truncated = cached(encode_truncated(&failure));
         assert!(matches!(truncated, WriteOutcome::Executed(known) if known.error().is_some()));
         let undecodable = cached(encode(&failure).slice(..2));

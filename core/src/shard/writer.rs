@@ -13,13 +13,13 @@ use super::schema_gate::SchemaGate;
 use super::session::DedupResult;
 use super::types::SessionRecords;
 use super::{CopyState, EngineCallKind, RequestId, Shard, ShardRequest};
-use crate::sql::Op;
+use crate::backup::Stamp;
 use crate::engine::{ExecuteResult, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
-use crate::protocol::Protocol;
 use crate::raft::{Membership, ProposeError};
+use crate::sql::Op;
 use crate::sql::{Failover, Outcome, Position, RequestError, SqlErrorKind};
 use crate::time::Time;
 
@@ -201,8 +201,7 @@ impl Shard {
             return;
         }
         // Only writes that can share a batch gain from waiting.
-        let shares =
-            |write: &ShardRequest| matches!(write.op, Op::Write | Op::IdempotentWrite(_));
+        let shares = |write: &ShardRequest| matches!(write.op, Op::Write | Op::IdempotentWrite(_));
         if self.writer.queue.front().is_some_and(shares)
             && !self.writer.commit_delay.is_over(self.now, self.writer.queue.len())
         {
@@ -240,21 +239,15 @@ impl Shard {
         SqlLimits { time_ms, batch_ms, ..defaults }
     }
 
-    /// The rights and size limits of every transaction. Effects may be spooled only if all of the
-    /// shard's servers understand chunk entries.
+    /// The rights and size limits of every transaction.
     pub(super) fn base_sql_limits(&self) -> SqlLimits {
         let (defaults, cap) = (SqlLimits::default(), self.limits.transaction_bytes_max);
-        let (entry_bytes, spool_bytes) = match self.policy.protocol >= Protocol::LARGE_TRANSACTIONS
-        {
-            true => (self.limits.entry_bytes_max, cap),
-            false => (defaults.effect_bytes, 0),
-        };
+        let entry_bytes = self.limits.entry_bytes_max;
         let effect_bytes = usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes));
         SqlLimits {
             rights: self.policy.rights(),
-            protocol: self.policy.protocol,
             effect_bytes,
-            spool_bytes,
+            spool_bytes: cap,
             measures_footprint: self.admission.needs_footprints(),
             ..defaults
         }
@@ -272,7 +265,8 @@ impl Shard {
         let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
         let slow = self.writer.slow;
-        let alone = |write: &ShardRequest| write.transaction.is_indivisible() || slow == Some(write.id);
+        let alone =
+            |write: &ShardRequest| write.transaction.is_indivisible() || slow == Some(write.id);
         let batch_max = if self.admission.runs_singly() { 1 } else { self.limits.batch_max };
         while picked.len() < batch_max
             && !picked.last().is_some_and(alone)
@@ -281,12 +275,6 @@ impl Shard {
         {
             match write.op {
                 Op::Write => picked.push(write),
-                Op::OpenSession
-                    if !self.can_evict_sessions()
-                        && !self.sessions.has_capacity(time, opens, self.limits.sessions_max) =>
-                {
-                    self.fail(write.id, RequestError::Busy);
-                }
                 Op::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
                 Op::OpenSession => {
                     opens += 1;
@@ -314,11 +302,6 @@ impl Shard {
         deferred.append(&mut self.writer.queue);
         self.writer.queue = deferred;
         picked
-    }
-
-    /// Whether all of the shard's servers understand entries that evict sessions.
-    fn can_evict_sessions(&self) -> bool {
-        self.policy.protocol >= Protocol::SESSION_EVICTION
     }
 
     /// Returns true if the request has not run yet according to its session. Otherwise answers it.
@@ -419,18 +402,16 @@ impl Shard {
     pub(super) fn propose_batch(
         &mut self,
         batch: ExecutedBatch,
-        encode: impl FnOnce(&SessionRecords) -> Bytes,
+        encode: impl FnOnce(Option<Stamp>, &SessionRecords) -> Bytes,
     ) {
         let bytes = batch.bytes;
-        let ran: Vec<(&ShardRequest, &Outcome)> = batch.writes.iter().zip(&batch.outcomes).collect();
+        let ran: Vec<(&ShardRequest, &Outcome)> =
+            batch.writes.iter().zip(&batch.outcomes).collect();
         let mut records = self.sessions.records(batch.time, &self.limits, &ran);
-        if self.can_evict_sessions() {
-            records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
-            sometimes!(!records.evicted.is_empty(), SessionEvicted);
-        }
+        records.evicted = self.sessions.evictions(&records, self.limits.sessions_max);
+        sometimes!(!records.evicted.is_empty(), SessionEvicted);
         let has_changes = bytes > 0 || !records.is_empty();
-        let proposed =
-            has_changes.then(|| self.raft.propose(self.with_commit_time(encode(&records))));
+        let proposed = has_changes.then(|| self.raft.propose(encode(self.commit_time(), &records)));
         let at = match proposed {
             None => self.apply_state.position,
             Some(Ok((index, term))) => Position { index, term },

@@ -52,4 +52,3 @@ pub enum SpoolOperation {
     /// Deletes the spool. Succeeds even if it no longer exists.
     Release,
 }
-

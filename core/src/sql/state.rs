@@ -49,7 +49,13 @@ impl ConnectionState {
     #[must_use]
     pub fn report(&self) -> StateChange {
         let Self { last_insert_rowid, changes, total_changes, settings, .. } = *self;
-        StateChange { last_insert_rowid, changes, total_changes, settings, ..StateChange::default() }
+        StateChange {
+            last_insert_rowid,
+            changes,
+            total_changes,
+            settings,
+            ..StateChange::default()
+        }
     }
 
     /// Adopts what a response has reported.

@@ -115,6 +115,12 @@ impl Transaction {
         Arc::make_mut(&mut self.statements)
     }
 
+    /// Takes the statements. Copies them if a clone exists.
+    #[must_use]
+    pub fn into_statements(self) -> Vec<Statement> {
+        Arc::unwrap_or_clone(self.statements)
+    }
+
     /// Whether this is a single statement that may scan whole tables and that the application
     /// cannot split into smaller ones: a schema change, `REINDEX`, `ANALYZE` or `VACUUM`.
     #[must_use]

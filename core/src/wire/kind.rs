@@ -1,9 +1,8 @@
 //! Classifies packets from their first bytes, so that traffic can be counted and prioritized
 //! without decoding it.
 
-use super::{Packet, Request};
+use super::Packet;
 use crate::packet_kind::PacketKind;
-use crate::protocol::Protocol;
 use crate::raft::Body;
 
 impl PacketKind {
@@ -16,9 +15,9 @@ impl PacketKind {
             0..=3 | 18..=20 | 27 | 30 => Self::Links,
             4 => Self::of_raft_message(rest),
             5 => Self::Alive,
-            6 | 7 | 21..=23 => Self::Requests,
+            6 | 7 | 21..=23 | 31 | 32 => Self::Requests,
             8 => Self::Batches,
-            9 | 12 | 24..=26 => Self::Sql,
+            9 | 12 | 24..=26 | 33 | 34 => Self::Sql,
             10 | 11 | 17 | 28 => Self::Copies,
             13 | 14 => Self::Comparisons,
             15 | 16 | 29 => Self::Measures,
@@ -48,26 +47,6 @@ fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 impl Packet {
-    /// The protocol version that a peer needs to decode this packet.
-    #[must_use]
-    pub fn protocol(&self) -> Protocol {
-        match self {
-            Self::RelayedConfig(_) => Protocol::CONFIG_RELAY,
-            Self::AckWatermarks { .. } => Protocol::ACK_WATERMARKS,
-            Self::DiskSpace { .. } | Self::ReclaimSpace { .. } => Protocol::LARGE_TRANSACTIONS,
-            Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
-            Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
-            Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
-            Self::Merge(_) | Self::Request { request: Request::Yield { .. }, .. } => {
-                Protocol::MERGE
-            }
-            Self::Fragment { .. } => Protocol::FRAGMENTS,
-            Self::SqlProgress { .. } | Self::SqlCancel { .. } => Protocol::SQL_PROGRESS,
-            Self::Backups { .. } => Protocol::BACKUP,
-            _ => Protocol::FIRST,
-        }
-    }
-
     /// The packet's category.
     #[must_use]
     pub fn kind(&self) -> PacketKind {
@@ -97,13 +76,17 @@ impl Packet {
             | Self::Response { .. }
             | Self::Barrier { .. }
             | Self::BarrierReached { .. }
+            | Self::OwnerTask { .. }
+            | Self::OwnerOutcome { .. }
             | Self::Merge(_) => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
             Self::Sql { .. }
             | Self::SqlReply { .. }
             | Self::Fragment { .. }
             | Self::SqlProgress { .. }
-            | Self::SqlCancel { .. } => PacketKind::Sql,
+            | Self::SqlCancel { .. }
+            | Self::OwnerQuery { .. }
+            | Self::OwnerAnswer { .. } => PacketKind::Sql,
             Self::Copy { .. }
             | Self::Copies { .. }
             | Self::Backups { .. }

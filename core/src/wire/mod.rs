@@ -7,6 +7,7 @@
 pub(crate) mod fragments;
 mod kind;
 mod merge;
+mod owner;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,13 +27,14 @@ use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
 use crate::space::{DiskSpace, SpaceLevel};
-use crate::sql::{Op, Reply, Transaction};
+use crate::sql::{Op, Transaction};
 use crate::stats::NodeStats;
 use crate::transfer::{CopyMessage, CopyReport};
 
 pub use crate::packet_kind::PacketKind;
 pub use fragments::MESSAGE_BYTES_MAX;
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
+pub use owner::{OwnerOutcome, OwnerTask};
 
 /// Maximum packet size, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -142,7 +144,7 @@ pub enum Packet {
         /// The request's ID.
         id: u64,
         /// The result.
-        response: Response,
+        response: crate::sql::Response,
     },
     /// Begins or ends a comparison of the copies at a mark in the shard's log.
     Verify {
@@ -247,6 +249,41 @@ pub enum Packet {
     ReclaimSpace {
         /// Increases with each request of the sender.
         number: u64,
+    },
+    /// An operator command for the owner of a shard. It is never forwarded again, and gets one
+    /// response unless the link is lost.
+    OwnerTask {
+        /// Echoed in the response.
+        id: u64,
+        /// The shard's log.
+        log: LogId,
+        /// What to do.
+        task: OwnerTask,
+        /// The command's remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// The response to a [`Packet::OwnerTask`].
+    OwnerOutcome {
+        /// The request's ID.
+        id: u64,
+        /// The result.
+        outcome: OwnerOutcome,
+    },
+    /// Asks a shard's owner how far it has acknowledged writes. Any other server does not answer.
+    OwnerQuery {
+        /// The shard's log.
+        log: LogId,
+        /// Echoed in the answer.
+        number: u64,
+    },
+    /// The answer to a [`Packet::OwnerQuery`].
+    OwnerAnswer {
+        /// The shard's log.
+        log: LogId,
+        /// The number of the query.
+        number: u64,
+        /// No write beyond this index had been acknowledged.
+        index: Index,
     },
 }
 
@@ -532,6 +569,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
         Packet::AckWatermarks { logs, .. } => logs.len() <= LOGS_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
+        Packet::OwnerOutcome { outcome, .. } => outcome.is_within_bounds(),
         Packet::Merge(message) => message.is_within_bounds(),
         Packet::Backups { message, .. } => message.is_within_bounds(),
         // The variant and the length of the list take a few more bytes.

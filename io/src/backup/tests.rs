@@ -19,8 +19,6 @@ use crate::snapshot::CopyFiles;
 use crate::sqlite::SqliteEngine;
 
 const LOG: LogId = LogId(1);
-/// The first byte of a log entry that holds effects.
-const EFFECTS: u8 = 1;
 
 fn timeline(cluster: u128, log: u64) -> Timeline {
     let (database, shard) = ("demo".to_owned(), "main".to_owned());
@@ -69,7 +67,7 @@ impl Fixture {
         let batch = [Transaction::new(vec![Statement::new(sql)])];
         let effects = self.engine.execute(&batch, &SqlLimits::default()).unwrap().effects;
         self.engine.commit(Position { index, term }, &[]).unwrap();
-        let payload = Payload::Data([&[EFFECTS], &effects[..]].concat().into());
+        let payload = Payload::Data(quorate_core::shard::effects_entry(&effects));
         let entries = vec![Entry { index, term, payload }];
         self.call(BackupOp::PutSegment(
             timeline(1, 1),
@@ -301,4 +299,14 @@ fn page_check_accepts_virtual_tables_and_functions_in_the_schema() {
     let output = fixture.call(put_snapshot(1));
     assert!(matches!(output, BackupOutput::Snapshot(_)), "{output:?}");
     assert_eq!((fixture.rows(lsn(5)), fixture.problems()), (Ok(0), vec![]));
+}
+
+#[test]
+fn segment_of_an_earlier_build_is_refused_with_advice() {
+    let mut fixture = Fixture::new();
+    fixture.insert(1);
+    let earlier = zstd::encode_all(&b"QRTLOG\x01entries"[..], 1).unwrap();
+    std::fs::write(fixture.object(2, ".log.zst"), earlier).unwrap();
+    let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
+    assert!(message.contains("has format 1") && message.contains("`quorate backup`"), "{message}");
 }

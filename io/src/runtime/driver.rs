@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_core::configuration::Addresses;
 use quorate_core::shard::{self, EngineResponse};
 use quorate_core::space::DiskSpace;
-use quorate_core::sql::{Op, Outcome, SqlError, SqlRequest};
+use quorate_core::sql::{Op, Outcome, SqlError, Request};
 use quorate_core::{
     CommandId, Event, Generation, Input, LogId, Node, NodeId, Output, Reply, StopReason, Term, Time,
 };
@@ -118,7 +118,7 @@ impl SharedDriver {
                 && let quorate_core::sql::Reply::Began { transaction } = unclaimed.reply
                 && let Some((database, shard)) = begins
             {
-                let request = SqlRequest::abandon(transaction, database, shard, ROLLBACK_TIMEOUT);
+                let request = Request::abandon(transaction, database, shard, ROLLBACK_TIMEOUT);
                 self.with(|driver| {
                     let id = driver.next_command_id();
                     driver.deliver(Input::Sql { id, request });
@@ -130,7 +130,7 @@ impl SharedDriver {
     /// Starts an SQL request. The sender is dropped without a response if the node stops.
     pub(super) fn sql(
         &self,
-        request: SqlRequest,
+        request: Request,
         reply_tx: oneshot::Sender<SqlResponse>,
         on_progress: Option<ProgressListener>,
     ) {

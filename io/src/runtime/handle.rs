@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
 use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor};
-use quorate_core::sql::{Reply as SqlReply, ShardId, SqlRequest};
+use quorate_core::sql::{Reply as SqlReply, ShardId, Request};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
@@ -226,7 +226,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
-    pub async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
+    pub async fn sql(&self, request: Request) -> Result<SqlResponse, Stopped> {
         self.run_sql(request, None).await
     }
 
@@ -237,7 +237,7 @@ impl Handle {
     /// As for [`Handle::sql`].
     pub async fn sql_with_progress(
         &self,
-        request: SqlRequest,
+        request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<SqlResponse, Stopped> {
         self.run_sql(request, Some(Box::new(on_progress))).await
@@ -245,7 +245,7 @@ impl Handle {
 
     async fn run_sql(
         &self,
-        request: SqlRequest,
+        request: Request,
         on_progress: Option<ProgressListener>,
     ) -> Result<SqlResponse, Stopped> {
         let mut driver = self.driver.borrow().clone();
@@ -272,10 +272,8 @@ impl Handle {
         self.request(|reply_tx| NodeRequest::Snapshot { database, shard, reply_tx }).await
     }
 
-    /// Creates a file into which to upload a database for [`Op::Restore`]. The node need not
+    /// Creates a file into which to upload a database for [`Command::Restore`]. The node need not
     /// hold a copy of the shard. The file is removed when it is dropped.
-    ///
-    /// [`Op::Restore`]: quorate_core::sql::Op::Restore
     ///
     /// # Errors
     /// [`Stopped`] if the node has stopped. The inner error says why the file could not be created.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::ConfigCommand;
 use quorate_core::shard::ShardLimits;
-use quorate_core::sql::{Consistency, Op, SqlRequest, Statement, Transaction};
+use quorate_core::sql::{Consistency, Op, Request, Statement, Transaction};
 use quorate_core::{
     Command, CommandError, ConfigVersion, DatabaseId, NodeConfig, Reply, State, Status, StopReason,
 };
@@ -130,10 +130,10 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     drop(first.task);
 }
 
-fn sql(kind: Op, text: &str) -> SqlRequest {
+fn sql(kind: Op, text: &str) -> Request {
     let transaction = Transaction::new(vec![Statement::new(text)]);
     let database = "demo".to_owned();
-    SqlRequest { database, shard: None, transaction, kind, timeout: TEST_TIMEOUT }
+    Request { database, shard: None, transaction, kind, timeout: TEST_TIMEOUT }
 }
 
 /// Starts a single node with a table in the database `demo`.
@@ -156,7 +156,7 @@ async fn with_table() -> (TempDir, Running) {
 async fn unclaimed_transaction_is_rolled_back_immediately() {
     let (_scratch, node) = with_table().await;
     let begin = || sql(Op::Begin, "SELECT 1");
-    let begin = || SqlRequest { transaction: Transaction::default(), ..begin() };
+    let begin = || Request { transaction: Transaction::default(), ..begin() };
     let first = node.handle.sql(begin()).await.unwrap().reply;
     let quorate_core::sql::Reply::Began { transaction } = first else { panic!("{first:?}") };
     for _ in 0..5 {

@@ -4,7 +4,7 @@
 use quorate_core::spool::allow_spooling;
 use quorate_core::sql::{
     Column, ConnectionState, Consistency, ConsistencyToken, Op, Reply, RequestError, Rows, ShardId,
-    SqlError, SqlRequest, Statement, Transaction, Value,
+    SqlError, Request, Statement, Transaction, Value,
 };
 
 use super::proto::Error;
@@ -144,7 +144,7 @@ impl StreamExecutor<'_> {
         if count > 0 {
             statements.push(self.stream.connection.marker());
         }
-        let request = SqlRequest {
+        let request = Request {
             database: self.stream.database.clone(),
             shard: None,
             transaction: Transaction::new(statements),

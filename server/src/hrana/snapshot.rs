@@ -2,7 +2,7 @@
 
 use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
 use quorate_core::sql::{
-    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, SqlRequest, Transaction,
+    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, Request, Transaction,
 };
 
 use crate::http::backend::{Backend, BackendError, BackendResponse};
@@ -12,7 +12,7 @@ pub(super) struct Snapshot {
     backend: Backend,
     id: SnapshotId,
     /// The request that releases it.
-    close: Box<SqlRequest>,
+    close: Box<Request>,
 }
 
 impl Drop for Snapshot {
@@ -29,7 +29,7 @@ impl Drop for Snapshot {
 pub(super) async fn read(
     backend: &Backend,
     snapshot: &mut Option<Snapshot>,
-    mut request: SqlRequest,
+    mut request: Request,
 ) -> BackendResponse {
     let kind = Op::Read(Consistency::Local);
     let (database, timeout) = (request.database.clone(), request.timeout);
@@ -48,7 +48,7 @@ pub(super) async fn read(
             Some(id) => {
                 let statements = vec![SnapshotRequest::Close(id).marker()];
                 let transaction = Transaction::new(statements);
-                let close = SqlRequest { database, shard: None, transaction, kind, timeout };
+                let close = Request { database, shard: None, transaction, kind, timeout };
                 *snapshot = Some(Snapshot { backend: backend.clone(), id, close: close.into() });
             }
             None => response.result = Err(unsupported()),

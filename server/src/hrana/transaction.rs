@@ -8,7 +8,7 @@ use std::mem;
 
 use quorate_core::shard::deferred_begin;
 use quorate_core::sql::{
-    Op, Reply, RequestError, Rows, SqlErrorKind, SqlRequest, Statement, TransactionId,
+    Op, Reply, RequestError, Rows, SqlErrorKind, Request, Statement, TransactionId,
 };
 
 use super::classify::BeginMode;
@@ -59,8 +59,8 @@ impl OpenTransaction {
         let _ = self.backend.sql(self.rollback_request()).await;
     }
 
-    fn rollback_request(&self) -> SqlRequest {
-        SqlRequest::abandon(self.id, self.database.clone(), None, TIMEOUT)
+    fn rollback_request(&self) -> Request {
+        Request::abandon(self.id, self.database.clone(), None, TIMEOUT)
     }
 }
 

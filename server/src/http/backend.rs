@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use quorate_core::sql::{Op, Reply, RequestError, ShardId, SqlRequest};
+use quorate_core::sql::{Op, Reply, RequestError, ShardId, Request};
 use quorate_io::runtime::SqlResponse;
 use thiserror::Error;
 
@@ -56,7 +56,7 @@ impl Backend {
     }
 
     /// Runs an SQL request. Returns within its timeout unless the request is making progress.
-    pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
+    pub(crate) async fn sql(&self, request: Request) -> BackendResponse {
         let is_read = matches!(request.kind, Op::Read(_));
         match self {
             // Boxed, like other large futures on this path, because each request copies its future.

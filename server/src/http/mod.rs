@@ -73,7 +73,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
 use quorate_core::Status;
 use quorate_core::configuration::DatabaseRules;
-use quorate_core::sql::{Consistency, Op, Reply, SqlRequest, Statement, Transaction};
+use quorate_core::sql::{Consistency, Op, Reply, Request, Statement, Transaction};
 use quorate_io::runtime::{Handle, SqlResponse, Stopped};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
@@ -180,14 +180,14 @@ impl AppState {
     }
 
     /// Runs a client's SQL request, and counts it in the metrics and the slow-query log.
-    pub(crate) async fn sql(&self, request: SqlRequest) -> Result<SqlResponse, Stopped> {
+    pub(crate) async fn sql(&self, request: Request) -> Result<SqlResponse, Stopped> {
         self.sql_with_progress(request, || true).await
     }
 
     /// Like [`AppState::sql`], with a listener as for [`Handle::sql_with_progress`].
     pub(crate) async fn sql_with_progress(
         &self,
-        request: SqlRequest,
+        request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<SqlResponse, Stopped> {
         self.request_stats.run(&self.handle, request, on_progress).await
@@ -215,7 +215,7 @@ impl AppState {
         let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
         let transaction = Transaction::new(vec![Statement::new(sql)]);
         let request =
-            SqlRequest { database, shard, transaction, kind: Op::Read(consistency), timeout };
+            Request { database, shard, transaction, kind: Op::Read(consistency), timeout };
         Ok(self.handle.sql(request).await?.reply)
     }
 

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
 use quorate_core::spool::{Cell, MalformedCell, SpoolId, SpooledRows};
-use quorate_core::sql::{Consistency, Op, Reply, SqlRequest, Transaction, Value};
+use quorate_core::sql::{Consistency, Op, Reply, Request, Transaction, Value};
 use quorate_io::client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -133,7 +133,7 @@ fn lease(backend: &Backend, database: &str, shard: Option<&str>, id: SpoolId) ->
     let (backend, database, shard) =
         (backend.clone(), database.to_owned(), shard.map(String::from));
     SpoolLease::new(id, move |marker| {
-        let request = SqlRequest {
+        let request = Request {
             database: database.clone(),
             shard: shard.clone(),
             transaction: Transaction::new(vec![marker]),

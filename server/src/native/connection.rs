@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
-use quorate_core::sql::{Reply, RequestError, SqlRequest};
+use quorate_core::sql::{Reply, RequestError, Request};
 use quorate_io::client::wire;
 use quorate_io::client::wire::{
     HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
@@ -31,6 +31,10 @@ use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
 use crate::auth::{Peer, Principal, authenticate_client, client_rights};
 use crate::http::{App, WRITE_TIMEOUT};
+
+/// The reason given to a client of another protocol version.
+const VERSION_REFUSAL: &str = "the client uses an incompatible protocol version; use the client \
+    library, shell or proxy of the server's build";
 
 /// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const BACKPRESSURE_BYTES: usize = 1024 * 1024;
@@ -90,7 +94,7 @@ pub(super) async fn serve(
         None => return Ok(()),
         Some(Ok(hello)) if hello.magic == MAGIC => hello,
         Some(Ok(_)) | Some(Err(WireError::Malformed)) => {
-            refuse(&mut writer, "the client uses an incompatible protocol version", true).await?;
+            refuse(&mut writer, VERSION_REFUSAL, true).await?;
             return Err(ConnectionError::VersionMismatch);
         }
         Some(Err(error @ WireError::TooLong)) => {
@@ -271,7 +275,7 @@ impl ClientConnection {
     fn handle_message(
         &mut self,
         message: ToServer,
-    ) -> Result<Option<(u64, SqlRequest, Reservation)>, DuplicateRequestId> {
+    ) -> Result<Option<(u64, Request, Reservation)>, DuplicateRequestId> {
         let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
         match self.service.on_message(message, rights)? {
             client::ServiceAction::Execute(id, request) => match admit(&request) {
@@ -345,7 +349,7 @@ impl ClientConnection {
 }
 
 /// Checks a request's size, and reserves its memory.
-fn admit(SqlRequest { transaction, kind, .. }: &SqlRequest) -> Result<Reservation, RequestError> {
+fn admit(Request { transaction, kind, .. }: &Request) -> Result<Reservation, RequestError> {
     let bytes = transaction.bytes();
     if bytes > request_bytes_max() {
         let advice = "split it or raise --max-request-size";

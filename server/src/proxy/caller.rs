@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use quorate_core::NodeId;
 use quorate_core::client::Layout;
 use quorate_core::sql::{
-    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, SqlRequest, Statement,
+    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, Request, Statement,
     Transaction,
 };
 use quorate_io::client::{
@@ -84,7 +84,7 @@ impl ProxyCaller {
 
     /// Runs a request within its timeout. A write is applied exactly once, even if it has to be
     /// resent.
-    pub(crate) async fn sql(&self, request: SqlRequest) -> BackendResponse {
+    pub(crate) async fn sql(&self, request: Request) -> BackendResponse {
         let is_write = !matches!(request.kind, Op::Read(_));
         let is_step = matches!(request.kind, Op::Step(_));
         let (result, shard) = match self.run(request).await {
@@ -107,8 +107,8 @@ impl ProxyCaller {
         BackendResponse { result, shard }
     }
 
-    async fn run(&self, request: SqlRequest) -> Result<ClientResponse, Error> {
-        let SqlRequest { database, shard, transaction, kind, timeout } = request;
+    async fn run(&self, request: Request) -> Result<ClientResponse, Error> {
+        let Request { database, shard, transaction, kind, timeout } = request;
         let deadline = Instant::now() + timeout;
         let kind =
             client_kind(kind, self.proxy.pool.default_consistency()).map_err(Error::Shard)?;
@@ -238,7 +238,7 @@ impl ProxyCaller {
     /// # Errors
     /// The token was rejected, or no server responded.
     pub(crate) async fn database_exists(&self, database: &str) -> Result<bool, AuthRejection> {
-        let request = SqlRequest {
+        let request = Request {
             database: database.to_owned(),
             shard: None,
             transaction: Transaction::new(vec![Statement::new("SELECT 1")]),
@@ -273,9 +273,7 @@ fn client_kind(kind: Op, default: ReadConsistency) -> Result<RequestKind, Reques
         Op::Read(Consistency::AtLeast(_) | Consistency::LinearizableAtLeast(_))
         | Op::Finish(_, Some(_))
         | Op::IdempotentWrite(_)
-        | Op::OpenSession
-        | Op::Compare
-        | Op::Restore(_) => {
+        | Op::OpenSession => {
             return Err(RequestError::Unavailable(
                 "the proxy forwards only SQL requests".to_owned(),
             ));
@@ -324,7 +322,7 @@ mod tests {
         let kind = client_kind(configured, ReadConsistency::Local);
         assert_eq!(kind, Ok(RequestKind::Read(ReadConsistency::Local)));
         assert_eq!(client_kind(Op::Write, ReadConsistency::Local), Ok(RequestKind::Write));
-        assert!(client_kind(Op::Compare, ReadConsistency::Session).is_err());
+        assert!(client_kind(Op::OpenSession, ReadConsistency::Session).is_err());
     }
 
     #[test]
@@ -350,7 +348,7 @@ mod tests {
 
     #[tokio::test]
     async fn request_without_server_times_out_unapplied() {
-        let request = SqlRequest {
+        let request = Request {
             database: "demo".to_owned(),
             shard: None,
             transaction: Transaction::new(vec![Statement::new("DELETE FROM t")]),

@@ -59,6 +59,7 @@ fn addresses() -> Addresses {
 
 fn bootstrap_command() -> ConfigCommand {
     ConfigCommand::Bootstrap {
+        secret: quorate_core::ClusterSecret::default(),
         cluster: CLUSTER,
         group: "g".to_owned(),
         node: NodeId(1),

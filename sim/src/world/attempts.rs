@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::Index;
-use quorate_core::sql::{IdempotencyKey, Op, SqlRequest, Transaction};
+use quorate_core::sql::{IdempotencyKey, Op, Request, Transaction};
 
 use super::World;
 use super::clients::PendingRequest;
@@ -59,7 +59,7 @@ impl World {
         };
         pending.in_flight.insert(id);
         let (record, statements) = (pending.record.clone(), pending.statements.clone());
-        let request = SqlRequest {
+        let request = Request {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction::new(statements),
@@ -77,7 +77,7 @@ impl World {
             process,
             at: self.now,
             record,
-            kind: request.kind,
+            kind: Some(request.kind),
             attempt: Some(attempt),
             watermark: Index::ZERO,
             timeout: request.timeout,

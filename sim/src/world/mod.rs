@@ -21,6 +21,7 @@ mod interactive;
 mod leadership;
 mod operator;
 mod outputs;
+mod owner_commands;
 mod poison;
 mod probes;
 mod process;
@@ -142,9 +143,6 @@ impl World {
             hosts.push(Host::new(host.clone(), clock));
             if let Some(at) = host.start_at {
                 queue.push(at, SimEvent::Start { host: index, boot: 0 });
-            }
-            if host.upgraded_at > 0 {
-                queue.push(host.upgraded_at, SimEvent::Upgrade(index));
             }
         }
         let schedule = schedule(&plan);
@@ -279,7 +277,6 @@ impl World {
                 self.on_datagram(to, from, trace_id, bytes)?;
             }
             SimEvent::Packet { link, side, packet } => self.on_packet(link, side, packet)?,
-            SimEvent::Upgrade(host) => self.upgrade(host)?,
             SimEvent::DialArrives { process, addr, trace_id } => {
                 self.on_dial(process, addr, trace_id)?
             }

@@ -6,17 +6,19 @@ use bytes::Bytes;
 use quorate_core::configuration::{ConfigCommand, Configuration, CopyStatus, Server};
 use quorate_core::engine::SqlLimits;
 use quorate_core::raft::{Body, Entry, LogRead, Membership, Message, Payload, Snapshot};
+use quorate_core::shard::CopyHash;
 use quorate_core::sql::SessionId;
 use quorate_core::stats::Traffic;
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet, Request, Response};
 use quorate_core::{
     ClusterId, Command, ConfigVersion, Event, Generation, Index, Input, LinkId, LogId, NodeId,
-    Output, PersistId, Reply, State, StorageOp, Term, shard, wire,
+    Output, PersistId, Reply, State, StorageOp, Term, wire,
 };
 
 use super::clients::AckKind;
 use super::failover::is_failover_request;
+use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
 use crate::checks::ShardKey;
 use crate::checks::copies::OnlineGrant;
@@ -38,6 +40,7 @@ pub(super) enum DeferredCheck {
     CommandAck(Box<Command>, ConfigVersion, ConfigVersion),
     SnapshotWritten(LogId, Index, Term),
     MembershipReverted,
+    Comparison(Box<RequestRecord>, Vec<CopyHash>),
     FirstEntry(LogId, Membership, Term),
     /// A node starts a shard's log from a snapshot, which may be an import.
     Import(LogId, Box<Snapshot>),
@@ -103,6 +106,9 @@ impl World {
                 self.network.close(&mut self.queue, self.now, link, side, false);
             }
             Output::Packet { link, bytes } => self.send_packet(host, link, bytes)?,
+            Output::Reply { id, reply } if is_owner_command(id) => {
+                self.on_owner_command_reply(host, id, &reply)?
+            }
             Output::Reply { id, reply } => self.on_command_reply(host, id, &reply)?,
             Output::Event(Event::State(State::Founding)) if self.hosts[host].provider_failing => {
                 let detail = format!("host {host} bootstraps while its discovery provider fails");
@@ -424,14 +430,6 @@ impl World {
         let Some(link_state) = self.network.links.get(link) else { return Ok((false, None)) };
         let to = link_state.nodes[1 - side];
         let other = link_state.ends[1 - side];
-        if self.is_alive(other) && packet.protocol() > self.protocol(other.host) {
-            let detail = format!(
-                "host {host} sends a packet that the older release on host {} cannot decode: \
-                     {packet:?}",
-                other.host
-            );
-            return Err(Violation::new("sent-to-older-release", detail));
-        }
         let mut trace_id = None;
         if self.trace.is_on() {
             let blocked = !self.network.partitions.stream_open(host, other.host);
@@ -556,6 +554,9 @@ impl World {
                             self.check_committed_in_own_term(host, log)?;
                         }
                     }
+                }
+                DeferredCheck::Comparison(request, copies) => {
+                    self.checks.check_comparison(&request, &copies)?
                 }
                 DeferredCheck::ClientReply(request, reply) => {
                     self.checks.check_reply(&request, &reply)?
@@ -701,6 +702,9 @@ impl World {
             }
             Packet::Sql { id, log, kind, .. } => {
                 self.clients.record_forward(link.id(side), *id, (*log, *kind, self.now));
+            }
+            Packet::OwnerOutcome { outcome: wire::OwnerOutcome::Restored(log, at), .. } => {
+                self.defer(DeferredCheck::WriteQuorum(*log, AckKind::Write, restore_as_write(*at)));
             }
             Packet::SqlReply { id, reply } => {
                 let request = self.clients.take_forwarded(link.id(1 - side), *id);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, RequestError, SessionId, SqlRequest, Statement, Transaction};
+use quorate_core::sql::{Op, Reply, RequestError, SessionId, Request, Statement, Transaction};
 
 use super::clients::PendingRequest;
 use super::outputs::DeferredCheck;
@@ -124,7 +124,7 @@ impl World {
         let plan = self.clients.plan(client).clone();
         let name = format!("db{}", plan.database);
         let Some(target) = self.shard_at(host, &name, plan.shard) else { return Ok(()) };
-        let request = SqlRequest {
+        let request = Request {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction::default(),

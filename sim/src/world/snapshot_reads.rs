@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, SqlRequest, Statement};
+use quorate_core::sql::{Consistency, Op, Reply, RequestError, Request, Statement};
 use quorate_core::{CommandId, Index, Input};
 
 use super::World;
@@ -36,7 +36,7 @@ impl World {
         &mut self,
         (client, host): (usize, usize),
         shard: ShardKey,
-        mut request: SqlRequest,
+        mut request: Request,
     ) -> CheckResult {
         let statements = request.transaction.statements_mut();
         let (operation, expected) = match self.clients.snapshots.open.get(&client).cloned() {

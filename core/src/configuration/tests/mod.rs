@@ -46,6 +46,7 @@ fn join_as(node: NodeId, name: &str, addresses: Addresses) -> ConfigCommand {
 fn bootstrapped(count: u128, defaults: Defaults) -> Configuration {
     let mut config = None;
     let bootstrap = ConfigCommand::Bootstrap {
+        secret: crate::ClusterSecret::default(),
         cluster: ClusterId(1),
         group: "demo".to_owned(),
         node: node(1),

@@ -34,7 +34,7 @@ fn begin(copy: &mut impl Engine) {
 #[track_caller]
 fn step(copy: &mut impl Engine, statements: &Transaction) -> StepResult {
     let stepped = expect_ok(copy.step(statements));
-    assert_eq!((&stepped.error, stepped.lost), (&None, false));
+    assert_eq!((stepped.outcome.error(), stepped.lost), (None, false));
     stepped
 }
 
@@ -43,8 +43,9 @@ fn step(copy: &mut impl Engine, statements: &Transaction) -> StepResult {
 #[track_caller]
 fn failing_step(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (SqlError, bool) {
     let stepped = expect_ok(copy.step(statements));
-    assert_eq!(stepped.rows.len(), ran);
-    let Some(error) = stepped.error else { panic!("the step succeeded: {stepped:?}") };
+    let Some(error) = stepped.outcome.error().cloned() else {
+        panic!("the step succeeded: {stepped:?}")
+    };
     assert_eq!(error.statement, ran);
     (error, stepped.lost)
 }
@@ -52,13 +53,17 @@ fn failing_step(copy: &mut impl Engine, statements: &Transaction, ran: usize) ->
 /// Finishes the interactive transaction and commits it as the entry at `index`.
 fn finish(copy: &mut impl Engine, index: u64) -> Effect {
     let ExecuteResult { outcomes, effects, .. } = expect_ok(copy.finish());
-    assert_eq!(outcomes, [Ok(Vec::new())]);
+    assert_eq!(outcomes, [Ok(Vec::new()).into()]);
     expect_ok(copy.commit(at(index), &[]));
     Effect { at: at(index), effects }
 }
 
 fn values(stepped: &StepResult) -> Vec<Value> {
-    stepped.rows.iter().flat_map(|rows| &rows.rows).map(|row| row[1].clone()).collect()
+    super::rows(&stepped.outcome)
+        .iter()
+        .flat_map(|rows| &rows.rows)
+        .map(|row| row[1].clone())
+        .collect()
 }
 
 fn steps_are_isolated<B: EngineHarness>(harness: &mut B) {
@@ -68,9 +73,15 @@ fn steps_are_isolated<B: EngineHarness>(harness: &mut B) {
     let mut several = insert(3, 30);
     several.statements_mut().extend(add(3, 1).into_statements());
     let stepped = step(&mut copy, &several);
-    assert_eq!(stepped.rows.len(), 2);
-    assert_eq!(stepped.rows[0].last_insert_rowid, Some(3));
-    assert_eq!((stepped.rows[1].affected, stepped.rows[1].last_insert_rowid), (1, None));
+    assert_eq!(super::rows(&stepped.outcome).len(), 2);
+    assert_eq!(super::rows(&stepped.outcome)[0].last_insert_rowid, Some(3));
+    assert_eq!(
+        (
+            super::rows(&stepped.outcome)[1].affected,
+            super::rows(&stepped.outcome)[1].last_insert_rowid
+        ),
+        (1, None)
+    );
     let stepped = step(&mut copy, &select_all());
     assert_eq!(values(&stepped), [10, 20, 31].map(Value::Integer));
     assert_eq!(content(harness, &mut copy), [(1, 10), (2, 20)]);
@@ -94,7 +105,11 @@ fn only_failed_statement_rolls_back<B: EngineHarness>(harness: &mut B) {
     let (error, lost) = failing_step(&mut copy, &single("SELECT v FROM nowhere", &[]), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::Statement, false));
     let changed = step(&mut copy, &add(1, 5));
-    assert_eq!(changed.rows[0].last_insert_rowid, None, "failed inserts must not set the rowid");
+    assert_eq!(
+        super::rows(&changed.outcome)[0].last_insert_rowid,
+        None,
+        "failed inserts must not set the rowid"
+    );
     let effect = finish(&mut copy, 4);
     assert_eq!(content(harness, &mut copy), [(1, 15), (2, 20), (3, 30)]);
     let (mut other, _) = filled(harness);
@@ -146,7 +161,7 @@ fn no_changes_leave_nothing_open<B: EngineHarness>(harness: &mut B) {
     step(&mut copy, &add(7, 1));
     failing_step(&mut copy, &insert(1, 1), 0);
     let executed = expect_ok(copy.finish());
-    assert_eq!(executed.outcomes, [Ok(Vec::new())]);
+    assert_eq!(executed.outcomes, [Ok(Vec::new()).into()]);
     assert!(executed.effects.is_empty());
     assert_misuse(copy.commit(at(4), &[]));
     write(&mut copy, 4, insert(3, 30));

@@ -45,7 +45,7 @@ fn chunks_match_execute<B: EngineHarness>(harness: &mut B) {
         let (mut owner, log) = filled(harness);
         let executed = if interactive {
             expect_ok(owner.begin(&limits()));
-            assert_eq!(expect_ok(owner.step(&many(5))).error, None);
+            assert_eq!(expect_ok(owner.step(&many(5))).outcome.error(), None);
             expect_ok(owner.finish())
         } else {
             expect_ok(owner.execute(&[many(5)], &limits()))
@@ -96,7 +96,7 @@ fn uncommitted_chunks_leave_no_trace<B: EngineHarness>(harness: &mut B) {
 fn spool_is_limited<B: EngineHarness>(harness: &mut B) {
     let (mut copy, _) = filled(harness);
     let executed = expect_ok(copy.execute(&[many(11)], &limits()));
-    let error = executed.outcomes[0].as_ref().err();
+    let error = executed.outcomes[0].error();
     assert!(error.is_some_and(|error| error.kind == SqlErrorKind::TooLarge), "{error:?}");
     assert!(error.is_some_and(|error| error.message.contains("--max-transaction-size")));
     assert!(executed.effects.is_empty() && executed.spooled == 0);

@@ -1,6 +1,6 @@
 //! Interactive transactions of the in-memory engine.
 
-use super::{outcome_of, Change, MemoryEngine, encode, revert, sql};
+use super::{Change, MemoryEngine, encode, outcome_of, revert, sql};
 use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult};
 use crate::sql::{Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 

@@ -12,7 +12,7 @@ use crate::node::SeedSource;
 use crate::raft::{Entry, ReadId, UnreadableEntry};
 use crate::shard::{EngineResponse, RequestId};
 use crate::space::DiskSpace;
-use crate::sql::{Reply as SqlReply, SqlRequest};
+use crate::sql::{Reply as SqlReply, Request};
 use crate::stats::Traffic;
 use crate::transfer::CopyResult;
 use crate::wire::BarrierScope;
@@ -95,7 +95,7 @@ pub enum Input {
         /// Echoed in the reply. Must be unique within the process lifetime.
         id: CommandId,
         /// The request.
-        request: SqlRequest,
+        request: Request,
     },
     /// No client awaits this request any more. It is interrupted if that is possible, and still
     /// gets its reply.
@@ -202,6 +202,26 @@ pub enum Command {
         full: bool,
         /// With `full`: resync even a copy that is online and up to date.
         force: bool,
+    },
+    /// Compare a shard's copies at one log position.
+    Compare {
+        /// The database.
+        database: String,
+        /// The shard name; `None` means `main`.
+        shard: Option<String>,
+        /// The longest time to wait.
+        timeout: Duration,
+    },
+    /// Replace a shard's content with a file that was uploaded to this node.
+    Restore {
+        /// The database.
+        database: String,
+        /// The shard name; `None` means `main`.
+        shard: Option<String>,
+        /// The number of the upload.
+        upload: u64,
+        /// The longest time to wait.
+        timeout: Duration,
     },
     /// Store a snapshot of a shard in the continuous backup now, and wait until it is there.
     BackupSnapshot {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::configuration::{ConfigCommand, Role};
 use crate::faults::Fault;
-use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId};
+use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, LogId, NodeId};
 use crate::node::context::{Context, View, view};
 use crate::node::control::config_log::encode_command;
 use crate::node::peers::dialer::Dialer;
@@ -218,6 +218,7 @@ impl Node {
         let name = view!(self).name();
         let command = ConfigCommand::Bootstrap {
             cluster,
+            secret: ClusterSecret(self.random_id()),
             group: self.config.group.clone(),
             node: self.id(),
             name: name.clone(),

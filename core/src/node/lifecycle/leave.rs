@@ -9,7 +9,6 @@ use crate::node::context::view;
 use crate::node::control::barrier::membership_is_committed;
 use crate::node::peers::links::Link;
 use crate::node::{CommandError, Node, Reply, State, StopReason};
-use crate::protocol::Protocol;
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 
@@ -90,7 +89,8 @@ impl Node {
                 return;
             }
             // Peers may have forwarded requests until they learned of the new owner.
-            if !self.sql.is_idle() && self.now + self.config.timings.drain() < self.leaving.deadline {
+            if !self.sql.is_idle() && self.now + self.config.timings.drain() < self.leaving.deadline
+            {
                 return;
             }
             match self.shard_vote_need() {
@@ -128,7 +128,9 @@ impl Node {
     /// Whether a transaction that is open here, or a response, would be lost if this node stopped now.
     fn has_open_transactions(&self) -> bool {
         !self.sql.is_idle()
-            || self.shards().any(|(_, shard)| shard.has_open_transaction() || shard.snapshot_count() > 0)
+            || self
+                .shards()
+                .any(|(_, shard)| shard.has_open_transaction() || shard.snapshot_count() > 0)
     }
 
     /// Whether this node is a dynamic coordinator while other voters are also shutting down. If it
@@ -243,9 +245,7 @@ impl Node {
     fn awaits_relayed_config(&self) -> bool {
         let can_relay = |link: &Link| {
             let cluster = link.info.as_ref().and_then(|info| info.cluster);
-            link.usable()
-                && link.supports(Protocol::CONFIG_RELAY)
-                && cluster == self.identity.cluster
+            link.usable() && cluster == self.identity.cluster
         };
         self.is_removed()
             && view!(self).is_server(self.id())

@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use super::dialer::AddressSource;
 use super::rollback_check;
 use crate::configuration::Addresses;
-use crate::faults::Fault;
 use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{View, context, view};
@@ -17,12 +16,11 @@ use crate::node::persist::AfterPersist;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::shards::sql_router::sql_context;
 use crate::node::{Event, Node, Output, StopReason};
-use crate::protocol::Protocol;
 use crate::storage::StorageOp;
 use crate::time::Time;
+use crate::wire;
 use crate::wire::fragments::Reassembly;
 use crate::wire::{Acknowledged, Hello, Packet, PeerInfo, StaleReason};
-use crate::{faults, wire};
 
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -48,11 +46,6 @@ pub(crate) struct Link {
 impl Link {
     pub(crate) fn usable(&self) -> bool {
         self.accepted && self.welcomed
-    }
-
-    pub(crate) fn supports(&self, protocol: Protocol) -> bool {
-        let remote = self.hello.as_ref().map(|hello| hello.incarnation.protocol);
-        remote.is_some_and(|remote| remote >= protocol) || faults::active(Fault::SentToOlderRelease)
     }
 }
 
@@ -100,11 +93,6 @@ impl Links {
     /// The ids of the links that match `filter`, in ascending order.
     pub(crate) fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
         self.all.iter().filter(|(_, link)| filter(link)).map(|(id, _)| *id).collect()
-    }
-
-    /// Whether the link is open and its peer's release supports `protocol`.
-    pub(crate) fn supports(&self, link: LinkId, protocol: Protocol) -> bool {
-        self.all.get(&link).is_some_and(|link| link.supports(protocol))
     }
 
     /// The address that `peer` advertises.
@@ -203,6 +191,7 @@ impl Node {
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
         self.requests_link_down(link);
+        self.verifications.link_down(context!(self), link);
         self.sql.link_down(sql_context!(self), link);
         self.stats.link_down(link);
         self.on_disk_link_down(closed.peer);
@@ -218,7 +207,7 @@ impl Node {
             self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, closed.peer));
             self.shards.early.forget_peer(closed.peer);
             self.copies.receiver.link_lost(context!(self), closed.peer);
-            self.sql.restores.link_lost(closed.peer);
+            self.restores.link_lost(closed.peer);
         }
     }
 
@@ -348,9 +337,7 @@ impl Node {
         link.accepted = true;
         self.links.update_primary(peer);
         self.send_acknowledged_positions(id, peer);
-        if self.sqlite_versions.exchange(context!(self), id, peer, incarnation) {
-            self.refresh_all_policies();
-        }
+        self.sqlite_versions.send(context!(self), id);
         self.send_packet(id, &Packet::Welcome { incarnation });
         self.maybe_usable(id);
     }

@@ -7,6 +7,8 @@ pub(crate) mod duties;
 mod early_messages;
 mod idle;
 pub(crate) mod index;
+pub(crate) mod owner_commands;
+mod owner_tasks;
 pub(crate) mod registry;
 pub(crate) mod sql_router;
 pub(crate) mod stuck;

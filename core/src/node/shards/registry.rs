@@ -412,11 +412,8 @@ impl Node {
 
     fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
-        let holders = shard.shard.copies.keys().filter(|node| **node != self.id());
-        let incarnations = holders.filter_map(|node| shard.config.last_incarnation(*node));
         ShardPolicy {
             shard: Some(ShardId::of(shard)),
-            protocol: incarnations.map(|start| start.protocol).fold(self.config.protocol, Ord::min),
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
@@ -620,10 +617,10 @@ impl Node {
                 restore::install_staged(context!(self), log, install);
             }
             if let Some(stage) = used_stage {
-                self.sql.restores.unstage_locally(context!(self), log, stage);
+                self.restores.unstage_locally(context!(self), log, stage);
             }
             for (mark, ballot) in ballots {
-                self.sql.verify.on_local_ballot(context!(self), (log, mark), ballot);
+                self.verifications.on_local_ballot(context!(self), (log, mark), ballot);
             }
         }
         if let Some(cluster) = cluster {

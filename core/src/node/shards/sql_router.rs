@@ -240,7 +240,8 @@ impl SqlRouter {
         if forwarded || op.holder().map_or_else(runs_here, |holder| holder == cx.id()) {
             let (op, transaction) = (op.clone(), pending.transaction.clone());
             self.set_location(id, SqlLocation::Local);
-            if let Err(error) = run_locally(cx, log, ShardRequest { id, op, transaction, deadline }) {
+            if let Err(error) = run_locally(cx, log, ShardRequest { id, op, transaction, deadline })
+            {
                 self.fail(cx, id, error);
             }
             return;
@@ -275,7 +276,9 @@ impl SqlRouter {
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
-        if let Err(error) = send_sql(cx, link, &Packet::Sql { id: id.0, log, op, transaction, timeout_ms }) {
+        if let Err(error) =
+            send_sql(cx, link, &Packet::Sql { id: id.0, log, op, transaction, timeout_ms })
+        {
             self.fail(cx, id, error);
         }
     }
@@ -323,8 +326,8 @@ impl SqlRouter {
     fn check_quorum_timeout(&mut self, cx: &Context, id: RequestId) -> Option<RequestError> {
         let pending = self.pending.get_mut(&id)?;
         let log = pending.log;
-        let lost =
-            !pending.op.can_use_any_copy() && availability::is_quorum_unreachable(cx, cx.shards, log);
+        let lost = !pending.op.can_use_any_copy()
+            && availability::is_quorum_unreachable(cx, cx.shards, log);
         let (now, grace) = (cx.now, cx.config.timings.election_max * 2);
         if !lost {
             pending.quorum_lost_since = None;
@@ -337,7 +340,12 @@ impl SqlRouter {
         })
     }
 
-    pub(crate) fn on_shard_response(&mut self, cx: &mut SqlContext, id: RequestId, response: Response) {
+    pub(crate) fn on_shard_response(
+        &mut self,
+        cx: &mut SqlContext,
+        id: RequestId,
+        response: Response,
+    ) {
         if self.pending.get(&id).is_some_and(|p| p.location == Some(SqlLocation::Local)) {
             self.on_response(cx, id, response);
         } else {
@@ -516,7 +524,9 @@ impl SqlRouter {
             // The retry of such a step reports that its transaction is lost.
             let is_lost = matches!(op, Op::Step(transaction, _)
                 if cx.shards.shard(log).is_some_and(|shard| shard.is_term_over(transaction)));
-            if let Some(pending) = self.pending.get_mut(&id).filter(|_| is_lost || op.is_repeatable()) {
+            if let Some(pending) =
+                self.pending.get_mut(&id).filter(|_| is_lost || op.is_repeatable())
+            {
                 pending.owner_hint = Some(owner);
                 self.repeat(cx.now, id);
             }
@@ -544,7 +554,9 @@ fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, Reque
     if let Some(consistency) = op.consistency_mut() {
         let token = match *consistency {
             Consistency::AsConfigured => None,
-            Consistency::Since(token) if (token.database, token.log) == (target.database, target.log) => {
+            Consistency::Since(token)
+                if (token.database, token.log) == (target.database, target.log) =>
+            {
                 Some(token.at)
             }
             Consistency::Since(_) => {
@@ -553,16 +565,21 @@ fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, Reque
             _ => return Ok(target),
         };
         if shard.reads_are_linearizable() {
-            *consistency = token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast);
+            *consistency =
+                token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast);
         } else if !shard.read_your_writes() {
             *consistency = token.map_or(Consistency::Local, Consistency::AtLeast);
         }
     }
     // The session belongs to a dropped database of the same name, or to another cluster.
-    if op.idempotency_key().is_some_and(|key| key.log != target.log || is_other_cluster(cx, key.cluster)) {
+    if op
+        .idempotency_key()
+        .is_some_and(|key| key.log != target.log || is_other_cluster(cx, key.cluster))
+    {
         return Err(RequestError::SessionExpired);
     }
-    let transaction = if let Op::Resume(resume) = op { Some(resume.replaces) } else { op.transaction() };
+    let transaction =
+        if let Op::Resume(resume) = op { Some(resume.replaces) } else { op.transaction() };
     if transaction.is_some_and(|transaction| transaction.shard != target) {
         return Err(aborted("its database was dropped or belongs to another cluster"));
     }
@@ -646,7 +663,8 @@ fn send_sql(cx: &mut Context, link: LinkId, packet: &Packet) -> Result<(), Reque
 /// For a local client's read with a token: the consistency level that sends it to the owner, and
 /// how long a copy has to reach the token before that is used.
 fn fallback(pending: &PendingSql) -> Option<(Consistency, Duration)> {
-    if matches!(pending.requester, SqlRequester::Peer { .. }) || matches!(pending.op, Op::Resume(_)) {
+    if matches!(pending.requester, SqlRequester::Peer { .. }) || matches!(pending.op, Op::Resume(_))
+    {
         return None;
     }
     match pending.op.consistency()? {
@@ -676,7 +694,7 @@ fn serves_cluster(cx: &View, cluster: ClusterId) -> bool {
     cx.cluster_config.is_some_and(|config| config.cluster == cluster)
 }
 
-fn shard_named<'a>(
+pub(super) fn shard_named<'a>(
     cx: &View<'a>,
     database: &str,
     shard: Option<&str>,

@@ -11,7 +11,7 @@ use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits};
 use crate::shard::{EngineCall, EngineCallKind, EngineResponse, ShardLimits, Supervision};
-use crate::sql::{Op, Position, Reply as SqlReply, SqlRequest, Transaction};
+use crate::sql::{Op, Position, Reply as SqlReply, Request, Transaction};
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
 use crate::transfer::{CopyCall, CopyResult};
@@ -443,7 +443,7 @@ impl World {
     ) -> CommandId {
         let id = self.next_command_id();
         let (database, shard) = (database.to_owned(), shard.map(str::to_owned));
-        let request = SqlRequest { database, shard, transaction, kind, timeout };
+        let request = Request { database, shard, transaction, kind, timeout };
         self.input(number, Input::Sql { id, request });
         id
     }

@@ -43,8 +43,9 @@ impl Transactions {
         open: &Open,
     ) -> Option<(Time, Limit)> {
         let (limits, is_locked) = (cx.limits, self.holds_lock(id));
-        let age = (!is_locked || !faults::active(Fault::InteractiveWithoutLimit))
-            .then(|| (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout)));
+        let age = (!is_locked || !faults::active(Fault::InteractiveWithoutLimit)).then(|| {
+            (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout))
+        });
         let idle_max = match is_locked && cx.has_waiters() && self.demotion_due(cx).is_none() {
             true => limits.interactive_idle_timeout.min(limits.abandoned_timeout),
             false => limits.abandoned_timeout,
@@ -54,7 +55,8 @@ impl Transactions {
         let idle = is_idle.then_some((idle_until, Limit::Idle(idle_max)));
         // A query on a snapshot has its own deadline.
         let running = open.running.iter().filter(|_| is_locked).map(|running| &running.request);
-        let requests = running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
+        let requests =
+            running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
         age.into_iter().chain(idle).chain(requests).min()
     }
 
@@ -65,7 +67,8 @@ impl Transactions {
             return self.end(cx, id, End::Lost(loss));
         }
         let Some(open) = self.open.get_mut(&id) else { return };
-        if !cx.is_copy_open && open.running.is_none() && matches!(open.snapshot, Snapshot::Open(..)) {
+        if !cx.is_copy_open && open.running.is_none() && matches!(open.snapshot, Snapshot::Open(..))
+        {
             let lost = std::mem::replace(&mut open.snapshot, Snapshot::Unavailable);
             self.close_snapshot(lost);
         }
@@ -88,7 +91,8 @@ impl Transactions {
         let reached = self.expiry(cx, id, open).filter(|(at, _)| cx.now >= *at);
         let reached = reached.map(|(_, limit)| limit);
         let Some(term) = id.term() else {
-            let closed = "its read snapshot ended because the copy was restored, resynced or reopened";
+            let closed =
+                "its read snapshot ended because the copy was restored, resynced or reopened";
             return match reached {
                 _ if !cx.is_copy_open && matches!(open.snapshot, Snapshot::Open(..)) => {
                     Some(Loss::aborted(closed))

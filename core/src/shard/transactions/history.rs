@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::raft::Raft;
-use crate::sql::{
-    Failover, Home, Loss, Position, RequestError, TransactionId, TransactionKey,
-};
+use crate::sql::{Failover, Home, Loss, Position, RequestError, TransactionId, TransactionKey};
 
 /// The state of a transaction that accepts no more steps.
 #[derive(Clone, Debug)]

@@ -9,8 +9,8 @@ use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::shard::api::ShardRequest;
 use crate::sql::{
-    Digest, Home, JournalStep, Loss, Op, Outcome, Position, Reply, RequestError, Response, Rows, ShardId,
-    SqlError, SqlErrorKind, Transaction, TransactionId, TransactionMode,
+    Digest, Home, JournalStep, Loss, Op, Outcome, Position, Reply, RequestError, Response, Rows,
+    ShardId, SqlError, SqlErrorKind, Transaction, TransactionId, TransactionMode,
 };
 
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
@@ -29,7 +29,12 @@ pub(super) fn different_results() -> Loss {
 
 impl ReadRecord {
     /// Records a step. Returns false if the transaction can no longer be restored from the record.
-    pub(super) fn record(&mut self, step: Transaction, outcome: &Outcome, bytes_max: usize) -> bool {
+    pub(super) fn record(
+        &mut self,
+        step: Transaction,
+        outcome: &Outcome,
+        bytes_max: usize,
+    ) -> bool {
         let is_query = is_query(&step);
         // Hashing a large result would delay the node.
         let is_small = outcome.result.iter().flatten().map(Rows::bytes).sum::<usize>() <= bytes_max;
@@ -165,13 +170,15 @@ impl Transactions {
         let StepResult { outcome, lost, changed } = result;
         if let Some(error) = outcome.error().filter(|_| lost) {
             let loss = Loss::Statement(error.clone());
-            let response = Response { state: outcome.state, ..RequestError::lost(loss.clone()).into() };
+            let response =
+                Response { state: outcome.state, ..RequestError::lost(loss.clone()).into() };
             self.end(cx, id, End::Lost(loss));
             return self.respond(request.id, response);
         }
         (open.idle_since, open.steps) = (cx.now, open.steps + 1);
         let bytes_max = cx.limits.read_set_bytes_max;
-        let record = |reads: &mut ReadRecord| reads.record(request.transaction, &outcome, bytes_max);
+        let record =
+            |reads: &mut ReadRecord| reads.record(request.transaction, &outcome, bytes_max);
         if changed || !open.reads.as_mut().is_none_or(record) {
             self.keep_lock(cx, id);
         }
@@ -187,9 +194,11 @@ impl Transactions {
         result: &StepResult,
     ) {
         let Some(Open { running: Some(running), reads, .. }) = self.open.get(&id) else { return };
-        let is_same = |steps: &[JournalStep]| steps[index].digest == Digest::of_outcome(&result.outcome);
+        let is_same =
+            |steps: &[JournalStep]| steps[index].digest == Digest::of_outcome(&result.outcome);
         if let Op::Resume(resume) = &running.request.op {
-            let is_same = is_same(resume.journal.steps()) || faults::active(Fault::ReplayNotCompared);
+            let is_same =
+                is_same(resume.journal.steps()) || faults::active(Fault::ReplayNotCompared);
             if !is_same || result.lost {
                 return self.end(cx, id, End::Lost(different_results()));
             }

@@ -79,7 +79,8 @@ impl Transactions {
     /// Returns the key for another snapshot, if there is room or an idle one can be evicted.
     fn allocate_snapshot(&mut self, cx: &TransactionContext) -> Option<SnapshotKey> {
         if self.snapshot_count() >= cx.limits.snapshots_max {
-            let idle = self.open.iter().filter(|(id, open)| id.holder().is_some() && open.is_idle());
+            let idle =
+                self.open.iter().filter(|(id, open)| id.holder().is_some() && open.is_idle());
             let oldest = idle.map(|(id, open)| (open.idle_since, *id)).min();
             let (_, id) = oldest.filter(|(since, _)| cx.now.since(*since) >= EVICTABLE_AFTER)?;
             self.end(cx, id, End::Lost(snapshot_expired("idle", EVICTABLE_AFTER)));
@@ -129,9 +130,15 @@ impl Transactions {
         let Some(open) = self.open.get_mut(&id) else { return };
         match open.snapshot {
             Snapshot::Open(key, _) if id.holder().is_some() || is_query(&request.transaction) => {
-                let (ids, statements) = ((request.id, request.deadline), request.transaction.clone());
+                let (ids, statements) =
+                    ((request.id, request.deadline), request.transaction.clone());
                 open.running = Some(Running { request, stage: Stage::Executing });
-                self.query(id, ids, statements, (SnapshotAccess::Existing(key), Consistency::Local));
+                self.query(
+                    id,
+                    ids,
+                    statements,
+                    (SnapshotAccess::Existing(key), Consistency::Local),
+                );
             }
             _ => {
                 assert!(id.term().is_some(), "a read-only transaction ends with its snapshot");
@@ -178,7 +185,10 @@ impl Transactions {
             // Only the writer can run a statement that the reader refuses.
             Reply::Failed(RequestError::Sql(error))
                 if is_intact
-                    && !matches!(error.kind, SqlErrorKind::ReadOnly | SqlErrorKind::Unsupported) =>
+                    && !matches!(
+                        error.kind,
+                        SqlErrorKind::ReadOnly | SqlErrorKind::Unsupported
+                    ) =>
             {
                 Err(error)
             }
@@ -238,7 +248,8 @@ impl Transactions {
         (end, mut response): (QueryEnd, Response),
     ) {
         let was_open = |open: &Open| matches!(open.snapshot, Snapshot::Open(..));
-        let released = "its read snapshot was released because the WAL grew too large or a read failed";
+        let released =
+            "its read snapshot was released because the WAL grew too large or a read failed";
         if self.open.get(&id).is_some_and(was_open) && end != QueryEnd::NotRun {
             let explains_itself = matches!(
                 response.reply.error(),

@@ -245,7 +245,8 @@ impl Transactions {
             self.roll_back(cx, resume.replaces);
         }
         let key = request.op.begins();
-        let same = self.open.iter_mut().find(|(_, open)| key.is_some() && open.unclaimed_key == key);
+        let same =
+            self.open.iter_mut().find(|(_, open)| key.is_some() && open.unclaimed_key == key);
         let reply = match same {
             // The response to an earlier attempt has not reached the client.
             Some((id, open)) if open.running.is_none() => {
@@ -299,7 +300,11 @@ impl Transactions {
     }
 
     /// Rolls back a transaction whose id could not be delivered. Its `Begin` may be repeated.
-    pub(in crate::shard) fn discard_unclaimed(&mut self, cx: &TransactionContext, id: TransactionId) {
+    pub(in crate::shard) fn discard_unclaimed(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+    ) {
         self.end(cx, id, End::RolledBack);
     }
 
@@ -348,7 +353,12 @@ impl Transactions {
     }
 
     /// Records that a committing transaction was rolled back before it was appended to the log.
-    pub(in crate::shard) fn record_loss(&mut self, limits: &ShardLimits, id: TransactionId, loss: Loss) {
+    pub(in crate::shard) fn record_loss(
+        &mut self,
+        limits: &ShardLimits,
+        id: TransactionId,
+        loss: Loss,
+    ) {
         debug_assert!(!self.open.contains_key(&id), "only a commit can lose an ended transaction");
         self.history.record(id, End::Lost(loss), limits.ended_transactions_max);
     }

@@ -2,7 +2,6 @@
 //! directly and runs `integrity_check` on each.
 
 use super::*;
-use crate::sqlite::replicate::effects;
 
 const INSERT_JSON: &str = "INSERT INTO t(a) VALUES(json('[1]'))";
 
@@ -171,23 +170,6 @@ fn checksums_and_the_content_hash_cover_stored_values() {
             assert!(reason.contains("rowid 2"), "{fault}");
         }
     }
-}
-
-#[test]
-fn entries_of_earlier_releases_still_apply() {
-    let mut bytes = vec![1];
-    effects::put_script(&mut bytes, "--stored:00000000\nCREATE TABLE t(a, s AS (a + 1) STORED)");
-    effects::put_script(&mut bytes, "ALTER TABLE t ADD CHECK (a > 0)");
-    effects::put_table(&mut bytes, "t", 1, 0);
-    let (one, two) = ([1, 2], [1, 4]);
-    effects::put_insert(&mut bytes, 0, Some(1));
-    bytes.extend(one);
-    effects::put_update(&mut bytes, 0, &effects::RowKey::Rowid(1), crc32c::crc32c(&one), None, 1);
-    bytes.push(0);
-    bytes.extend(two);
-    let mut copies = Copies::new();
-    copies.follower.apply(&[Effect { at: at(1), effects: bytes.into() }], &[]).unwrap();
-    assert_eq!(query(&copies.follower, "SELECT * FROM t"), [[int(2), int(3)]]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::sql::{Consistency, Position};
-use quorate_core::{Command, CommandError, Reply, Status, shard};
+use quorate_core::{Command, CommandError, Reply, Status, sql};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
 
 use super::admin::change_response;
@@ -144,7 +144,7 @@ async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
         .await
         .ok()?
     {
-        shard::Reply::Done { at, .. } => Some(at),
+        sql::Reply::Done { at, .. } => Some(at),
         _ => None,
     };
     let newest = at(Consistency::Linearizable).await?;

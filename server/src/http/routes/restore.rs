@@ -12,10 +12,9 @@ use futures_util::StreamExt as _;
 use quorate_core::configuration::MAIN;
 use quorate_core::engine::Fault;
 use quorate_core::node::StuckShard;
-use quorate_core::shard::Upload;
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, SqlRequest, Transaction, Value};
+use quorate_core::sql::{Consistency, Reply as SqlReply, RequestError, Value};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{ConfigVersion, NodeId, Protocol};
+use quorate_core::{Command, ConfigVersion, Reply};
 use quorate_io::snapshot::UploadFile;
 use quorate_io::sqlite::AdoptError;
 use serde::Deserialize;
@@ -23,7 +22,7 @@ use tracing::{info, warn};
 
 use super::barrier;
 use super::copies::snapshot_result;
-use super::sql::shard_error_response;
+use super::sql::{command_error_response, shard_error_response};
 use crate::api::maintenance::RestoreResponse;
 use crate::http::{App, error_response};
 
@@ -52,28 +51,25 @@ pub(crate) async fn restore(
         Err((code, problem)) => return error_response(code, &problem),
     };
     let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
-    let file = match receive_upload(file, body, oldest_protocol(&app, &database, &shard)).await {
+    let file = match receive_upload(file, body).await {
         Ok(file) => file,
         Err(refusal) => return refusal,
     };
     let (bytes, number) = (file.bytes(), file.number());
     info!(database, shard, bytes, "restore started");
     let timeout = params.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
-    let request = SqlRequest {
+    let command = Command::Restore {
         database: database.clone(),
         shard: Some(shard.clone()),
-        transaction: Transaction::default(),
-        // The node fills in its own ID.
-        kind: Op::Restore(Upload { node: NodeId(0), number }),
+        upload: number,
         timeout,
     };
     let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
     let recovered_from = StuckShard::find(&stuck, &database, &shard);
-    let response = app.handle.sql(request).await;
+    let response = app.handle.command(command).await;
     drop(file);
-    let log = response.as_ref().ok().and_then(|result| result.shard).map(|shard| shard.log);
-    match response.map(|result| result.reply) {
-        Ok(Reply::Done { at, .. }) => {
+    match response {
+        Ok(Reply::Restored { log, at }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "restore completed");
             if let Some(StuckShard { applied, reason, .. }) = &recovered_from {
@@ -82,14 +78,13 @@ pub(crate) async fn restore(
             }
             let version =
                 app.handle.configuration().map_or(ConfigVersion::ZERO, |config| config.version);
-            let entry = |log| BarrierScope::Entry { log, index: at.index };
-            let scope = log.map_or(BarrierScope::Configuration, entry);
+            let scope = BarrierScope::Entry { log, index: at.index };
             let pending = barrier::wait(&app, version, scope).await;
             Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending }).into_response()
         }
         Ok(Reply::Failed(error)) => {
             warn!(database, shard, %error, "restore failed or its outcome is unknown");
-            shard_error_response(&app, &error)
+            command_error_response(&app, &error)
         }
         _ => shard_error_response(&app, &RequestError::OutcomeUnknown),
     }
@@ -100,29 +95,16 @@ pub(crate) async fn restore(
 async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
     let (sql, timeout) = ("PRAGMA foreign_keys", Duration::from_secs(3));
     let reply = app.read((database, shard), sql, Consistency::Linearizable, timeout).await;
-    let Ok(Reply::Done { rows, .. }) = reply else {
+    let Ok(SqlReply::Done { rows, .. }) = reply else {
         warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");
         return true;
     };
     rows.first().is_none_or(|result| result.rows != [[Value::Integer(0)]])
 }
 
-/// The oldest protocol among the servers that hold a copy of the shard.
-fn oldest_protocol(app: &App, database: &str, shard: &str) -> Protocol {
-    let oldest = app.handle.configuration().and_then(|config| {
-        let holders = config.shard(database, shard)?.shard.copies.keys();
-        holders.filter_map(|node| Some(config.last_incarnation(*node)?.protocol)).min()
-    });
-    oldest.unwrap_or(Protocol::NEWEST)
-}
-
 /// Writes the body to `file` and validates it. If the disk is full, the rest of the body is still
 /// read, so that the client receives the error.
-async fn receive_upload(
-    mut file: UploadFile,
-    body: Body,
-    protocol: Protocol,
-) -> Result<UploadFile, Response> {
+async fn receive_upload(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
     let mut parts = body.into_data_stream();
     let (mut buffered, mut write_fault): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
     let mut length = 0;
@@ -150,9 +132,7 @@ async fn receive_upload(
         let reason = format!("cannot store the upload: {fault}");
         return Err(rejected(StatusCode::INSUFFICIENT_STORAGE, reason));
     }
-    let (checked, file) =
-        run_blocking(move || (file.check().and_then(|()| file.check_protocol(protocol)), file))
-            .await?;
+    let (checked, file) = run_blocking(move || (file.check(), file)).await?;
     checked.map(|()| file).map_err(|error| match error {
         AdoptError::Failed(_) => rejected(StatusCode::INSUFFICIENT_STORAGE, error),
         _ => rejected(StatusCode::UNPROCESSABLE_ENTITY, error),

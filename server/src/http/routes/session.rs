@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
 use quorate_core::sql::{
-    IdempotencyKey, Op, Position, Reply, RequestError, SessionId, SqlRequest, Transaction,
+    IdempotencyKey, Op, Position, Reply, RequestError, SessionId, Request, Transaction,
 };
 use quorate_core::{ClusterId, Index, LogId, Term};
 use quorate_io::runtime::SqlResponse;
@@ -59,7 +59,7 @@ pub(crate) async fn open(
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
 ) -> Response {
-    let request = SqlRequest {
+    let request = Request {
         database,
         shard: params.shard,
         transaction: Transaction::default(),

@@ -8,7 +8,7 @@ use quorate_core::client::{
     ToServer, greeting,
 };
 use quorate_core::configuration::MAIN;
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, ShardId, SqlRequest};
+use quorate_core::sql::{Consistency, Op, Reply, RequestError, ShardId, Request};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
@@ -188,7 +188,7 @@ impl World {
     fn watermark_request(
         &self,
         process: ProcessId,
-        request: &SqlRequest,
+        request: &Request,
     ) -> Option<WatermarkRequest> {
         let config = self.node(process.host)?.configuration()?;
         let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
