@@ -76,6 +76,7 @@ mod time_limits;
 mod tls;
 mod transaction_failover;
 mod transactions;
+mod transcripts;
 mod users;
 mod vacuum;
 mod verify;
