@@ -3,7 +3,6 @@
 //! Each test creates its own network namespaces and removes them afterwards; see `quorate_tests`.
 
 mod addresses;
-mod alembic;
 mod backups;
 mod bad_input;
 mod bit_flips;
@@ -48,6 +47,7 @@ mod local_failover;
 mod long_reads;
 mod membership_flags;
 mod merge;
+mod migrations;
 mod modules;
 mod open_files;
 mod openapi;

@@ -463,13 +463,18 @@ fn is_excluded(table: &str) -> bool {
     table == "sqlite_sequence" || crate::sqlite::files::open::is_internal_table(table)
 }
 
-/// Migration tools rebuild a table by dropping it, and assume that foreign keys are off.
+/// Migration tools rebuild a table by dropping it, and assume that foreign keys are off. Outside a
+/// transaction they have already committed its replacement, which would fail the next attempt. The
+/// commands have no double quotes, because drivers and loggers escape them.
 fn cascading_drop(parent: &str, child: &str) -> CaptureError {
     CaptureError::Table(format!(
         "DROP TABLE {parent} would delete or update rows of table {child} through a foreign key \
-         action; the statement made no changes. To keep those rows, as when a migration rebuilds \
-         the table, first run: quorate sql DATABASE \"PRAGMA foreign_keys = OFF\" (or create the \
-         database with --foreign-keys off). To apply the action, first run: DELETE FROM {}",
+         action; the statement made no changes. If a migration is rebuilding the table, turn \
+         foreign keys off and drop the copy that Drizzle or Alembic has left behind: quorate sql \
+         DATABASE 'PRAGMA foreign_keys = OFF' 'DROP TABLE IF EXISTS [__new_{parent}]' 'DROP TABLE \
+         IF EXISTS [_alembic_tmp_{parent}]'. Undo any other change that the migration has \
+         committed, and run it again. Then turn foreign keys on: quorate sql DATABASE 'PRAGMA \
+         foreign_keys = ON'. To apply the action instead, first run: DELETE FROM {}",
         quoted(parent)
     ))
 }
