@@ -6,7 +6,8 @@ info:
   description: >-
     Every node serves this API. `x-role` is the least role that an operation needs. Responses may gain
     fields in later releases. The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
-    specification and are not described here.
+    specification and are not described here. Nor is sqld's first HTTP API (`POST /db/{db}` and
+    `GET /db/{db}/version`, also without `/db/{db}`).
 servers:
   - url: http://127.0.0.1:2480
 security: [{ token: [] }, { password: [] }]

@@ -7,6 +7,8 @@
 //! | `/v2/pipeline`, `/v3/pipeline` | POST | requests on a stream |
 //! | `/v3/cursor` | POST | a batch on a stream, with line-delimited results |
 //! | `/` | GET | upgrade to a connection with many streams; see [`websocket`] |
+//! | `/` | POST | sqld's first HTTP API; see [`v0`] |
+//! | `/version` | GET | the server's version, for clients of that API |
 //!
 //! Without `/db/{db}`, requests use `--default-database` or else the only database. They always use
 //! the shard `main`.
@@ -40,6 +42,7 @@ mod stored_sql;
 mod stream;
 mod streams;
 mod transaction;
+mod v0;
 mod websocket;
 
 use std::collections::BTreeSet;
@@ -163,7 +166,7 @@ async fn respond(
     if let DatabaseSelector::NameDropped { .. } = selector {
         return Err(name_dropped());
     }
-    let is_probe = endpoint == Endpoint::Probe;
+    let is_probe = matches!(endpoint, Endpoint::Probe | Endpoint::Version);
     let method_allowed = match is_probe {
         true => matches!(parts.method, Method::GET | Method::HEAD),
         false => parts.method == Method::POST,
@@ -175,9 +178,11 @@ async fn respond(
         return Err(HranaRejection::new(status, "HRANA_PROTO_ERROR", message));
     }
     if is_probe {
-        // Drivers probe without a token, and the response reveals nothing.
+        // Drivers probe without a token, and the response reveals nothing about the cluster.
         let plain = [(header::CONTENT_TYPE, "text/plain")];
-        return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
+        let text =
+            if endpoint == Endpoint::Version { v0::VERSION } else { "Hrana over HTTP, JSON\n" };
+        return Ok((StatusCode::OK, plain, text).into_response());
     }
     let context = gateway.admit(&parts.headers, selector).await?;
     let (body, _memory) = request_body::read(body).await?;
@@ -186,9 +191,12 @@ async fn respond(
         Endpoint::Execute => Box::pin(context.execute(body)).await,
         Endpoint::Batch => Box::pin(context.batch(body)).await,
         Endpoint::Cursor => Box::pin(context.cursor(body)).await,
-        Endpoint::Pipeline | Endpoint::Probe | Endpoint::WebSocket | Endpoint::Replica => {
-            context.pipeline(body, route::is_version_3(parts.uri.path())).await
-        }
+        Endpoint::Statements => Box::pin(v0::run(context, body)).await,
+        Endpoint::Pipeline
+        | Endpoint::Probe
+        | Endpoint::Version
+        | Endpoint::WebSocket
+        | Endpoint::Replica => context.pipeline(body, route::is_version_3(parts.uri.path())).await,
     }
 }
 

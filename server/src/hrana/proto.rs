@@ -354,7 +354,7 @@ pub(super) const ROW_FORMAT: RowFormat = RowFormat {
 };
 
 /// JSON has no infinity, so use a number that overflows to infinity when parsed.
-fn infinity(positive: bool) -> &'static RawValue {
+pub(super) fn infinity(positive: bool) -> &'static RawValue {
     let text = if positive { "1e999" } else { "-1e999" };
     serde_json::from_str(text).unwrap_or(RawValue::NULL)
 }

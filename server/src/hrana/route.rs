@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use axum::http::{Request, header};
+use axum::http::{Method, Request, header};
 use percent_encoding::percent_decode_str;
 
 /// A Hrana endpoint.
@@ -21,6 +21,10 @@ pub(super) enum Endpoint {
     Pipeline,
     /// `POST v3/cursor`.
     Cursor,
+    /// `POST` to the URL of the database itself: sqld's first HTTP API.
+    Statements,
+    /// `GET version`.
+    Version,
     /// A WebSocket handshake at the URL of the database itself.
     WebSocket,
     /// A request of an embedded replica, which is refused.
@@ -47,19 +51,23 @@ pub(crate) fn match_route<B>(request: &Request<B>) -> Option<HranaRoute> {
     let path = request.uri().path();
     match request.headers().get(header::UPGRADE) {
         Some(protocol) if protocol.as_bytes().eq_ignore_ascii_case(b"websocket") => {
-            parse_websocket_route(path)
+            parse_database_url(path, Endpoint::WebSocket)
+        }
+        _ if request.method() == Method::POST => {
+            parse_database_url(path, Endpoint::Statements).or_else(|| parse_route(path))
         }
         _ => parse_route(path),
     }
 }
 
-fn parse_websocket_route(path: &str) -> Option<HranaRoute> {
+/// Matches the URL of a database itself.
+fn parse_database_url(path: &str, endpoint: Endpoint) -> Option<HranaRoute> {
     let selector = match segments(path).as_slice() {
         [] => DatabaseSelector::Default,
         ["db", name] => named_database(name),
         _ => return None,
     };
-    Some(HranaRoute { selector, endpoint: Endpoint::WebSocket })
+    Some(HranaRoute { selector, endpoint })
 }
 
 /// Whether the path of an HTTP endpoint selects Hrana 3.
@@ -126,6 +134,7 @@ fn endpoint(parts: &[&str]) -> Option<Endpoint> {
         ["v1", "batch"] => Some(Endpoint::Batch),
         ["v2" | "v3", "pipeline"] => Some(Endpoint::Pipeline),
         ["v3", "cursor"] => Some(Endpoint::Cursor),
+        ["version"] => Some(Endpoint::Version),
         ["info"] | ["wal_log.ReplicationLog" | "proxy.Proxy", _] => Some(Endpoint::Replica),
         _ => None,
     }

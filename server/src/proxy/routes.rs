@@ -100,7 +100,7 @@ async fn readyz(State(proxy): State<Proxy>) -> Response {
 
 /// List of routes, for error messages.
 const ROUTES_HINT: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL \
-    API (/db/NAME/v1 to v3), and GET /layout, /events, /healthz and /readyz";
+    API (/db/NAME, and /db/NAME/v1 to v3), and GET /layout, /events, /healthz and /readyz";
 
 async fn not_found() -> Response {
     let message = format!("no such path: {ROUTES_HINT}; send other requests directly to a node");

@@ -39,6 +39,7 @@ mod import;
 mod integrity;
 mod interrupted_sync;
 mod join_rejection;
+mod jdbc;
 mod large_requests;
 mod large_results;
 mod large_transactions;

@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use base64::engine::general_purpose::{STANDARD as BASE64, STANDARD_NO_PAD};
 use quorate_core::engine::{Position, Rows, SqlErrorKind, Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, ConsistencyToken, Reply, ShardError, ShardId, SqlKind};
@@ -201,8 +201,8 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
     Ok(Statement { sql, args, named })
 }
 
-/// Converts a JSON parameter to an SQL value.
-fn value(json: serde_json::Value) -> Result<Value, String> {
+/// Converts a JSON parameter to an SQL value. The padding of base64 is optional.
+pub(crate) fn value(json: serde_json::Value) -> Result<Value, String> {
     use serde_json::Value as Json;
     Ok(match json {
         Json::Null => Value::Null,
@@ -222,8 +222,8 @@ fn value(json: serde_json::Value) -> Result<Value, String> {
             let text =
                 text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
             Value::Blob(
-                BASE64
-                    .decode(text)
+                STANDARD_NO_PAD
+                    .decode(text.trim_end_matches('='))
                     .map_err(|error| format!("blob value is not valid base64: {error}"))?,
             )
         }
