@@ -131,7 +131,7 @@ mod tests {
 {"type":"row","row":[{"type":"integer","value":"1"}]}
 {"type":"row","row":[{"type":"null"}]}
 {"type":"step_end","affected_row_count":2,"last_insert_rowid":"7"}
-{"type":"step_error","step":2,"error":{"message":"no\nsuch","code":"SQLITE_ERROR"}}
+{"type":"step_error","step":2,"error":{"message":"no\nsuch","code":"SQLITE_UNKNOWN","extended_code":"SQLITE_ERROR"}}
 "#;
         assert_eq!(text, expected);
         let text = String::from_utf8(lines(None, &Err(Error::new("BUSY", "later")))).unwrap();

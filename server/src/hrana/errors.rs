@@ -103,7 +103,7 @@ impl IntoResponse for HranaRejection {
     }
 }
 
-/// The code that a libSQL driver receives for `error`.
+/// The most specific code that a libSQL driver receives for `error`.
 pub(crate) fn error_code(error: &ShardError) -> String {
     match error {
         ShardError::Sql(error) => {
@@ -125,14 +125,18 @@ impl Error {
     }
 
     /// Creates an error. The name of an extended SQLite code is split as in sqld: `code` gets the
-    /// primary one, whose name is its first two words.
+    /// primary one, whose name is its first two words. sqld has no name for `SQLITE_ERROR`, and
+    /// applications match on the `SQLITE_UNKNOWN` that it sends instead.
     pub(super) fn new(code: &str, message: impl Into<String>) -> Self {
         let end = code.match_indices('_').nth(1).filter(|_| code.starts_with("SQLITE_"));
-        let primary = end.map_or(code, |(end, _)| &code[..end]).to_owned();
+        let primary = match end.map_or(code, |(end, _)| &code[..end]) {
+            "SQLITE_ERROR" => "SQLITE_UNKNOWN",
+            primary => primary,
+        };
         Self {
             message: message.into(),
-            code: primary,
-            extended_code: end.map(|_| code.to_owned()),
+            code: primary.to_owned(),
+            extended_code: (primary != code).then(|| code.to_owned()),
             statement: None,
         }
     }

@@ -224,7 +224,7 @@ fn default_database_flag_selects_the_database() {
     });
     assert_eq!(cluster.post(node, "/db/second/v1/execute", &stmt("SELECT * FROM s")).0, 200);
     let (code, response) = cluster.post(node, "/db/first/v1/execute", &stmt("SELECT * FROM s"));
-    assert!(code == 400 && response["code"] == "SQLITE_ERROR", "{code} {response}");
+    assert!(code == 400 && response["code"] == "SQLITE_UNKNOWN", "{code} {response}");
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
     for index in [1, 2, 3, 5] {
         expected[index] = proto_error;
     }
-    [expected[11], expected[16]] = ["SQLITE_ERROR", "STREAM_CLOSED"];
+    [expected[11], expected[16]] = ["SQLITE_UNKNOWN", "STREAM_CLOSED"];
     assert_eq!(codes, expected, "{response}");
     assert_eq!((first_value(&response, 6), first_value(&response, 14)), (&json!("1"), &json!("3")));
     let described = &response["results"][10]["response"]["result"];

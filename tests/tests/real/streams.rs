@@ -306,7 +306,7 @@ fn savepoints_and_conflict_resolutions_match_sqlite() {
         let sqlite = reset_tables(&cluster, address);
         let mut stream = cluster.stream(address);
         stream.compare(&sqlite, script);
-        stream.assert_fails("RELEASE nope", "SQLITE_ERROR: ");
+        stream.assert_fails("RELEASE nope", "SQLITE_UNKNOWN (SQLITE_ERROR): ");
         let duplicate = "SQLITE_CONSTRAINT (SQLITE_CONSTRAINT_PRIMARYKEY): ";
         stream.assert_fails("INSERT INTO p VALUES (1)", duplicate);
         stream.run("BEGIN").unwrap();
@@ -364,7 +364,7 @@ fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
         cluster.stream(address).run("INSERT INTO p VALUES (3)").unwrap();
         stream.assert_fails("COMMIT", "TRANSACTION_LOST");
         stream.run("INSERT INTO p VALUES (4)").unwrap();
-        stream.assert_fails("ROLLBACK", "SQLITE_ERROR");
+        stream.assert_fails("ROLLBACK", "SQLITE_UNKNOWN");
     }
 }
 

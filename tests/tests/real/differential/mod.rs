@@ -109,7 +109,7 @@ fn expect(result: rusqlite::Result<Observed>) -> (Observed, String) {
         Err(other) => panic!("{other}"),
     };
     let code = match error.extended_code & 0xff {
-        ffi::SQLITE_ERROR => "SQLITE_ERROR",
+        ffi::SQLITE_ERROR => "SQLITE_UNKNOWN",
         ffi::SQLITE_READONLY => "SQLITE_READONLY",
         ffi::SQLITE_CONSTRAINT => "SQLITE_CONSTRAINT",
         ffi::SQLITE_MISMATCH => "SQLITE_MISMATCH",

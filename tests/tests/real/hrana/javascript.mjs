@@ -74,15 +74,15 @@ async function errors(client) {
         "SQLITE_CONSTRAINT",
         /SQLite error: UNIQUE constraint failed: js\.name/,
     );
-    await rejects(client.execute("SELEC 1"), "SQLITE_ERROR", /syntax error/);
-    await rejects(client.execute("SELECT * FROM nosuch"), "SQLITE_ERROR", /no such table: nosuch/);
+    await rejects(client.execute("SELEC 1"), "SQLITE_UNKNOWN", /syntax error/);
+    await rejects(client.execute("SELECT * FROM nosuch"), "SQLITE_UNKNOWN", /no such table: nosuch/);
     await rejects(client.execute({ sql: "SELECT ?", args: [] }), "ARGS_INVALID", /no value was given/);
     await rejects(client.execute("SELECT 1; SELECT 2"), "SQL_MANY_STATEMENTS", /second statement/);
     await rejects(client.execute(" -- nothing"), "SQL_NO_STATEMENT", /no SQL statement/);
     await client.execute("VACUUM");
-    await rejects(client.batch(["VACUUM"], "write"), "SQLITE_ERROR", /within a transaction/);
+    await rejects(client.batch(["VACUUM"], "write"), "SQLITE_UNKNOWN", /within a transaction/);
     await rejects(client.execute("VACUUM INTO 'x'"), "NOT_SUPPORTED", /VACUUM INTO/);
-    await rejects(client.execute("COMMIT"), "SQLITE_ERROR", /no transaction is active/);
+    await rejects(client.execute("COMMIT"), "SQLITE_UNKNOWN", /no transaction is active/);
     await rejects(client.execute(`SELECT '${"x".repeat(10_000_000)}'`), "REQUEST_TOO_LARGE", /split it/);
     await client.execute("DELETE FROM js");
 }
@@ -160,12 +160,12 @@ async function scripts(client) {
     // As in sqld, a script is not atomic: statements before the failed one stay applied.
     await rejects(
         client.executeMultiple("DELETE FROM log; INSERT INTO nosuch VALUES (1); DROP TABLE log"),
-        "SQLITE_ERROR",
+        "SQLITE_UNKNOWN",
         /nosuch/,
     );
     assert.equal((await client.execute("SELECT count(*) FROM log")).rows[0][0], 0);
     await client.executeMultiple("BEGIN; INSERT INTO log VALUES ('x'); DROP TABLE log; COMMIT;");
-    await rejects(client.execute("SELECT * FROM log"), "SQLITE_ERROR", /no such table/);
+    await rejects(client.execute("SELECT * FROM log"), "SQLITE_UNKNOWN", /no such table/);
     await client.executeMultiple("DROP TRIGGER audit; DELETE FROM js;");
 }
 

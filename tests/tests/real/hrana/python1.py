@@ -39,7 +39,7 @@ async def check_statements(url):
             "SQLITE_CONSTRAINT",
             "py.name",
         )
-        await assert_fails(client.execute("SELECT * FROM nosuch"), "SQLITE_ERROR", "no such table")
+        await assert_fails(client.execute("SELECT * FROM nosuch"), "SQLITE_UNKNOWN", "no such table")
 
         results = await client.batch(
             [
