@@ -100,6 +100,7 @@ use vacuum::PendingVacuum;
 pub(crate) use checksum::damage::DamageWatch;
 pub(crate) use checksum::{PageSize, verify_file};
 pub(crate) use errors::{catch_panic, panic_to_fault};
+pub use execute::query::is_query;
 pub use execute::reader::SqliteReader;
 pub(crate) use execute::reader::check_copy_integrity;
 pub use execute::savepoints::SavepointCommand;

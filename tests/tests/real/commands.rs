@@ -4,7 +4,9 @@ use std::io::Read as _;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use quorate_tests::{CheckOutput as _, Lab, Node, View, eventually};
+use quorate_tests::{
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, View, add_user_with_token, eventually, with_user,
+};
 
 #[test]
 fn status_table_shows_every_server_and_its_attributes() {
@@ -123,4 +125,22 @@ fn unreachable_host_is_distinguished_from_an_unknown_outcome() {
     });
     stop(&address).assert(5, &[]);
     server_thread.join().expect("the server thread finishes");
+}
+
+#[test]
+fn sql_runs_queries_for_a_reader_and_without_a_quorum() {
+    let lab = Lab::loopback();
+    let (mut nodes, _) = with_user(&lab, 3);
+    let token = add_user_with_token(&nodes[0], "viewer", "reader");
+    let address = format!("http://{}", nodes[0].http().unwrap());
+    let as_reader = |sql| lab.run(1, &["sql", "demo", sql, "--http", &address, "--token", &token]);
+    let count = "WITH n AS (SELECT count(*) AS c FROM t) SELECT 'rows ' || c FROM n";
+    eventually("the reader can query", SETTLE_TIMEOUT, || as_reader(count).check(0, &["rows 0"]));
+    as_reader("PRAGMA table_info(t)").assert(0, &["number"]);
+    as_reader("WITH n AS (SELECT 1) DELETE FROM t").assert(12, &["writer"]);
+
+    nodes[1].kill();
+    nodes[2].kill();
+    nodes[0].sql("demo", count).assert(0, &["rows 0"]);
+    nodes[0].run(&["sql", "demo", count, "--linearizable", "--timeout", "1"]).assert(4, &[]);
 }

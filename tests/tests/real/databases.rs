@@ -185,7 +185,8 @@ fn shards_are_stored_only_on_their_servers_and_fail_independently() {
         maybe_applied |= code == 504;
         if code == 200 || is_duplicate { Ok(()) } else { Err(output.to_string()) }
     });
-    nodes[2].sql("world/client_europe", "SELECT 'rows ' || count(*) FROM c").assert(0, &["rows 2"]);
+    let count = "SELECT 'rows ' || count(*) FROM c";
+    nodes[2].run(&["sql", "world/client_europe", count, "--linearizable"]).assert(0, &["rows 2"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ pub(crate) mod extensions;
 pub(crate) mod functions;
 pub(crate) mod interactive;
 pub(crate) mod pragmas;
+pub(crate) mod query;
 pub(crate) mod reader;
 pub(crate) mod results;
 pub(crate) mod savepoints;

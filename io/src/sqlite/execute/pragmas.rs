@@ -139,6 +139,11 @@ pub(crate) fn is_read_only(name: &str) -> bool {
     name != "optimize" && QUERY_PRAGMAS.contains(&name)
 }
 
+/// Whether a pragma only reads when it has no argument.
+pub(crate) fn is_readable_setting(name: &str) -> bool {
+    SETTING_PRAGMAS.contains(&name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::is_known;

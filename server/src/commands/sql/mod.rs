@@ -5,6 +5,7 @@ mod tables;
 use std::io::{self, BufReader};
 
 use clap::Args;
+use quorate_io::sqlite::is_query;
 use serde_json::Value;
 
 use self::tables::PrintedResult;
@@ -20,10 +21,11 @@ use crate::output::{print, print_json};
 Examples:
   quorate sql demo \"CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)\"
   quorate sql demo \"INSERT INTO t (name) VALUES (?)\" --arg Ada
-  quorate sql demo/client_usa \"SELECT * FROM t\" --query --json
+  quorate sql demo/client_usa \"SELECT * FROM t\" --json
   quorate sql demo \"CREATE INDEX by_name ON t (name)\"
 
-To run several statements in one transaction, pass each as a separate argument.")]
+To run several statements in one transaction, pass each as a separate argument. If all of them are
+queries, they run as a read, on the node's local copy unless the database's readQuorum is above 1.")]
 pub(crate) struct Sql {
     /// DB or DB/SHARD [default shard: main]
     database: String,
@@ -34,15 +36,14 @@ pub(crate) struct Sql {
     /// text. Numbers in non-canonical form (007, +7, 1.50, 1e3) are bound as text
     #[arg(long = "arg", value_name = "VALUE", allow_hyphen_values = true)]
     args: Vec<String>,
-    /// Run as a read-only query, on the node's local copy unless the database's readQuorum is above
-    /// 1
+    /// Run as a read, and refuse statements that write
     #[arg(long)]
     query: bool,
-    /// With --query: see every write acknowledged before the query, by any node
-    #[arg(long, requires = "query")]
+    /// Run as a read that sees every write acknowledged before it, by any node
+    #[arg(long)]
     linearizable: bool,
-    /// With --query: read data at least as new as this consistency token ("token" in --json output)
-    #[arg(long, value_name = "TOKEN", requires = "query", conflicts_with = "linearizable")]
+    /// Run as a read of data at least as new as this consistency token ("token" in --json output)
+    #[arg(long, value_name = "TOKEN", conflicts_with = "linearizable")]
     since: Option<String>,
     /// How long to wait for the write lock, an owner or a quorum, in seconds. A running statement
     /// is limited only by the node's --statement-timeout
@@ -79,7 +80,11 @@ pub(crate) fn run(args: &Sql) -> Result<(), Failure> {
         body.consistency = Some(ConsistencyBody::Linearizable);
     }
     body.token = args.since.clone();
-    let endpoint = if args.query { "query" } else { "execute" };
+    let is_read = args.query
+        || args.linearizable
+        || args.since.is_some()
+        || args.statements.iter().all(|sql| is_query(sql));
+    let endpoint = if is_read { "query" } else { "execute" };
     let query = shard.map(|shard| format!("?shard={shard}")).unwrap_or_default();
     let path = format!("/db/{database}/{endpoint}{query}");
     let response = Client::find(&args.target)?.sql_stream(&path, &body, args.timeout)?;
