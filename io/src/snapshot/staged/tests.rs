@@ -173,7 +173,7 @@ fn unsupported_schema_is_rejected_with_the_reason() {
             "CREATE TABLE t (e); CREATE INDEX i ON t(abs(e)); INSERT INTO t VALUES (1);
              PRAGMA writable_schema = ON;
              UPDATE sqlite_schema SET sql = replace(sql, 'abs', 'libsql_vector_idx')",
-            "index i: vector indexes (libsql_vector_idx)",
+            "cannot be evaluated: vector: unexpected value type",
         ),
         ("PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)", "UTF-16le"),
         ("CREATE TABLE _quorate_meta (a)", "is not a valid Quorate internal table"),

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
-use super::extensions::vector_index_refusal;
 use super::pragmas::{self, PragmaReply};
 use super::settings::Setting;
 use super::visible_schema;
@@ -329,7 +328,11 @@ pub(crate) fn check_module(table: &str, module: &str) -> Result<(), String> {
         return Ok(());
     }
     if module.eq_ignore_ascii_case("vec0") {
-        return Err(format!("virtual table {table}: {}", vector_index_refusal("vec0")));
+        return Err(format!(
+            "virtual table {table}: sqlite-vec's vector indexes (vec0) are not supported; store \
+             the vectors in an ordinary table and search it with ORDER BY \
+             vector_distance_cos(column, vector32(?)) LIMIT n"
+        ));
     }
     Err(format!(
         "virtual table {table}: the module {module} is not available, and loadable extensions are \

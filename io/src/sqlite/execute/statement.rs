@@ -11,7 +11,6 @@ use rusqlite::{CachedStatement, Connection, Error};
 
 use super::authorizer::{Authorizer, StatementInfo};
 use super::describe::{describe, describe_write};
-use super::extensions;
 pub(crate) use super::results::ResultBudget;
 use super::results::RowCollector;
 use super::visible_schema;
@@ -158,9 +157,6 @@ impl StatementCache {
                 failure.message =
                     "the transaction timed out: it ran longer than its time limit".into();
             }
-        } else if let Some(reason) = extensions::explain_missing(&failure.message) {
-            failure.kind = SqlErrorKind::Unsupported;
-            failure.message = reason;
         } else if matches!(error, Error::MultipleStatement) {
             failure.message = MULTIPLE_STATEMENTS.into();
         }

@@ -6,7 +6,7 @@
 
 use rusqlite::Connection;
 
-use crate::sqlite::ffi::query_table::{self, QueryTable};
+use crate::sqlite::ffi::query_table::{self, Query, QueryTable};
 use crate::sqlite::lexer::{Lexeme, Token, lexemes};
 
 /// Turns the name of a listing into the name of its filtered twin.
@@ -14,15 +14,15 @@ const PREFIX: &str = "_quorate_visible_";
 
 static SCHEMA: QueryTable = QueryTable {
     declaration: c"CREATE TABLE x(type text, name text, tbl_name text, rootpage int, sql text)",
-    query: c"SELECT rowid, * FROM main.sqlite_schema WHERE name NOT GLOB '_quorate*'",
+    query: Query::Fixed(c"SELECT rowid, * FROM main.sqlite_schema WHERE name NOT GLOB '_quorate*'"),
 };
 static TABLE_LIST: QueryTable = QueryTable {
     declaration: c"CREATE TABLE x(schema, name, type, ncol, wr, strict)",
-    query: c"SELECT rowid, * FROM pragma_table_list WHERE name NOT GLOB '_quorate*'",
+    query: Query::Fixed(c"SELECT rowid, * FROM pragma_table_list WHERE name NOT GLOB '_quorate*'"),
 };
 static MODULE_LIST: QueryTable = QueryTable {
     declaration: c"CREATE TABLE x(name)",
-    query: c"SELECT rowid, * FROM pragma_module_list WHERE name NOT GLOB '_quorate*'",
+    query: Query::Fixed(c"SELECT rowid, * FROM pragma_module_list WHERE name NOT GLOB '_quorate*'"),
 };
 static LISTINGS: [(&str, &QueryTable); 4] = [
     ("sqlite_master", &SCHEMA),

@@ -17,6 +17,7 @@ pub(super) mod temp;
 
 use std::ffi::c_int;
 
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
 fn error(code: c_int) -> rusqlite::Error {
@@ -25,6 +26,29 @@ fn error(code: c_int) -> rusqlite::Error {
 
 fn check(code: c_int) -> rusqlite::Result<()> {
     if code == ffi::SQLITE_OK { Ok(()) } else { Err(error(code)) }
+}
+
+/// Reads a value. Returns `None` if SQLite is out of memory.
+///
+/// # Safety
+/// `value` must be a protected value that is valid and unchanged for `'a`.
+unsafe fn value_ref<'a>(value: *mut ffi::sqlite3_value) -> Option<ValueRef<'a>> {
+    // SAFETY: guaranteed by the caller. The type, bytes and length are read in the order that
+    // SQLite requires.
+    unsafe {
+        let bytes =
+            |start: *const u8| match usize::try_from(ffi::sqlite3_value_bytes(value)).ok()? {
+                0 => Some(&[][..]),
+                length => (!start.is_null()).then(|| std::slice::from_raw_parts(start, length)),
+            };
+        Some(match ffi::sqlite3_value_type(value) {
+            ffi::SQLITE_INTEGER => ValueRef::Integer(ffi::sqlite3_value_int64(value)),
+            ffi::SQLITE_FLOAT => ValueRef::Real(ffi::sqlite3_value_double(value)),
+            ffi::SQLITE_TEXT => ValueRef::Text(bytes(ffi::sqlite3_value_text(value))?),
+            ffi::SQLITE_BLOB => ValueRef::Blob(bytes(ffi::sqlite3_value_blob(value).cast())?),
+            _ => ValueRef::Null,
+        })
+    }
 }
 
 /// Whether `word` is one of SQLite's keywords.

@@ -126,37 +126,8 @@ impl<'a> RowChange<'a> {
         if rc != ffi::SQLITE_OK || value.is_null() {
             return Err(ValueUnavailable);
         }
-        // SAFETY: this is a protected value that lives until the hook returns. The type, bytes and
-        // length are read in the order that SQLite requires.
-        unsafe {
-            Ok(match ffi::sqlite3_value_type(value) {
-                ffi::SQLITE_INTEGER => ValueRef::Integer(ffi::sqlite3_value_int64(value)),
-                ffi::SQLITE_FLOAT => ValueRef::Real(ffi::sqlite3_value_double(value)),
-                ffi::SQLITE_TEXT => {
-                    let text = ffi::sqlite3_value_text(value);
-                    ValueRef::Text(bytes(text, ffi::sqlite3_value_bytes(value))?)
-                }
-                ffi::SQLITE_BLOB => {
-                    let blob = ffi::sqlite3_value_blob(value);
-                    ValueRef::Blob(bytes(blob.cast(), ffi::sqlite3_value_bytes(value))?)
-                }
-                _ => ValueRef::Null,
-            })
-        }
-    }
-}
-
-/// # Safety
-/// `start` must be null or point to `length` bytes that are valid for `'a`.
-unsafe fn bytes<'a>(start: *const u8, length: c_int) -> Result<&'a [u8], ValueUnavailable> {
-    let length = usize::try_from(length).map_err(|_| ValueUnavailable)?;
-    if length == 0 {
-        Ok(&[])
-    } else if start.is_null() {
-        Err(ValueUnavailable)
-    } else {
-        // SAFETY: guaranteed by the caller.
-        Ok(unsafe { std::slice::from_raw_parts(start, length) })
+        // SAFETY: this is a protected value that lives until the hook returns.
+        unsafe { super::value_ref(value) }.ok_or(ValueUnavailable)
     }
 }
 

@@ -1,24 +1,45 @@
-//! Read-only virtual tables whose rows come from a fixed query. Unlike views, they have rowids and
-//! are not stored in any schema.
+//! Read-only virtual tables whose rows come from a query. Unlike views, they have rowids, can take
+//! arguments and are not stored in any schema.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
 
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
+
+use super::{memory, value_ref};
+use crate::sqlite::errors::code_and_message;
+
+/// The planner's cost of one call of a function. It is high, so that the call is the outer loop of
+/// a join.
+const CALL_COST: f64 = 1e6;
 
 /// The definition of a table.
 pub(crate) struct QueryTable {
     /// A `CREATE TABLE` statement that declares the columns.
     pub(crate) declaration: &'static CStr,
     /// Returns the rowid, followed by the declared columns.
-    pub(crate) query: &'static CStr,
+    pub(crate) query: Query,
+}
+
+/// The query of a table.
+#[derive(Clone, Copy)]
+pub(crate) enum Query {
+    Fixed(&'static CStr),
+    /// The table is a table-valued function, whose first columns are its hidden `arguments`.
+    Function {
+        arguments: c_int,
+        /// Returns the query for the arguments of a call, which are bound to `?1`, `?2` and so on.
+        /// A call may have too few of them.
+        build: fn(&Connection, &[ValueRef<'_>]) -> rusqlite::Result<String>,
+    },
 }
 
 #[repr(C)]
 struct Table {
     base: ffi::sqlite3_vtab,
     db: *mut ffi::sqlite3,
-    query: &'static CStr,
+    query: Query,
 }
 
 #[repr(C)]
@@ -72,6 +93,10 @@ unsafe extern "C" fn connect(
     // the call. All-zero is the initial state that SQLite expects of `sqlite3_vtab`.
     unsafe {
         let QueryTable { declaration, query } = *definition.cast::<QueryTable>();
+        if let Query::Function { .. } = query {
+            // Views and triggers may call it.
+            ffi::sqlite3_vtab_config(db, ffi::SQLITE_VTAB_INNOCUOUS);
+        }
         let rc = ffi::sqlite3_declare_vtab(db, declaration.as_ptr());
         if rc == ffi::SQLITE_OK {
             *out = Box::into_raw(Box::new(Table { base: std::mem::zeroed(), db, query })).cast();
@@ -80,8 +105,37 @@ unsafe extern "C" fn connect(
     }
 }
 
-/// Keeps SQLite's default plan, a full scan.
-extern "C" fn best_index(_: *mut ffi::sqlite3_vtab, _: *mut ffi::sqlite3_index_info) -> c_int {
+/// Asks for the arguments of a function. Otherwise keeps SQLite's default plan, a full scan.
+unsafe extern "C" fn best_index(
+    table: *mut ffi::sqlite3_vtab,
+    info: *mut ffi::sqlite3_index_info,
+) -> c_int {
+    // SAFETY: `table` comes from `connect`. `info` is valid during the call, and both of its arrays
+    // have `nConstraint` elements.
+    unsafe {
+        let Query::Function { arguments, .. } = (*table.cast::<Table>()).query else {
+            return ffi::SQLITE_OK;
+        };
+        let info = &mut *info;
+        info.estimatedCost = CALL_COST;
+        let count = usize::try_from(info.nConstraint).unwrap_or(0);
+        for column in 0..arguments {
+            let constraints = (0..count).map(|at| (at, *info.aConstraint.add(at)));
+            let equalities = constraints.filter(|(_, constraint)| {
+                constraint.iColumn == column
+                    && c_int::from(constraint.op) == ffi::SQLITE_INDEX_CONSTRAINT_EQ
+            });
+            match equalities.max_by_key(|(_, constraint)| constraint.usable) {
+                None => break,
+                // The argument comes from a table that this plan reads later.
+                Some((_, constraint)) if constraint.usable == 0 => return ffi::SQLITE_CONSTRAINT,
+                Some((at, _)) => {
+                    let usage = &mut *info.aConstraintUsage.add(at);
+                    (usage.argvIndex, usage.omit) = (column + 1, 1);
+                }
+            }
+        }
+    }
     ffi::SQLITE_OK
 }
 
@@ -95,17 +149,11 @@ unsafe extern "C" fn open(
     table: *mut ffi::sqlite3_vtab,
     out: *mut *mut ffi::sqlite3_vtab_cursor,
 ) -> c_int {
-    let mut statement = ptr::null_mut();
-    // SAFETY: `table` comes from `connect`, its connection is open, and `out` is valid.
-    unsafe {
-        let (db, sql) = ((*table.cast::<Table>()).db, (*table.cast::<Table>()).query.as_ptr());
-        let rc = ffi::sqlite3_prepare_v2(db, sql, -1, &raw mut statement, ptr::null_mut());
-        if rc == ffi::SQLITE_OK {
-            let base = ffi::sqlite3_vtab_cursor { pVtab: table };
-            *out = Box::into_raw(Box::new(Cursor { base, statement, at_end: true })).cast();
-        }
-        rc
-    }
+    let base = ffi::sqlite3_vtab_cursor { pVtab: table };
+    let cursor = Box::new(Cursor { base, statement: ptr::null_mut(), at_end: true });
+    // SAFETY: `out` is valid.
+    unsafe { *out = Box::into_raw(cursor).cast() };
+    ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn close(cursor: *mut ffi::sqlite3_vtab_cursor) -> c_int {
@@ -118,23 +166,82 @@ unsafe extern "C" fn filter(
     cursor: *mut ffi::sqlite3_vtab_cursor,
     _plan: c_int,
     _plan_text: *const c_char,
-    _count: c_int,
-    _values: *mut *mut ffi::sqlite3_value,
+    count: c_int,
+    values: *mut *mut ffi::sqlite3_value,
 ) -> c_int {
-    // SAFETY: `cursor` comes from `open` and has not been closed.
+    // SAFETY: `cursor` comes from `open` and has not been closed, so its table and connection are
+    // valid. `values` has `count` elements, which live until this call returns.
     unsafe {
-        ffi::sqlite3_reset((*cursor.cast::<Cursor>()).statement);
-        next(cursor)
+        let values: Vec<_> =
+            (0..usize::try_from(count).unwrap_or(0)).map(|at| *values.add(at)).collect();
+        match start(cursor.cast(), &values) {
+            Ok(()) => next(cursor),
+            Err(error) => {
+                let (code, message) = code_and_message(&error);
+                set_error((*cursor).pVtab, CString::new(message).unwrap_or_default().as_ptr());
+                if code == ffi::SQLITE_OK { ffi::SQLITE_ERROR } else { code }
+            }
+        }
+    }
+}
+
+/// Positions a cursor before the first row of its query.
+///
+/// # Safety
+/// `cursor` must come from `open`, and `values` must be the arguments of the running `xFilter`.
+unsafe fn start(cursor: *mut Cursor, values: &[*mut ffi::sqlite3_value]) -> rusqlite::Result<()> {
+    // SAFETY: guaranteed by the caller. The borrowed connection does not close its handle, SQLite
+    // copies the SQL and the bound values, and finalizing a null statement does nothing.
+    unsafe {
+        let Table { db, query, .. } = *(*cursor).base.pVtab.cast::<Table>();
+        let statement = &raw mut (*cursor).statement;
+        let sql = match query {
+            Query::Fixed(_) if !(*statement).is_null() => {
+                ffi::sqlite3_reset(*statement);
+                return Ok(());
+            }
+            Query::Fixed(sql) => sql.to_owned(),
+            Query::Function { build, .. } => {
+                let arguments: Option<Vec<_>> =
+                    values.iter().map(|value| value_ref(*value)).collect();
+                let arguments = arguments.ok_or_else(|| super::error(ffi::SQLITE_NOMEM))?;
+                let conn = Connection::from_handle(db)?;
+                // rusqlite panics if SQLite cannot allocate a text that it reads.
+                CString::new(memory::unlimited(|| build(&conn, &arguments))?)?
+            }
+        };
+        ffi::sqlite3_finalize(statement.replace(ptr::null_mut()));
+        super::check(ffi::sqlite3_prepare_v2(db, sql.as_ptr(), -1, statement, ptr::null_mut()))?;
+        values.iter().zip(1..).try_for_each(|(value, number)| {
+            super::check(ffi::sqlite3_bind_value(*statement, number, *value))
+        })
+    }
+}
+
+/// Sets the message of the error that a method of `table` is about to return.
+///
+/// # Safety
+/// `table` must come from `connect`, and `message` must be a C string.
+unsafe fn set_error(table: *mut ffi::sqlite3_vtab, message: *const c_char) {
+    // SAFETY: guaranteed by the caller. SQLite frees the copy.
+    unsafe {
+        ffi::sqlite3_free((*table).zErrMsg.cast());
+        (*table).zErrMsg = ffi::sqlite3_mprintf(c"%s".as_ptr(), message);
     }
 }
 
 unsafe extern "C" fn next(cursor: *mut ffi::sqlite3_vtab_cursor) -> c_int {
     let cursor = cursor.cast::<Cursor>();
-    // SAFETY: `cursor` comes from `open` and has not been closed.
+    // SAFETY: `cursor` comes from `open`, has been started and has not been closed.
     unsafe {
         let rc = ffi::sqlite3_step((*cursor).statement);
         (*cursor).at_end = rc != ffi::SQLITE_ROW;
-        if matches!(rc, ffi::SQLITE_ROW | ffi::SQLITE_DONE) { ffi::SQLITE_OK } else { rc }
+        if matches!(rc, ffi::SQLITE_ROW | ffi::SQLITE_DONE) {
+            return ffi::SQLITE_OK;
+        }
+        let table = (*cursor).base.pVtab;
+        set_error(table, ffi::sqlite3_errmsg((*table.cast::<Table>()).db));
+        rc
     }
 }
 

@@ -83,12 +83,6 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
              into a new file"
         )));
     }
-    // The integrity check would fail on a vector index, with a less helpful message.
-    check_definitions(&conn, |sql| {
-        let mut functions = compatibility::functions_of(sql);
-        let index = functions.find(|name| name.eq_ignore_ascii_case(extensions::VECTOR_INDEX));
-        index.map(extensions::vector_index_refusal)
-    })?;
     check_collations(&conn)?;
     check_integrity(&conn)?;
     check_schema(&conn)?;
@@ -265,7 +259,10 @@ fn check_collations(conn: &Connection) -> Result<(), AdoptError> {
 }
 
 fn check_integrity(conn: &Connection) -> Result<(), AdoptError> {
-    let check = || conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0));
+    let check = || {
+        extensions::vector_index::rebuild_all(conn)?;
+        conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))
+    };
     let report = check().map_err(|error| match code_and_message(&error) {
         // An index or a generated column needs a function or a collation that is missing.
         (code, message) if code & 0xff == rusqlite::ffi::SQLITE_ERROR => {

@@ -26,6 +26,7 @@ mod rows;
 mod schema;
 mod transactions;
 mod vacuum;
+mod vector_index;
 mod visible_schema;
 mod wal_limit;
 

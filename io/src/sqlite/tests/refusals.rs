@@ -114,13 +114,8 @@ fn unreplicable_pragmas_are_refused_and_others_work() {
 fn unsupported_virtual_tables_and_extensions_are_refused() {
     let mut copies = table();
     assert_unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING csv(a)", "module csv");
-    for (sql, name) in [
-        ("CREATE VIRTUAL TABLE x USING vec0(e float[2])", "vec0"),
-        ("CREATE INDEX i ON t(libsql_vector_idx(a))", "libsql_vector_idx"),
-        ("SELECT * FROM vector_top_k('i', '[1,0]', 3)", "vector_top_k"),
-    ] {
-        assert_unsupported(&mut copies, sql, &format!("vector indexes ({name})"));
-    }
+    let vec0 = "CREATE VIRTUAL TABLE x USING vec0(e float[2])";
+    assert_unsupported(&mut copies, vec0, "vector indexes (vec0)");
     assert_unsupported(&mut copies, "SELECT load_extension('x')", "load_extension");
     copies.finish();
 }

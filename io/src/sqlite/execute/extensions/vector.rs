@@ -117,6 +117,12 @@ impl Vector {
     }
 }
 
+/// The number of elements of a vector. Fails if `value` is not one.
+pub(super) fn dimensions(value: ValueRef<'_>) -> Result<u32> {
+    let count = Vector::read(value, ElementType::F32)?.elements.len();
+    Ok(u32::try_from(count).unwrap_or(u32::MAX))
+}
+
 /// `vector32(v)` and its alias `vector(v)`.
 pub(super) fn vector32(context: &Context<'_>) -> Result<Value> {
     let elements = Vector::read(context.get_raw(0), ElementType::F32)?.elements.into_iter();
