@@ -93,13 +93,14 @@ pub fn browser(name: &str) -> Browser {
     }
 }
 
-/// Copies the application `examples/NAME` to the new directory `to`, with a link to its installed
-/// dependencies: `node_modules` or `venv`.
+/// Copies the application in `path`, which is relative to the repository, to the new directory
+/// `to`, with a link to its installed dependencies: `node_modules` or `venv`.
 ///
 /// # Panics
 /// See [`script`].
-pub fn example(language: Language, name: &str, to: &Path) {
-    let source = format!("{}/../examples/{name}", env!("CARGO_MANIFEST_DIR"));
+pub fn application(language: Language, path: &str, to: &Path) {
+    let source = format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"));
+    let name = path.rsplit('/').next().unwrap_or(path);
     let (dir, link) = match language {
         Language::JavaScript => {
             let files = ["package.json", "package-lock.json"];
@@ -108,7 +109,7 @@ pub fn example(language: Language, name: &str, to: &Path) {
         Language::Python => (install_cached(name, &source, &["requirements.txt"], pip), "venv"),
     };
     fs::create_dir(to).expect("a directory");
-    for entry in fs::read_dir(&source).expect("the example exists") {
+    for entry in fs::read_dir(&source).expect("the application exists") {
         let path = entry.expect("an entry").path();
         if !path.ends_with(link) {
             run(Command::new("cp").arg("-r").arg(path).arg(to));

@@ -1,10 +1,10 @@
-//! The applications in `examples/`, with the real ORMs and migration tools.
+//! The applications in `examples/` and `apps/`, with the real frameworks and migration tools.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_tests::drivers::{Language, example};
-use quorate_tests::{CheckOutput as _, Lab, Node, await_verified};
+use quorate_tests::drivers::{Language, application};
+use quorate_tests::{CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_rows, await_verified};
 use serde_json::{Value, json};
 
 /// A copy of an example, and a cluster with its empty database `blog`.
@@ -15,10 +15,10 @@ struct Example {
 }
 
 impl Example {
-    fn start(language: Language, name: &str) -> Self {
+    fn start(language: Language, path: &str) -> Self {
         let lab = Lab::loopback();
-        let dir = lab.path(name);
-        example(language, name, &dir);
+        let dir = lab.path("application");
+        application(language, path, &dir);
         let nodes = lab.cluster(2);
         nodes[0].run_ok(&["db", "create", "blog"]);
         Self { nodes, dir, lab }
@@ -75,7 +75,7 @@ impl Example {
 
 #[test]
 fn drizzle_pushes_alters_and_rebuilds() {
-    let app = Example::start(Language::JavaScript, "drizzle");
+    let app = Example::start(Language::JavaScript, "examples/drizzle");
     app.run("drizzle-kit push").assert(0, &["Changes applied"]);
     app.run("node app.js").assert(0, &["Ada: 1 post(s)"]);
     app.fill_users("'person' || i || '@example.org', 'Name ' || i");
@@ -92,7 +92,7 @@ fn drizzle_pushes_alters_and_rebuilds() {
 
 #[test]
 fn drizzle_runs_generated_migrations() {
-    let app = Example::start(Language::JavaScript, "drizzle");
+    let app = Example::start(Language::JavaScript, "examples/drizzle");
     app.run("drizzle-kit generate").assert(0, &[]);
     app.edit("schema.js", "name: text()", "name: text().notNull()");
     let output = app.run("drizzle-kit generate && drizzle-kit migrate").assert(0, &[]);
@@ -102,7 +102,7 @@ fn drizzle_runs_generated_migrations() {
 
 #[test]
 fn prisma_runs_transactions_with_pauses() {
-    let app = Example::start(Language::JavaScript, "prisma");
+    let app = Example::start(Language::JavaScript, "examples/prisma");
     app.run("npm run generate").assert(0, &[]);
     let migration = app.dir.join("prisma/migrations/0_init/migration.sql");
     let migration = fs::read_to_string(migration).expect("a file");
@@ -118,7 +118,7 @@ fn prisma_runs_transactions_with_pauses() {
 
 #[test]
 fn alembic_rebuilds_a_parent_table_and_keeps_its_children() {
-    let app = Example::start(Language::Python, "sqlalchemy");
+    let app = Example::start(Language::Python, "examples/sqlalchemy");
     app.run("alembic upgrade 1 && python app.py").assert(0, &["Ada: 1 post(s)"]);
     app.fill_users("CASE WHEN i > 2 THEN 'Name ' || i END");
 
@@ -129,4 +129,37 @@ fn alembic_rebuilds_a_parent_table_and_keeps_its_children() {
     assert!(app.users_table().contains("name VARCHAR NOT NULL"), "{}", app.users_table());
     app.assert_data_is_intact();
     app.run("alembic check").assert(0, &["No new upgrade operations"]);
+}
+
+#[test]
+fn astro_db_pushes_to_a_new_database_and_executes_a_script() {
+    let app = Example::start(Language::JavaScript, "tests/tests/real/apps/astro");
+    let astro = |command: &str| {
+        app.run(&format!(
+            "ASTRO_TELEMETRY_DISABLED=1 ASTRO_DB_REMOTE_URL=$DATABASE_URL \
+             ASTRO_DB_APP_TOKEN=$QUORATE_TOKEN astro db {command} --remote"
+        ))
+    };
+    astro("push").assert(0, &["Push complete"]);
+    astro("execute db/fill.js").assert(0, &[]);
+    app.edit("db/config.js", "// stars", "stars");
+    astro("push").assert(0, &["Push complete"]);
+    assert_eq!(app.row("SELECT count(*), sum(stars) FROM Note"), json!([2, 10]));
+}
+
+#[test]
+fn mastra_searches_a_vector_index_that_survives_a_dump_and_a_restart() {
+    let mut app = Example::start(Language::JavaScript, "tests/tests/real/apps/mastra");
+    app.run("node app.js").assert(0, &["all done"]);
+    let nearest = "SELECT vector_id FROM vector_top_k('docs_vector_idx', '[0,1,0]', 1) AS v \
+        JOIN docs ON docs.rowid = v.id";
+    assert_eq!(app.row(nearest), json!(["y"]));
+
+    let (code, dump, errors) = app.nodes[1].run_with(&["shell", "blog"], &[], ".dump\n");
+    assert_eq!(code, 0, "{errors}");
+    app.nodes[1].run_ok(&["db", "create", "copy", "--from", &app.lab.file("dump.sql", &dump)]);
+    app.nodes[1].restart();
+    for database in ["blog", "copy"] {
+        await_rows(&app.nodes, database, nearest, &json!([["y"]]), SETTLE_TIMEOUT);
+    }
 }

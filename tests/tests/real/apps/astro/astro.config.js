@@ -1,0 +1,3 @@
+import db from "@astrojs/db";
+
+export default { integrations: [db()] };
