@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quorate_core::configuration::{Addresses, ConfigCommand, Configuration};
 use quorate_core::raft::{AckWatermark, Body, Entry, Latency, Message, Payload, Snapshot};
 use quorate_core::shard::{Ballot, HashUnavailable, Verdict, VerifyMark, VerifyStep};
-use quorate_core::sql::{Op, Reply, RequestError, Transaction};
+use quorate_core::sql::{Op, RequestError, Transaction};
 use quorate_core::stats::{NodeStats, OwnedShard, PacketCount, Traffic};
 use quorate_core::transfer::CopyMessage;
 use quorate_core::wire::*;
@@ -116,10 +116,10 @@ fn other_samples() -> Vec<Packet> {
         Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
         Packet::Response { id, response: Response::Unknown },
         Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))] },
-        Packet::Sql { id, log, transaction, kind: Op::Write, timeout_ms: 5 },
+        Packet::Sql { id, log, transaction, op: Op::Write, timeout_ms: 5 },
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },
-        Packet::SqlReply { id, reply: Reply::Failed(error) },
+        Packet::SqlReply { id, response: error.into() },
         Packet::Verify { log, mark, step: VerifyStep::End(Verdict::Majority) },
         Packet::Verified {
             log,
@@ -136,6 +136,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::Fragment { last: true, bytes: vec![1, 2].into() },
         Packet::SqlProgress { id },
         Packet::SqlCancel { id },
+        Packet::OwnerQuery { log, number: 1 },
+        Packet::OwnerAnswer { log, number: 1, index: Index(2) },
         Packet::OwnerTask { id, log, task: quorate_core::wire::OwnerTask::Compare, timeout_ms: 5 },
         Packet::OwnerOutcome { id, outcome: quorate_core::wire::OwnerOutcome::Restoring },
         Packet::Backups {

@@ -9,6 +9,7 @@ mod auth;
 mod cli;
 mod commands;
 mod exit;
+mod gateway;
 mod hrana;
 mod http;
 mod listener;

@@ -6,13 +6,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_core::sql::{Op, Reply, RequestError, Request};
+use quorate_core::sql::{Op, Request, Response};
 use quorate_io::metrics::latency_histogram;
-use quorate_io::runtime::{Handle, SqlResponse, Stopped};
+use quorate_io::runtime::{Handle, Stopped};
 use quorate_io::sqlite::SqlSummary;
 use tracing::warn;
 
-use crate::hrana;
+use crate::gateway::errors;
 
 type Label<V> = [(&'static str, V); 1];
 
@@ -39,21 +39,15 @@ impl RequestStats {
         node: &Handle,
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<SqlResponse, Stopped> {
-        let (kind, start) = (kind_label(&request.kind), Instant::now());
+    ) -> Result<Response, Stopped> {
+        let (kind, start) = (kind_label(&request.op), Instant::now());
         let summary = self
             .slow_after
             .map(|_| (request.database.clone(), SqlSummary::of(&request.transaction)));
         let response = node.sql_with_progress(request, on_progress).await?;
         let elapsed = start.elapsed();
         self.seconds.get_or_create(&[("kind", kind)]).observe(elapsed.as_secs_f64());
-        let code = match &response.reply {
-            Reply::Failed(error) => Some(hrana::error_code(error)),
-            Reply::Stepped { error: Some(error), .. } => {
-                Some(hrana::error_code(&RequestError::Sql(error.clone())))
-            }
-            _ => None,
-        };
+        let code = response.reply.error().map(errors::code);
         if let Some((database, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after) {
             self.slow.inc();
             let (ms, sql) = (elapsed.as_millis(), sql.redacted());
@@ -73,14 +67,14 @@ impl RequestStats {
     }
 }
 
-fn kind_label(kind: &Op) -> &'static str {
-    match kind {
-        Op::Read(_) => "read",
+fn kind_label(op: &Op) -> &'static str {
+    match op {
+        _ if op.is_read_only() => "read",
         Op::Write | Op::IdempotentWrite(_) => "write",
-        Op::Begin => "begin",
-        Op::Step(_) => "step",
-        Op::Finish(..) => "commit",
-        Op::Rollback(_) => "rollback",
+        Op::Begin(..) | Op::Resume(_) => "begin",
+        Op::Step(..) => "step",
+        Op::Commit(..) => "commit",
+        Op::Rollback(_) | Op::Abandon(_) => "rollback",
         _ => "other",
     }
 }

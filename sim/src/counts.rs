@@ -134,8 +134,8 @@ counts! {
     RequestsUnknown = "requests-unknown",
     /// A request failed for another reason.
     RequestsFailed = "requests-failed",
-    /// A read timed out waiting for the node's read watermark and was served from older state.
-    ReadWatermarksDropped = "read-watermarks-dropped",
+    /// A default read was checked against the writes that were acknowledged before it.
+    FreshReads = "fresh-reads",
     /// A client opened a session.
     SessionsOpened = "sessions-opened",
     /// A request failed because its session had expired.
@@ -164,6 +164,10 @@ counts! {
     InteractiveAbandoned = "interactive-abandoned",
     /// An interactive transaction was lost.
     InteractiveLost = "interactive-lost",
+    /// A request of an interactive transaction was sent again.
+    InteractiveDuplicates = "interactive-duplicates",
+    /// A connection learned that its transaction had gone on without it.
+    ConnectionsOutdated = "connections-outdated",
     /// An interactive transaction of a failover client committed.
     ClientTransactionsDone = "client-transactions-done",
     /// An interactive transaction of a failover client was lost.

@@ -34,6 +34,7 @@ use crate::sql::{
 use crate::time::Time;
 
 const OVERLAPPING: &str = "its requests overlapped or were canceled";
+const INCOMPLETE: &str = "some of its statements were sent through another client";
 
 /// An application's pending request in a transaction that has a journal.
 #[derive(Debug)]
@@ -102,13 +103,17 @@ impl Replays {
         let Some(id) = request.op.transaction() else { return };
         let Some(open) = self.journals.get_mut(id) else { return };
         retarget(&mut request.op, open.current);
-        if let Op::Rollback(_) = request.op {
+        let (Op::Step(_, steps) | Op::Commit(_, steps, _)) = request.op else {
             self.journals.remove(id);
             return;
-        }
+        };
+        // The journal of a read-only transaction starts with the statements of its `Begin`.
+        let steps = steps.saturating_add(id.holder().is_some().into());
         if open.pending.replace(ticket).is_some() {
             // The order in which the server runs them is unknown.
             self.journals.discard_steps(id, OVERLAPPING);
+        } else if open.journal().is_ok_and(|journal| (journal.steps().len() as u64) < steps) {
+            self.journals.discard_steps(id, INCOMPLETE);
         }
         self.calls.insert(ticket, Call { id, replays: 0, interrupted: None });
     }

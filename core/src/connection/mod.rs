@@ -198,7 +198,7 @@ impl Connection {
     ) -> Result<Vec<Rows>, RequestError> {
         let consistency = self.seen.map_or(Consistency::AsConfigured, Consistency::Since);
         let op = match self.transaction {
-            TransactionState::ReadOnly(Some(id)) => Op::Step(id, 0),
+            TransactionState::ReadOnly(Some((id, steps))) => Op::Step(id, steps),
             TransactionState::ReadOnly(None) => {
                 Op::Begin(transport.transaction_key(), TransactionMode::ReadOnly(consistency))
             }
@@ -206,7 +206,9 @@ impl Connection {
         };
         let reply = self.send(transport, op, request).await;
         if let Reply::Began { transaction, .. } = reply {
-            self.transaction = TransactionState::ReadOnly(Some(transaction));
+            self.transaction = TransactionState::ReadOnly(Some((transaction, 0)));
+        } else if let TransactionState::ReadOnly(Some((_, steps))) = &mut self.transaction {
+            *steps += u64::from(reply.completes_step());
         }
         reply.into_rows()
     }

@@ -30,7 +30,7 @@ pub(super) enum TransactionState {
     /// A `Begin` is in flight.
     Beginning(TransactionKey),
     /// In a read-only transaction. The first read opens its snapshot.
-    ReadOnly(Option<TransactionId>),
+    ReadOnly(Option<(TransactionId, StepCount)>),
     /// In a transaction that is open at the owner.
     Open(OpenTransaction),
     /// The transaction was aborted. Statements fail until the client ends it, because they would
@@ -89,7 +89,8 @@ impl Connection {
             TransactionState::Open(OpenTransaction { id, .. }) | TransactionState::Outdated(id) => {
                 Some(Op::Rollback(id))
             }
-            TransactionState::ReadOnly(id) | TransactionState::Lost(_, id) => id.map(Op::Rollback),
+            TransactionState::ReadOnly(open) => open.map(|(id, _)| Op::Rollback(id)),
+            TransactionState::Lost(_, id) => id.map(Op::Rollback),
             TransactionState::Autocommit
             | TransactionState::CommitFailed
             | TransactionState::RolledBack => None,

@@ -219,79 +219,11 @@ fn is_true(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use rusqlite::fallible_iterator::FallibleIterator as _;
-    use rusqlite::{Batch, Connection};
-
     use super::*;
-
-    /// Scripts that run successfully on an empty database.
-    const SCRIPTS: [&str; 12] = [
-        "",
-        " ; ;; -- nothing\n /* nothing ; */ ;",
-        "SELECT 1",
-        "SELECT 1;",
-        "SELECT ';', \";\" AS [a;b], 'it''s;' /* ; */ -- ;\n; SELECT 2",
-        "CREATE TABLE t (a, b); INSERT INTO t VALUES ('x;y', 'BEGIN;'); SELECT * FROM t;",
-        "CREATE TABLE t (a); CREATE TABLE log (b);\n\
-         CREATE TRIGGER tr AFTER INSERT ON t BEGIN\n\
-           INSERT INTO log VALUES (CASE WHEN new.a THEN 1 ELSE 2 END);\n\
-           DELETE FROM log WHERE b = 7; -- END;\n\
-         END;\n\
-         INSERT INTO t VALUES (1); SELECT * FROM log",
-        "CREATE TABLE t (a); CREATE TEMP TRIGGER IF NOT EXISTS tr DELETE ON t \
-         BEGIN SELECT 1; SELECT 'END'; END ; SELECT 3",
-        "CREATE TABLE t (a); EXPLAIN CREATE TRIGGER tr DELETE ON t BEGIN SELECT 1; END; SELECT 4",
-        "CREATE TABLE \"end\" (a); CREATE VIEW [trigger] AS SELECT 1; SELECT a FROM \"end\";",
-        "BEGIN; CREATE TABLE größe (é TEXT); INSERT INTO größe VALUES ('ü;'); COMMIT;",
-        "EXPLAIN QUERY PLAN SELECT 1; SELECT `a;` FROM (SELECT 1 AS `a;`) -- the end;",
-    ];
-
-    #[test]
-    fn script_splitting_matches_sqlite() {
-        for script in SCRIPTS {
-            let conn = Connection::open_in_memory().unwrap();
-            let mut batch = Batch::new(&conn, script);
-            let mut expected = Vec::new();
-            while let Some(mut statement) = batch.next().unwrap() {
-                expected.push(statement.expanded_sql().unwrap());
-                let mut rows = statement.raw_query();
-                while rows.next().unwrap().is_some() {}
-            }
-            let conn = Connection::open_in_memory().unwrap();
-            let mut actual = Vec::new();
-            for part in statements(script) {
-                let mut statement = conn.prepare(part).unwrap();
-                actual.push(statement.expanded_sql().unwrap());
-                let mut rows = statement.raw_query();
-                while rows.next().unwrap().is_some() {}
-            }
-            assert_eq!(actual.len(), expected.len(), "{script}");
-            for (actual, expected) in actual.iter().zip(&expected) {
-                // SQLite includes the semicolon in the statement.
-                let same = |expected: &str| expected.trim() == actual.trim();
-                let stripped = expected.trim_end().strip_suffix(';');
-                assert!(same(expected) || stripped.is_some_and(same), "{actual:?}: {expected:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn unterminated_input_is_split_in_linear_time() {
-        for open in ["'", "\"", "[", "/* ", "-- ", "CREATE TRIGGER t BEGIN "] {
-            let script = format!("SELECT 1; SELECT 2 {open}{}", ";x".repeat(500_000));
-            let parts = statements(&script);
-            // A trigger body counts only if its statement starts with CREATE.
-            let split = open.starts_with("CREATE");
-            assert_eq!(parts.len(), if split { 500_002 } else { 2 }, "{open}");
-        }
-        let trigger = format!("CREATE TRIGGER t BEGIN {}", ";x".repeat(500_000));
-        assert_eq!(statements(&trigger).len(), 1);
-    }
 
     #[test]
     fn statements_are_classified_by_first_keywords() {
-        use StatementKind::{Begin, Commit, ForeignKeys, Read, Rollback, Write};
-        let (read, unsure) = (Read { may_write: false }, Read { may_write: true });
+        use StatementKind::*;
         let cases = [
             ("BEGIN", Begin(BeginMode::Deferred)),
             (" begin -- now\n deferred transaction;", Begin(BeginMode::Deferred)),
@@ -299,41 +231,77 @@ mod tests {
             ("BEGIN EXCLUSIVE TRANSACTION", Begin(BeginMode::Immediate)),
             ("BEGIN TRANSACTION READONLY", Begin(BeginMode::ReadOnly)),
             ("BEGIN READONLY", Begin(BeginMode::ReadOnly)),
-            ("BEGIN SOMETHING", Write),
-            ("BEGIN (1)", Write),
+            ("BEGIN SOMETHING", Other),
+            ("BEGIN (1)", Other),
             ("COMMIT", Commit),
             ("END TRANSACTION;", Commit),
-            ("END x", Write),
+            ("END x", Other),
             ("ROLLBACK", Rollback),
-            ("ROLLBACK TO a", Write),
-            ("ROLLBACK TRANSACTION TO a", Write),
-            ("SAVEPOINT a", Write),
-            (";; /* a */ SELECT 1", read),
-            ("\u{feff}select(1)", read),
-            ("VALUES (1)", read),
-            ("EXPLAIN DELETE FROM t", read),
-            ("DESCRIBE DELETE FROM t", read),
-            ("WITH x AS (SELECT 1) INSERT INTO t SELECT * FROM x", unsure),
-            ("PRAGMA user_version = 3", unsure),
+            ("ROLLBACK TO a", Savepoint),
+            ("ROLLBACK TRANSACTION TO a", Savepoint),
+            ("SAVEPOINT a", Savepoint),
+            (";; /* a */ SELECT 1", Query),
+            ("\u{feff}select(1)", Query),
+            ("VALUES (1)", Query),
+            ("EXPLAIN DELETE FROM t", Query),
+            ("DESCRIBE DELETE FROM t", Other),
+            ("WITH x AS (SELECT 1) INSERT INTO t SELECT * FROM x", With),
+            ("PRAGMA user_version = 3", Pragma),
             ("PRAGMA foreign_keys", ForeignKeys(None)),
             ("PRAGMA foreign_keys=off", ForeignKeys(Some(false))),
             ("pragma main.foreign_keys ( 'yes' ) ;", ForeignKeys(Some(true))),
             ("PRAGMA foreign_keys = 1", ForeignKeys(Some(true))),
             ("PRAGMA foreign_keys = 0", ForeignKeys(Some(false))),
-            ("PRAGMA foreign_keys = ", unsure),
+            ("PRAGMA foreign_keys = ", Pragma),
             ("PRAGMA foreign_keys = [on]", ForeignKeys(Some(true))),
             // Unterminated quotes are left for SQLite to reject.
-            ("PRAGMA foreign_keys='é", unsure),
-            ("PRAGMA foreign_keys='", unsure),
-            ("PRAGMA foreign_keys=[on", unsure),
-            ("PRAGMA foreign_key_list(t)", unsure),
-            ("INSERT INTO t VALUES (1)", Write),
-            ("'BEGIN'", Write),
-            ("", Write),
-            ("(", Write),
+            ("PRAGMA foreign_keys='é", Pragma),
+            ("PRAGMA foreign_keys='", Pragma),
+            ("PRAGMA foreign_keys=[on", Pragma),
+            ("PRAGMA foreign_key_list(t)", Pragma),
+            ("INSERT INTO t VALUES (1)", Dml),
+            ("drop table t", Ddl),
+            ("ANALYZE", Analyze),
+            ("VACUUM;", Vacuum),
+            ("'BEGIN'", Other),
+            ("", Other),
+            ("(", Other),
         ];
         for (sql, expected) in cases {
-            assert_eq!(kind(sql), expected, "{sql}");
+            assert_eq!(StatementKind::of(sql), expected, "{sql}");
         }
+    }
+
+    #[test]
+    fn savepoint_statements_are_parsed() {
+        use SavepointCommand::{Release, RollbackTo, Set};
+        type Constructor = fn(String) -> SavepointCommand;
+        let cases: [(&str, Option<Constructor>); 20] = [
+            ("SAVEPOINT a", Some(Set)),
+            (" savepoint -- one\n a;", Some(Set)),
+            ("SAVEPOINT \"a\"", Some(Set)),
+            ("SAVEPOINT 'a' /* two */ ;", Some(Set)),
+            ("RELEASE a", Some(Release)),
+            ("release savepoint [a]", Some(Release)),
+            ("RELEASE SAVEPOINT `a`;", Some(Release)),
+            ("ROLLBACK TO a", Some(RollbackTo)),
+            ("ROLLBACK TO SAVEPOINT a", Some(RollbackTo)),
+            ("rollback transaction to a;", Some(RollbackTo)),
+            ("ROLLBACK TRANSACTION TO SAVEPOINT a", Some(RollbackTo)),
+            ("ROLLBACK", None),
+            ("ROLLBACK TRANSACTION", None),
+            ("ROLLBACK a", None),
+            ("SAVEPOINT", None),
+            ("SAVEPOINT a b", None),
+            ("SAVEPOINT 'a", None),
+            ("RELEASE a, b", None),
+            ("SELECT 1", None),
+            ("", None),
+        ];
+        for (sql, expected) in cases {
+            let expected = expected.map(|command| command("a".to_owned()));
+            assert_eq!(SavepointCommand::parse(sql), expected, "{sql}");
+        }
+        assert_eq!(SavepointCommand::parse("SAVEPOINT \"a\"\"b\""), Some(Set("a\"b".to_owned())));
     }
 }

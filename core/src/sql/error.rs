@@ -238,7 +238,7 @@ pub enum RequestError {
     #[error("the request repeats or skips a step of its transaction, and was not run")]
     OutOfOrder,
     /// Not run: the request exceeds the size that this hop accepts.
-    #[error("request is longer than {max} bytes; split it")]
+    #[error("request is longer than {max} bytes; split it or raise --max-request-size")]
     TooLarge {
         /// The limit in bytes.
         max: usize,

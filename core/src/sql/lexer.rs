@@ -275,3 +275,44 @@ pub fn lexemes(sql: &str) -> Vec<Lexeme<'_>> {
     }
     lexemes
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_are_split_between_statements() {
+        assert!(statements("").is_empty());
+        assert!(statements(" ; ;; -- nothing\n /* nothing ; */ ;").is_empty());
+        let parts = [
+            "SELECT ';', \";\" AS [a;b], 'it''s;' /* ; */ -- ;\n",
+            "INSERT INTO größe VALUES ('ü;', 'BEGIN;')",
+            "CREATE TRIGGER tr AFTER INSERT ON t BEGIN\n\
+               INSERT INTO log VALUES (CASE WHEN new.a THEN 1 ELSE 2 END);\n\
+               DELETE FROM log WHERE b = 7; -- END;\n\
+             END",
+            "CREATE TEMP TRIGGER IF NOT EXISTS tr DELETE ON t BEGIN SELECT 1; SELECT 'END'; END ",
+            "EXPLAIN CREATE TRIGGER tr DELETE ON t BEGIN SELECT 1; END",
+            "CREATE TABLE \"end\" (a)",
+            "CREATE VIEW [trigger] AS SELECT 1",
+            "BEGIN",
+            "EXPLAIN QUERY PLAN SELECT `a;` FROM (SELECT 1 AS `a;`)",
+        ];
+        for end in ["", ";", "; -- the end;"] {
+            assert_eq!(statements(&(parts.join(";") + end)), parts);
+        }
+    }
+
+    #[test]
+    fn unterminated_input_is_split_in_linear_time() {
+        for open in ["'", "\"", "[", "/* ", "-- ", "CREATE TRIGGER t BEGIN "] {
+            let script = format!("SELECT 1; SELECT 2 {open}{}", ";x".repeat(500_000));
+            let parts = statements(&script);
+            // A trigger body counts only if its statement starts with CREATE.
+            let split = open.starts_with("CREATE");
+            assert_eq!(parts.len(), if split { 500_002 } else { 2 }, "{open}");
+        }
+        let trigger = format!("CREATE TRIGGER t BEGIN {}", ";x".repeat(500_000));
+        assert_eq!(statements(&trigger).len(), 1);
+    }
+}

@@ -48,8 +48,7 @@ impl Reassembly {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sql::Reply;
-    use crate::sql::{Position, Rows, Value};
+    use crate::sql::{Position, Reply, Rows, Value};
     use crate::wire::decode_packet;
 
     #[test]
@@ -58,7 +57,7 @@ mod tests {
         for length in 1980..2000 {
             let rows = Rows { rows: vec![vec![Value::Blob(vec![7; length])]], ..Rows::default() };
             let reply = Reply::Done { at: Position::default(), rows: vec![rows] };
-            let sent = Packet::SqlReply { id: 1, reply };
+            let sent = Packet::SqlReply { id: 1, response: reply.into() };
             let received = split(encode_packet(&sent).into(), 1000).filter_map(|fragment| {
                 let Ok(Packet::Fragment { last, bytes }) = decode_packet(&fragment) else {
                     panic!("not a fragment");

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::client::{
-    Client as Machine, ClientResponse, ClientResult, ConnectionId, Event, Input, Layout, Output,
-    Request, RequestKind, TicketId, ToClient, ToServer,
+    Client as Machine, ConnectionId, Event, Input, Layout, Output, TicketId, ToClient, ToServer,
 };
-use quorate_core::sql::{Transaction, TransactionId};
+use quorate_core::sql::{Request, Response};
 use quorate_core::transfer::{CopyReport, CopyState};
 use quorate_core::{LogId, NodeId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -21,7 +20,7 @@ use super::connection::{self, CONNECTION_EVENTS_MAX, ConnectSettings, Connection
 /// A request from the application to the driver.
 #[derive(Debug)]
 pub(super) enum DriverRequest {
-    Request(Box<Request>, oneshot::Sender<ClientResult>),
+    Request(Box<Request>, oneshot::Sender<Response>),
     /// A request whose response is discarded.
     Detached(Box<Request>),
 }
@@ -91,10 +90,6 @@ impl ClusterView {
 /// Maximum number of addresses for which a connection error is kept.
 const CONNECTION_ERRORS_MAX: usize = 64;
 
-/// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
-/// anyway.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Requests whose callers stopped waiting are purged once per this many requests.
 const PURGE_INTERVAL_REQUESTS: u64 = 64;
 
@@ -148,14 +143,6 @@ impl SeedResolver {
     }
 }
 
-/// The caller of a request that is in flight.
-struct PendingRequest {
-    answer: oneshot::Sender<ClientResult>,
-    /// The database and shard, if the request begins a transaction. The transaction is rolled back
-    /// if the caller is gone when the response arrives.
-    begin_target: Option<(String, Option<String>)>,
-}
-
 pub(super) struct Driver {
     machine: Machine,
     started_at: Instant,
@@ -165,7 +152,7 @@ pub(super) struct Driver {
     events: mpsc::Receiver<ConnectionEvent>,
     event_sender: mpsc::Sender<ConnectionEvent>,
     connections: BTreeMap<ConnectionId, Connection>,
-    pending: BTreeMap<TicketId, PendingRequest>,
+    pending: BTreeMap<TicketId, oneshot::Sender<Response>>,
     last_ticket: u64,
     view: watch::Sender<ClusterView>,
 }
@@ -236,9 +223,7 @@ impl Driver {
         let ticket = TicketId(self.last_ticket);
         let request = match request {
             DriverRequest::Request(request, answer) => {
-                let begin_target = (request.kind == RequestKind::Begin)
-                    .then(|| (request.database.clone(), request.shard.clone()));
-                self.pending.insert(ticket, PendingRequest { answer, begin_target });
+                self.pending.insert(ticket, answer);
                 request
             }
             DriverRequest::Detached(request) => request,
@@ -249,23 +234,10 @@ impl Driver {
         }
     }
 
-    /// Rolls back a transaction whose caller stopped waiting before it was opened.
-    fn roll_back_unclaimed(
-        &mut self,
-        target: Option<(String, Option<String>)>,
-        transaction_id: TransactionId,
-    ) {
-        let Some((database, shard)) = target else { return };
-        let (transaction, kind) = (Transaction::default(), RequestKind::Abandon(transaction_id));
-        let timeout = ROLLBACK_TIMEOUT;
-        let request = Request { database, shard, transaction, kind, timeout };
-        self.on_request(DriverRequest::Detached(Box::new(request)));
-    }
-
     /// Forgets the requests whose callers have stopped waiting.
     fn purge_abandoned(&mut self) {
         let abandoned: Vec<TicketId> =
-            self.pending.iter().filter(|(_, w)| w.answer.is_closed()).map(|(t, _)| *t).collect();
+            self.pending.iter().filter(|(_, w)| w.is_closed()).map(|(t, _)| *t).collect();
         for ticket in abandoned {
             self.pending.remove(&ticket);
             self.handle(Input::Cancel(ticket));
@@ -330,11 +302,8 @@ impl Driver {
                     }
                 }
                 Output::Completed(ticket, answer) => {
-                    let Some(pending) = self.pending.remove(&ticket) else { continue };
-                    if let Err(Ok(ClientResponse { transaction: Some(transaction_id), .. })) =
-                        pending.answer.send(answer)
-                    {
-                        self.roll_back_unclaimed(pending.begin_target, transaction_id);
+                    if let Some(caller) = self.pending.remove(&ticket) {
+                        _ = caller.send(answer);
                     }
                 }
                 Output::Event(event) => self.view.send_modify(|view| match event {

@@ -130,7 +130,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::client::{Client as Machine, ClientConfig, ClientError, Request};
+use quorate_core::client::{Client as Machine, ClientConfig};
+use quorate_core::sql::{Consistency, Request, Rows as RawRows};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -138,13 +139,14 @@ use tokio::time::Instant;
 
 pub use driver::{ClusterView, IncompleteCopy};
 pub use params::{Params, ToValue};
-pub use quorate_core::client::{ClientResponse, Layout, ReadConsistency, RequestKind, Strategy};
+pub use quorate_core::client::{Layout, Strategy};
 pub use quorate_core::sql::{ConsistencyToken, RequestError};
+pub use quorate_core::sql::{Op, Reply, Response};
 pub use quorate_core::sql::{Position, SqlError, SqlErrorKind, Statement, Value};
 pub use quorate_core::transfer::{CopyProgress, CopyState};
 pub use row_stream::RowStream;
 pub use rows::{ColumnError, ColumnIndex, FromRow, FromValue, Row, Rows};
-pub use transaction::Transaction;
+pub use transaction::{Transaction, transaction_key};
 
 use connection::ConnectSettings;
 use driver::{Driver, DriverRequest, SeedResolver};
@@ -156,6 +158,33 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 const REQUEST_OVERHEAD_BYTES: usize = 4096;
 /// Capacity of the request channel to the driver. Further callers wait.
 const QUEUED_REQUESTS_MAX: usize = 256;
+
+/// The consistency level of a client's reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReadConsistency {
+    /// Reflects this client's earlier reads and writes, and on a healthy cluster those of all others.
+    /// If the database's `readQuorum` is above 1, the read is linearizable.
+    #[default]
+    Session,
+    /// Reads the queried copy as it is, which may be stale.
+    Local,
+    /// Reflects every write that was acknowledged to any client before the read began.
+    Linearizable,
+    /// Like [`ReadConsistency::Session`], and at least the position in the token. Used when the
+    /// caller obtained the token through another client.
+    Since(ConsistencyToken),
+}
+
+impl From<ReadConsistency> for Consistency {
+    fn from(level: ReadConsistency) -> Self {
+        match level {
+            ReadConsistency::Session => Self::AsConfigured,
+            ReadConsistency::Local => Self::Local,
+            ReadConsistency::Linearizable => Self::Linearizable,
+            ReadConsistency::Since(token) => Self::Since(token),
+        }
+    }
+}
 
 /// Connection options for a [`Client`].
 #[derive(Clone, PartialEq, Debug)]
@@ -292,14 +321,9 @@ pub enum Error {
         /// The error of the last attempt.
         last_error: String,
     },
-    /// Too many requests are in flight. This one was not sent.
-    #[error("too many requests in flight; this request was not sent, retry later")]
-    Busy,
-    /// The statements and parameters exceed the request size limit. The request was not sent.
-    #[error("request too large: {bytes} bytes, limit is {max}; split it into smaller requests")]
+    /// The statements and parameters exceed the request size limit. The request was not run.
+    #[error("request too large: the limit is {max} bytes; split it into smaller requests")]
     TooLarge {
-        /// The size of the request in bytes.
-        bytes: usize,
         /// The limit in bytes.
         max: usize,
     },
@@ -315,21 +339,18 @@ pub enum Error {
     /// One row was expected, but the query returned this many.
     #[error("expected one row, but the query returned {0}")]
     NotOneRow(usize),
-    /// The Tokio runtime on which the client was created has shut down.
-    #[error("the client is closed because its Tokio runtime has shut down")]
-    Closed,
 }
 
-impl From<ClientError> for Error {
-    fn from(error: ClientError) -> Self {
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Self {
         match error {
-            ClientError::Shard(RequestError::Sql(error)) => Self::Sql(error),
-            ClientError::Shard(error) => Self::Shard(error),
-            ClientError::TimedOut { last: last_error } => Self::TimedOut { last_error },
-            ClientError::OutcomeUnknown { last: last_error } => Self::OutcomeUnknown { last_error },
-            ClientError::Busy => Self::Busy,
-            ClientError::Refused(reason) => Self::Refused(reason),
-            ClientError::Denied(reason) => Self::PermissionDenied(reason),
+            RequestError::Sql(error) => Self::Sql(error),
+            RequestError::GaveUp(last_error) => Self::TimedOut { last_error },
+            RequestError::Unconfirmed(last_error) => Self::OutcomeUnknown { last_error },
+            RequestError::TooLarge { max } => Self::TooLarge { max },
+            RequestError::Unauthenticated(reason) => Self::Refused(reason),
+            RequestError::Denied(reason) => Self::PermissionDenied(reason),
+            other => Self::Shard(other),
         }
     }
 }
@@ -513,8 +534,7 @@ impl Client {
     /// See [`enum@Error`].
     pub async fn query(&self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statements = vec![params.statement(sql)];
-        let response = self.call(statements, RequestKind::Read(self.read_consistency)).await?;
-        Ok(first_result(response.rows))
+        Ok(first_result(self.run(statements, Op::Read(self.read_consistency.into())).await?.1))
     }
 
     /// Runs a read-only statement and converts each row to `T`, usually a tuple.
@@ -551,25 +571,28 @@ impl Client {
     /// # Errors
     /// See [`enum@Error`].
     pub async fn execute(&self, sql: &str, params: impl Params) -> Result<WriteResult, Error> {
-        let response = self.call(vec![params.statement(sql)], RequestKind::Write).await?;
-        Ok(WriteResult { lsn: response.position.index.0, rows: first_result(response.rows) })
+        let (position, rows) = self.run(vec![params.statement(sql)], Op::Write).await?;
+        Ok(WriteResult { lsn: position.index.0, rows: first_result(rows) })
     }
 
-    /// Sends `statements` as one request of the given `kind`: a read of one consistent state, an
-    /// exactly-once write, or a step of an interactive transaction. Returns the log position and
-    /// the result of each statement.
-    ///
-    /// This low-level call is meant for proxies. The client does not roll back a transaction begun
-    /// this way: the caller must end it, or it stays open until the owner's timeout aborts it.
+    /// Sends `statements` as one request, such as a read of one consistent state. Returns the log
+    /// position and all rows of each statement.
     ///
     /// # Errors
     /// See [`enum@Error`]. The statements are never applied partially.
     pub async fn run(
         &self,
         statements: Vec<Statement>,
-        kind: RequestKind,
-    ) -> Result<ClientResponse, Error> {
-        self.call(statements, kind).await
+        op: Op,
+    ) -> Result<(Position, Vec<RawRows>), Error> {
+        let may_commit = op.may_commit();
+        let reply = self.send_spooling(statements, op).await;
+        let at = reply.applied_at().unwrap_or_default();
+        match self.fetch_spooled(reply.into_rows()?).await {
+            // The error must not suggest that the write can be retried.
+            Err(_) if may_commit => Err(RequestError::AlreadyDone { at }.into()),
+            fetched => Ok((at, fetched?)),
+        }
     }
 
     /// Starts a batch of statements that are applied atomically.
@@ -606,50 +629,45 @@ impl Client {
         Arc::clone(&self.view.borrow().layout)
     }
 
-    fn build_request(&self, statements: Vec<Statement>, kind: RequestKind) -> Request {
-        Request {
-            database: self.database.as_ref().to_owned(),
-            shard: self.shard.as_deref().map(str::to_owned),
-            transaction: quorate_core::sql::Transaction::new(statements),
-            kind,
-            timeout: self.timeout,
-        }
+    fn build_request(&self, op: Op, transaction: quorate_core::sql::Transaction) -> Box<Request> {
+        let (database, shard) =
+            (self.database.as_ref().to_owned(), self.shard.as_deref().map(str::to_owned));
+        Box::new(Request { database, shard, op, transaction, timeout: self.timeout })
     }
 
-    /// Sends a request without waiting for the response. The request is dropped if the queue is
-    /// full.
-    fn send_detached(&self, statements: Vec<Statement>, kind: RequestKind) {
-        let request = Box::new(self.build_request(statements, kind));
-        let _ = self.requests.try_send(DriverRequest::Detached(request));
+    /// Sends a request without statements, and does not wait for the response. The request is
+    /// dropped if the queue is full.
+    fn send_detached(&self, op: Op) {
+        let _ = self
+            .requests
+            .try_send(DriverRequest::Detached(self.build_request(op, Default::default())));
     }
 
-    /// Like [`Client::run`], but leaves large results to the caller; see [`spool`].
+    /// Sends any request, with retries and failover, and returns its response as it is.
     ///
-    /// # Errors
-    /// See [`enum@Error`].
-    pub async fn run_raw(
-        &self,
-        statements: Vec<Statement>,
-        kind: RequestKind,
-    ) -> Result<ClientResponse, Error> {
-        let request = self.build_request(statements, kind);
-        let bytes = encoded_len(&request.transaction);
+    /// This low-level call is meant for proxies. The caller reads spooled results (see [`spool`]),
+    /// and ends the transactions that it begins.
+    pub async fn send(&self, op: Op, transaction: quorate_core::sql::Transaction) -> Response {
         let max = wire::REQUEST_BYTES_MAX - REQUEST_OVERHEAD_BYTES;
-        if bytes > max {
-            return Err(Error::TooLarge { bytes, max });
+        if encoded_len(&transaction) > max {
+            return RequestError::TooLarge { max }.into();
         }
+        let closed = || "the client's Tokio runtime has shut down".to_owned();
+        let unanswered =
+            if op.may_commit() { RequestError::Unconfirmed } else { RequestError::GaveUp };
         let (answer, response) = oneshot::channel();
-        let request = DriverRequest::Request(Box::new(request), answer);
-        self.requests.send(request).await.map_err(|_| Error::Closed)?;
-        let answer = response.await.map_err(|_| Error::Closed)?;
-        answer.map_err(|error| match error {
-            ClientError::TimedOut { last: last_error } => {
-                let problems = self.view.borrow().connection_errors();
-                let separator = if problems.is_empty() { "" } else { "; " };
-                Error::TimedOut { last_error: format!("{last_error}{separator}{problems}") }
+        let request = DriverRequest::Request(self.build_request(op, transaction), answer);
+        if self.requests.send(request).await.is_err() {
+            return RequestError::GaveUp(closed()).into();
+        }
+        let mut response = response.await.unwrap_or_else(|_| unanswered(closed()).into());
+        if let Reply::Failed(RequestError::GaveUp(last)) = &mut response.reply {
+            let problems = self.view.borrow().connection_errors();
+            if !problems.is_empty() {
+                *last = format!("{last}; {problems}");
             }
-            other => other.into(),
-        })
+        }
+        response
     }
 }
 
@@ -681,12 +699,12 @@ impl Batch {
     /// # Errors
     /// See [`enum@Error`]. The batch is never applied partially.
     pub async fn run_with_position(self) -> Result<(Position, Vec<Rows>), Error> {
-        let response = self.client.call(self.statements, RequestKind::Write).await?;
-        Ok((response.position, response.rows.into_iter().map(Rows::from_raw).collect()))
+        let (position, rows) = self.client.run(self.statements, Op::Write).await?;
+        Ok((position, rows.into_iter().map(Rows::from_raw).collect()))
     }
 }
 
-fn first_result(rows: Vec<quorate_core::sql::Rows>) -> Rows {
+fn first_result(rows: Vec<RawRows>) -> Rows {
     Rows::from_raw(rows.into_iter().next().unwrap_or_default())
 }
 

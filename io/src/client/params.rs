@@ -69,7 +69,7 @@ impl Params for Vec<Value> {
 impl Params for &[(&str, &dyn ToValue)] {
     fn statement(self, sql: &str) -> Statement {
         let named = self.iter().map(|(name, value)| ((*name).to_owned(), value.to_value()));
-        Statement { sql: sql.to_owned(), args: Vec::new(), named: named.collect() }
+        Statement { sql: sql.to_owned(), named: named.collect(), ..Statement::default() }
     }
 }
 

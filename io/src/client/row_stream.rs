@@ -3,17 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::spool::{SpoolId, SpooledRows, allow_spooling};
-use quorate_core::sql::{Column, Rows as RawRows};
+use quorate_core::spool::INLINE_BYTES;
+use quorate_core::sql::{Column, Rows as RawRows, SpoolId, SpooledRows, Transaction};
 
 use super::spool::{IncompleteResult, SpoolLease, SpoolReader};
-use super::{
-    Client, ClientResponse, Error, Params, ReadConsistency, RequestError, RequestKind, Row,
-    Statement, Value,
-};
-
-/// The most bytes of rows in the first response. The rest is fetched page by page.
-const INLINE_BYTES: usize = 4 * 1024 * 1024;
+use super::{Client, Error, Op, Params, Reply, RequestError, Row, Statement, Value};
 
 /// The rows of one statement, which are fetched as they are read. Memory use does not depend on
 /// their number.
@@ -113,66 +107,49 @@ impl Client {
     /// # Errors
     /// See [`enum@Error`].
     pub async fn query_stream(&self, sql: &str, params: impl Params) -> Result<RowStream, Error> {
-        self.stream(params.statement(sql), RequestKind::Read(self.read_consistency)).await
+        let op = Op::Read(self.read_consistency.into());
+        Ok(self.row_stream(self.send_spooling(vec![params.statement(sql)], op).await.into_rows()?))
     }
 
-    pub(super) async fn stream(
-        &self,
-        statement: Statement,
-        kind: RequestKind,
-    ) -> Result<RowStream, Error> {
-        let mut statements = vec![statement];
-        allow_spooling(&mut statements, INLINE_BYTES);
-        let response = self.run_raw(statements, kind).await?;
-        let result = response.rows.into_iter().next().unwrap_or_default();
-        let source = match SpooledRows::of(&result) {
-            Some(rows) => RowSource::Spooled(RowAssembler::new(&self.lease(rows.id), rows)),
+    /// Sends a request whose results may be spooled.
+    pub(super) async fn send_spooling(&self, statements: Vec<Statement>, op: Op) -> Reply {
+        let mut transaction = Transaction::new(statements);
+        transaction.inline_bytes = Some(INLINE_BYTES);
+        self.send(op, transaction).await.reply
+    }
+
+    /// Streams the first of `results`.
+    pub(super) fn row_stream(&self, results: Vec<RawRows>) -> RowStream {
+        let result = results.into_iter().next().unwrap_or_default();
+        let source = match result.spooled {
+            Some(rows) => RowSource::Spooled(RowAssembler::new(&self.lease(rows.id), *rows)),
             None => RowSource::Inline(result.rows.into_iter()),
         };
-        Ok(RowStream { columns: result.columns.into(), source })
-    }
-
-    /// Sends a request and fetches all rows of its results.
-    pub(super) async fn call(
-        &self,
-        mut statements: Vec<Statement>,
-        kind: RequestKind,
-    ) -> Result<ClientResponse, Error> {
-        allow_spooling(&mut statements, INLINE_BYTES);
-        let mut response = self.run_raw(statements, kind).await?;
-        match self.fetch_spooled(&mut response.rows).await {
-            Ok(()) => Ok(response),
-            // The error must not suggest that the write can be retried.
-            Err(_) if kind == RequestKind::Write => {
-                Err(Error::Shard(RequestError::AlreadyDone { at: response.position }))
-            }
-            Err(error) => Err(unavailable(&error)),
-        }
+        RowStream { columns: result.columns.into(), source }
     }
 
     /// Replaces each handle in `results` with its rows.
-    async fn fetch_spooled(&self, results: &mut [RawRows]) -> Result<(), IncompleteResult> {
+    pub(super) async fn fetch_spooled(
+        &self,
+        mut results: Vec<RawRows>,
+    ) -> Result<Vec<RawRows>, Error> {
         let mut leases = BTreeMap::new();
-        for result in results {
-            let Some(handle) = SpooledRows::of(result) else { continue };
+        for result in &mut results {
+            let Some(handle) = result.spooled.take() else { continue };
             let lease = leases.entry(handle.id).or_insert_with(|| self.lease(handle.id));
-            let mut rows = RowAssembler::new(lease, handle);
-            result.rows.clear();
-            while let Some(row) = rows.next().await? {
+            let mut rows = RowAssembler::new(lease, *handle);
+            while let Some(row) = rows.next().await.map_err(|error| unavailable(&error))? {
                 result.rows.push(row);
             }
         }
-        Ok(())
+        Ok(results)
     }
 
     fn lease(&self, id: SpoolId) -> SpoolLease {
         let client = self.clone();
-        SpoolLease::new(id, move |marker| {
-            let (client, kind) = (client.clone(), RequestKind::Read(ReadConsistency::Local));
-            async move {
-                let response = client.run_raw(vec![marker], kind).await;
-                response.map(|response| response.rows).map_err(|error| error.to_string())
-            }
+        SpoolLease::new(id, move |op| {
+            let client = client.clone();
+            async move { client.send(op, Transaction::default()).await }
         })
     }
 }

@@ -149,7 +149,7 @@ pub struct Rows {
 
 impl Rows {
     pub(super) fn from_raw(raw: Raw) -> Self {
-        let Raw { columns, rows, affected: rows_affected, last_insert_rowid } = raw;
+        let Raw { columns, rows, affected: rows_affected, last_insert_rowid, .. } = raw;
         let columns: Arc<[Column]> = columns.into();
         let row = |values| Row { columns: Arc::clone(&columns), values };
         let rows = rows.into_iter().map(row).collect();

@@ -7,11 +7,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use quorate_core::spool::{
-    Cell, CellDecoder, IDLE_TIMEOUT, MalformedCell, SpoolId, SpoolOperation, SpoolRequest,
-    SpooledRows,
-};
-use quorate_core::sql::{Rows, Statement};
+use quorate_core::spool::{Cell, CellDecoder, IDLE_TIMEOUT, MalformedCell};
+use quorate_core::sql::{Op, Reply, Response, SpoolId, SpoolOperation, SpoolRequest, SpooledRows};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
@@ -49,20 +46,22 @@ impl fmt::Debug for SpoolLease {
 }
 
 impl SpoolLease {
-    /// Takes responsibility for a spool. `read` sends one statement as a local read to the database
-    /// that produced it, and returns the results or an error message.
+    /// Takes responsibility for a spool. `send` sends a request to the database that produced it.
     ///
     /// # Panics
     /// If called outside a Tokio runtime.
-    pub fn new<F>(id: SpoolId, read: impl Fn(Statement) -> F + Send + Sync + 'static) -> Self
+    pub fn new<F>(id: SpoolId, send: impl Fn(Op) -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = Result<Vec<Rows>, String>> + Send + 'static,
+        F: Future<Output = Response> + Send + 'static,
     {
         let transport: Arc<Transport> = Arc::new(move |operation| {
-            let results = read(SpoolRequest { id, operation }.marker());
+            let response = send(Op::Spool(SpoolRequest { id, operation }));
             Box::pin(async move {
-                let page = SpoolRequest::page(results.await.map_err(IncompleteResult)?);
-                Ok(page.ok_or(MalformedCell)?)
+                match response.await.reply {
+                    Reply::Page(page) => Ok(page),
+                    Reply::Failed(error) => Err(IncompleteResult(error.to_string())),
+                    _ => Err(MalformedCell.into()),
+                }
             })
         });
         let (alive, mut dropped) = oneshot::channel();

@@ -1,9 +1,36 @@
 //! Interactive transactions.
 
-use quorate_core::client::{ClientResponse, RequestKind};
-use quorate_core::sql::{RequestError, Statement, TransactionId};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_core::sql::{
+    Loss, Op, Reply, RequestError, Rows as RawRows, Statement, StepCount, TransactionId,
+    TransactionKey, TransactionMode,
+};
 
 use super::{Client, Error, FromRow, Params, RowStream, Rows, WriteResult, first_result};
+
+/// Returns a key that no other transaction has, in this process or very likely in any other.
+#[must_use]
+pub fn transaction_key() -> TransactionKey {
+    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| {
+        // The standard library seeds each hasher from the operating system.
+        std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()).into()
+    });
+    TransactionKey(NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+/// Sends a request when it is dropped, unless that has been taken out.
+#[derive(Debug)]
+struct Cleanup(Client, Option<Op>);
+
+impl Drop for Cleanup {
+    fn drop(&mut self) {
+        if let Some(op) = self.1.take() {
+            self.0.send_detached(op);
+        }
+    }
+}
 
 /// An interactive transaction that is open on the shard's owner. Created by [`Client::begin`].
 /// Dropping it rolls it back.
@@ -11,23 +38,25 @@ use super::{Client, Error, FromRow, Params, RowStream, Rows, WriteResult, first_
 pub struct Transaction {
     client: Client,
     id: TransactionId,
-    state: State,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    Open,
-    /// A call is in flight, or it failed or was canceled with an unknown outcome.
-    InFlight,
-    Closed,
+    steps: StepCount,
+    /// False while a call is in flight, and after one has failed with an unknown outcome or was
+    /// canceled.
+    is_usable: bool,
+    rollback: Cleanup,
 }
 
 impl Transaction {
     pub(super) async fn begin(client: Client) -> Result<Self, Error> {
-        let response = client.call(Vec::new(), RequestKind::Begin).await?;
-        let reason = "the server's response contains no transaction id".to_owned();
-        let id = response.transaction.ok_or(Error::OutcomeUnknown { last_error: reason })?;
-        Ok(Self { client, id, state: State::Open })
+        let key = transaction_key();
+        let mut rollback = Cleanup(client.clone(), Some(Op::Abandon(key)));
+        let reply =
+            client.send_spooling(Vec::new(), Op::Begin(key, TransactionMode::Immediate)).await;
+        let Reply::Began { transaction: id, .. } = reply else {
+            rollback.1 = None;
+            return Err(reply.into_rows().err().unwrap_or(RequestError::OutcomeUnknown).into());
+        };
+        rollback.1 = Some(Op::Rollback(id));
+        Ok(Self { client, id, steps: 0, is_usable: true, rollback })
     }
 
     /// Runs a statement in the transaction. It sees the transaction's earlier changes.
@@ -36,11 +65,8 @@ impl Transaction {
     /// See [`enum@Error`]. The transaction remains open after [`Error::Sql`] and
     /// [`Error::TimedOut`]. After [`RequestError::TransactionLost`] it has been rolled back.
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Rows, Error> {
-        let statement = params.statement(sql);
-        self.start_call()?;
-        let answer = self.client.call(vec![statement], RequestKind::Step(self.id)).await;
-        self.end_call(&answer);
-        answer.map(|response| first_result(response.rows))
+        let results = self.step(params.statement(sql)).await?;
+        Ok(first_result(self.client.fetch_spooled(results).await?))
     }
 
     /// Like [`Transaction::query`], but fetches the rows as they are read. The stream stays
@@ -53,21 +79,20 @@ impl Transaction {
         sql: &str,
         params: impl Params,
     ) -> Result<RowStream, Error> {
-        let statement = params.statement(sql);
-        self.start_call()?;
-        let answer = self.client.stream(statement, RequestKind::Step(self.id)).await;
-        self.end_call(&answer);
-        answer
+        let results = self.step(params.statement(sql)).await?;
+        Ok(self.client.row_stream(results))
     }
 
-    fn end_call<T>(&mut self, answer: &Result<T, Error>) {
-        self.state = match answer {
-            Ok(_) | Err(Error::Sql(_) | Error::TimedOut { .. } | Error::TooLarge { .. }) => {
-                State::Open
-            }
-            Err(Error::Shard(RequestError::TransactionLost { .. })) => State::Closed,
-            Err(_) => State::InFlight,
-        };
+    async fn step(&mut self, statement: Statement) -> Result<Vec<RawRows>, Error> {
+        self.start_call()?;
+        let reply = self.client.send_spooling(vec![statement], Op::Step(self.id, self.steps)).await;
+        self.steps += u64::from(reply.completes_step());
+        self.is_usable = reply.completes_step()
+            || matches!(
+                reply.error(),
+                Some(RequestError::GaveUp(_) | RequestError::TooLarge { .. })
+            );
+        Ok(reply.into_rows()?)
     }
 
     /// Runs a statement that may write. The result contains the returned rows and the number of
@@ -123,9 +148,9 @@ impl Transaction {
     /// or [`RequestError::AlreadyDone`]. After any other error it was rolled back.
     pub async fn commit(mut self) -> Result<WriteResult, Error> {
         self.start_call()?;
-        let ClientResponse { position, rows, .. } =
-            self.client.call(Vec::new(), RequestKind::Finish(self.id)).await?;
-        self.state = State::Closed;
+        let (position, rows) =
+            self.client.run(Vec::new(), Op::Commit(self.id, self.steps, None)).await?;
+        self.rollback.1 = None;
         Ok(WriteResult { lsn: position.index.0, rows: first_result(rows) })
     }
 
@@ -135,28 +160,16 @@ impl Transaction {
     /// [`enum@Error`] if no server was reached in time. The owner then aborts the transaction after
     /// its own timeout.
     pub async fn rollback(mut self) -> Result<(), Error> {
-        if self.state == State::Closed {
-            return Ok(());
-        }
-        self.state = State::Closed;
-        self.client.call(Vec::new(), RequestKind::Abandon(self.id)).await.map(|_| ())
+        self.rollback.1 = None;
+        self.client.run(Vec::new(), Op::Rollback(self.id)).await.map(|_| ())
     }
 
     fn start_call(&mut self) -> Result<(), Error> {
-        if self.state != State::Open {
+        if !std::mem::take(&mut self.is_usable) {
             let reason = "an earlier call in the transaction failed or was canceled before its \
                           response arrived";
-            return Err(Error::Shard(RequestError::TransactionLost { reason: reason.to_owned() }));
+            return Err(RequestError::lost(Loss::aborted(reason)).into());
         }
-        self.state = State::InFlight;
         Ok(())
-    }
-}
-
-impl Drop for Transaction {
-    fn drop(&mut self) {
-        if self.state != State::Closed {
-            self.client.send_detached(Vec::<Statement>::new(), RequestKind::Abandon(self.id));
-        }
     }
 }

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_core::client::{ReadConsistency, Strategy};
+use quorate_core::client::Strategy;
 
 use super::wire::PORT;
-use super::{ConnectError, Options};
+use super::{ConnectError, Options, ReadConsistency};
 
 /// A parsed connection URL.
 #[derive(Clone, PartialEq, Debug)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_core::configuration::Addresses;
 use quorate_core::shard::{self, EngineResponse};
 use quorate_core::space::DiskSpace;
-use quorate_core::sql::{Op, Outcome, SqlError, Request};
+use quorate_core::sql::{Outcome, Request, Response, SqlError};
 use quorate_core::{
     CommandId, Event, Generation, Input, LogId, Node, NodeId, Output, Reply, StopReason, Term, Time,
 };
@@ -21,7 +21,7 @@ use tracing::{info, warn};
 use super::disk::{self, DiskGauge};
 use super::engines::{Dispatch, Engines, TaggedResponse};
 use super::event_logger::EventLogger;
-use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, SqlResponse};
+use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError};
 use super::log_reader::EntryReader;
 use super::pool::{Job, WorkerPool};
 use super::transfers::Transfers;
@@ -31,10 +31,6 @@ use crate::log_store::{Completion, Store, StoreWaker};
 use crate::net::{NetEvent, NetNotice, Outbox, Transport};
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
-
-/// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
-/// anyway.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The driver of a running node, shared by the threads that deliver inputs.
 pub(super) struct SharedDriver {
@@ -59,7 +55,7 @@ struct Wakeups {
     outboxes: Vec<Outbox>,
     store: bool,
     jobs: Vec<Job>,
-    replies: Vec<(PendingSql, SqlResponse)>,
+    replies: Vec<(PendingSql, Response)>,
 }
 
 impl SharedDriver {
@@ -112,18 +108,8 @@ impl SharedDriver {
             store_waker.wake();
         }
         jobs.into_iter().for_each(|job| pool.submit(job));
-        for (PendingSql { reply_tx, begins, .. }, response) in replies {
-            // A transaction whose caller is gone would block all writes until it timed out.
-            if let Err(unclaimed) = reply_tx.send(response)
-                && let quorate_core::sql::Reply::Began { transaction } = unclaimed.reply
-                && let Some((database, shard)) = begins
-            {
-                let request = Request::abandon(transaction, database, shard, ROLLBACK_TIMEOUT);
-                self.with(|driver| {
-                    let id = driver.next_command_id();
-                    driver.deliver(Input::Sql { id, request });
-                });
-            }
+        for (pending, response) in replies {
+            _ = pending.reply_tx.send(response);
         }
     }
 
@@ -131,20 +117,18 @@ impl SharedDriver {
     pub(super) fn sql(
         &self,
         request: Request,
-        reply_tx: oneshot::Sender<SqlResponse>,
+        reply_tx: oneshot::Sender<Response>,
         on_progress: Option<ProgressListener>,
     ) {
-        let begins = matches!(request.kind, Op::Begin)
-            .then(|| (request.database.clone(), request.shard.clone()));
         self.with(|driver| {
             let id = driver.next_command_id();
-            driver.sql_replies.insert(id, PendingSql { reply_tx, on_progress, begins });
+            driver.sql_replies.insert(id, PendingSql { reply_tx, on_progress });
             driver.deliver(Input::Sql { id, request });
         });
     }
 
     pub(super) fn on_engine_response(&self, (log, epoch, answer): TaggedResponse) {
-        let ran_out = |outcome: &Outcome| outcome.as_ref().is_err_and(SqlError::is_disk_full);
+        let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
         let concerns_space = matches!(&answer, EngineResponse::Executed(executed)
             if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out));
         let space = concerns_space.then(|| self.disk.measure()).flatten();
@@ -203,10 +187,8 @@ pub(super) struct Driver {
 
 /// The caller of an SQL request that is in flight.
 pub(super) struct PendingSql {
-    reply_tx: oneshot::Sender<SqlResponse>,
+    reply_tx: oneshot::Sender<Response>,
     on_progress: Option<ProgressListener>,
-    /// The database and shard, if the request begins an interactive transaction.
-    begins: Option<(String, Option<String>)>,
 }
 
 /// The reply to an [`Output::Spool`].
@@ -378,9 +360,9 @@ impl Driver {
                         self.inputs.push_back(Input::CancelSql { id });
                     }
                 }
-                Output::SqlReply { id, reply, shard } => {
+                Output::SqlReply { id, response } => {
                     if let Some(pending) = self.sql_replies.remove(&id) {
-                        wakeups.replies.push((pending, SqlResponse { reply, shard }));
+                        wakeups.replies.push((pending, response));
                     }
                 }
                 Output::Engine { log, call } => {

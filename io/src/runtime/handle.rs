@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
 use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor};
-use quorate_core::sql::{Reply as SqlReply, ShardId, Request};
+use quorate_core::sql::{Request, Response};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
@@ -47,16 +47,6 @@ pub struct Layout {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("the node has stopped")]
 pub struct Stopped;
-
-/// The response to an SQL request.
-#[derive(Clone, PartialEq, Debug)]
-pub struct SqlResponse {
-    /// The outcome of the request.
-    pub reply: SqlReply,
-    /// The shard that handled the request. `None` if it reached no shard, or if the node has since
-    /// joined another cluster.
-    pub shard: Option<ShardId>,
-}
 
 /// Called whenever an SQL request makes progress. Returns false to cancel the request.
 pub(super) type ProgressListener = Box<dyn Fn() -> bool + Send + Sync>;
@@ -226,7 +216,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
-    pub async fn sql(&self, request: Request) -> Result<SqlResponse, Stopped> {
+    pub async fn sql(&self, request: Request) -> Result<Response, Stopped> {
         self.run_sql(request, None).await
     }
 
@@ -239,7 +229,7 @@ impl Handle {
         &self,
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<SqlResponse, Stopped> {
+    ) -> Result<Response, Stopped> {
         self.run_sql(request, Some(Box::new(on_progress))).await
     }
 
@@ -247,7 +237,7 @@ impl Handle {
         &self,
         request: Request,
         on_progress: Option<ProgressListener>,
-    ) -> Result<SqlResponse, Stopped> {
+    ) -> Result<Response, Stopped> {
         let mut driver = self.driver.borrow().clone();
         if driver.is_none() {
             // The node is starting, or is changing its identity.

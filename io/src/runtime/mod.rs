@@ -36,6 +36,6 @@ mod writer;
 
 pub use crate::spool::RESULT_BYTES_DEFAULT;
 pub use event_loop::{RunOutcome, Runtime, RuntimeConfig, RuntimeError};
-pub use handle::{Handle, Inbox, Layout, SnapshotError, SqlResponse, Stopped, channel};
+pub use handle::{Handle, Inbox, Layout, SnapshotError, Stopped, channel};
 pub use snapshot::Snapshot;
 pub use usage::{CopyUsage, Usage};

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use quorate_core::engine::SnapshotKey;
 use quorate_core::engine::{Fault, Reader as _, SqlLimits};
 use quorate_core::shard::RequestId;
-use quorate_core::snapshot_read::SnapshotKey;
 use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
 
 use super::activity::Worker;
@@ -293,5 +293,5 @@ fn verify_reported_corruption(
     })?;
     let message = format!("{cause}, but an integrity check found no corruption");
     let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
-    Ok((at, Err(error)))
+    Ok((at, Err(error).into()))
 }

@@ -207,12 +207,7 @@ impl Writer {
                 EngineResponse::Stepped(match engine.step(&statements) {
                     Err(Fault::Corrupt(cause)) if damage.is_clean() => {
                         let error = self.handle_corruption(position_before, cause)?;
-                        StepResult {
-                            rows: Vec::new(),
-                            error: Some(error),
-                            lost: true,
-                            changed: false,
-                        }
+                        StepResult { outcome: Err(error).into(), lost: true, changed: false }
                     }
                     stepped => stepped?,
                 })
@@ -367,5 +362,5 @@ impl Writer {
 
 /// The result of a single transaction that failed and has no effects.
 fn rejected(error: SqlError) -> ExecuteResult {
-    ExecuteResult::without_effects(vec![Err(error)])
+    ExecuteResult::without_effects(vec![Err(error).into()])
 }

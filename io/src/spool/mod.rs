@@ -16,10 +16,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_core::NodeId;
-use quorate_core::spool::{
-    Cell, IDLE_TIMEOUT, PAGE_BYTES, SpoolId, SpoolOperation, SpoolRequest, SpooledRows,
+use quorate_core::spool::{Cell, IDLE_TIMEOUT, PAGE_BYTES};
+use quorate_core::sql::{
+    Reply, RequestError, SpoolId, SpoolOperation, SpoolRequest, SpooledRows, SqlError, SqlErrorKind,
 };
-use quorate_core::sql::{Reply, RequestError, SqlError, SqlErrorKind};
 use rusqlite::ffi::{SQLITE_BUSY, SQLITE_FULL, SQLITE_IOERR};
 
 use crate::lock;
@@ -107,7 +107,7 @@ impl Spooler {
     /// Serves a request. Blocks on the disk.
     pub(crate) fn serve(&self, request: SpoolRequest) -> Reply {
         match self.page(request) {
-            Ok(page) => SpoolRequest::reply(page),
+            Ok(page) => Reply::Page(page),
             Err(error) => Reply::Failed(RequestError::Sql(error)),
         }
     }

@@ -61,7 +61,7 @@ impl SqliteEngine {
             Ok(()) => {}
             Err((ExecError::Sql(error), _)) if error.is_disk_full() => {
                 self.discard_transaction()?;
-                let outcomes = vec![Err(error); executed.outcomes.len().max(1)];
+                let outcomes = vec![Err(error).into(); executed.outcomes.len().max(1)];
                 return Ok(ExecuteResult::without_effects(outcomes));
             }
             Err((_, error)) => return Err(fault(error)),

@@ -68,7 +68,6 @@ mod execute;
 mod ffi;
 mod files;
 mod footprint;
-pub mod lexer;
 mod replicate;
 mod summary;
 #[cfg(test)]
@@ -104,7 +103,6 @@ pub(crate) use errors::{catch_panic, panic_to_fault};
 pub use execute::query::is_query;
 pub use execute::reader::SqliteReader;
 pub(crate) use execute::reader::check_copy_integrity;
-pub use execute::savepoints::SavepointCommand;
 #[cfg(test)]
 pub(crate) use execute::statement::PANIC_SQL;
 pub(crate) use execute::watch::StatementWatch;
@@ -386,11 +384,10 @@ impl SqliteEngine {
     fn conclude(
         &mut self,
         output: Result<BatchOutput, Fault>,
-        requests: &[Transaction],
         limits: &SqlLimits,
     ) -> Result<ExecuteResult, Fault> {
         let result = output.and_then(|output| {
-            let output = self.normalize(output, requests)?;
+            let output = self.normalize(output)?;
             let executed = self.publish(output, limits)?;
             let executed = self.with_footprint(executed, limits)?;
             self.state = EngineState::Open;
@@ -510,7 +507,7 @@ impl Engine for SqliteEngine {
         self.begin_footprint();
         self.fail_on_damage(|engine| {
             let output = engine.executor.execute_batch(batch, limits);
-            engine.conclude(output, batch, limits)
+            engine.conclude(output, limits)
         })
     }
 
@@ -550,7 +547,7 @@ impl Engine for SqliteEngine {
         let limits = interactive.limits;
         self.fail_on_damage(|engine| {
             let output = engine.executor.finish(interactive, engine.meta.foreign_keys);
-            engine.conclude(output, &[], &limits)
+            engine.conclude(output, &limits)
         })
     }
 

@@ -1,9 +1,8 @@
 //! Describes a request's SQL in a log line, without its values.
 
-use quorate_core::spool::split_hint;
 use quorate_core::sql::Transaction;
 
-use super::lexer::{Token, Tokens};
+use quorate_core::sql::lexer::{Token, Tokens};
 
 /// A summary has at most this many bytes of SQL.
 const SQL_BYTES_MAX: usize = 1000;
@@ -17,8 +16,8 @@ impl SqlSummary {
     #[must_use]
     pub fn of(transaction: &Transaction) -> Self {
         let mut remaining = SQL_BYTES_MAX;
-        let texts = transaction.statements().iter().map(|statement| split_hint(&statement.sql).1);
-        let prefixes = texts.filter(|sql| !is_marker(sql)).map_while(|sql| {
+        let texts = transaction.statements().iter().map(|statement| &statement.sql);
+        let prefixes = texts.map_while(|sql| {
             let prefix = (remaining > 0).then(|| &sql[..sql.floor_char_boundary(remaining)])?;
             remaining = remaining.saturating_sub(sql.len() + 1);
             Some(prefix.to_owned())
@@ -31,11 +30,6 @@ impl SqlSummary {
     pub fn redacted(&self) -> String {
         redact(&self.0)
     }
-}
-
-/// Whether Quorate added this statement to carry the state of a stream.
-fn is_marker(sql: &str) -> bool {
-    sql.starts_with("QUORATE_") || sql.ends_with("/* quorate: connection state */")
 }
 
 /// Joins statements, replaces their literals with `?` and removes their comments.

@@ -149,16 +149,12 @@ impl Principal {
         }
     }
 
-    /// Whether `other` is the same identity, even if it authenticated differently.
-    pub(crate) fn is_same_identity(&self, other: &Self) -> bool {
-        use AuthMethod::{AdminToken, Local, Password, Token};
-        match (&self.0, &other.0) {
-            (Local, Local) | (AdminToken, AdminToken) => true,
-            (
-                Token { user, .. } | Password { user, .. },
-                Token { user: other, .. } | Password { user: other, .. },
-            ) => user == other,
-            _ => false,
+    /// The kind and the name of the identity, which are the same on every node.
+    pub(crate) fn identity(&self) -> (&'static str, &str) {
+        match &self.0 {
+            AuthMethod::Local => ("local", ""),
+            AuthMethod::AdminToken | AuthMethod::PeerAdminToken(_) => ("admin", ""),
+            AuthMethod::Token { user, .. } | AuthMethod::Password { user, .. } => ("user", user),
         }
     }
 

@@ -6,13 +6,11 @@
 
 use std::ops::Range;
 
-use quorate_core::sql::{RequestError, Rows, Statement};
+use quorate_core::connection::Connection;
+use quorate_core::sql::{BeginMode, Statement, StatementKind};
 
-use super::classify;
-use super::classify::{BeginMode, StatementKind};
 use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
-use super::stream::{StreamExecutor, is_read_only, read_only_error};
-use crate::http::backend::BackendError;
+use super::stream::StreamExecutor;
 
 /// Maximum number of steps in a batch.
 const STEPS_MAX: usize = crate::http::routes::sql::STATEMENTS_MAX;
@@ -44,7 +42,7 @@ pub(super) async fn run(
     batch: Batch,
 ) -> Result<Vec<StepOutcome>, Error> {
     let steps = prepare_steps(executor, batch)?;
-    match AtomicBatch::detect(&steps).filter(|_| executor.stream.is_autocommit()) {
+    match AtomicBatch::detect(&steps).filter(|_| executor.connection.is_autocommit()) {
         Some(shape) => run_atomic_batch(executor, steps, &shape).await,
         None => Ok(run_sequentially(executor, steps).await),
     }
@@ -88,7 +86,7 @@ fn prepare_steps(
         }
         let without_rows = step.stmt.want_rows == Some(false);
         let statement = executor.prepare(step.stmt)?;
-        let kind = classify::kind(&statement.sql);
+        let kind = statement.kind();
         steps.push(PreparedStep { condition: step.condition, statement, kind, without_rows });
     }
     Ok(steps)
@@ -100,7 +98,7 @@ async fn run_sequentially(
 ) -> Vec<StepOutcome> {
     let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(steps.len());
     for step in steps {
-        let autocommit = executor.stream.is_autocommit();
+        let autocommit = executor.connection.is_autocommit();
         let holds = step.condition.as_ref().is_none_or(|cond| cond.evaluate(&outcomes, autocommit));
         outcomes.push(match holds {
             false => StepOutcome::Skipped,
@@ -189,14 +187,10 @@ impl AtomicBatch {
         let begin = usize::from(fk_pragma(0).is_some());
         let StatementKind::Begin(mode) = unconditional(begin)?.kind else { return None };
         let first = begin + 1;
-        let plain =
-            |kind: StatementKind| matches!(kind, StatementKind::Read { .. } | StatementKind::Write);
-        let count = steps[first..].iter().take_while(|step| plain(step.kind)).count();
+        let count =
+            steps[first..].iter().take_while(|step| Connection::can_batch(step.kind)).count();
         let body = first..first + count;
-        let is_savepoint = |i: usize| classify::is_savepoint_statement(&steps[i].statement.sql);
-        // Sent on its own, a VACUUM would run instead of failing as it must after BEGIN.
-        let is_vacuum = |i: usize| classify::is_vacuum(&steps[i].statement.sql);
-        if !body.clone().all(|i| chained(i).is_some() && !is_savepoint(i) && !is_vacuum(i)) {
+        if !body.clone().all(|i| chained(i).is_some()) {
             return None;
         }
         let commit = body.end;
@@ -220,7 +214,7 @@ async fn run_atomic_batch(
 ) -> Result<Vec<StepOutcome>, Error> {
     let count = steps.len();
     if let StatementKind::ForeignKeys(Some(on)) = steps[0].kind {
-        executor.stream.foreign_keys = Some(on);
+        executor.connection.set_foreign_keys(on);
     }
     let final_fk = match steps.last().map(|step| step.kind) {
         Some(StatementKind::ForeignKeys(Some(on))) if count > shape.commit + 2 => Some(on),
@@ -229,21 +223,22 @@ async fn run_atomic_batch(
     let body: Vec<PreparedStep> =
         steps.into_iter().skip(shape.body.start).take(shape.body.len()).collect();
     let without_rows: Vec<bool> = body.iter().map(|step| step.without_rows).collect();
-    let outcome = transaction(executor, body, shape.mode).await;
+    let statements = body.into_iter().map(|step| step.statement).collect();
+    let outcome = executor.execute_batch(shape.mode, statements).await;
     if let Some(on) = final_fk {
-        executor.stream.foreign_keys = Some(on);
+        executor.connection.set_foreign_keys(on);
     }
     let mut outcomes: Vec<StepOutcome> = Vec::with_capacity(count);
     outcomes.extend((0..=shape.begin).map(|_| empty_result()));
-    match outcome? {
-        TransactionOutcome::Done(rows) => {
-            rows.iter().for_each(|rows| executor.count_response_bytes(rows));
+    match outcome {
+        Err((None, error)) => return Err(error),
+        Ok(rows) => {
             let result =
                 |(rows, without_rows)| StepOutcome::Done(StmtResult { rows, without_rows });
             outcomes.extend(rows.into_iter().zip(without_rows).map(result));
             outcomes.extend([empty_result(), StepOutcome::Skipped]);
         }
-        TransactionOutcome::Failed(index, error) => {
+        Err((Some(index), error)) => {
             // Steps before the failure were rolled back, so they report no changes.
             outcomes.extend((0..index).map(|_| empty_result()));
             outcomes.push(StepOutcome::Failed(error));
@@ -255,81 +250,8 @@ async fn run_atomic_batch(
     Ok(outcomes)
 }
 
-/// The outcome of an atomic batch.
-enum TransactionOutcome {
-    Done(Vec<Rows>),
-    /// Rolled back because of the statement at this index. An index equal to the statement count
-    /// means that the commit failed.
-    Failed(usize, Error),
-}
-
 fn empty_result() -> StepOutcome {
     StepOutcome::Done(StmtResult::default())
-}
-
-async fn transaction(
-    executor: &mut StreamExecutor<'_>,
-    body: Vec<PreparedStep>,
-    mode: BeginMode,
-) -> Result<TransactionOutcome, Error> {
-    executor.check_response_size()?;
-    let read_only = mode == BeginMode::ReadOnly || !executor.may_write();
-    let write = body.iter().position(|step| step.kind == StatementKind::Write);
-    if let Some(index) = write.filter(|_| read_only) {
-        return Ok(TransactionOutcome::Failed(index, write_denied(executor, mode)));
-    }
-    let may_write =
-        body.iter().any(|step| !matches!(step.kind, StatementKind::Read { may_write: false }));
-    let statements: Vec<Statement> = body.into_iter().map(|step| step.statement).collect();
-    if statements.is_empty() {
-        return Ok(TransactionOutcome::Done(Vec::new()));
-    }
-    if let Some(index) = write {
-        let result = executor.run_atomically(statements, true).await;
-        return classify_result(executor, result, index);
-    }
-    let retry = may_write.then(|| statements.clone());
-    match (executor.run_atomically(statements, false).await, retry) {
-        (Err(BackendError::Shard(RequestError::Sql(error))), Some(retry))
-            if is_read_only(&RequestError::Sql(error.clone()).into()) =>
-        {
-            if read_only {
-                return Ok(TransactionOutcome::Failed(
-                    error.statement,
-                    write_denied(executor, mode),
-                ));
-            }
-            let result = executor.run_atomically(retry, true).await;
-            classify_result(executor, result, error.statement)
-        }
-        (result, _) => classify_result(executor, result, 0),
-    }
-}
-
-fn write_denied(executor: &StreamExecutor<'_>, mode: BeginMode) -> Error {
-    match mode {
-        BeginMode::ReadOnly => read_only_error(),
-        _ => Error::writer_role_required(executor.holder.name()),
-    }
-}
-
-/// Attributes an SQL error to its step, and a permission error to the first writing step, `write`.
-/// Other errors, such as an unknown outcome or no quorum, fail the whole batch.
-fn classify_result(
-    executor: &StreamExecutor<'_>,
-    result: Result<Vec<Rows>, BackendError>,
-    write: usize,
-) -> Result<TransactionOutcome, Error> {
-    match result {
-        Ok(rows) => Ok(TransactionOutcome::Done(rows)),
-        Err(BackendError::Shard(RequestError::Sql(error))) => {
-            Ok(TransactionOutcome::Failed(error.statement, Error::from_sql(&error)))
-        }
-        Err(error @ BackendError::PermissionDenied(_)) => {
-            Ok(TransactionOutcome::Failed(write, executor.to_hrana_error(&error)))
-        }
-        Err(error) => Err(executor.to_hrana_error(&error)),
-    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::batch::StepOutcome;
 use super::proto::{
     Col, CursorResponse, Error, ROW_FORMAT, ResponseValue, WantedRows, cols, response_row,
 };
-use crate::http::results::{HeldResults, JsonStream, RowFormat, placeholder, write_json};
+use crate::gateway::results::{HeldResults, JsonStream, RowFormat, placeholder, write_json};
 
 /// The format of spooled rows, which equals that of [`CursorEntry::Row`].
 static LINE_FORMAT: RowFormat = RowFormat {
@@ -100,8 +100,8 @@ mod tests {
     use quorate_core::sql::{Column, Rows, Value};
 
     use super::*;
+    use crate::gateway::results::tests::{render_sample, sample_rows};
     use crate::hrana::proto::StmtResult;
-    use crate::http::results::tests::{render_sample, sample_rows};
 
     #[test]
     fn spooled_rows_are_rendered_like_inline_rows() {

@@ -1,14 +1,12 @@
 //! A stream without HTTP, which gives the shell the same connection semantics as a libSQL driver.
 
-use quorate_core::spool::SpooledRows;
 use quorate_core::sql::{Rows, Statement, Value};
 use quorate_io::client::spool::RowAssembler;
 
 use super::holder::StreamHolder;
 use super::proto::Error;
-use super::stream::{Stream, StreamExecutor};
-use super::transaction::TransactionState;
-use crate::http::backend::Backend;
+use super::stream::{Stream, StreamExecutor, StreamState, values_bytes};
+use crate::gateway::Backend;
 use crate::output::TABLE_ROWS_MAX;
 use crate::proxy::ProxyCaller;
 
@@ -58,16 +56,6 @@ impl StreamedRows {
     }
 }
 
-/// The approximate size of values in bytes.
-pub(crate) fn values_bytes(values: &[Value]) -> usize {
-    let bytes = |value: &Value| match value {
-        Value::Text(text) => 8 + text.len(),
-        Value::Blob(blob) => 8 + blob.len(),
-        Value::Null | Value::Integer(_) | Value::Real(_) => 8,
-    };
-    values.iter().map(bytes).sum()
-}
-
 /// A stream that is used from within this process.
 pub(crate) struct EmbeddedStream {
     backend: Backend,
@@ -78,18 +66,19 @@ pub(crate) struct EmbeddedStream {
 impl EmbeddedStream {
     pub(crate) fn new(caller: ProxyCaller, database: &str) -> Self {
         let holder = StreamHolder::Proxied(caller.token_key());
-        let stream = Stream::new(holder.clone(), database.to_owned());
-        Self { backend: Backend::Cluster(caller), holder, stream }
+        let backend = Backend::Cluster(caller);
+        let stream = Stream::new(backend.clone(), database.to_owned(), StreamState::default());
+        Self { backend, holder, stream }
     }
 
     /// Whether a transaction has begun and has not been ended by the client, even if it is lost.
     pub(crate) fn in_transaction(&self) -> bool {
-        !self.stream.is_autocommit()
+        !self.stream.state.connection.is_autocommit()
     }
 
     /// Whether a write transaction is open at the owner.
     pub(crate) fn is_writing(&self) -> bool {
-        matches!(self.stream.transaction, TransactionState::Open(_))
+        self.stream.state.connection.is_writing()
     }
 
     /// Runs any one statement.
@@ -99,12 +88,13 @@ impl EmbeddedStream {
     ) -> Result<StreamedRows, StreamError> {
         let mut executor = self.executor();
         let mut head = executor.statement(statement).await?;
-        let Some(handle) = SpooledRows::of(&head) else {
+        let Some(handle) = head.spooled.take() else {
             return Ok(StreamedRows { head, spooled: None });
         };
-        head.rows.clear();
-        let spooled =
-            executor.held.read(handle).ok_or_else(|| Error::incomplete("the result is lost"))?;
+        let spooled = executor
+            .finish()
+            .read(*handle)
+            .ok_or_else(|| Error::incomplete("the result is lost"))?;
         Ok(StreamedRows { head, spooled: Some(spooled) })
     }
 
@@ -114,13 +104,13 @@ impl EmbeddedStream {
         &mut self,
         statements: Vec<Statement>,
     ) -> Result<(), StreamError> {
-        self.executor().run_steps(statements).await?;
+        self.executor().execute_all(statements).await?;
         Ok(())
     }
 
     /// Rolls back the current transaction, if any.
     pub(crate) async fn roll_back(&mut self) {
-        self.executor().abort_transaction().await;
+        self.executor().roll_back().await;
     }
 
     fn executor(&mut self) -> StreamExecutor<'_> {

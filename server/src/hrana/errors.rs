@@ -4,14 +4,14 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_core::budget::Overloaded;
-use quorate_core::sql::{RequestError, SqlError, SqlErrorKind};
+use quorate_core::connection::ConnectionError;
+use quorate_core::sql::RequestError;
 use serde_json::json;
 
 use super::proto::Error;
 use crate::admission::RETRY_AFTER_SECONDS;
 use crate::auth::AuthRejection;
-use crate::http::backend::{Backend, BackendError};
-use crate::http::routes::sql;
+use crate::gateway::{Backend, errors};
 
 /// An HTTP-level rejection of a whole request. It leaves the request's stream untouched unless the
 /// message says otherwise.
@@ -102,21 +102,6 @@ impl IntoResponse for HranaRejection {
     }
 }
 
-/// The most specific code that a libSQL driver receives for `error`.
-pub(crate) fn error_code(error: &RequestError) -> String {
-    match error {
-        RequestError::Sql(error) => {
-            let Error { code, extended_code, .. } = Error::from_sql(error);
-            extended_code.unwrap_or(code)
-        }
-        other => cluster_code(&other.clone().into()),
-    }
-}
-
-fn cluster_code(error: &BackendError) -> String {
-    sql::classify(error).2.to_ascii_uppercase().replace('-', "_")
-}
-
 impl Error {
     /// The error for a request whose rows could not all be sent.
     pub(super) fn incomplete(cause: impl std::fmt::Display) -> Self {
@@ -145,40 +130,45 @@ impl Error {
         Self::new("HRANA_PROTO_ERROR", message)
     }
 
-    pub(super) fn from_backend(backend: &Backend, error: &BackendError) -> Self {
+    /// Converts the error of a statement.
+    pub(super) fn from_connection(backend: &Backend, error: &ConnectionError) -> Self {
+        let from_sqlite = |code| Self::new(code, format!("SQLite error: {error}"));
+        let code = match error {
+            ConnectionError::Request(error) => return Self::from_request(backend, error),
+            ConnectionError::NestedBegin
+            | ConnectionError::NothingToCommit
+            | ConnectionError::NothingToRollBack
+            | ConnectionError::NoSuchSavepoint(_) => return from_sqlite("SQLITE_ERROR"),
+            ConnectionError::DeferredViolation => {
+                return from_sqlite("SQLITE_CONSTRAINT_FOREIGNKEY");
+            }
+            ConnectionError::TooManySavepoints => "SQLITE_TOOBIG",
+            ConnectionError::ReadOnlyTransaction => "SQLITE_READONLY",
+            ConnectionError::Lost(_) | ConnectionError::LostAtCommit(_) => "TRANSACTION_LOST",
+            ConnectionError::Outdated => "BATON_REUSED",
+        };
+        Self::new(code, error.to_string())
+    }
+
+    fn from_request(backend: &Backend, error: &RequestError) -> Self {
         match error {
-            BackendError::Shard(RequestError::Sql(error)) => Self::from_sql(error),
+            RequestError::Sql(sql) => {
+                let prefix = if sql.code == 0 { "" } else { "SQLite error: " };
+                let error = Self::new(&errors::code(error), format!("{prefix}{sql}"));
+                Self { statement: Some(sql.statement), ..error }
+            }
             // Make clear that this is not an ordinary failure, so that the write is not blindly
             // retried.
-            BackendError::Shard(RequestError::OutcomeUnknown) => Self::new(
+            RequestError::OutcomeUnknown => Self::new(
                 "OUTCOME_UNKNOWN",
                 "outcome unknown: the node running the request failed before it responded. Check \
                  whether the request was applied before retrying",
             ),
-            BackendError::Shard(RequestError::Busy) => Self::new("SQLITE_BUSY", error.to_string()),
-            BackendError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
-            BackendError::PermissionDenied(_) => Self::new("SQLITE_AUTH", error.to_string()),
-            other => Self::new(&cluster_code(other), backend.describe_error(other)),
+            RequestError::Busy => Self::new("SQLITE_BUSY", error.to_string()),
+            RequestError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
+            RequestError::Denied(_) => Self::new("SQLITE_AUTH", error.to_string()),
+            other => Self::new(&errors::code(other), backend.describe_error(other)),
         }
-    }
-
-    /// Converts an error from SQLite or from the checks for replicable SQL.
-    pub(super) fn from_sql(error: &SqlError) -> Self {
-        let code = match (error.kind, error.code) {
-            (SqlErrorKind::Statement, 0) => "ARGS_INVALID",
-            (SqlErrorKind::Unsupported, _) => "NOT_SUPPORTED",
-            (SqlErrorKind::TooLarge, _) => "SQLITE_TOOBIG",
-            (SqlErrorKind::Timeout, _) => "TRANSACTION_TIMEOUT",
-            (SqlErrorKind::Memory, _) => "SQLITE_NOMEM",
-            (SqlErrorKind::ReadOnly, _) => "SQLITE_READONLY",
-            (SqlErrorKind::OwnerOnly, _) => "OWNER_AWAY",
-            (_, code) => name(code),
-        };
-        let message = match error.code {
-            0 => error.message.clone(),
-            _ => format!("SQLite error: {}", error.message),
-        };
-        Self { statement: Some(error.statement), ..Self::new(code, message) }
     }
 
     /// The error for a write by a user with the reader role.
@@ -189,53 +179,6 @@ impl Error {
              {name} writer`"
         );
         Self::new("SQLITE_AUTH", message)
-    }
-}
-
-/// SQLite's name for a result code. An unknown extended code falls back to its primary code.
-fn name(code: i32) -> &'static str {
-    match code {
-        275 => "SQLITE_CONSTRAINT_CHECK",
-        531 => "SQLITE_CONSTRAINT_COMMITHOOK",
-        787 => "SQLITE_CONSTRAINT_FOREIGNKEY",
-        1043 => "SQLITE_CONSTRAINT_FUNCTION",
-        1299 => "SQLITE_CONSTRAINT_NOTNULL",
-        1555 => "SQLITE_CONSTRAINT_PRIMARYKEY",
-        1811 => "SQLITE_CONSTRAINT_TRIGGER",
-        2067 => "SQLITE_CONSTRAINT_UNIQUE",
-        2323 => "SQLITE_CONSTRAINT_VTAB",
-        2579 => "SQLITE_CONSTRAINT_ROWID",
-        2835 => "SQLITE_CONSTRAINT_PINNED",
-        3091 => "SQLITE_CONSTRAINT_DATATYPE",
-        517 => "SQLITE_BUSY_SNAPSHOT",
-        267 => "SQLITE_CORRUPT_VTAB",
-        257 => "SQLITE_ERROR_MISSING_COLLSEQ",
-        1 => "SQLITE_ERROR",
-        2 => "SQLITE_INTERNAL",
-        3 => "SQLITE_PERM",
-        4 => "SQLITE_ABORT",
-        5 => "SQLITE_BUSY",
-        6 => "SQLITE_LOCKED",
-        7 => "SQLITE_NOMEM",
-        8 => "SQLITE_READONLY",
-        9 => "SQLITE_INTERRUPT",
-        10 => "SQLITE_IOERR",
-        11 => "SQLITE_CORRUPT",
-        12 => "SQLITE_NOTFOUND",
-        13 => "SQLITE_FULL",
-        14 => "SQLITE_CANTOPEN",
-        15 => "SQLITE_PROTOCOL",
-        17 => "SQLITE_SCHEMA",
-        18 => "SQLITE_TOOBIG",
-        19 => "SQLITE_CONSTRAINT",
-        20 => "SQLITE_MISMATCH",
-        21 => "SQLITE_MISUSE",
-        22 => "SQLITE_NOLFS",
-        23 => "SQLITE_AUTH",
-        25 => "SQLITE_RANGE",
-        26 => "SQLITE_NOTADB",
-        0..=0xff => "SQLITE_UNKNOWN",
-        _ => name(code & 0xff),
     }
 }
 

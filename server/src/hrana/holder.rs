@@ -1,7 +1,7 @@
 //! Identifies the client that a stream belongs to.
 
 use crate::auth::{Principal, RequiredRole};
-use crate::http::backend::Backend;
+use crate::gateway::Backend;
 use crate::proxy::TokenKey;
 
 /// The client that a stream belongs to.
@@ -33,15 +33,25 @@ impl StreamHolder {
         }
     }
 
-    /// Whether `other` is the same identity.
-    pub(super) fn is_same_identity(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Authenticated(principal), Self::Authenticated(other)) => {
-                principal.is_same_identity(other)
-            }
-            (Self::Proxied(token), Self::Proxied(other)) => token == other,
-            _ => false,
+    /// The key of this holder's batons for `database`. All nodes of a cluster derive the same one,
+    /// and so do all proxies. A proxy's client can derive it too, but gains nothing by that: the
+    /// cluster authorizes each request.
+    pub(super) fn baton_key(&self, backend: &Backend, database: &str) -> [u8; 32] {
+        let mut hasher = blake3::Hasher::new_derive_key("quorate 2026-12-26 Hrana baton");
+        if let Backend::Node(app) = backend
+            && let Some(config) = app.handle.configuration()
+        {
+            hasher.update(&config.secret.0.to_le_bytes());
         }
+        let (kind, name) = match self {
+            Self::Authenticated(principal) => principal.identity(),
+            Self::Proxied(token) => {
+                hasher.update(&token.bytes());
+                ("token", "")
+            }
+        };
+        // None of the names contains a NUL.
+        hasher.update([kind, name, database].join("\0").as_bytes()).finalize().into()
     }
 }
 

@@ -13,6 +13,8 @@
 //! Without `/db/{db}`, requests use `--default-database` or else the only database. They always use
 //! the shard `main`.
 //!
+//! A stream lives in its [`baton`], so any node continues it.
+//!
 //! Each statement is authorized separately. Reads are served by the local copy, subject to the
 //! database's `readQuorum`, and are monotonic within a stream. Writes are forwarded to the owner;
 //! clients are never redirected. A malformed request is rejected with 400 before anything runs. A
@@ -22,46 +24,32 @@
 //! - Request body: [`crate::admission::request_bytes_max`].
 //! - Requests per pipeline: [`REQUESTS_MAX`].
 //! - Rows of a response in memory: [`stream::RESPONSE_BYTES_MAX`]. Spooled rows do not count.
-//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_TIMEOUT`], or in a
-//!   transaction for `--idle-transaction-timeout`.
 
 mod batch;
-mod classify;
+mod baton;
 mod cursor;
-mod describe;
 mod embedded;
 mod errors;
-mod execute;
 mod holder;
 mod proto;
 mod replica;
 mod route;
-mod savepoints;
-mod snapshot;
 mod stored_sql;
 mod stream;
-mod streams;
-mod transaction;
 mod v0;
 mod websocket;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
-use quorate_core::NodeId;
 use serde::de::DeserializeOwned;
-use tokio::sync::OnceCell;
 
-pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows, values_bytes};
+pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows};
 use self::errors::HranaRejection;
-pub(crate) use self::errors::error_code;
 use self::holder::StreamHolder;
 use self::proto::{
     BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, ROW_FORMAT, StreamRequest,
@@ -69,42 +57,29 @@ use self::proto::{
 };
 use self::route::{DatabaseSelector, Endpoint};
 pub(crate) use self::route::{HranaRoute, match_route};
-use self::stream::{Stream, StreamExecutor, TIMEOUT};
-use self::streams::{StreamLease, StreamRegistry};
+pub(crate) use self::stream::values_bytes;
+use self::stream::{Stream, StreamExecutor, StreamState, TIMEOUT};
 use crate::auth::{Peer, RequiredRole};
+use crate::gateway::Backend;
 use crate::http::App;
-use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::request_body::{self, BodyError};
-use crate::timeouts::ClientTimeouts;
 use crate::{auth, proxy};
 
 /// Maximum number of requests in a pipeline.
 const REQUESTS_MAX: usize = 4096;
-/// Interval between checks for expired streams.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The Hrana state of a node or proxy.
 pub(crate) struct HranaState {
     /// The database for requests that name none.
     default_db: Option<String>,
-    streams: StreamRegistry,
-    /// Whether the sweeper task is running.
-    sweeping: AtomicBool,
-    /// Cached ID of this node, which is embedded in batons.
-    node: OnceCell<NodeId>,
 }
 
 impl HranaState {
     /// `default_db` is the database for requests that name none. If it is `None`, the only database is
     /// used.
-    pub(crate) fn new(
-        default_db: Option<String>,
-        timeouts: ClientTimeouts,
-    ) -> std::io::Result<Self> {
-        let streams = StreamRegistry::new(timeouts.idle_transaction())?;
-        let sweeping = AtomicBool::new(false);
-        Ok(Self { default_db, streams, sweeping, node: OnceCell::new() })
+    pub(crate) fn new(default_db: Option<String>) -> Self {
+        Self { default_db }
     }
 }
 
@@ -141,7 +116,7 @@ impl Gateway {
         &self,
         headers: &HeaderMap,
         selector: DatabaseSelector,
-    ) -> Result<RequestContext<'_>, HranaRejection> {
+    ) -> Result<RequestContext, HranaRejection> {
         match self {
             Self::Node(app, peer) => RequestContext::for_node(app, *peer, headers, selector).await,
             Self::Proxy(proxy) => {
@@ -201,16 +176,15 @@ async fn respond(
 }
 
 /// An authenticated request's client, backend and database.
-struct RequestContext<'a> {
-    hrana: &'a Arc<HranaState>,
+struct RequestContext {
     backend: Backend,
     holder: StreamHolder,
     database: String,
 }
 
-impl<'a> RequestContext<'a> {
+impl RequestContext {
     async fn for_node(
-        app: &'a App,
+        app: &App,
         peer: Peer,
         headers: &HeaderMap,
         selector: DatabaseSelector,
@@ -232,12 +206,12 @@ impl<'a> RequestContext<'a> {
             }
         };
         let (backend, holder) = (Backend::Node(app.clone()), principal.into());
-        Ok(Self { hrana: &app.hrana, backend, holder, database })
+        Ok(Self { backend, holder, database })
     }
 
     /// Authenticates a proxy client against the cluster, which then authorizes each request.
     async fn for_proxy(
-        proxy: &'a proxy::Proxy,
+        proxy: &proxy::Proxy,
         headers: &HeaderMap,
         selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
@@ -255,7 +229,7 @@ impl<'a> RequestContext<'a> {
         let database = database(selector.clone(), proxy.hrana.default_db.as_deref(), &known)?;
         let holder = StreamHolder::Proxied(caller.token_key());
         let backend = Backend::Cluster(caller);
-        Ok(Self { hrana: &proxy.hrana, backend, holder, database })
+        Ok(Self { backend, holder, database })
     }
 
     /// Authorizes again after the body has been read, since access may have been revoked meanwhile.
@@ -267,39 +241,23 @@ impl<'a> RequestContext<'a> {
         Err(HranaRejection::new(StatusCode::FORBIDDEN, "AUTH_FORBIDDEN", message))
     }
 
-    /// Leases the stream that `baton` refers to, or a new one. `body` is used to detect duplicate
-    /// requests.
-    fn lease_stream(
-        &self,
-        baton: Option<&str>,
-        body: &[u8],
-    ) -> Result<StreamLease<'a>, HranaRejection> {
-        let streams = &self.hrana.streams;
-        let Some(baton) = baton else {
-            return streams.open(Stream::new(self.holder.clone(), self.database.clone()));
-        };
-        let request = (baton, blake3::hash(body));
-        streams.take(request, &self.holder, &self.database, |node| self.backend.name_of(node))
+    /// Continues the stream of `baton`, or opens a new one.
+    fn stream(&self, baton: Option<&str>) -> Result<Stream, HranaRejection> {
+        let state = baton.map(|baton| baton::decode(baton, &self.baton_key())).transpose()?;
+        Ok(self.open(state.unwrap_or_default()))
     }
 
-    /// Returns the lease and, unless the stream is closed, its next baton.
-    async fn release_stream(&self, mut lease: StreamLease<'a>) -> Option<String> {
-        if lease.stream().is_closed {
-            return None;
-        }
-        let node = match &self.backend {
-            Backend::Cluster(caller) => caller.proxy(),
-            Backend::Node(app) => {
-                let node_id = async || app.handle.status().await.map(|status| status.node);
-                let node = self.hrana.node.get_or_try_init(node_id).await;
-                node.copied().unwrap_or(NodeId(0))
-            }
-        };
-        let baton = lease.keep(node);
-        if !self.hrana.sweeping.swap(true, Ordering::AcqRel) {
-            tokio::spawn(sweep(Arc::clone(self.hrana)));
-        }
-        Some(baton)
+    fn open(&self, state: StreamState) -> Stream {
+        Stream::new(self.backend.clone(), self.database.clone(), state)
+    }
+
+    /// The next baton of a stream, unless it is closed.
+    fn baton(&self, stream: Stream) -> Option<String> {
+        stream.suspend().map(|state| baton::encode(&state, &self.baton_key()))
+    }
+
+    fn baton_key(&self) -> [u8; 32] {
+        self.holder.baton_key(&self.backend, &self.database)
     }
 
     async fn pipeline(self, body: Bytes, is_version_3: bool) -> Result<Response, HranaRejection> {
@@ -310,65 +268,65 @@ impl<'a> RequestContext<'a> {
                 requests.len()
             )));
         }
-        let mut lease = self.lease_stream(baton.as_deref(), &body)?;
-        lease.stream().sees_autocommit = is_version_3;
+        let mut stream = self.stream(baton.as_deref())?;
+        stream.state.connection.set_sees_autocommit(is_version_3);
         let mut results = Vec::with_capacity(requests.len());
         let is_work = |request: &StreamRequest| {
             !matches!(request, StreamRequest::GetAutocommit | StreamRequest::Close)
         };
         let closes = matches!(requests.last(), Some(StreamRequest::Close));
         let last_before_close = requests.iter().rposition(is_work).filter(|_| closes);
-        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
         for (index, request) in requests.into_iter().enumerate() {
-            let was_autocommit = executor.stream.is_autocommit();
+            let was_autocommit = executor.connection.is_autocommit();
             let mut result = executor.request(request).await;
             if last_before_close == Some(index)
                 && was_autocommit
-                && executor.stream.is_in_savepoint_transaction()
+                && executor.connection.is_in_savepoint_transaction()
                 && executor.statement_count == 1
             {
-                executor.abort_transaction().await;
-                result = Err(savepoints::closed_at_once());
+                executor.roll_back().await;
+                result = Err(savepoint_closed_at_once());
             }
             results.push(match result {
                 Ok(response) => StreamResult::Ok { response },
                 Err(error) => StreamResult::Error { error },
             });
         }
-        let held = executor.held;
-        let baton = self.release_stream(lease).await;
+        let held = executor.finish();
+        let baton = self.baton(stream);
         Ok(held.respond(&PipelineResponse { baton, base_url: None, results }, &ROW_FORMAT))
     }
 
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
         let proto::CursorRequest { baton, batch } = json(&body).await?;
-        let mut lease = self.lease_stream(baton.as_deref(), &body)?;
-        lease.stream().sees_autocommit = true;
-        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let mut stream = self.stream(baton.as_deref())?;
+        stream.state.connection.set_sees_autocommit(true);
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
         let steps = batch::run(&mut executor, batch).await;
-        let held = executor.held;
-        let baton = self.release_stream(lease).await;
+        let held = executor.finish();
+        let baton = self.baton(stream);
         Ok(cursor::response(baton, steps, held))
     }
 
     async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
         let ExecuteRequest { stmt } = json(&body).await?;
-        let mut lease = self.lease_stream(None, &body)?;
-        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let mut stream = self.stream(None)?;
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
         let result = executor.execute(stmt).await;
-        executor.abort_transaction().await;
+        executor.roll_back().await;
         let result = result.map_err(HranaRejection::from_error)?;
-        Ok(executor.held.respond(&V1Response { result }, &ROW_FORMAT))
+        Ok(executor.finish().respond(&V1Response { result }, &ROW_FORMAT))
     }
 
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
         let BatchRequest { batch } = json(&body).await?;
-        let mut lease = self.lease_stream(None, &body)?;
-        let mut executor = StreamExecutor::new(&self.backend, lease.stream(), &self.holder);
+        let mut stream = self.stream(None)?;
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
         let steps = batch::run(&mut executor, batch).await;
-        executor.abort_transaction().await;
+        executor.roll_back().await;
         let result = batch::result(steps.map_err(HranaRejection::from_error)?);
-        Ok(executor.held.respond(&V1Response { result }, &ROW_FORMAT))
+        Ok(executor.finish().respond(&V1Response { result }, &ROW_FORMAT))
     }
 }
 
@@ -428,19 +386,12 @@ async fn json<T: DeserializeOwned + Send + 'static>(body: &Bytes) -> Result<T, H
     })
 }
 
-/// Closes expired streams periodically. Exits when no streams remain.
-async fn sweep(hrana: Arc<HranaState>) {
-    loop {
-        tokio::time::sleep(SWEEP_INTERVAL).await;
-        if !hrana.streams.sweep(Instant::now()) {
-            hrana.sweeping.store(false, Ordering::Release);
-            // A stream stored just before the flag was cleared did not start a sweeper, so check
-            // again.
-            if hrana.streams.is_empty() || hrana.sweeping.swap(true, Ordering::AcqRel) {
-                return;
-            }
-        }
-    }
+/// The error for a `SAVEPOINT` whose stream is closed right after it. PyPI `libsql` does that, and
+/// would then commit the following statements one by one.
+fn savepoint_closed_at_once() -> proto::Error {
+    let message = "this driver closes its stream together with a SAVEPOINT outside a transaction, \
+        so the savepoint would protect nothing; send BEGIN first. No changes were made";
+    proto::Error::new("NOT_SUPPORTED", message)
 }
 
 #[cfg(test)]

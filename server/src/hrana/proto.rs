@@ -10,14 +10,14 @@
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD_NO_PAD};
 use base64::{Engine as _, alphabet};
-use quorate_core::spool::SpooledRows;
+use quorate_core::sql::SpooledRows;
 use quorate_core::sql::{Column, Rows, Value};
 use serde::de::Visitor;
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use crate::http::results::{RowFormat, array_placeholder, write_json};
+use crate::gateway::results::{RowFormat, array_placeholder, write_json};
 
 /// Accepts base64 with or without padding. Responses omit the padding, as sqld does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -433,9 +433,9 @@ pub(super) enum WantedRows<'r> {
 
 impl StmtResult {
     pub(super) fn wanted_rows(&self) -> WantedRows<'_> {
-        match SpooledRows::of(&self.rows) {
+        match &self.rows.spooled {
             _ if self.without_rows => WantedRows::Inline(&[]),
-            Some(handle) => WantedRows::Spooled(handle),
+            Some(handle) => WantedRows::Spooled(**handle),
             None => WantedRows::Inline(&self.rows.rows),
         }
     }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::proto::{Error, SqlText};
 
 /// Maximum number of stored texts.
 const TEXTS_MAX: usize = 128;
 
 /// The stored SQL of one HTTP stream or one WebSocket connection.
-#[derive(Default)]
+#[derive(Default, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct StoredSql(BTreeMap<i32, String>);
 
 impl StoredSql {
@@ -30,10 +32,6 @@ impl StoredSql {
 
     pub(super) fn close(&mut self, id: i32) {
         self.0.remove(&id);
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     /// Total size of the texts.

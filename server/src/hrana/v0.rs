@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use quorate_core::sql::{Value};
+use quorate_core::sql::{StatementKind, Value};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -19,9 +19,9 @@ use super::proto::{
     WantedRows,
 };
 use super::stream::StreamExecutor;
-use super::{RequestContext, classify, json};
+use super::{RequestContext, json};
 use crate::api::sql::SqlArgs;
-use crate::http::results::{RowFormat, array_placeholder, write_json};
+use crate::gateway::results::{RowFormat, array_placeholder, write_json};
 use crate::http::routes::sql;
 
 /// The response to `GET version`. Like sqld's, it has a name, a version number and details.
@@ -81,24 +81,21 @@ fn stmt(sql: impl Into<String>) -> Stmt {
 
 /// Runs a request. Several statements form one transaction, unless they have transaction control
 /// of their own. A single one runs alone, so that it can be `VACUUM`.
-pub(super) async fn run(
-    context: RequestContext<'_>,
-    body: Bytes,
-) -> Result<Response, HranaRejection> {
+pub(super) async fn run(context: RequestContext, body: Bytes) -> Result<Response, HranaRejection> {
     let RequestBody { statements } = json(&body).await?;
     let count = statements.len();
     let is_wrapped = count > 1
-        && !statements.iter().any(|query| classify::kind(query.sql()).controls_transaction());
+        && !statements.iter().any(|query| StatementKind::of(query.sql()).controls_transaction());
     let stmts: Result<Vec<_>, _> = statements.into_iter().map(Query::into_stmt).collect();
     let stmts = stmts
         .map_err(|problem| HranaRejection::malformed(format!("{problem}; no changes were made")))?;
 
-    let mut lease = context.lease_stream(None, &body)?;
-    let mut executor = StreamExecutor::new(&context.backend, lease.stream(), &context.holder);
+    let mut stream = context.stream(None)?;
+    let mut executor = StreamExecutor::new(&context.backend, &mut stream, &context.holder);
     let batch = if is_wrapped { transaction(stmts) } else { chain(stmts) };
     let steps = batch::run(&mut executor, batch).await;
-    let is_left_open = !executor.stream.is_autocommit();
-    executor.abort_transaction().await;
+    let is_left_open = !executor.connection.is_autocommit();
+    executor.roll_back().await;
 
     let steps = steps.map_err(HranaRejection::from_error)?;
     let first = usize::from(is_wrapped);
@@ -116,7 +113,7 @@ pub(super) async fn run(
         )),
         _ => {
             let entries: Vec<_> = steps.iter().skip(first).take(count).map(Entry::of).collect();
-            Ok(executor.held.respond(&entries, &ROW_FORMAT))
+            Ok(executor.finish().respond(&entries, &ROW_FORMAT))
         }
     }
 }
@@ -205,7 +202,7 @@ impl Serialize for PlainValue<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::results::tests::{render_sample, sample_rows};
+    use crate::gateway::results::tests::{render_sample, sample_rows};
 
     #[test]
     fn spooled_rows_have_the_format_of_inline_rows() {

@@ -19,13 +19,13 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use quorate_core::budget::SMALL_BYTES_MAX;
 
-use super::backend::Backend;
 use super::body_timeout::BodyReadTimeout;
 use super::routes::sql;
 use super::routes::sql::SqlAccess;
 use super::{App, request_body};
 use crate::api::sql::SqlBody;
 use crate::auth::Peer;
+use crate::gateway::Backend;
 use crate::{auth, hrana};
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;

@@ -45,7 +45,6 @@
 //!   [`quorate_io::snapshot::UPLOAD_BYTES_MAX`] for a restore.
 //! - Status routes respond within [`HANDLER_TIMEOUT`].
 
-pub(crate) mod backend;
 mod body;
 pub(crate) mod body_timeout;
 mod fast_path;
@@ -53,7 +52,6 @@ mod header_timeout;
 mod layout_feed;
 mod repoll;
 pub(crate) mod request_body;
-pub(crate) mod results;
 pub(crate) mod routes;
 pub(crate) mod server;
 mod timeline;
@@ -73,8 +71,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
 use quorate_core::Status;
 use quorate_core::configuration::DatabaseRules;
-use quorate_core::sql::{Consistency, Op, Reply, Request, Statement, Transaction};
-use quorate_io::runtime::{Handle, SqlResponse, Stopped};
+use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Transaction};
+use quorate_io::runtime::{Handle, Stopped};
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
 
@@ -112,7 +110,7 @@ pub(crate) struct AppState {
     pub(crate) handle: Handle,
     pub(crate) auth: Authenticator,
     pub(crate) hrana: Arc<HranaState>,
-    timeouts: ClientTimeouts,
+    pub(crate) timeouts: ClientTimeouts,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
@@ -164,7 +162,7 @@ impl AppState {
     ) -> io::Result<App> {
         Ok(Arc::new(Self {
             auth: Authenticator::new(admin)?,
-            hrana: Arc::new(HranaState::new(database, timeouts)?),
+            hrana: Arc::new(HranaState::new(database)),
             timeouts,
             warnings,
             rules,
@@ -180,7 +178,7 @@ impl AppState {
     }
 
     /// Runs a client's SQL request, and counts it in the metrics and the slow-query log.
-    pub(crate) async fn sql(&self, request: Request) -> Result<SqlResponse, Stopped> {
+    pub(crate) async fn sql(&self, request: Request) -> Result<sql::Response, Stopped> {
         self.sql_with_progress(request, || true).await
     }
 
@@ -189,7 +187,7 @@ impl AppState {
         &self,
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<SqlResponse, Stopped> {
+    ) -> Result<sql::Response, Stopped> {
         self.request_stats.run(&self.handle, request, on_progress).await
     }
 
@@ -214,8 +212,7 @@ impl AppState {
     ) -> Result<Reply, Stopped> {
         let (database, shard) = (database.to_owned(), Some(shard.to_owned()));
         let transaction = Transaction::new(vec![Statement::new(sql)]);
-        let request =
-            Request { database, shard, transaction, kind: Op::Read(consistency), timeout };
+        let request = Request { database, shard, transaction, op: Op::Read(consistency), timeout };
         Ok(self.handle.sql(request).await?.reply)
     }
 

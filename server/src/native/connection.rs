@@ -14,12 +14,11 @@ use futures_util::stream::FuturesUnordered;
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
-use quorate_core::sql::{Reply, RequestError, Request};
+use quorate_core::sql::{Request, RequestError};
 use quorate_io::client::wire;
 use quorate_io::client::wire::{
     HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
 };
-use quorate_io::runtime::SqlResponse;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
@@ -218,9 +217,9 @@ impl ClientConnection {
                     }
                 }
                 Some((id, result)) = in_flight.next(), if !in_flight.is_empty() => {
-                    let Ok(SqlResponse { reply, shard }) = result else { return Ok(()) };
+                    let Ok(response) = result else { return Ok(()) };
                     self.progress.complete(id);
-                    if let Some(message) = self.service.on_reply(id, reply, shard) {
+                    if let Some(message) = self.service.on_response(id, response) {
                         if self.out.is_empty() && !self.needs_flush {
                             self.last_write = Instant::now();
                         }
@@ -232,7 +231,7 @@ impl ClientConnection {
                 }
                 Some(id) = self.progress.reports.recv() => {
                     if self.service.is_in_flight(id) && self.accepts_requests() {
-                        wire::frame(&ToClient::progress(id), &mut self.out);
+                        wire::frame(&ToClient::Progress(id), &mut self.out);
                     }
                 }
                 message = incoming.next(),
@@ -284,7 +283,7 @@ impl ClientConnection {
                     Ok(Some((id, request, memory)))
                 }
                 Err(error) => {
-                    if let Some(message) = self.service.on_reply(id, Reply::Failed(error), None) {
+                    if let Some(message) = self.service.on_response(id, error.into()) {
                         wire::frame(&message, &mut self.out);
                     }
                     Ok(None)
@@ -349,13 +348,12 @@ impl ClientConnection {
 }
 
 /// Checks a request's size, and reserves its memory.
-fn admit(Request { transaction, kind, .. }: &Request) -> Result<Reservation, RequestError> {
-    let bytes = transaction.bytes();
-    if bytes > request_bytes_max() {
-        let advice = "split it or raise --max-request-size";
-        return Err(RequestError::request_too_large(request_bytes_max(), advice));
+fn admit(Request { op, transaction, .. }: &Request) -> Result<Reservation, RequestError> {
+    let (bytes, max) = (op.bytes_with(transaction), request_bytes_max());
+    if bytes > max {
+        return Err(RequestError::TooLarge { max });
     }
-    budget().admit(bytes, kind.is_essential(transaction)).map_err(|_| RequestError::Busy)
+    budget().admit(bytes, op.is_essential()).map_err(|_| RequestError::Busy)
 }
 
 async fn wait_for_shutdown(stop_rx: &mut watch::Receiver<bool>) {

@@ -7,19 +7,15 @@ use axum::http::StatusCode;
 use quorate_core::NodeId;
 use quorate_core::client::Layout;
 use quorate_core::sql::{
-    Consistency, Op, Reply, RequestError, SqlError, SqlErrorKind, Request, Statement,
-    Transaction,
+    Consistency, Op, Reply, Request, RequestError, Response, Statement, Transaction,
 };
-use quorate_io::client::{
-    Client, ClientResponse, ClusterView, Error, Options, ReadConsistency, RequestKind,
-};
+use quorate_io::client::{Client, ClusterView, Options, ReadConsistency};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::pool::TokenKey;
 use super::{Proxy, ProxyState};
 use crate::auth::AuthRejection;
-use crate::http::backend::{BackendError, BackendResponse};
 use crate::timeouts::ClientTimeouts;
 
 /// Delay between attempts to resolve the servers' host names.
@@ -66,16 +62,8 @@ impl ProxyCaller {
         self.proxy.timeouts.request()
     }
 
-    /// The proxy's ID, as used in batons.
-    pub(crate) fn proxy(&self) -> NodeId {
-        self.proxy.id
-    }
-
     /// The server's name, or its short ID if the name is unknown.
     pub(crate) fn name_of(&self, node: NodeId) -> String {
-        if node == self.proxy.id {
-            return "this proxy".to_owned();
-        }
         match self.proxy.pool.existing(self.token_key) {
             Some(client) => client.layout().name_of(node),
             None => node.short(),
@@ -84,88 +72,60 @@ impl ProxyCaller {
 
     /// Runs a request within its timeout. A write is applied exactly once, even if it has to be
     /// resent.
-    pub(crate) async fn sql(&self, request: Request) -> BackendResponse {
-        let is_write = !matches!(request.kind, Op::Read(_));
-        let is_step = matches!(request.kind, Op::Step(_));
-        let (result, shard) = match self.run(request).await {
-            Ok(ClientResponse { transaction: Some(transaction), shard, .. }) => {
-                (Ok(Reply::Began { transaction }), shard)
-            }
-            Ok(ClientResponse { rows, shard, .. }) if is_step => {
-                (Ok(Reply::Stepped { rows, error: None }), shard)
-            }
-            Ok(ClientResponse { position, shard, rows, .. }) => {
-                (Ok(Reply::Done { at: position, rows }), shard)
-            }
-            Err(error) => match self.to_backend_error(error, is_write) {
-                BackendError::Shard(RequestError::Sql(error)) if is_step => {
-                    (Ok(Reply::Stepped { rows: Vec::new(), error: Some(error) }), None)
-                }
-                backend_error => (Err(backend_error), None),
-            },
-        };
-        BackendResponse { result, shard }
-    }
-
-    async fn run(&self, request: Request) -> Result<ClientResponse, Error> {
-        let Request { database, shard, transaction, kind, timeout } = request;
+    pub(crate) async fn sql(&self, request: Request) -> Response {
+        let Request { database, shard, mut op, transaction, timeout } = request;
         let deadline = Instant::now() + timeout;
-        let kind =
-            client_kind(kind, self.proxy.pool.default_consistency()).map_err(Error::Shard)?;
-        let client = self.client(deadline).await?.database(&database);
-        let shard = shard.as_deref().or(self.default_shard.as_deref());
-        let client = shard.map_or(client.clone(), |shard| client.shard(shard));
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        client.timeout(remaining).run_raw(transaction.into_statements(), kind).await
+        if let Some(consistency) = op.consistency_mut() {
+            *consistency = with_default(*consistency, self.proxy.pool.default_consistency());
+        }
+        let mut response = match self.client(deadline).await {
+            Ok(client) => {
+                let client = client.database(&database);
+                let shard = shard.as_deref().or(self.default_shard.as_deref());
+                let client = shard.map_or(client.clone(), |shard| client.shard(shard));
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                client.timeout(remaining).send(op, transaction).await
+            }
+            Err(error) => error.into(),
+        };
+        if let Reply::Failed(error) = response.reply {
+            response.reply = Reply::Failed(self.explain(error));
+        }
+        response
     }
 
     /// Returns the cluster client for this token. It may not be connected yet.
-    async fn client(&self, deadline: Instant) -> Result<Client, Error> {
+    async fn client(&self, deadline: Instant) -> Result<Client, RequestError> {
         let mut last_error = "still resolving the servers' host names".to_owned();
         loop {
             let client = self.proxy.pool.client(self.token_key, self.token.as_deref());
             match timeout_at(deadline, client).await {
                 Ok(Ok(client)) => return Ok(client),
                 Ok(Err(error)) => last_error = error.to_string(),
-                Err(_) => return Err(Error::TimedOut { last_error }),
+                Err(_) => return Err(RequestError::GaveUp(last_error)),
             }
             let retry_at = Instant::now() + RESOLVE_RETRY_DELAY;
             if retry_at >= deadline {
                 tokio::time::sleep_until(deadline).await;
-                return Err(Error::TimedOut { last_error });
+                return Err(RequestError::GaveUp(last_error));
             }
             tokio::time::sleep_until(retry_at).await;
         }
     }
 
-    fn to_backend_error(&self, error: Error, is_write: bool) -> BackendError {
+    /// Adds what only the proxy knows to an error.
+    fn explain(&self, error: RequestError) -> RequestError {
         match error {
-            Error::Sql(error) => RequestError::Sql(error).into(),
-            Error::Shard(error) => error.into(),
-            Error::Busy => RequestError::Busy.into(),
-            Error::TooLarge { .. } => {
-                let (kind, message) = (SqlErrorKind::TooLarge, error.to_string());
-                RequestError::Sql(SqlError { kind, code: 0, message, statement: 0 }).into()
+            RequestError::GaveUp(last) => RequestError::GaveUp(self.with_seed_servers(last)),
+            RequestError::Unconfirmed(last) => {
+                RequestError::Unconfirmed(self.with_seed_servers(last))
             }
-            Error::TimedOut { last_error } => {
-                BackendError::TimedOut(self.with_seed_servers(last_error))
-            }
-            Error::OutcomeUnknown { last_error } => {
-                BackendError::OutcomeUnknown(self.with_seed_servers(last_error))
-            }
-            Error::Refused(reason) => BackendError::Unauthenticated(reason),
-            Error::PermissionDenied(reason) if self.token_key.is_anonymous() => {
-                BackendError::Unauthenticated(format!(
+            RequestError::Denied(reason) if self.token_key.is_anonymous() => {
+                RequestError::Unauthenticated(format!(
                     "{reason}, sent as `Authorization: Bearer TOKEN`"
                 ))
             }
-            Error::PermissionDenied(reason) => BackendError::PermissionDenied(reason),
-            Error::Closed | Error::Column(_) | Error::NotOneRow(_) if is_write => {
-                BackendError::OutcomeUnknown(error.to_string())
-            }
-            Error::Closed | Error::Column(_) | Error::NotOneRow(_) => {
-                BackendError::TimedOut(error.to_string())
-            }
+            other => other,
         }
     }
 
@@ -194,18 +154,18 @@ impl ProxyCaller {
         let deadline = Instant::now() + timeout;
         let client = match self.client(deadline).await {
             Ok(client) => client,
-            Err(error) => return Err(to_rejection(&self.to_backend_error(error, false))),
+            Err(error) => return Err(to_rejection(&self.explain(error))),
         };
         let mut view = client.watch();
         let decided =
             |view: &ClusterView| view.rejection_reason.is_some() || view.layout.cluster.is_some();
         if let Ok(Ok(view)) = timeout_at(deadline, view.wait_for(decided)).await {
             return match &view.rejection_reason {
-                Some(reason) => Err(to_rejection(&BackendError::Unauthenticated(reason.clone()))),
+                Some(reason) => Err(to_rejection(&RequestError::Unauthenticated(reason.clone()))),
                 None => Ok(Arc::clone(&view.layout)),
             };
         }
-        Err(to_rejection(&BackendError::TimedOut(self.unreachable_message(&client))))
+        Err(to_rejection(&RequestError::GaveUp(self.unreachable_message(&client))))
     }
 
     /// Whether the cluster is known to reject this token.
@@ -230,7 +190,7 @@ impl ProxyCaller {
     ) -> Result<Client, AuthRejection> {
         self.authenticate(timeout).await?;
         let client = self.client(Instant::now() + timeout).await;
-        client.map_err(|error| to_rejection(&self.to_backend_error(error, false)))
+        client.map_err(|error| to_rejection(&self.explain(error)))
     }
 
     /// Asks the cluster whether `database` exists.
@@ -242,12 +202,12 @@ impl ProxyCaller {
             database: database.to_owned(),
             shard: None,
             transaction: Transaction::new(vec![Statement::new("SELECT 1")]),
-            kind: Op::Read(Consistency::Local),
+            op: Op::Read(Consistency::Local),
             timeout: LOOKUP_TIMEOUT,
         };
-        match self.sql(request).await.result {
-            Err(BackendError::Shard(RequestError::UnknownDatabase { .. })) => Ok(false),
-            Err(error @ (BackendError::Unauthenticated(_) | BackendError::TimedOut(_))) => {
+        match self.sql(request).await.reply.into_rows() {
+            Err(RequestError::UnknownDatabase { .. }) => Ok(false),
+            Err(error @ (RequestError::Unauthenticated(_) | RequestError::GaveUp(_))) => {
                 Err(to_rejection(&error))
             }
             // Any other error means that it exists. The real request will report that error.
@@ -256,35 +216,22 @@ impl ProxyCaller {
     }
 }
 
-/// Converts a request kind to the client library's. `default` is the default read consistency.
-fn client_kind(kind: Op, default: ReadConsistency) -> Result<RequestKind, RequestError> {
-    let read = RequestKind::Read;
-    Ok(match kind {
-        Op::Write => RequestKind::Write,
-        Op::Read(Consistency::Local) => read(ReadConsistency::Local),
-        Op::Read(Consistency::Linearizable) => read(ReadConsistency::Linearizable),
-        Op::Read(Consistency::AsConfigured) => read(default),
-        Op::Read(Consistency::Since(token)) => read(ReadConsistency::Since(token)),
-        Op::Begin => RequestKind::Begin,
-        Op::Step(id) => RequestKind::Step(id),
-        // The client library adds its own idempotency key.
-        Op::Finish(id, None) => RequestKind::Finish(id),
-        Op::Rollback(id) => RequestKind::Abandon(id),
-        Op::Read(Consistency::AtLeast(_) | Consistency::LinearizableAtLeast(_))
-        | Op::Finish(_, Some(_))
-        | Op::IdempotentWrite(_)
-        | Op::OpenSession => {
-            return Err(RequestError::Unavailable(
-                "the proxy forwards only SQL requests".to_owned(),
-            ));
+/// Applies the proxy's `default` read consistency to a request that asks for the database's.
+fn with_default(requested: Consistency, default: ReadConsistency) -> Consistency {
+    match (requested, default) {
+        (Consistency::AsConfigured, _) => default.into(),
+        (Consistency::Since(token), ReadConsistency::Local) => Consistency::AtLeast(token.at),
+        (Consistency::Since(token), ReadConsistency::Linearizable) => {
+            Consistency::LinearizableAtLeast(token.at)
         }
-    })
+        _ => requested,
+    }
 }
 
-fn to_rejection(error: &BackendError) -> AuthRejection {
+fn to_rejection(error: &RequestError) -> AuthRejection {
     let status = match error {
-        BackendError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-        BackendError::PermissionDenied(_) => StatusCode::FORBIDDEN,
+        RequestError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
+        RequestError::Denied(_) => StatusCode::FORBIDDEN,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     AuthRejection::new(status, error.to_string())
@@ -330,20 +277,20 @@ mod tests {
         let (named, anonymous) = (caller(Some("token")), caller(None));
         let denied = || Error::PermissionDenied("it writes".to_owned());
         let error = named.to_backend_error(denied(), true);
-        assert!(matches!(error, BackendError::PermissionDenied(_)));
+        assert!(matches!(error, RequestError::Denied(_)));
         let error = anonymous.to_backend_error(denied(), true);
-        assert!(matches!(error, BackendError::Unauthenticated(_)));
+        assert!(matches!(error, RequestError::Unauthenticated(_)));
         let timed_out = || Error::TimedOut { last_error: "no server is reachable".to_owned() };
         let message = named.to_backend_error(timed_out(), true).to_string();
         assert!(message.contains("a.invalid:7, 127.0.0.1:1"), "{message}");
         let unknown = Error::OutcomeUnknown { last_error: "no server has answered".to_owned() };
-        assert!(matches!(named.to_backend_error(unknown, true), BackendError::OutcomeUnknown(_)));
+        assert!(matches!(named.to_backend_error(unknown, true), RequestError::OutcomeUnknown(_)));
         // The write may have been sent before the client shut down.
         let error = named.to_backend_error(Error::Closed, true);
-        assert!(matches!(error, BackendError::OutcomeUnknown(_)));
-        assert!(matches!(named.to_backend_error(Error::Closed, false), BackendError::TimedOut(_)));
+        assert!(matches!(error, RequestError::OutcomeUnknown(_)));
+        assert!(matches!(named.to_backend_error(Error::Closed, false), RequestError::GaveUp(_)));
         let large = named.to_backend_error(Error::TooLarge { bytes: 9, max: 5 }, true);
-        assert!(matches!(large, BackendError::Shard(RequestError::Sql(_))), "{large:?}");
+        assert!(matches!(large, RequestError::Shard(RequestError::Sql(_))), "{large:?}");
     }
 
     #[tokio::test]
@@ -352,13 +299,13 @@ mod tests {
             database: "demo".to_owned(),
             shard: None,
             transaction: Transaction::new(vec![Statement::new("DELETE FROM t")]),
-            kind: Op::Write,
+            op: Op::Write,
             timeout: Duration::from_millis(300),
         };
         let began = Instant::now();
         let response = caller(Some("token")).sql(request).await;
         let elapsed = began.elapsed();
-        assert!(matches!(response.result, Err(BackendError::TimedOut(_))), "{:?}", response.result);
+        assert!(matches!(response.result, Err(RequestError::GaveUp(_))), "{:?}", response.result);
         assert!(
             elapsed >= Duration::from_millis(300) && elapsed < Duration::from_secs(3),
             "{elapsed:?}"

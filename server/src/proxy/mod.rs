@@ -1,7 +1,7 @@
 //! The HTTP side of `quorate proxy`, which serves a node's SQL and Hrana API on behalf of a
 //! cluster.
 //!
-//! The handlers are the node's, with a different [`Backend`](crate::http::backend::Backend). A
+//! The handlers are the node's, with a different [`Backend`](crate::gateway::Backend). A
 //! request is retried on any available server with the same session and sequence number until it
 //! times out, so a write is applied exactly once. The proxy has no user database: the cluster
 //! authorizes each request by its token.
@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::service::service_fn;
-use quorate_core::NodeId;
 use quorate_io::client::{ConnectError, Options};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -38,7 +37,6 @@ use crate::hrana::HranaState;
 use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
 use crate::listener::BoundListener;
-use crate::random::random_bytes;
 use crate::timeouts::ClientTimeouts;
 
 /// Time allowed for in-flight requests at shutdown.
@@ -54,8 +52,6 @@ pub(crate) struct ProxyState {
     default_token: Option<Arc<str>>,
     pub(crate) hrana: Arc<HranaState>,
     timeouts: ClientTimeouts,
-    /// Random ID that identifies this process in batons.
-    id: NodeId,
     subscriber_slots: Arc<Semaphore>,
     stop_rx: watch::Receiver<bool>,
 }
@@ -74,9 +70,8 @@ impl ProxyState {
         Ok(Arc::new(Self {
             pool: ClientPool::new(options),
             default_token,
-            hrana: Arc::new(HranaState::new(database, timeouts)?),
+            hrana: Arc::new(HranaState::new(database)),
             timeouts,
-            id: NodeId(u128::from_le_bytes(random_bytes()?)),
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             stop_rx,
         }))
@@ -213,10 +208,5 @@ mod tests {
             assert_eq!(token_key(&proxy, &with_token), Ok(TokenKey::of(Some("mine"))));
             assert!(token_key(&proxy, &[("host", "localhost:8081")]).is_ok());
         }
-    }
-
-    #[test]
-    fn each_proxy_has_a_distinct_id() {
-        assert_ne!(proxy(None).id, proxy(None).id);
     }
 }

@@ -33,6 +33,11 @@ impl TokenKey {
         Self(token.map(|token| blake3::hash(token.as_bytes()).into()))
     }
 
+    /// The hash, or zeros if there is no token.
+    pub(crate) fn bytes(self) -> [u8; 32] {
+        self.0.unwrap_or_default()
+    }
+
     /// Whether there is no token.
     pub(super) fn is_anonymous(self) -> bool {
         self.0.is_none()

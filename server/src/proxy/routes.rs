@@ -14,8 +14,8 @@ use hyper_util::service::TowerToHyperService;
 
 use super::{Proxy, ProxyCaller, layout};
 use crate::api::sql::SqlBody;
+use crate::gateway::Backend;
 use crate::hrana;
-use crate::http::backend::Backend;
 use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::request_body::LargeJson;
 use crate::http::routes::readiness::readiness_response;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::configuration::QuorumRule;
 use quorate_core::raft::{Body, Membership, Message};
-use quorate_core::sql::{Consistency, Op};
+use quorate_core::sql::Op;
 use quorate_core::{Index, NodeId, Term};
 
 use super::quorum::{copies_needed, is_quorum};
@@ -29,13 +29,9 @@ pub(crate) struct Leadership {
 
 /// Whether a request succeeds only after a quorum has confirmed the owner. Requests in a session do
 /// not qualify, because a retry is answered from the session table.
-pub(crate) fn needs_confirmation(kind: Op) -> bool {
-    matches!(
-        kind,
-        Op::Write
-            | Op::Finish(_, None)
-            | Op::Read(Consistency::Linearizable | Consistency::LinearizableAtLeast(_))
-    )
+pub(crate) fn needs_confirmation(op: &Op) -> bool {
+    matches!(op, Op::Write | Op::Commit(_, _, None))
+        || op.consistency().is_some_and(|level| !level.can_use_any_copy())
 }
 
 impl Leadership {

@@ -24,8 +24,12 @@ fn rows() -> Vec<Rows> {
     vec![Rows { affected: 1, ..Rows::default() }]
 }
 
-fn execution(sequence: u64, acknowledged: u64, outcome: &Outcome) -> SessionRecords {
-    let response = postcard::to_allocvec(outcome).expect("encodes").into();
+fn execution(
+    sequence: u64,
+    acknowledged: u64,
+    result: &Result<Vec<Rows>, SqlError>,
+) -> SessionRecords {
+    let response = postcard::to_allocvec(&Outcome::from(result.clone())).expect("encodes").into();
     let executed = vec![ExecutedRequest { key: ID.key(), sequence, acknowledged, response }];
     SessionRecords { time: 10 * sequence, executed, ..SessionRecords::default() }
 }

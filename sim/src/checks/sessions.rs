@@ -238,7 +238,7 @@ impl SessionModel {
     /// was discarded before the client acknowledged it.
     pub(super) fn check_final_reply(&self, request: RequestKey, reply: &Reply) -> CheckResult {
         let executed = self.executed.get(&request);
-        let outcome = executed.and_then(|(_, executed)| executed.outcome());
+        let outcome = executed.and_then(|(_, executed)| Some(executed.outcome()?.result));
         let is_same_position = |at: &Position| executed.is_some_and(|(known, _)| known == at);
         let agrees = match reply {
             Reply::Done { at, rows } => {
@@ -281,6 +281,6 @@ impl SessionModel {
 
 /// Whether a request changed a row, or `None` if its reply was too large to store.
 fn changed_a_row(executed: &ExecutedRequest) -> Option<bool> {
-    let rows = executed.outcome()?.unwrap_or_default();
+    let rows = executed.outcome()?.result.unwrap_or_default();
     Some(rows.iter().any(|rows| rows.affected > 0))
 }

@@ -66,6 +66,9 @@ pub(crate) enum Operation {
         /// Whether the transaction is far past its time limit, so that the commit must fail.
         late: bool,
     },
+    /// One of several attempts to commit an interactive transaction, with the key that it inserted,
+    /// if any.
+    RepeatedFinish(Option<i64>),
     /// Rolls back an interactive transaction, with the key that it inserted, if any.
     Abandon(Option<i64>),
 }
@@ -78,7 +81,10 @@ impl Operation {
 
     /// Whether the operation is part of an interactive transaction.
     pub(crate) fn is_interactive(&self) -> bool {
-        matches!(self, Self::Step | Self::Finish { .. } | Self::Abandon(_))
+        matches!(
+            self,
+            Self::Step | Self::Finish { .. } | Self::RepeatedFinish(_) | Self::Abandon(_)
+        )
     }
 }
 
@@ -139,22 +145,26 @@ impl Checks {
         self.shards.keys().map(|&key| (key, self.shard_progress(key.0, key.1))).collect()
     }
 
-    /// Checks a read that a node served from index `at` without waiting, although it had already
-    /// replied from the later index `watermark`.
-    /// Reports `read-watermark-regressed` if an entry between the two has content.
-    pub(crate) fn check_read_watermark(
+    /// Checks a default read that was served from index `at`, and began after the write at index
+    /// `acknowledged` was acknowledged.
+    /// Reports `acknowledged-write-not-read` if an entry between the two has content.
+    pub(crate) fn check_fresh_read(
         &self,
         key: ShardKey,
         at: Index,
-        watermark: Index,
+        acknowledged: Index,
     ) -> CheckResult {
         let Some(ledger) = self.shards.get(&key) else { return Ok(()) };
-        ensure(ledger.content.position_at(watermark) <= at, "read-watermark-regressed", || {
-            format!(
-                "{key:?}: a read was served from index {at} without waiting, after the same node \
-                 had replied from index {watermark}"
-            )
-        })
+        ensure(
+            ledger.content.position_at(acknowledged) <= at,
+            "acknowledged-write-not-read",
+            || {
+                format!(
+                    "{key:?}: a default read was served from index {at}, but index {acknowledged} was \
+                 acknowledged before it began"
+                )
+            },
+        )
     }
 
     /// Checks that the copies in a comparison had the committed content at one position.
@@ -215,6 +225,12 @@ impl Checks {
                 check_successful_write(clients, ledger, request, session.at, reply)?;
                 ledger.content.sessions.check_new_session(*session)
             }
+            // The only constraint that a step can violate is that of its own unique key.
+            (Operation::Step, Reply::Failed(error))
+                if error.sql_kind() == Some(SqlErrorKind::Constraint) =>
+            {
+                Err(bad_reply("step-ran-twice", request, reply))
+            }
             (Operation::Step, Reply::Began { .. } | Reply::Stepped { .. } | Reply::Failed(_)) => {
                 Ok(())
             }
@@ -225,9 +241,13 @@ impl Checks {
                 Err(bad_reply("committed-after-timeout", request, reply))
             }
             (Operation::Compare | Operation::OpenSession | Operation::Step, Reply::Done { .. })
-            | (_, Reply::Session { .. } | Reply::Began { .. } | Reply::Stepped { .. }) => {
-                Err(bad_reply("wrong-reply-type", request, reply))
-            }
+            | (
+                _,
+                Reply::Session { .. }
+                | Reply::Began { .. }
+                | Reply::Stepped { .. }
+                | Reply::Page(_),
+            ) => Err(bad_reply("wrong-reply-type", request, reply)),
             (_, Reply::Done { at, rows }) => {
                 check_successful_write(clients, ledger, request, *at, reply)?;
                 let last_restore = ledger.content.last_restore_at(at.index);
@@ -235,6 +255,12 @@ impl Checks {
             }
             (_, Reply::Failed(RequestError::CommittedBelowQuorum { at })) => {
                 check_successful_write(clients, ledger, request, *at, reply)
+            }
+            (
+                Operation::RepeatedFinish(Some(key)),
+                Reply::Failed(RequestError::AlreadyDone { at }),
+            ) if !ledger.content.retains_key(*key, at.index) => {
+                Err(bad_reply("acknowledged-lost", request, reply))
             }
             // This error only says that the request was executed, not whether it succeeded.
             (_, Reply::Failed(RequestError::AlreadyDone { at })) => {
@@ -249,7 +275,12 @@ impl Checks {
                 }
                 check_failed_write(clients, ledger, Some(*key), request, reply)
             }
-            (Operation::Finish { key, .. }, Reply::Failed(_)) => {
+            // Other errors say nothing about the other attempts.
+            (
+                Operation::RepeatedFinish(key),
+                Reply::Failed(RequestError::TransactionLost { .. }),
+            )
+            | (Operation::Finish { key, .. }, Reply::Failed(_)) => {
                 check_failed_write(clients, ledger, *key, request, reply)
             }
             (Operation::Restore(file), Reply::Failed(_)) => {
@@ -440,7 +471,9 @@ fn check_successful_write(
     }
     clients.acknowledged_index = clients.acknowledged_index.max(at.index);
     match request.operation {
-        Operation::Append(key) | Operation::Finish { key: Some(key), .. } => {
+        Operation::Append(key)
+        | Operation::Finish { key: Some(key), .. }
+        | Operation::RepeatedFinish(Some(key)) => {
             clients.added.insert(key, at.index);
             if !ledger.content.retains_key(key, at.index) {
                 return Err(bad_reply("acknowledged-lost", request, reply));

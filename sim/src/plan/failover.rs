@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::client::{ClientConfig, ClientLimits, ReadConsistency, ServiceLimits, Strategy};
+use quorate_core::client::{ClientConfig, ClientLimits, ServiceLimits, Strategy};
 use quorate_core::configuration::{MAIN, QuorumRule};
+use quorate_core::sql::Consistency;
 
 use self::AppWorkload::{Appends, Bank, Counters, Registers};
 use super::databases::SHARDS;
@@ -48,7 +49,7 @@ pub struct AppPlan {
     /// The maximum number of requests that the application has in flight.
     pub concurrency: usize,
     /// Two read consistency levels. Each read picks one at random.
-    pub read_levels: [ReadConsistency; 2],
+    pub read_levels: [Consistency; 2],
     /// The strategy for choosing a server.
     pub strategy: Strategy,
     /// The data center that the client is configured with.
@@ -116,7 +117,7 @@ impl FailoverPlan {
             every_ms: 20,
             timeouts_ms: [10_000; 2],
             concurrency: 3,
-            read_levels: [ReadConsistency::Session, ReadConsistency::Linearizable],
+            read_levels: [Consistency::AsConfigured, Consistency::Linearizable],
             strategy: STRATEGIES[index % 3],
             data_center: None,
             seeds: (0..hosts).collect(),
@@ -202,8 +203,8 @@ fn app(rng: &mut SimRng, plan: &DatabasePlan, hosts: &[usize], every_ms: u64) ->
     let seeds: Vec<usize> = hosts.iter().copied().filter(|_| rng.one_in(2)).collect();
     let seeds = if seeds.is_empty() { hosts.to_vec() } else { seeds };
     let idle_timeout = rng.pick(&[250, 700, 1_500]);
-    use ReadConsistency::{Linearizable, Local, Session};
-    let read_levels = [Session, Session, Linearizable, Local];
+    use Consistency::{AsConfigured, Linearizable, Local};
+    let read_levels = [AsConfigured, AsConfigured, Linearizable, Local];
     AppPlan {
         workload: rng.pick(&[Registers, Registers, Registers, Appends, Counters, Bank]),
         database: u8::try_from(database).unwrap_or(0),

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use quorate_core::client::{ClientError, ClientResult};
 use quorate_core::sql::{Reply, RequestError};
 use quorate_core::{CommandError, LogId, NodeId};
 
@@ -169,19 +168,11 @@ impl From<&quorate_core::Reply> for RequestOutcome {
 impl From<&Reply> for RequestOutcome {
     fn from(reply: &Reply) -> Self {
         match reply {
-            Reply::Failed(RequestError::OutcomeUnknown) => Self::Unknown,
+            Reply::Failed(RequestError::OutcomeUnknown | RequestError::Unconfirmed(_)) => {
+                Self::Unknown
+            }
             Reply::Failed(_) => Self::Failed,
             _ => Self::Done,
-        }
-    }
-}
-
-impl From<&ClientResult> for RequestOutcome {
-    fn from(answer: &ClientResult) -> Self {
-        match answer {
-            Ok(_) => Self::Done,
-            Err(ClientError::OutcomeUnknown { .. }) => Self::Unknown,
-            Err(_) => Self::Failed,
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The name and class index of each message kind, indexed by kind number.
-pub(super) const KINDS: [(&str, u8); 49] = [
+pub(super) const KINDS: [(&str, u8); 51] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -57,7 +57,7 @@ pub(super) const KINDS: [(&str, u8); 49] = [
     ("refusal", 5),
     ("layout", 5),
     ("client reply", 5),
-    ("denied", 5),
+    ("client progress", 5),
     ("pong", 5),
     ("client copy status", 5),
     ("configuration", 2),
@@ -70,6 +70,8 @@ pub(super) const KINDS: [(&str, u8); 49] = [
     ("disk space", 3),
     ("backup reports", 8),
     ("conditions", 3),
+    ("owner query", 4),
+    ("owner answer", 4),
 ];
 
 /// The kind and key numbers of a message.
@@ -141,6 +143,8 @@ impl From<&Packet> for MessageInfo {
             Packet::BarrierReached { .. } => Self::of(44),
             Packet::Merge(_) => Self::of(45),
             Packet::DiskSpace { .. } | Packet::ReclaimSpace { .. } => Self::of(46),
+            Packet::OwnerQuery { log, .. } => with_log(49, log),
+            Packet::OwnerAnswer { log, .. } => with_log(50, log),
             Packet::Backups { .. } => Self::of(47),
             Packet::Conditions(list) => Self { count: Some(list.len()), ..Self::of(48) },
         }
@@ -197,7 +201,7 @@ impl From<&ToClient> for MessageInfo {
             ToClient::Refused { .. } => 33,
             ToClient::Layout(_) => 34,
             ToClient::Reply { .. } => 35,
-            ToClient::Denied { .. } => 36,
+            ToClient::Progress(_) => 36,
             ToClient::Pong(_) => 37,
             ToClient::Copies(_) => 38,
         })

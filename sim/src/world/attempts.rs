@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_core::Index;
 use quorate_core::sql::{IdempotencyKey, Op, Request, Transaction};
 
 use super::World;
@@ -63,7 +62,7 @@ impl World {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction::new(statements),
-            kind: Op::IdempotentWrite(key),
+            op: Op::IdempotentWrite(key),
             timeout: Duration::from_millis(timeout_ms),
         };
         let delay = if races { self.rng.session.below(20 * MS) } else { retry_after };
@@ -77,9 +76,10 @@ impl World {
             process,
             at: self.now,
             record,
-            kind: Some(request.kind),
+            op: Some(request.op.clone()),
             attempt: Some(attempt),
-            watermark: Index::ZERO,
+            fresh: None,
+            is_extra: false,
             timeout: request.timeout,
             has_progressed: false,
         };

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
-use quorate_core::sql::{Consistency, Op, Position, Reply, RequestError, Request, Transaction};
-use quorate_core::{Command, CommandId, Index, Input, LinkId, LogId};
+use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Transaction};
+use quorate_core::{Command, CommandId, Input, LinkId, LogId};
 
+use super::fresh_reads::FreshRead;
 use super::interactive::Transfers;
 use super::outputs::DeferredCheck;
-use super::read_watermark::{WatermarkRequest, Watermarks};
 use super::sessions::{Attempt, ClientSessions};
 use super::snapshot_reads::SnapshotReads;
 use super::{ProcessId, SimEvent, World};
@@ -50,32 +50,21 @@ pub(crate) struct PendingRequest {
     pub at: u64,
     /// The operation and the context for checking its reply.
     pub record: RequestRecord,
-    /// The kind of request, or `None` for a comparison or a restore.
-    pub kind: Option<Op>,
+    /// What the node was asked to do, or `None` for a comparison or a restore.
+    pub op: Option<Op>,
     /// Set if the request is an attempt of an exactly-once operation.
     pub attempt: Option<Attempt>,
-    /// The node's read watermark for the shard when the request was submitted.
-    pub watermark: Index,
+    /// What it must see, if it is a default read.
+    pub fresh: Option<FreshRead>,
+    /// Whether its client does not wait for the reply.
+    pub is_extra: bool,
     /// The timeout given to the node.
     pub timeout: Duration,
     /// Whether the node has reported progress, which extends the timeout.
     pub has_progressed: bool,
 }
 
-impl PendingRequest {
-    pub(super) fn watermark_request(&self) -> WatermarkRequest {
-        let as_configured = matches!(
-            self.record.operation,
-            Operation::Read(_, Consistency::AsConfigured)
-                | Operation::ReadBank(Consistency::AsConfigured)
-        );
-        let shard = (self.record.cluster, self.record.log);
-        let Self { process, at, timeout, watermark, .. } = *self;
-        WatermarkRequest { process, shard, at, timeout, watermark, as_configured }
-    }
-}
-
-/// The shard and kind of a request, and when it was sent.
+/// The shard and operation of a request, and when it was sent.
 pub(super) type IssuedRequest = (LogId, Op, u64);
 
 /// All direct clients and their pending requests.
@@ -88,7 +77,6 @@ pub(crate) struct DirectClients {
     forwarded: BTreeMap<(LinkId, u64), IssuedRequest>,
     /// The fragments of the message that is being sent, by the sender's link id.
     pub(super) fragments: BTreeMap<LinkId, Vec<u8>>,
-    pub(super) watermarks: Watermarks,
     pub(super) snapshots: SnapshotReads,
     /// Sessions and their exactly-once operations.
     pub(super) sessions: ClientSessions,
@@ -131,11 +119,6 @@ impl DirectClients {
         self.last_id + 1
     }
 
-    /// The pending requests, in the form that the read watermark check takes.
-    pub(super) fn pending_watermark_requests(&self) -> impl Iterator<Item = WatermarkRequest> {
-        self.requests.values().map(PendingRequest::watermark_request)
-    }
-
     pub(super) fn unique(&mut self) -> i64 {
         i64::try_from(self.next()).unwrap_or(i64::MAX)
     }
@@ -170,11 +153,17 @@ pub(crate) enum AckKind {
 }
 
 impl AckKind {
-    pub(super) fn of(kind: Op) -> Self {
-        match kind {
-            Op::Write | Op::OpenSession | Op::Finish(_, None) => Self::Write,
-            Op::IdempotentWrite(_) | Op::Finish(_, Some(_)) => Self::SessionWrite,
-            Op::Read(_) | Op::Begin | Op::Step(_) | Op::Rollback(_) => Self::NoWrite,
+    pub(super) fn of(op: &Op) -> Self {
+        match op {
+            Op::Write | Op::OpenSession | Op::Commit(_, _, None) => Self::Write,
+            Op::IdempotentWrite(_) | Op::Commit(_, _, Some(_)) => Self::SessionWrite,
+            Op::Read(_)
+            | Op::Begin(..)
+            | Op::Resume(_)
+            | Op::Step(..)
+            | Op::Rollback(_)
+            | Op::Abandon(_)
+            | Op::Spool(_) => Self::NoWrite,
         }
     }
 }
@@ -188,6 +177,7 @@ impl World {
         let plan = self.clients.all[client_index].plan.clone();
         let wait = 1 + self.rng.client.long_tailed(plan.every_ms * MS);
         self.queue.push(self.now + wait, SimEvent::ClientTurn(client_index));
+        self.send_extra_request(client_index)?;
         if let Some(id) = self.clients.all[client_index].pending_request {
             // A request is lost if the process that received it has stopped.
             if !self.is_lost(id) {
@@ -201,7 +191,10 @@ impl World {
         }
         let hosts = self.hosts.len();
         let preferred = self.clients.all[client_index].host;
-        let stays = plan.sticky && self.hosts[preferred].is_up() && !self.rng.client.one_in(20);
+        let stays = plan.sticky
+            && !self.clients.transactions.is_balanced(client_index)
+            && self.hosts[preferred].is_up()
+            && !self.rng.client.one_in(20);
         let host = if stays { preferred } else { self.rng.client.index(hosts) };
         self.clients.all[client_index].host = host;
         let shard = Some(plan.shard).filter(|shard| *shard != "main" || self.rng.client.one_in(2));
@@ -215,12 +208,12 @@ impl World {
         {
             return Ok(());
         }
-        let step = self.next_transfer_step(client_index, (cluster, log));
-        let (operation, kind, statements) = match step {
+        let step = self.next_transfer_step(client_index, (cluster, log))?;
+        let (operation, op, transaction) = match step {
             Some(step) => step,
             None => {
                 let (operation, statements) = self.next_operation(client_index, log);
-                let kind = match &operation {
+                let op = match &operation {
                     Operation::Read(_, consistency) | Operation::ReadBank(consistency) => {
                         Op::Read(*consistency)
                     }
@@ -241,17 +234,20 @@ impl World {
                     }
                     _ => Op::Write,
                 };
-                (operation, kind, statements)
+                (operation, op, Transaction::new(statements))
             }
         };
         let request = Request {
             database: name,
             shard: shard.map(str::to_owned),
-            transaction: Transaction::new(statements),
-            kind,
+            op,
+            transaction,
             timeout: Duration::from_millis(plan.timeout_ms),
         };
-        let is_read = matches!(kind, Op::Read(_));
+        let is_read = matches!(request.op, Op::Read(_));
+        if operation.is_interactive() {
+            self.keep_for_duplicates(client_index, &operation, &request);
+        }
         let in_snapshot = (is_read && self.rng.client.one_in(3)).then(|| request.clone());
         let id =
             self.submit_request(host, Some(client_index), (cluster, log), operation, request)?;
@@ -259,11 +255,11 @@ impl World {
             self.clients.all[client_index].pending_request = Some(id);
         }
         if let Some(request) = in_snapshot
-            && let Some(shard_key) = self.shard_at(host, &request.database, plan.shard)
+            && self.shard_at(host, &request.database, plan.shard).is_some()
         {
-            self.snapshot_read((client_index, host), shard_key, request)?;
+            self.snapshot_read((client_index, host), request)?;
         }
-        Ok(())
+        self.send_extra_request(client_index)
     }
 
     /// Resolves a shard name in a host's configuration. Returns `None` if the host is down or
@@ -284,8 +280,9 @@ impl World {
         operation: Operation,
         request: Request,
     ) -> Result<u64, Violation> {
-        let kind = (Some(request.kind), request.timeout);
-        let pending = self.pending_request((host, client), shard, operation, kind);
+        let op = (Some(request.op.clone()), request.timeout);
+        let mut pending = self.pending_request((host, client), shard, operation, op);
+        pending.fresh = self.fresh_read(host, &request);
         self.deliver_request(host, pending, request)
     }
 
@@ -295,21 +292,21 @@ impl World {
         (host, client): (usize, Option<usize>),
         (cluster, log): ShardKey,
         operation: Operation,
-        (kind, timeout): (Option<Op>, Duration),
+        (op, timeout): (Option<Op>, Duration),
     ) -> PendingRequest {
         let before = self.checks.shard_progress(cluster, log);
         let record = RequestRecord { cluster, log, operation, before };
         let process = self.process_of(host);
-        let watermark = self.clients.watermarks.get(process, cluster, log);
         let (at, attempt) = (self.now, None);
         PendingRequest {
             client,
             process,
             at,
             record,
-            kind,
+            op,
             attempt,
-            watermark,
+            fresh: None,
+            is_extra: false,
             timeout,
             has_progressed: false,
         }
@@ -339,7 +336,7 @@ impl World {
             event,
             "host {host} receives request {id}: {:?} {:?}",
             pending.record,
-            pending.kind
+            pending.op
         );
         self.counts.add(Count::Requests);
         self.clients.requests.insert(id, pending);
@@ -352,8 +349,9 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        reply: &Reply,
+        response: &Response,
     ) -> CheckResult {
+        let reply = &response.reply;
         if let Some(verdict) = self.snapshot_replied(id, reply) {
             return verdict;
         }
@@ -374,14 +372,15 @@ impl World {
         self.check_reply_time(&request, reply)?;
         self.check_space_refusal(&request, reply)?;
         self.check_refusal(&request, reply)?;
-        let (log, kind) = (request.record.log, request.kind);
-        let ack_kind = kind.map_or(AckKind::Write, AckKind::of);
+        let log = request.record.log;
+        let ack_kind = request.op.as_ref().map_or(AckKind::Write, AckKind::of);
         self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
-        if let Some(kind) = kind {
-            self.expect_confirmation((log, kind, request.at), reply);
+        if let Some(op) = &request.op {
+            self.clients.transactions.check_step_runs_once(op, reply)?;
+            self.expect_confirmation((log, op.clone(), request.at), reply);
         }
         self.count_reply(reply);
-        self.track_watermark(request.watermark_request(), reply);
+        self.expect_fresh(request.fresh, reply);
         if let Some(attempt) = request.attempt {
             self.on_attempt_reply(host, id.0, (&request, attempt), reply);
             return Ok(());
@@ -389,6 +388,9 @@ impl World {
         self.defer(DeferredCheck::ClientReply(Box::new(request.record.clone()), reply.clone()));
         if let (Operation::Restore(_), Reply::Done { .. }) = (&request.record.operation, reply) {
             self.counts.add(Count::ContentRestored);
+        }
+        if request.is_extra {
+            return Ok(());
         }
         let Some(client_index) = request.client else {
             self.probes.on_probe_reply(&mut self.counts, host, &request, reply);
@@ -401,7 +403,7 @@ impl World {
         self.clients.all[client_index].pending_request = None;
         if request.record.operation.is_interactive() {
             match (&request.record.operation, reply) {
-                (Operation::Finish { .. }, Reply::Done { .. }) => {
+                (Operation::Finish { .. } | Operation::RepeatedFinish(_), Reply::Done { .. }) => {
                     self.counts.add(Count::InteractiveFinished);
                 }
                 (Operation::Abandon(_), Reply::Done { .. }) => {
@@ -409,7 +411,7 @@ impl World {
                 }
                 _ => {}
             }
-            self.on_step_reply(client_index, Some(reply))?;
+            self.on_step_reply(client_index, Some(response))?;
         }
         self.update_client(client_index, &request.record, reply);
         Ok(())
@@ -420,7 +422,8 @@ impl World {
             Reply::Done { .. }
             | Reply::Session { .. }
             | Reply::Began { .. }
-            | Reply::Stepped { .. } => Count::RequestsDone,
+            | Reply::Stepped { .. }
+            | Reply::Page(_) => Count::RequestsDone,
             Reply::Failed(RequestError::NoQuorum { .. }) => Count::RequestsNoQuorum,
             Reply::Failed(RequestError::OutcomeUnknown) => Count::RequestsUnknown,
             Reply::Failed(RequestError::CommittedBelowQuorum { .. }) => Count::RequestsBelowQuorum,
@@ -442,7 +445,7 @@ impl World {
                         client.last_read.insert(*key, value);
                     }
                 }
-                Operation::ReadBank(_) => {}
+                Operation::ReadBank(_) | Operation::Abandon(_) => {}
                 _ => client.last_write = Some((request.log, *at)),
             },
             Reply::Failed(RequestError::Sql(error)) => {

@@ -17,7 +17,7 @@ const LATENESS_MAX: u64 = 500 * MS;
 /// Whether a timeout aborted an interactive transaction. [`RequestError::TimedOut`] does not count,
 /// because a node also returns it early when the shard's quorum is unreachable.
 fn is_timeout(reply: &Reply) -> bool {
-    matches!(reply, Reply::Failed(RequestError::TransactionLost { reason }) if reason.ends_with("timed out"))
+    matches!(reply, Reply::Failed(RequestError::TransactionLost { reason }) if reason.to_string().ends_with("timed out"))
 }
 
 impl World {
@@ -45,8 +45,11 @@ impl World {
             format!("{request:?} received {reply:?} after {ms} ms")
         };
         let is_batched =
-            matches!(request.kind, Some(Op::Write | Op::IdempotentWrite(_) | Op::OpenSession));
-        if matches!(request.kind, Some(Op::Step(_) | Op::Finish(..))) {
+            matches!(request.op, Some(Op::Write | Op::IdempotentWrite(_) | Op::OpenSession));
+        // The timeout of a duplicate also aborts its transaction.
+        if let Some(Op::Step(id, _) | Op::Commit(id, ..)) = request.op
+            && !self.clients.transactions.has_duplicates(id)
+        {
             let is_early = is_timeout(reply) && self.is_well_within(request.at, request.timeout);
             ensure(!is_early, "timed-out-early", describe)?;
         }

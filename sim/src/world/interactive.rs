@@ -8,19 +8,33 @@
 //! accounts again in the step that writes them: a different balance would be a lost update. Half
 //! of the transfers also read the whole table with each account, and it must not change in between.
 //! In runs with long readers, nearly all transfers do both, and they repeat their first read.
+//!
+//! Half of the transfers run on a [`Connection`] behind a load balancer, so each statement goes to a
+//! random node. The others build their own requests, and vanish after an error.
+//!
+//! A third of the transfers have duplicates. Any of their requests may be sent again, at once or
+//! much later. The balancer also loses some responses, and the client then repeats the statement
+//! from its outdated copy of the connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_core::shard::deferred_begin;
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, Rows, Statement, TransactionId};
+use quorate_core::connection::{Connection, ConnectionError};
+use quorate_core::sql::{
+    Consistency, Op, Reply, Request, RequestError, Response, Rows, Statement, StepCount,
+    Transaction, TransactionId, TransactionKey, TransactionMode,
+};
 
 use super::World;
+use super::call::{self, Call, CallState};
 use super::workload::{append, draw_transfer, read_balances, read_bank, write_balances};
 use crate::checks::ShardKey;
 use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
-use crate::outcome::{CheckResult, ensure};
+use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::ClientWorkload;
+
+/// The number of a client's latest requests that may be sent again.
+const DUPLICABLE_MAX: usize = 3;
 
 /// The next step of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,9 +43,8 @@ enum Stage {
     Read,
     Write,
     AddKey,
-    End,
-    /// The commit or rollback has been sent.
-    Ended,
+    Commit,
+    Rollback,
 }
 
 /// The state of a client's unfinished transfer.
@@ -39,7 +52,12 @@ enum Stage {
 struct Transfer {
     shard: ShardKey,
     stage: Stage,
+    /// The connection before the current step, unless the client builds its own requests.
+    connection: Option<Connection>,
+    /// The current step on that connection, once it has sent a request.
+    call: Option<Call>,
     transaction: Option<TransactionId>,
+    steps: StepCount,
     accounts: [i64; 2],
     amount: i64,
     /// The balances that were read.
@@ -51,77 +69,165 @@ struct Transfer {
     repeats: u32,
     /// The table as it was first read.
     table: Option<Rows>,
-    /// The unique key that the transfer inserts.
+    /// The unique key that the transfer inserts. It also names the transaction.
     key: i64,
     key_inserted: bool,
     /// When the client learned that the transaction had begun.
     begun_at: u64,
+    has_duplicates: bool,
+    /// The commit, once it has been sent.
+    commit: Option<Operation>,
 }
 
-/// The unfinished transfers, by client.
+impl Transfer {
+    fn transaction_key(&self) -> TransactionKey {
+        TransactionKey(self.key.unsigned_abs())
+    }
+
+    /// The statements of the next step.
+    fn statements(&self) -> Vec<Statement> {
+        match self.stage {
+            Stage::Begin => call::begin(self.is_deferred),
+            Stage::Read => {
+                let account = read_balances(self.accounts).swap_remove(self.balances.len());
+                let table = self.reads_table.then(|| read_bank(Consistency::Local).1);
+                [vec![account], table.unwrap_or_default()].concat()
+            }
+            Stage::Write => {
+                let writes = write_balances(self.accounts, &self.balances, self.amount);
+                [read_balances(self.accounts), writes].concat()
+            }
+            Stage::AddKey => append(self.key).1,
+            Stage::Commit | Stage::Rollback => call::end(self.stage == Stage::Commit),
+        }
+    }
+
+    /// The next request, or `None` if the transfer needs no more.
+    fn next_request(&mut self) -> Option<(Op, Transaction)> {
+        if let Some(connection) = &self.connection {
+            let call = self.call.take();
+            let call =
+                call.unwrap_or_else(|| Call::new(connection.clone(), self.statements(), self.key));
+            let CallState::Sends(op, statements) = self.call.insert(call).state() else {
+                return None;
+            };
+            return Some((op, statements));
+        }
+        let op = match self.stage {
+            Stage::Begin if self.is_deferred => {
+                Op::Begin(self.transaction_key(), TransactionMode::Deferred)
+            }
+            Stage::Begin => Op::Begin(self.transaction_key(), TransactionMode::Immediate),
+            Stage::Commit => Op::Commit(self.transaction?, self.steps, None),
+            Stage::Rollback => Op::Rollback(self.transaction?),
+            Stage::Read | Stage::Write | Stage::AddKey => {
+                let op = Op::Step(self.transaction?, self.steps);
+                return Some((op, Transaction::new(self.statements())));
+            }
+        };
+        Some((op, Transaction::default()))
+    }
+
+    /// Checks the rows of a read. Returns false if the account does not exist.
+    fn on_read(&mut self, rows: &[Rows]) -> Result<bool, Violation> {
+        if let Some(table) = rows.get(1) {
+            let first = self.table.get_or_insert_with(|| table.clone());
+            ensure(first == table, "non-repeatable-read", || {
+                format!("transfer {} read {first:?} and then {table:?}", self.key)
+            })?;
+        }
+        match rows.first().and_then(first_integer) {
+            Some(_) if self.repeats > 0 => self.repeats -= 1,
+            Some(balance) => self.balances.push(balance),
+            None => return Ok(false),
+        }
+        if self.balances.len() == self.accounts.len() {
+            self.stage = Stage::Write;
+        }
+        Ok(true)
+    }
+}
+
+/// The transfers of all clients.
 #[derive(Debug, Default)]
-pub(super) struct Transfers(BTreeMap<usize, Transfer>);
+pub(super) struct Transfers {
+    /// The unfinished transfer of each client.
+    open: BTreeMap<usize, Transfer>,
+    /// The requests that each client may still send without waiting for their replies.
+    extra: BTreeMap<usize, VecDeque<(ShardKey, Operation, Request)>>,
+    with_duplicates: BTreeSet<TransactionId>,
+    /// The steps that are known to have run, including those of failover clients.
+    completed_steps: BTreeSet<(TransactionId, StepCount)>,
+}
+
+impl Transfers {
+    /// Whether a load balancer chooses the node for the client's next request.
+    pub(super) fn is_balanced(&self, client_index: usize) -> bool {
+        self.open.get(&client_index).is_some_and(|transfer| transfer.connection.is_some())
+    }
+
+    pub(super) fn has_duplicates(&self, id: TransactionId) -> bool {
+        self.with_duplicates.contains(&id)
+    }
+
+    /// Reports `step-ran-twice` if an earlier request has completed the same step.
+    pub(super) fn check_step_runs_once(&mut self, op: &Op, reply: &Reply) -> CheckResult {
+        let &Op::Step(id, count) = op else { return Ok(()) };
+        let is_first = !reply.completes_step() || self.completed_steps.insert((id, count));
+        ensure(is_first, "step-ran-twice", || format!("{op:?} ran again: {reply:?}"))
+    }
+}
 
 impl World {
-    /// Returns the next step of a client's transfer, sometimes starting a new one. `None` means the
-    /// client should run an ordinary operation.
+    /// Returns the next request of a client's transfer, sometimes starting a new one. `None` means
+    /// the client should run an ordinary operation.
     pub(super) fn next_transfer_step(
         &mut self,
         client_index: usize,
         id: ShardKey,
-    ) -> Option<(Operation, Op, Vec<Statement>)> {
-        if self
-            .clients
-            .transactions
-            .0
-            .get(&client_index)
-            .is_some_and(|transfer| transfer.shard != id)
-        {
+    ) -> Result<Option<(Operation, Op, Transaction)>, Violation> {
+        let open = self.clients.transactions.open.get(&client_index);
+        if open.is_some_and(|transfer| transfer.shard != id) {
             self.drop_transfer(client_index);
         }
-        if !self.clients.transactions.0.contains_key(&client_index) {
+        if !self.clients.transactions.open.contains_key(&client_index) {
             let client = &self.clients.all[client_index];
             let plain =
                 client.plan.workload == ClientWorkload::Bank && client.plan.sessions.is_none();
             if !plain || client.lacks_table || !self.rng.client.one_in(3) {
-                return None;
+                return Ok(None);
             }
             self.begin_transfer(client_index, id);
         }
-        let limit = self.plan.databases.as_ref()?.limits.interactive_timeout;
-        let abandons = self.rng.client.one_in(6);
-        let now = self.now;
-        let transfer = self.clients.transactions.0.get_mut(&client_index)?;
-        let statements = match transfer.stage {
-            Stage::Begin | Stage::Ended => {
-                let statements = transfer.is_deferred.then(deferred_begin).into_iter().collect();
-                return Some((Operation::Step, Op::Begin, statements));
-            }
-            Stage::Read => {
-                let account = read_balances(transfer.accounts).swap_remove(transfer.balances.len());
-                let table = transfer.reads_table.then(|| read_bank(Consistency::Local).1);
-                [vec![account], table.unwrap_or_default()].concat()
-            }
-            Stage::Write => {
-                let writes = write_balances(transfer.accounts, &transfer.balances, transfer.amount);
-                [read_balances(transfer.accounts), writes].concat()
-            }
-            Stage::AddKey => append(transfer.key).1,
-            Stage::End => {
-                transfer.stage = Stage::Ended;
-                let id = transfer.transaction?;
-                let key = transfer.key_inserted.then_some(transfer.key);
-                if abandons {
-                    return Some((Operation::Abandon(key), Op::Rollback(id), Vec::new()));
-                }
+        let transfer = self.clients.transactions.open.get_mut(&client_index);
+        let (Some(transfer), Some(plan)) = (transfer, &self.plan.databases) else {
+            return Ok(None);
+        };
+        let Some((op, statements)) = transfer.next_request() else {
+            self.drop_transfer(client_index);
+            return Ok(None);
+        };
+        let key = transfer.key_inserted.then_some(transfer.key);
+        let operation = match op {
+            Op::Begin(..) | Op::Step(..) => Operation::Step,
+            Op::Rollback(_) => Operation::Abandon(key.filter(|_| transfer.commit.is_none())),
+            Op::Commit(..) => {
                 // Allow twice the limit, because clocks drift.
-                let limit = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
-                let late = now > transfer.begun_at.saturating_add(limit.saturating_mul(2));
-                let operation = Operation::Finish { key, late };
-                return Some((operation, Op::Finish(id, None), Vec::new()));
+                let limit =
+                    u64::try_from(plan.limits.interactive_timeout.as_nanos()).unwrap_or(u64::MAX);
+                let late = self.now > transfer.begun_at.saturating_add(limit.saturating_mul(2));
+                let first = match transfer.has_duplicates && !late {
+                    true => Operation::RepeatedFinish(key),
+                    false => Operation::Finish { key, late },
+                };
+                transfer.commit.get_or_insert(first).clone()
+            }
+            _ => {
+                let detail = format!("{transfer:?} sends {op:?}");
+                return Err(Violation::new("autocommit-in-transaction", detail));
             }
         };
-        Some((Operation::Step, Op::Step(transfer.transaction?), statements))
+        Ok(Some((operation, op, statements)))
     }
 
     fn begin_transfer(&mut self, client_index: usize, shard: ShardKey) {
@@ -132,7 +238,10 @@ impl World {
         let transfer = Transfer {
             shard,
             stage: Stage::Begin,
+            connection: self.rng.client.one_in(2).then(Connection::default),
+            call: None,
             transaction: None,
+            steps: 0,
             accounts,
             amount,
             balances: Vec::new(),
@@ -143,46 +252,125 @@ impl World {
             key: self.clients.unique(),
             key_inserted: false,
             begun_at: 0,
+            has_duplicates: self.rng.client.one_in(3),
+            commit: None,
         };
-        self.clients.transactions.0.insert(client_index, transfer);
+        self.clients.transactions.open.insert(client_index, transfer);
     }
 
-    /// Advances a client's transfer with the reply to its last step. `None` means the reply was
-    /// lost.
+    /// Keeps a request of a client's transfer, if it may be sent again.
+    pub(super) fn keep_for_duplicates(
+        &mut self,
+        client_index: usize,
+        operation: &Operation,
+        request: &Request,
+    ) {
+        let transfers = &mut self.clients.transactions;
+        let Some(transfer) = transfers.open.get(&client_index) else { return };
+        if !transfer.has_duplicates || matches!(operation, Operation::Finish { .. }) {
+            return;
+        }
+        let mut extra = (transfer.shard, operation.clone(), request.clone());
+        if request.op.begins().is_some() && self.rng.client.one_in(4) {
+            extra.1 = Operation::Abandon(None);
+            extra.2.op = Op::Abandon(transfer.transaction_key());
+        }
+        let kept = transfers.extra.entry(client_index).or_default();
+        kept.truncate(DUPLICABLE_MAX - 1);
+        kept.push_front(extra);
+    }
+
+    /// Sometimes sends one of the requests that a client has kept to a random node.
+    pub(super) fn send_extra_request(&mut self, client_index: usize) -> CheckResult {
+        let kept = self.clients.transactions.extra.get_mut(&client_index);
+        let Some(kept) = kept.filter(|kept| !kept.is_empty() && self.rng.client.one_in(4)) else {
+            return Ok(());
+        };
+        let Some((shard, operation, request)) = kept.remove(self.rng.client.index(kept.len()))
+        else {
+            return Ok(());
+        };
+        let host = self.rng.client.index(self.hosts.len());
+        if self.shard_at(host, &request.database, self.clients.plan(client_index).shard)
+            != Some(shard)
+        {
+            return Ok(());
+        }
+        self.counts.add(Count::InteractiveDuplicates);
+        let op = (Some(request.op.clone()), request.timeout);
+        let mut pending = self.pending_request((host, Some(client_index)), shard, operation, op);
+        pending.is_extra = true;
+        self.deliver_request(host, pending, request).map(drop)
+    }
+
+    /// Advances a client's transfer with the response to its last request. `None` means the response
+    /// was lost.
     pub(super) fn on_step_reply(
         &mut self,
         client_index: usize,
-        reply: Option<&Reply>,
+        response: Option<&Response>,
     ) -> CheckResult {
-        let now = self.now;
-        let Some(transfer) = self.clients.transactions.0.get_mut(&client_index) else {
-            return Ok(());
+        let transfers = &mut self.clients.transactions;
+        let Some(transfer) = transfers.open.get_mut(&client_index) else { return Ok(()) };
+        match response.map(|response| &response.reply) {
+            Some(&Reply::Began { transaction, .. }) => {
+                transfer.transaction = Some(transaction);
+                transfers.with_duplicates.extend(transfer.has_duplicates.then_some(transaction));
+            }
+            Some(Reply::Failed(RequestError::TransactionLost { .. })) => {
+                self.counts.add(Count::InteractiveLost);
+            }
+            _ => {}
+        }
+        let may_repeat =
+            transfer.has_duplicates && !matches!(transfer.commit, Some(Operation::Finish { .. }));
+        let result = match (&mut transfer.call, response) {
+            (Some(call), _) if may_repeat && (response.is_none() || self.rng.client.one_in(6)) => {
+                self.counts.add(Count::InteractiveDuplicates);
+                call.responses.clear();
+                return Ok(());
+            }
+            (Some(call), Some(response)) => {
+                call.responses.push(response.clone());
+                let CallState::Done(connection, result) = call.state() else { return Ok(()) };
+                (transfer.connection, transfer.call) = (Some(*connection), None);
+                result
+            }
+            (None, Some(response)) => {
+                transfer.steps += u64::from(response.reply.completes_step());
+                response.reply.clone().into_rows().map_err(ConnectionError::from)
+            }
+            (_, None) => {
+                self.drop_transfer(client_index);
+                return Ok(());
+            }
         };
-        match (transfer.stage, reply) {
-            (Stage::Begin, Some(Reply::Began { transaction })) => {
-                (transfer.transaction, transfer.begun_at) = (Some(*transaction), now);
-                transfer.stage = Stage::Read;
+        if !self.on_step_result(client_index, result)? {
+            self.drop_transfer(client_index);
+        }
+        Ok(())
+    }
+
+    /// Moves a client's transfer to its next stage. Returns false if it has ended.
+    fn on_step_result(
+        &mut self,
+        client_index: usize,
+        result: Result<Vec<Rows>, ConnectionError>,
+    ) -> Result<bool, Violation> {
+        let Some(transfer) = self.clients.transactions.open.get_mut(&client_index) else {
+            return Ok(false);
+        };
+        if result == Err(ConnectionError::Outdated) {
+            self.counts.add(Count::ConnectionsOutdated);
+        }
+        let is_open = transfer.connection.as_ref().is_none_or(Connection::in_transaction);
+        match (transfer.stage, &result) {
+            (Stage::Begin, Ok(_)) => {
+                (transfer.stage, transfer.begun_at) = (Stage::Read, self.now);
                 self.counts.add(Count::InteractiveBegun);
             }
-            (Stage::Read, Some(Reply::Stepped { rows, error: None })) => {
-                if let Some(table) = rows.get(1) {
-                    let first = transfer.table.get_or_insert_with(|| table.clone());
-                    ensure(first == table, "non-repeatable-read", || {
-                        format!("client {client_index} read {first:?} and then {table:?}")
-                    })?;
-                }
-                match rows.first().and_then(first_integer) {
-                    Some(_) if transfer.repeats > 0 => transfer.repeats -= 1,
-                    Some(balance) => transfer.balances.push(balance),
-                    None => transfer.stage = Stage::Ended,
-                }
-                if transfer.stage == Stage::Ended {
-                    self.drop_transfer(client_index);
-                } else if transfer.balances.len() == transfer.accounts.len() {
-                    transfer.stage = Stage::Write;
-                }
-            }
-            (Stage::Write, Some(Reply::Stepped { rows, error: None })) => {
+            (Stage::Read, Ok(rows)) => return transfer.on_read(rows),
+            (Stage::Write, Ok(rows)) => {
                 let current: Vec<i64> = rows.iter().filter_map(first_integer).collect();
                 ensure(current == transfer.balances, "lost-update", || {
                     format!(
@@ -192,25 +380,32 @@ impl World {
                 })?;
                 transfer.stage = Stage::AddKey;
             }
-            (Stage::AddKey, Some(Reply::Stepped { error, .. })) => {
-                // The insertion fails if the table for keys does not exist.
-                transfer.key_inserted = error.is_none();
-                transfer.stage = Stage::End;
+            // The insertion fails if the table for keys does not exist.
+            (Stage::AddKey, Ok(_) | Err(ConnectionError::Request(RequestError::Sql(_))))
+                if is_open =>
+            {
+                transfer.key_inserted = result.is_ok();
+                transfer.stage =
+                    if self.rng.client.one_in(6) { Stage::Rollback } else { Stage::Commit };
             }
-            (_, reply) => {
-                if let Some(Reply::Failed(RequestError::TransactionLost { .. })) = reply {
-                    self.counts.add(Count::InteractiveLost);
-                }
-                self.drop_transfer(client_index);
+            (Stage::Commit, Err(ConnectionError::LostAtCommit(_))) => {
+                self.checks.record_uncommitted_key(transfer.shard, transfer.key);
+                return Ok(false);
+            }
+            (Stage::Begin | Stage::Commit | Stage::Rollback, _) => return Ok(false),
+            (Stage::Read | Stage::Write | Stage::AddKey, _) => {
+                let Some(connection) = &transfer.connection else { return Ok(false) };
+                call::check_failed_connection(connection)?;
+                transfer.stage = Stage::Rollback;
             }
         }
-        Ok(())
+        Ok(true)
     }
 
-    /// Forgets a client's transfer. If its end was never requested, its key must stay absent.
+    /// Forgets a client's transfer. If its commit was never requested, its key must stay absent.
     fn drop_transfer(&mut self, client_index: usize) {
-        let Some(transfer) = self.clients.transactions.0.remove(&client_index) else { return };
-        if transfer.stage != Stage::Ended {
+        let Some(transfer) = self.clients.transactions.open.remove(&client_index) else { return };
+        if transfer.commit.is_none() {
             self.checks.record_uncommitted_key(transfer.shard, transfer.key);
         }
     }

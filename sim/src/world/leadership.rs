@@ -115,8 +115,8 @@ impl World {
     }
 
     /// Queues the check that a quorum has confirmed the owner, if this reply requires it.
-    pub(super) fn expect_confirmation(&mut self, (log, kind, at): IssuedRequest, reply: &Reply) {
-        if needs_confirmation(kind) && matches!(reply, Reply::Done { .. }) {
+    pub(super) fn expect_confirmation(&mut self, (log, op, at): IssuedRequest, reply: &Reply) {
+        if needs_confirmation(&op) && matches!(reply, Reply::Done { .. } | Reply::Began { .. }) {
             self.defer(DeferredCheck::Confirmed(log, at));
         }
     }

@@ -60,8 +60,8 @@ pub(super) enum DeferredCheck {
     /// A session is reported as expired although its time to live cannot have passed.
     SessionExpired(ShardKey, SessionId),
     OnlineRequested(OnlineGrant, Index),
-    /// A node served a read from the first index although its read watermark was the second.
-    ReadWatermark(ShardKey, Index, Index),
+    /// A default read was served from the first index, after the second was acknowledged.
+    FreshRead(ShardKey, Index, Index),
 }
 
 /// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
@@ -131,10 +131,10 @@ impl World {
                     attempt.deadline = attempt.deadline.max(self.now + grace * 1_000_000_000);
                 }
             }
-            Output::SqlReply { id, reply, shard } if is_failover_request(id) => {
-                self.on_failover_reply(host, id, reply, shard)?;
+            Output::SqlReply { id, response } if is_failover_request(id) => {
+                self.on_failover_reply(host, id, response)?;
             }
-            Output::SqlReply { id, reply, shard: _ } => self.on_sql_reply(host, id, &reply)?,
+            Output::SqlReply { id, response } => self.on_sql_reply(host, id, &response)?,
             Output::Engine { log, call } if self.plan.databases.is_some() => {
                 self.call_engine(host, log, call)?;
             }
@@ -564,8 +564,8 @@ impl World {
                 DeferredCheck::SessionReply(shard, key, reply) => {
                     self.checks.check_session_reply(shard, key, &reply)?
                 }
-                DeferredCheck::ReadWatermark(shard, at, watermark) => {
-                    self.checks.check_read_watermark(shard, at, watermark)?
+                DeferredCheck::FreshRead(shard, at, acknowledged) => {
+                    self.checks.check_fresh_read(shard, at, acknowledged)?
                 }
                 DeferredCheck::NotExecuted(shard, key) => {
                     self.checks.check_not_executed(shard, key)?
@@ -700,17 +700,17 @@ impl World {
                     self.track_forwarded_packet(host, link, side, &decode_sent(host, &message)?)?;
                 }
             }
-            Packet::Sql { id, log, kind, .. } => {
-                self.clients.record_forward(link.id(side), *id, (*log, *kind, self.now));
+            Packet::Sql { id, log, op, .. } => {
+                self.clients.record_forward(link.id(side), *id, (*log, op.clone(), self.now));
             }
             Packet::OwnerOutcome { outcome: wire::OwnerOutcome::Restored(log, at), .. } => {
                 self.defer(DeferredCheck::WriteQuorum(*log, AckKind::Write, restore_as_write(*at)));
             }
-            Packet::SqlReply { id, reply } => {
+            Packet::SqlReply { id, response: quorate_core::sql::Response { reply, .. } } => {
                 let request = self.clients.take_forwarded(link.id(1 - side), *id);
-                if let Some((log, kind, at)) = request {
-                    self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(kind), reply.clone()));
-                    self.expect_confirmation((log, kind, at), reply);
+                if let Some((log, op, at)) = request {
+                    self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(&op), reply.clone()));
+                    self.expect_confirmation((log, op, at), reply);
                 }
             }
             Packet::Copy { log, message: CopyMessage::Request { at_least, .. }, .. } => {

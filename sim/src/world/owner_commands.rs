@@ -76,6 +76,6 @@ impl World {
             ) => SqlReply::Failed(RequestError::Unavailable(error.to_string())),
             _ => return Err(unexpected()),
         };
-        self.on_sql_reply(host, CommandId(id), &as_write)
+        self.on_sql_reply(host, CommandId(id), &as_write.into())
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, RequestError, Request, Transaction};
+use quorate_core::sql::{Op, Reply, Request, RequestError, Transaction};
 use quorate_core::{ClusterId, LogId};
 
 use super::World;
@@ -123,8 +123,7 @@ impl World {
         };
         let transaction = Transaction::new(statements);
         let timeout = Duration::from_secs(3);
-        let kind = Op::Write;
-        let request = Request { database, shard, transaction, kind, timeout };
+        let request = Request { database, shard, op: Op::Write, transaction, timeout };
         let id = self.clients.peek_next();
         self.probes.all.insert((host, cluster, log), ProbeState::Pending(id));
         let actual_id = self.submit_request(host, None, (cluster, log), operation, request)?;

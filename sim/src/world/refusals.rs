@@ -62,7 +62,7 @@ fn is_refusal(error: &RequestError) -> bool {
 impl World {
     /// Records the reply to a request, and checks the outage that it prolongs.
     pub(super) fn check_refusal(&mut self, request: &PendingRequest, reply: &Reply) -> CheckResult {
-        if !matches!(request.kind, Some(Op::Write | Op::IdempotentWrite(_) | Op::Begin)) {
+        if !matches!(request.op, Some(Op::Write | Op::IdempotentWrite(_) | Op::Begin(..))) {
             return Ok(());
         }
         let (cluster, log, now) = (request.record.cluster, request.record.log, self.now);
@@ -72,7 +72,7 @@ impl World {
         let has_small_sessions = self.plan.databases.as_ref().is_some_and(|plan| {
             plan.limits.session_responses_max < ShardLimits::default().session_responses_max
         });
-        let is_in_session = matches!(request.kind, Some(Op::IdempotentWrite(_)));
+        let is_in_session = matches!(request.op, Some(Op::IdempotentWrite(_)));
         let is_limited = is_in_session && has_small_sessions
             || self.plan.node_limits.sql_requests_max < NodeLimits::default().sql_requests_max;
         let error = match reply {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::sql::{Op, Reply, RequestError, SessionId, Request, Statement, Transaction};
+use quorate_core::sql::{Op, Reply, Request, RequestError, SessionId, Statement, Transaction};
 
 use super::clients::PendingRequest;
 use super::outputs::DeferredCheck;
@@ -128,7 +128,7 @@ impl World {
             database: name,
             shard: Some(plan.shard.to_owned()),
             transaction: Transaction::default(),
-            kind: Op::OpenSession,
+            op: Op::OpenSession,
             timeout: Duration::from_millis(plan.timeout_ms),
         };
         let id = self.clients.peek_next();

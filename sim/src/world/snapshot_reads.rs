@@ -3,30 +3,31 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, Request, Statement};
-use quorate_core::{CommandId, Index, Input};
+use quorate_core::sql::{
+    Consistency, Op, Reply, Request, RequestError, Rows, Transaction, TransactionId,
+    TransactionKey, TransactionMode,
+};
+use quorate_core::{CommandId, Input};
 
 use super::World;
-use super::read_watermark::WatermarkRequest;
-use crate::checks::ShardKey;
+use super::fresh_reads::FreshRead;
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation};
 
 /// The state of the workload.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReads {
-    /// The open snapshot of each client.
-    open: BTreeMap<usize, (SnapshotId, Vec<Statement>, Reply)>,
-    in_flight: BTreeMap<CommandId, (usize, WatermarkRequest, Expected)>,
+    /// The open read-only transaction of each client, with its first read and the result.
+    open: BTreeMap<usize, (TransactionId, Transaction, Vec<Rows>)>,
+    in_flight: BTreeMap<CommandId, (usize, Expected)>,
 }
 
 #[derive(Debug)]
 enum Expected {
     /// A new snapshot for these statements.
-    Opened(Vec<Statement>),
-    /// The same reply as when the snapshot was opened.
-    Repeated(Reply),
+    Opened(Transaction, Option<FreshRead>),
+    /// The same rows as when the snapshot was opened.
+    Repeated(Vec<Rows>),
     Closed,
 }
 
@@ -35,54 +36,40 @@ impl World {
     pub(super) fn snapshot_read(
         &mut self,
         (client, host): (usize, usize),
-        shard: ShardKey,
         mut request: Request,
     ) -> CheckResult {
-        let statements = request.transaction.statements_mut();
-        let (operation, expected) = match self.clients.snapshots.open.get(&client).cloned() {
-            None => (SnapshotRequest::Open, Expected::Opened(statements.clone())),
-            Some((id, ..)) if self.rng.client.one_in(8) => {
-                self.clients.snapshots.open.remove(&client);
-                (SnapshotRequest::Close(id), Expected::Closed)
-            }
-            Some((id, first, reply)) => {
-                *statements = first;
-                (SnapshotRequest::Read(id), Expected::Repeated(reply))
-            }
-        };
-        statements.push(operation.marker());
-        request.kind = Op::Read(Consistency::Local);
-        let (process, at, timeout) = (self.process_of(host), self.now, request.timeout);
-        let watermark_request = WatermarkRequest {
-            process,
-            shard,
-            at,
-            timeout,
-            watermark: Index::ZERO,
-            as_configured: false,
-        };
         let id = CommandId(self.clients.next());
-        self.clients.snapshots.in_flight.insert(id, (client, watermark_request, expected));
+        let expected = match self.clients.snapshots.open.get(&client).cloned() {
+            None => {
+                let level = request.op.consistency().unwrap_or(Consistency::Local);
+                request.op = Op::Begin(TransactionKey(id.0), TransactionMode::ReadOnly(level));
+                Expected::Opened(request.transaction.clone(), self.fresh_read(host, &request))
+            }
+            Some((open, ..)) if self.rng.client.one_in(8) => {
+                self.clients.snapshots.open.remove(&client);
+                (request.op, request.transaction) = (Op::Rollback(open), Transaction::default());
+                Expected::Closed
+            }
+            Some((open, first, rows)) => {
+                (request.op, request.transaction) = (Op::Step(open, 0), first);
+                Expected::Repeated(rows)
+            }
+        };
+        self.clients.snapshots.in_flight.insert(id, (client, expected));
         self.deliver(host, Input::Sql { id, request }, false)
     }
 
     /// Checks the reply to a snapshot request. Returns `None` if `id` is another kind of request.
     pub(super) fn snapshot_replied(&mut self, id: CommandId, reply: &Reply) -> Option<CheckResult> {
-        let (client, watermark_request, expected) = self.clients.snapshots.in_flight.remove(&id)?;
-        self.track_watermark(watermark_request, reply);
+        let (client, expected) = self.clients.snapshots.in_flight.remove(&id)?;
         let open = &mut self.clients.snapshots.open;
-        match (expected, reply.clone()) {
-            (Expected::Opened(statements), Reply::Done { at, mut rows }) => {
-                let Some(snapshot) = SnapshotId::take_from(&mut rows) else {
-                    return Some(Err(Violation::new("snapshot-without-id", format!("{reply:?}"))));
-                };
-                open.insert(client, (snapshot, statements, Reply::Done { at, rows }));
+        match (expected, reply) {
+            (Expected::Opened(first, fresh), Reply::Began { transaction, rows, .. }) => {
+                open.insert(client, (*transaction, first, rows.clone()));
+                self.expect_fresh(fresh, reply);
             }
-            (
-                Expected::Repeated(first),
-                Reply::Done { .. } | Reply::Failed(RequestError::Sql(_)),
-            ) => {
-                if first != *reply {
+            (Expected::Repeated(first), _) if reply.completes_step() => {
+                if first != reply.rows() {
                     let detail = format!("client {client} read {first:?} and then {reply:?}");
                     return Some(Err(Violation::new("snapshot-changed", detail)));
                 }
@@ -91,7 +78,11 @@ impl World {
             (Expected::Repeated(_), Reply::Failed(RequestError::TransactionLost { .. })) => {
                 open.remove(&client);
             }
-            _ => {}
+            (Expected::Closed, Reply::Done { .. }) | (_, Reply::Failed(_)) => {}
+            (expected, _) => {
+                let detail = format!("client {client} expected {expected:?}, but got {reply:?}");
+                return Some(Err(Violation::new("wrong-reply-type", detail)));
+            }
         }
         Some(Ok(()))
     }

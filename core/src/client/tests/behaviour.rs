@@ -9,8 +9,8 @@ use super::world::*;
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::marks::reaches;
 use crate::sql::{
-    Consistency, ConsistencyToken, Op, Position, Reply, RequestError, SqlError, SqlErrorKind,
-    Transaction,
+    Consistency, ConsistencyToken, Op, Position, Request, RequestError, Response, SqlError,
+    SqlErrorKind, Transaction,
 };
 
 #[test]
@@ -74,7 +74,7 @@ fn error_from_all_servers_is_reported() {
     world.set_all(&Behavior::Fails(error.clone()));
     let ticket = world.write(1, 60_000);
     world.deliver_and_run_for(3000);
-    assert_eq!(world.results[&ticket], Err(ClientError::Shard(error)));
+    assert_eq!(world.results[&ticket], Err(error));
 }
 
 /// One of two dynamic servers crashes. The other continues after removing it, about five seconds
@@ -99,7 +99,7 @@ fn brief_quorum_loss_is_not_reported() {
     for wait_ms in [9500, 500, 500] {
         let ticket = world.write(2, 60_000);
         world.deliver_and_run_for(wait_ms);
-        assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Shard(error.clone()))));
+        assert_eq!(world.results.get(&ticket), Some(&Err(error.clone())));
     }
 }
 
@@ -112,7 +112,7 @@ fn sql_error_is_reported_immediately() {
     world.set_all(&Behavior::Fails(RequestError::Sql(sql.clone())));
     let ticket = world.write(1, 1000);
     world.run_until_idle();
-    assert_eq!(world.results[&ticket], Err(ClientError::Shard(RequestError::Sql(sql))));
+    assert_eq!(world.results[&ticket], Err(RequestError::Sql(sql)));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn total_outage_fails_only_requests_whose_deadline_passes() {
     let (short, long) = (world.write(3, 3000), world.write(4, 30_000));
     world.run_for(10_000);
     let result = &world.results[&short];
-    assert!(matches!(result, Err(ClientError::TimedOut { .. })), "{result:?}");
+    assert!(matches!(result, Err(RequestError::GaveUp(_))), "{result:?}");
     assert!(!world.results.contains_key(&sent) && !world.results.contains_key(&long));
     world.heal();
     world.run_for(3000);
@@ -151,7 +151,7 @@ fn unanswered_write_has_unknown_outcome() {
     world.crash(1);
     world.run_for(3000);
     let answer = &world.results[&ticket];
-    assert!(matches!(answer, Err(ClientError::OutcomeUnknown { .. })), "{answer:?}");
+    assert!(matches!(answer, Err(RequestError::Unconfirmed(_))), "{answer:?}");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn expired_session_is_replaced_without_resending_in_doubt_writes() {
     world.sessions.clear();
     world.deliver_and_run_for(1000);
     let answer = &world.results[&third];
-    assert!(matches!(answer, Err(ClientError::OutcomeUnknown { .. })), "{answer:?}");
+    assert!(matches!(answer, Err(RequestError::Unconfirmed(_))), "{answer:?}");
     assert_eq!(world.keys[&3], 1);
 }
 
@@ -180,7 +180,7 @@ fn session_read_sees_own_writes_after_failover() {
     // The current server crashes while the other copies lag.
     let first = world.server();
     world.crash(first);
-    let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 5000);
+    let read = world.request(Op::Read(Consistency::AsConfigured), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "no copy has applied the write yet");
     world.set_applied(written.0);
@@ -189,7 +189,7 @@ fn session_read_sees_own_writes_after_failover() {
     // A local read accepts a stale copy.
     let last = world.servers.values_mut().filter(|s| s.up);
     last.for_each(|server| server.applied = 0);
-    let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 1000);
+    let read = world.request(Op::Read(Consistency::Local), 0, 1000);
     world.run_until_idle();
     assert_eq!(world.response(read).position.index.0, 0);
 }
@@ -198,13 +198,13 @@ fn session_read_sees_own_writes_after_failover() {
 fn explicit_and_default_main_shard_share_a_read_position() {
     for names in [[Some("main"), None], [None, Some("main")]] {
         let mut world = World::of(1);
-        let kinds = [RequestKind::Write, RequestKind::Read(ReadConsistency::Session)];
-        let [written, read] = [(kinds[0], names[0]), (kinds[1], names[1])].map(|(kind, shard)| {
+        let read = Op::Read(Consistency::AsConfigured);
+        let [written, read] = [(Op::Write, names[0]), (read, names[1])].map(|(op, shard)| {
             let ticket = world.submit_request(Request {
                 database: "demo".to_owned(),
                 shard: shard.map(str::to_owned),
                 transaction: Transaction::default(),
-                kind,
+                op,
                 timeout: Duration::from_secs(5),
             });
             world.run_until_idle();
@@ -220,7 +220,7 @@ fn explicit_and_default_main_shard_share_a_read_position() {
 fn token_read_waits_for_both_the_token_and_own_position() {
     let mut world = World::of(1);
     let ticket = world.write_ok(1);
-    let ClientResponse { position, shard, .. } = *world.response(ticket);
+    let Success { position, shard, .. } = *world.response(ticket);
     let shard_id = shard.expect("the response names its shard");
     let token = |index: u64| ConsistencyToken {
         database: shard_id.database,
@@ -229,7 +229,7 @@ fn token_read_waits_for_both_the_token_and_own_position() {
     };
     // The token is ahead of this client, so the read waits for the token's position.
     let ahead = position.index.0 + 5;
-    let read = world.request(RequestKind::Read(ReadConsistency::Since(token(ahead))), 0, 5000);
+    let read = world.request(Op::Read(Consistency::Since(token(ahead))), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "the copy has not reached the token's position");
     world.set_applied(ahead);
@@ -237,7 +237,7 @@ fn token_read_waits_for_both_the_token_and_own_position() {
     assert!(world.response(read).position.index.0 >= ahead);
     // The token is behind this client, so the read waits for the client's position.
     world.set_applied(position.index.0);
-    let read = world.request(RequestKind::Read(ReadConsistency::Since(token(1))), 0, 5000);
+    let read = world.request(Op::Read(Consistency::Since(token(1))), 0, 5000);
     world.run_for(500);
     assert!(!world.results.contains_key(&read), "the copy has not reached the client's position");
 }
@@ -246,17 +246,21 @@ fn token_read_waits_for_both_the_token_and_own_position() {
 fn valid_token_works_when_own_position_is_from_a_discarded_history() {
     let mut world = World::of(1);
     let ticket = world.write_ok(1);
-    let ClientResponse { position, shard, .. } = *world.response(ticket);
+    let Success { position, shard, .. } = *world.response(ticket);
     let shard_id = shard.expect("the response names its shard");
     let before = Position { index: Index(position.index.0 - 1), ..position };
     let token = ConsistencyToken { database: shard_id.database, log: shard_id.log, at: before };
-    let read = world.request(RequestKind::Read(ReadConsistency::Since(token)), 0, 5000);
-    let Some((conn, ToServer::Sql { id, kind, .. })) = world.to_servers.pop_front() else {
+    let read = world.request(Op::Read(Consistency::Since(token)), 0, 5000);
+    let Some((conn, ToServer::Sql { id, request })) = world.to_servers.pop_front() else {
         panic!("the read was not sent")
     };
-    assert_eq!(kind, Op::Read(Consistency::Since(ConsistencyToken { at: position, ..token })));
-    let reply = Reply::Failed(RequestError::TokenOfAnotherHistory { at: position });
-    world.to_client.push_back((conn, ToClient::Reply { id, reply, shard: Some(shard_id) }));
+    assert_eq!(
+        request.op,
+        Op::Read(Consistency::Since(ConsistencyToken { at: position, ..token }))
+    );
+    let error = RequestError::TokenOfAnotherHistory { at: position };
+    let response = Response { shard: Some(shard_id), ..error.into() };
+    world.to_client.push_back((conn, ToClient::Reply { id, response }));
     world.set_applied(before.index.0);
     world.run_until_idle();
     assert!(world.succeeded(read), "{:?}", world.results);
@@ -266,7 +270,7 @@ fn valid_token_works_when_own_position_is_from_a_discarded_history() {
 fn request_beyond_the_limit_is_rejected() {
     let mut world = World::with_config(1, |config| config.requests_max = 3);
     let tickets: Vec<TicketId> = (0..4).map(|key| world.write(key, 1000)).collect();
-    assert_eq!(world.results[&tickets[3]], Err(ClientError::Busy));
+    assert_eq!(world.results[&tickets[3]], Err(RequestError::Busy));
     world.run_until_idle();
     assert!(tickets[..3].iter().all(|ticket| world.succeeded(*ticket)));
 }
@@ -420,12 +424,12 @@ fn rejection_by_all_servers_fails_requests_and_pauses_dialing() {
     world.to_client.clear();
     world.close_all();
     world.run_for(200);
-    assert_eq!(world.results[&ticket], Err(ClientError::Refused(reason.clone())));
+    assert_eq!(world.results[&ticket], Err(RequestError::Unauthenticated(reason.clone())));
     let dialed = world.dialed.len();
     world.run_for(10_000);
     assert_eq!(world.dialed.len(), dialed);
     let again = world.write(2, 5000);
-    assert_eq!(world.results[&again], Err(ClientError::Refused(reason)));
+    assert_eq!(world.results[&again], Err(RequestError::Unauthenticated(reason)));
 }
 
 #[test]
@@ -444,7 +448,7 @@ fn recreated_database_does_not_confuse_equal_session_ids() {
     // Writes sent to the old database may have been applied there.
     for ticket in earlier {
         let result = &world.results[&ticket];
-        assert!(matches!(result, Err(ClientError::OutcomeUnknown { .. })), "{result:?}");
+        assert!(matches!(result, Err(RequestError::Unconfirmed(_))), "{result:?}");
     }
     for (key, ticket) in (6..).zip(later) {
         assert!(world.succeeded(ticket), "{:?}", world.results[&ticket]);
@@ -526,7 +530,11 @@ fn brief_rejection_by_all_servers_is_not_final() {
     world.start(2);
     let ticket = world.write(4, 60_000);
     world.run_for(20_000);
-    assert!(matches!(world.results[&ticket], Err(ClientError::Refused(_))), "{:?}", world.results);
+    assert!(
+        matches!(world.results[&ticket], Err(RequestError::Unauthenticated(_))),
+        "{:?}",
+        world.results
+    );
 }
 
 #[test]
@@ -573,7 +581,10 @@ fn rate_limiting_does_not_mask_a_permanent_rejection() {
     world.run_for(500);
     world.refuse_all(Some(("too many attempts", false)));
     world.run_for(10_000);
-    assert_eq!(world.results.get(&ticket), Some(&Err(ClientError::Refused(reason.to_owned()))));
+    assert_eq!(
+        world.results.get(&ticket),
+        Some(&Err(RequestError::Unauthenticated(reason.to_owned())))
+    );
 }
 
 /// For example, all servers' clocks were briefly ahead, so that the token appeared expired.
@@ -585,7 +596,7 @@ fn rejected_client_retries_after_a_backoff() {
     world.run_for(5000);
     let refused = world.write(1, 60_000);
     world.run_until_idle();
-    assert!(matches!(world.results.get(&refused), Some(Err(ClientError::Refused(_)))));
+    assert!(matches!(world.results.get(&refused), Some(Err(RequestError::Unauthenticated(_)))));
     let before = world.dialed.len();
     world.run_for(20_000);
     assert_eq!(world.dialed.len(), before, "no dials during the backoff");

@@ -7,7 +7,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 
 use super::super::*;
 use super::world::*;
-use crate::sql::RequestError;
+use crate::sql::{Consistency, Op, RequestError};
 
 fn explore(seed: u64, steps: u32) -> [bool; 3] {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -27,7 +27,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                 writes.insert(world.write(key, ms), (key, deadline));
             }
             12..18 => {
-                let ticket = world.request(RequestKind::Read(ReadConsistency::Session), 0, 5000);
+                let ticket = world.request(Op::Read(Consistency::AsConfigured), 0, 5000);
                 reads.insert(ticket, floor);
             }
             18..48 => _ = world.deliver_to_server(),
@@ -60,7 +60,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
         }
         for (ticket, result) in &world.results {
             if writes.contains_key(ticket)
-                && let Ok(ClientResponse { position, .. }) = result
+                && let Ok(Success { position, .. }) = result
             {
                 floor = floor.max(position.index.0);
             }
@@ -79,16 +79,15 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                 done = true;
                 times == 1
             }
-            Some(Err(ClientError::OutcomeUnknown { .. })) => {
+            Some(Err(RequestError::Unconfirmed(_))) => {
                 unknown = true;
                 times <= 1
             }
-            Some(Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => {
+            Some(Err(error)) if is_not_applied(error) => {
                 not_applied = true;
                 times == 0
             }
-            Some(Err(ClientError::Busy | ClientError::Refused(_) | ClientError::Denied(_)))
-            | None => false,
+            Some(Err(_)) | None => false,
         };
         assert!(
             consistent,
@@ -97,10 +96,10 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
     }
     for (ticket, floor) in reads {
         match world.results.get(&ticket) {
-            Some(Ok(ClientResponse { position, .. })) => {
+            Some(Ok(Success { position, .. })) => {
                 assert!(position.index.0 >= floor, "seed {seed}: {position:?} is before {floor}");
             }
-            Some(Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => {}
+            Some(Err(error)) if is_not_applied(error) => {}
             other => panic!("seed {seed}: unexpected read result {other:?}"),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::super::*;
 use super::world::*;
+use crate::sql::{Consistency, Op, RequestError};
 
 /// Three servers, of which the current one hangs. If `session`, a session is opened first.
 fn hanging(session: bool) -> (World, NodeId) {
@@ -33,7 +34,7 @@ fn lost_session_request_is_retried() {
     let first = world.write(1, 2000);
     world.to_servers.retain(|(_, message)| !matches!(message, ToServer::Sql { .. }));
     world.run_for(10_000);
-    assert!(matches!(world.results[&first], Err(ClientError::TimedOut { .. })));
+    assert!(matches!(world.results[&first], Err(RequestError::GaveUp(_))));
     let later = world.write(2, 2000);
     world.run_until_idle();
     assert!(world.succeeded(later), "{:?}", world.results);
@@ -58,15 +59,15 @@ fn short_timeouts_still_detect_a_hung_server() {
 fn long_statement_does_not_cause_failover() {
     let mut world = World::of(3);
     world.write_ok(0);
-    for kind in [RequestKind::Write, RequestKind::Read(ReadConsistency::Local)] {
-        let ticket = world.request(kind, 1, 60_000);
+    for op in [Op::Write, Op::Read(Consistency::Local)] {
+        let ticket = world.request(op.clone(), 1, 60_000);
         let running = world.to_servers.pop_front().expect("the request was sent");
         assert!(matches!(running.1, ToServer::Sql { .. }));
         world.run_for(12_000);
         assert!(!world.results.contains_key(&ticket));
         world.to_servers.push_back(running);
         world.run_until_idle();
-        assert!(world.succeeded(ticket), "{kind:?}: {:?}", world.results);
+        assert!(world.succeeded(ticket), "{op:?}: {:?}", world.results);
     }
     assert_eq!(world.dialed.len(), 1);
 }

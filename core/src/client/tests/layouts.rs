@@ -4,7 +4,7 @@ use super::super::*;
 use super::world::*;
 use crate::ids::{ClusterId, ConfigVersion, Index, NodeId, Term};
 use crate::marks::reaches;
-use crate::sql::RequestError;
+use crate::sql::{Consistency, Op, RequestError};
 use crate::transfer::{CopyProgress, CopyState};
 
 fn layout() -> Layout {
@@ -106,7 +106,7 @@ fn unknown_database_from_a_lagging_server_is_retried() {
     world.run_for(2000);
     assert!(!world.results.contains_key(&short), "{:?}", world.results);
     world.run_for(1000);
-    assert_eq!(world.results[&short], Err(ClientError::Shard(unknown)));
+    assert_eq!(world.results[&short], Err(unknown));
     let long = world.write(2, 60_000);
     world.run_for(2000);
     world.layout = newest;
@@ -129,8 +129,7 @@ fn state_of_removed_servers_and_databases_is_pruned() {
         layout.shards[0].database.clone_from(&name);
         world.to_client.push_back((id, ToClient::Layout(layout)));
         world.run_until_idle();
-        let read =
-            world.submit(&name, RequestKind::Read(ReadConsistency::Session), insert(0), 1000);
+        let read = world.submit(&name, Op::Read(Consistency::AsConfigured), insert(0), 1000);
         world.run_for(1000);
         assert!(world.results[&read].is_ok(), "{:?}", world.results[&read]);
         let current = world.client.usage();
@@ -145,7 +144,7 @@ fn read_position_survives_a_layout_of_another_cluster() {
     let mut world = World::of(1);
     world.run_until_idle();
     let id = *world.conns.keys().next().expect("the client is connected");
-    let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 1000);
+    let read = world.request(Op::Read(Consistency::AsConfigured), 0, 1000);
     world.run_for(1000);
     assert!(world.results[&read].is_ok(), "{:?}", world.results[&read]);
     let cluster = Some(ClusterId(77));

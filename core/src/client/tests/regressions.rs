@@ -13,7 +13,7 @@ fn session_below_write_quorum_does_not_complete_waiting_writes() {
     let (short, long) = (world.write(1, 500), world.write(2, 5000));
     world.deliver_and_run_for(600);
     let answer = &world.results[&short];
-    assert!(matches!(answer, Err(ClientError::TimedOut { .. })), "{answer:?}");
+    assert!(matches!(answer, Err(RequestError::GaveUp(_))), "{answer:?}");
     assert!(!world.results.contains_key(&long), "the deadline has not passed");
     world.set_all(&Behavior::Healthy);
     world.run_for(2000);

@@ -1,20 +1,19 @@
 //! Tests of replaying transactions after a failover.
 
-use std::time::Duration;
-
 use super::super::*;
 use super::transactions::begin;
 use super::world::*;
 use crate::ids::{ClusterId, LogId};
 use crate::marks::reaches;
-use crate::snapshot_read::{SnapshotId, SnapshotRequest};
-use crate::sql::{RequestError, Statement, Transaction, TransactionId};
+use crate::sql::{
+    Consistency, Op, RequestError, Transaction, TransactionId, TransactionKey, TransactionMode,
+};
 
 /// A transaction that has inserted the key 1 and then lost its owner.
 fn interrupted() -> (World, TransactionId) {
     let mut world = World::of(3);
     let txn = begin(&mut world);
-    world.request_ok(RequestKind::Step(txn), 1);
+    world.request_ok(world.step(txn), 1);
     world.change_owner();
     (world, txn)
 }
@@ -24,10 +23,8 @@ fn interrupted() -> (World, TransactionId) {
 fn assert_lost(world: &mut World, ticket: TicketId, expected: &str) {
     world.deliver_and_run_for(2000);
     let result = &world.results[&ticket];
-    let Err(ClientError::Shard(RequestError::TransactionLost { reason })) = result else {
-        panic!("{result:?}")
-    };
-    assert!(reason.contains(expected), "{reason}");
+    let Err(RequestError::TransactionLost { reason }) = result else { panic!("{result:?}") };
+    assert!(reason.to_string().contains(expected), "{reason}");
     assert!(world.open.is_none() && world.snapshots.is_empty() && world.keys.is_empty());
     assert_eq!(world.client.usage().journal_bytes, 0);
 }
@@ -36,13 +33,13 @@ fn assert_lost(world: &mut World, ticket: TicketId, expected: &str) {
 fn transaction_survives_repeated_owner_changes() {
     reaches!(TransactionReplayed, CommitReplayed);
     let (mut world, txn) = interrupted();
-    let failed = world.request(RequestKind::Step(txn), -1, 1000);
+    let failed = world.request(world.step(txn), -1, 1000);
     world.run_until_idle();
-    assert!(matches!(world.results[&failed], Err(ClientError::Shard(RequestError::Sql(_)))));
+    assert!(matches!(world.results[&failed], Err(RequestError::Sql(_))));
     world.change_owner();
-    world.request_ok(RequestKind::Step(txn), 2);
+    world.request_ok(world.step(txn), 2);
     world.change_owner();
-    world.request_ok(RequestKind::Finish(txn), 0);
+    world.request_ok(world.commit(txn), 0);
     assert_eq!(world.keys, [(1, 1), (2, 1)].into());
     assert_eq!(world.client.usage().journal_bytes, 0);
 }
@@ -51,7 +48,7 @@ fn transaction_survives_repeated_owner_changes() {
 fn replay_restarts_if_it_is_interrupted_at_any_point() {
     for messages in 0..12 {
         let (mut world, txn) = interrupted();
-        let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+        let finish = world.request(world.commit(txn), 0, 5000);
         (0..messages).for_each(|_| _ = world.deliver_to_server() || world.deliver_to_client());
         world.change_owner();
         world.close_all();
@@ -65,8 +62,8 @@ fn replay_restarts_if_it_is_interrupted_at_any_point() {
 fn commit_in_doubt_is_resolved_instead_of_replayed() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
-    world.request_ok(RequestKind::Step(txn), 1);
-    let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+    world.request_ok(world.step(txn), 1);
+    let finish = world.request(world.commit(txn), 0, 5000);
     world.deliver_to_server();
     world.change_owner();
     world.close_all();
@@ -77,11 +74,10 @@ fn commit_in_doubt_is_resolved_instead_of_replayed() {
 
 #[test]
 fn different_result_ends_the_transaction() {
-    reaches!(ReplayMismatch);
-    for kind in [RequestKind::Step, RequestKind::Finish] {
+    for op in [World::step, World::commit] {
         let (mut world, txn) = interrupted();
         world.rowid += 1;
-        let ticket = world.request(kind(txn), 2, 1000);
+        let ticket = world.request(op(&world, txn), 2, 1000);
         assert_lost(&mut world, ticket, "different results");
     }
 }
@@ -94,8 +90,8 @@ fn transaction_is_not_replayed_across_a_restore_or_drop() {
             true => world.log = LogId(LOG.0 + 1),
             false => world.sessions.clear(),
         }
-        let step = world.request(RequestKind::Step(txn), 2, 1000);
-        assert_lost(&mut world, step, "restored or dropped");
+        let step = world.request(world.step(txn), 2, 1000);
+        assert_lost(&mut world, step, if is_dropped { "was dropped" } else { "was restored" });
     }
 }
 
@@ -104,13 +100,13 @@ fn transaction_is_not_replayed_across_a_restore_or_drop() {
 fn transaction_is_not_replayed_in_another_cluster_that_has_its_session() {
     let mut world = World::of(3);
     let earlier = begin(&mut world);
-    world.request_ok(RequestKind::Abandon(earlier), 0);
+    world.request_ok(Op::Rollback(earlier), 0);
     let with_session = std::mem::replace(&mut world.cluster, ClusterId(2));
     let txn = begin(&mut world);
     world.cluster = with_session;
     world.change_owner();
-    let step = world.request(RequestKind::Step(txn), 1, 1000);
-    assert_lost(&mut world, step, "restored or dropped");
+    let step = world.request(world.step(txn), 1, 1000);
+    assert_lost(&mut world, step, "another cluster");
 }
 
 #[test]
@@ -118,7 +114,7 @@ fn transaction_that_the_owner_ended_is_not_replayed() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
     world.open = None;
-    let step = world.request(RequestKind::Step(txn), 1, 1000);
+    let step = world.request(world.step(txn), 1, 1000);
     assert_lost(&mut world, step, "unknown to the owner");
     assert_eq!(world.begun, 1);
 }
@@ -129,11 +125,11 @@ fn oversized_transaction_continues_but_is_not_replayed() {
     world.run_until_idle();
     let txn = begin(&mut world);
     for key in 0..20 {
-        world.request_ok(RequestKind::Step(txn), key);
+        world.request_ok(world.step(txn), key);
         assert!(world.client.usage().journal_bytes <= 1000);
     }
     world.change_owner();
-    let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+    let finish = world.request(world.commit(txn), 0, 1000);
     assert_lost(&mut world, finish, "too large");
 }
 
@@ -143,7 +139,7 @@ fn journals_of_transactions_that_never_end_are_evicted() {
     world.run_until_idle();
     for key in 0..100 {
         let txn = begin(&mut world);
-        world.request_ok(RequestKind::Step(txn), key);
+        world.request_ok(world.step(txn), key);
         world.open = None;
     }
     assert!((1..=16 * 200).contains(&world.client.usage().journal_bytes));
@@ -154,13 +150,13 @@ fn transaction_with_a_canceled_or_overlapping_step_is_not_replayed() {
     for is_canceled in [false, true] {
         let mut world = World::of(3);
         let txn = begin(&mut world);
-        let first = world.request(RequestKind::Step(txn), 1, 1000);
+        let first = world.request(world.step(txn), 1, 1000);
         if is_canceled {
             world.cancel(first);
         }
-        world.request_ok(RequestKind::Step(txn), 2);
+        world.request_ok(Op::Step(txn, 1), 2);
         world.change_owner();
-        let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+        let finish = world.request(Op::Commit(txn, 2, None), 0, 1000);
         assert_lost(&mut world, finish, "overlapped or were canceled");
     }
 }
@@ -168,31 +164,58 @@ fn transaction_with_a_canceled_or_overlapping_step_is_not_replayed() {
 #[test]
 fn partly_replayed_transaction_cannot_be_committed() {
     let (mut world, txn) = interrupted();
-    let step = world.request(RequestKind::Step(txn), 2, 1000);
+    let step = world.request(world.step(txn), 2, 1000);
     while world.open.is_none() {
         assert!(world.deliver_to_server() || world.deliver_to_client());
     }
-    world.deliver_to_client();
-    let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+    // The response to the `Resume` is in flight.
+    let finish = world.request(world.commit(txn), 0, 1000);
     assert_lost(&mut world, finish, "owner changed");
     assert_lost(&mut world, step, "owner changed");
 }
 
 #[test]
+fn transaction_with_a_step_through_another_client_is_not_replayed() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.run_step(&Transaction::new(vec![insert(1)]));
+    world.request_ok(Op::Step(txn, 1), 2);
+    world.change_owner();
+    let finish = world.request(Op::Commit(txn, 1, None), 0, 1000);
+    assert_lost(&mut world, finish, "another client");
+
+    let (mut world, id) = interrupted_snapshot();
+    let read = world.request(Op::Step(id, 2), 0, 1000);
+    assert_lost(&mut world, read, "another client");
+}
+
+#[test]
+fn canceled_replay_is_rolled_back() {
+    let (mut world, txn) = interrupted();
+    let step = world.request(world.step(txn), 2, 1000);
+    while world.open.is_none() {
+        assert!(world.deliver_to_server() || world.deliver_to_client());
+    }
+    world.cancel(step);
+    world.run_until_idle();
+    assert_eq!(world.open, None);
+}
+
+#[test]
 fn rollback_ends_the_replayed_transaction() {
     let (mut world, txn) = interrupted();
-    world.request_ok(RequestKind::Step(txn), 2);
-    world.request_ok(RequestKind::Abandon(txn), 0);
+    world.request_ok(world.step(txn), 2);
+    world.request_ok(Op::Rollback(txn), 0);
     assert_eq!(world.open, None);
 }
 
 #[test]
 fn new_transaction_gives_way_to_a_replay() {
     let (mut world, txn) = interrupted();
-    let other = world.request(RequestKind::Begin, 0, 10_000);
+    let other = world.request(world.begin(), 0, 10_000);
     world.deliver_and_run_for(100);
     assert!(!world.results.contains_key(&other));
-    world.request_ok(RequestKind::Finish(txn), 0);
+    world.request_ok(world.commit(txn), 0);
     world.run_for(100);
     assert!(world.succeeded(other), "{:?}", world.results);
 }
@@ -200,29 +223,18 @@ fn new_transaction_gives_way_to_a_replay() {
 #[test]
 fn new_transaction_does_not_wait_for_an_abandoned_one() {
     let (mut world, _) = interrupted();
-    let other = world.request(RequestKind::Begin, 0, 10_000);
+    let other = world.request(world.begin(), 0, 10_000);
     world.deliver_and_run_for(2000);
     assert!(world.succeeded(other), "{:?}", world.results);
 }
 
-fn snapshot_read(world: &mut World, request: SnapshotRequest) -> TicketId {
-    let ticket = world.submit_request(Request {
-        database: "demo".to_owned(),
-        shard: None,
-        transaction: Transaction::new(vec![Statement::new("SELECT"), request.marker()]),
-        kind: RequestKind::Read(ReadConsistency::Local),
-        timeout: Duration::from_secs(1),
-    });
-    world.run_until_idle();
-    ticket
-}
-
 /// A snapshot that has been read twice and then lost its holder.
-fn interrupted_snapshot() -> (World, SnapshotId) {
+fn interrupted_snapshot() -> (World, TransactionId) {
     let mut world = World::of(3);
-    let opened = snapshot_read(&mut world, SnapshotRequest::Open);
-    let id = SnapshotId::take_from(&mut world.response(opened).rows.clone()).expect("an id");
-    snapshot_read(&mut world, SnapshotRequest::Read(id));
+    let mode = TransactionMode::ReadOnly(Consistency::Local);
+    let opened = world.request_ok(Op::Begin(TransactionKey(0), mode), 0);
+    let id = world.response(opened).transaction.expect("an id");
+    world.request_ok(world.step(id), 0);
     world.change_owner();
     (world, id)
 }
@@ -231,11 +243,11 @@ fn interrupted_snapshot() -> (World, SnapshotId) {
 fn snapshot_moves_to_another_copy_if_its_reads_match() {
     let (mut world, id) = interrupted_snapshot();
     for _ in 0..2 {
-        let read = snapshot_read(&mut world, SnapshotRequest::Read(id));
+        let read = world.request_ok(world.step(id), 0);
         assert_eq!(world.response(read).rows.len(), 1);
         assert_eq!((world.begun, world.snapshots.len()), (2, 1));
     }
-    snapshot_read(&mut world, SnapshotRequest::Close(id));
+    world.request_ok(world.commit(id), 0);
     assert!(world.snapshots.is_empty());
     assert_eq!(world.client.usage().journal_bytes, 0);
 }
@@ -244,12 +256,12 @@ fn snapshot_moves_to_another_copy_if_its_reads_match() {
 fn snapshot_is_lost_if_its_reads_differ_or_its_database_was_dropped() {
     let (mut world, id) = interrupted_snapshot();
     world.rowid += 1;
-    let read = snapshot_read(&mut world, SnapshotRequest::Read(id));
+    let read = world.request(world.step(id), 0, 1000);
     assert_lost(&mut world, read, "different results");
 
     let (mut world, id) = interrupted_snapshot();
     world.log = LogId(LOG.0 + 1);
-    let read = snapshot_read(&mut world, SnapshotRequest::Read(id));
+    let read = world.request(world.step(id), 0, 1000);
     assert_lost(&mut world, read, "dropped");
 }
 
@@ -260,7 +272,7 @@ fn timeout_distinguishes_a_slow_request_from_a_silent_server() {
     {
         let mut world = World::of(3);
         world.set_all(&behavior);
-        let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 1000);
+        let read = world.request(Op::Read(Consistency::Local), 0, 1000);
         world.deliver_and_run_for(1000);
         let error = world.results[&read].clone().expect_err("it timed out").to_string();
         assert!(error.contains(expected), "{error}");

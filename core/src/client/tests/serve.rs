@@ -1,15 +1,18 @@
 //! Tests of the server side of a client connection: permissions, limits and timeouts.
 
+use std::time::Duration;
+
 use super::super::*;
 use super::world::{LOG, World};
 use crate::ids::ClusterId;
 use crate::sql::{
-    Consistency, IdempotencyKey, Op, Reply, RequestError, SessionId, Statement, Transaction, Value,
+    Consistency, IdempotencyKey, Op, Request, RequestError, Response, SessionId, Statement,
+    TransactionKey, TransactionMode, Value,
 };
 
-fn sql(id: u64, kind: Op) -> ToServer {
-    let (database, shard, timeout_ms) = ("demo".to_owned(), None, u32::MAX);
-    ToServer::Sql { id, database, shard, transaction: Transaction::default(), kind, timeout_ms }
+fn sql(id: u64, op: Op) -> ToServer {
+    let request = Request::to(&("demo".to_owned(), None), op, Duration::MAX);
+    ToServer::Sql { id, request }
 }
 
 fn idempotency_key() -> IdempotencyKey {
@@ -27,28 +30,33 @@ fn executes_read(service: &mut Service, id: u64) -> bool {
 
 #[test]
 fn access_levels_are_enforced() {
+    let begin = |mode| Op::Begin(TransactionKey(1), mode);
     let cases = [
         (READ, Some(AccessLevel::Read)),
         (Op::Write, Some(AccessLevel::Write)),
         (Op::IdempotentWrite(idempotency_key()), Some(AccessLevel::Write)),
         (Op::OpenSession, Some(AccessLevel::Write)),
+        (begin(TransactionMode::Deferred), Some(AccessLevel::Write)),
+        (begin(TransactionMode::ReadOnly(Consistency::Local)), Some(AccessLevel::Read)),
+        (Op::Abandon(TransactionKey(1)), Some(AccessLevel::Write)),
     ];
-    for (kind, needed) in cases {
+    for (op, needed) in cases {
         for rights in [AccessLevel::Observe, AccessLevel::Read, AccessLevel::Write] {
             let mut service = Service::default();
-            let action = service.on_message(sql(1, kind), rights);
+            let action = service.on_message(sql(1, op.clone()), rights);
             let allowed = needed.is_some_and(|needed| rights >= needed);
             match action {
                 Ok(ServiceAction::Execute(1, request)) => {
-                    assert!(allowed, "{kind:?} {rights:?}");
+                    assert!(allowed, "{op:?} {rights:?}");
                     assert_eq!(request.timeout, TIMEOUT_MAX, "the timeout must be capped");
                     assert_eq!(service.in_flight_count(), 1);
                 }
-                Ok(ServiceAction::Send(ToClient::Denied { id: 1, .. })) => {
-                    assert!(!allowed, "{kind:?} {rights:?}");
+                Ok(ServiceAction::Send(ToClient::Reply { id: 1, response })) => {
+                    assert!(matches!(response.reply.error(), Some(RequestError::Denied(_))));
+                    assert!(!allowed, "{op:?} {rights:?}");
                     assert_eq!(service.in_flight_count(), 0);
                 }
-                other => panic!("{kind:?} {rights:?}: {other:?}"),
+                other => panic!("{op:?} {rights:?}: {other:?}"),
             }
         }
     }
@@ -80,10 +88,10 @@ fn request_id_is_answered_once_and_then_reusable() {
     let mut service = Service::default();
     assert!(executes_read(&mut service, 7));
     assert_eq!(service.on_message(sql(7, READ), AccessLevel::Read), Err(DuplicateRequestId(7)));
-    let reply = || Reply::Failed(RequestError::TimedOut);
-    let response = service.on_reply(7, reply(), None);
-    assert_eq!(response, Some(ToClient::Reply { id: 7, reply: reply(), shard: None }));
-    assert_eq!(service.on_reply(7, reply(), None), None);
+    let reply = || Response::from(RequestError::TimedOut);
+    let response = service.on_response(7, reply());
+    assert_eq!(response, Some(ToClient::Reply { id: 7, response: reply() }));
+    assert_eq!(service.on_response(7, reply()), None);
     assert!(executes_read(&mut service, 7));
     let pong = service.on_message(ToServer::Ping(9), AccessLevel::Observe);
     assert_eq!(pong, Ok(ServiceAction::Send(ToClient::Pong(9))));
@@ -96,8 +104,10 @@ fn in_flight_count_is_limited() {
         assert!(executes_read(&mut service, id));
     }
     let busy = service.on_message(sql(u64::MAX, READ), AccessLevel::Read);
-    let Ok(ServiceAction::Send(ToClient::Reply { reply, .. })) = busy else { panic!("{busy:?}") };
-    assert_eq!(reply, Reply::Failed(RequestError::Busy));
+    let Ok(ServiceAction::Send(ToClient::Reply { response, .. })) = busy else {
+        panic!("{busy:?}")
+    };
+    assert_eq!(response, RequestError::Busy.into());
     assert_eq!(service.in_flight_count(), ServiceLimits::default().in_flight_max);
 }
 
@@ -106,9 +116,9 @@ fn in_flight_bytes_are_limited() {
     let mut service = Service::default();
     let large = |id| {
         let mut message = sql(id, READ);
-        let ToServer::Sql { transaction, .. } = &mut message else { unreachable!() };
+        let ToServer::Sql { request, .. } = &mut message else { unreachable!() };
         let args = vec![Value::Blob(vec![0; ServiceLimits::default().in_flight_bytes_max * 2 / 3])];
-        transaction.statements_mut().push(Statement { args, ..Statement::default() });
+        request.transaction.statements_mut().push(Statement { args, ..Statement::default() });
         message
     };
     let is_busy = |action| matches!(action, Ok(ServiceAction::Send(ToClient::Reply { .. })));
@@ -116,7 +126,7 @@ fn in_flight_bytes_are_limited() {
     assert!(is_busy(service.on_message(large(2), AccessLevel::Read)));
     assert!(executes_read(&mut service, 3), "a small request still fits");
     for id in [1, 3] {
-        assert!(service.on_reply(id, Reply::Failed(RequestError::TimedOut), None).is_some());
+        assert!(service.on_response(id, RequestError::TimedOut.into()).is_some());
     }
     assert!(!is_busy(service.on_message(large(2), AccessLevel::Read)));
 }
@@ -127,7 +137,7 @@ fn permission_error_is_reported_without_retry() {
     world.read_only = true;
     let write = world.write(1, 5000);
     world.run_until_idle();
-    let Err(ClientError::Denied(reason)) = &world.results[&write] else { panic!("not denied") };
+    let Err(RequestError::Denied(reason)) = &world.results[&write] else { panic!("not denied") };
     assert!(reason.contains("writer"), "{reason}");
     assert!(world.keys.is_empty());
     // The denial is not cached, because the user's role may have changed.

@@ -3,7 +3,7 @@
 use super::super::*;
 use super::world::*;
 use crate::ids::{ConfigVersion, NodeId};
-use crate::sql::RequestError;
+use crate::sql::{Op, RequestError};
 
 fn unknown_database() -> RequestError {
     RequestError::UnknownDatabase { name: "demo".to_owned() }
@@ -20,7 +20,7 @@ fn failed_write_does_not_delay_the_next_one() {
         while !world.results.contains_key(&refused) {
             world.run_for(1);
         }
-        assert_eq!(world.results[&refused], Err(ClientError::Shard(error.clone())));
+        assert_eq!(world.results[&refused], Err(error.clone()));
         world.set_all(&Behavior::Healthy);
         let next = world.write(2, 60_000);
         world.deliver_and_run_for(5000);
@@ -35,8 +35,7 @@ fn unknown_databases_leave_no_session_state() {
         world.set_behavior(1, Behavior::Fails(unknown_database()));
         world.read_only = !refused;
         for key in 0..10_000 {
-            let ticket =
-                world.submit(&format!("name-{key}"), RequestKind::Write, insert(key), 1000);
+            let ticket = world.submit(&format!("name-{key}"), Op::Write, insert(key), 1000);
             world.run_until_idle();
             assert!(world.results[&ticket].is_err());
             assert_eq!(world.client.usage().sessions, 0, "refused: {refused}, {key}");
@@ -51,7 +50,7 @@ fn abandoned_sessions_are_bounded() {
         world.run_until_idle();
         world.set_behavior(1, behavior.clone());
         for key in 0..2000 {
-            world.submit(&format!("name-{key}"), RequestKind::Write, insert(key), 2);
+            world.submit(&format!("name-{key}"), Op::Write, insert(key), 2);
             world.deliver_and_run_for(2);
             let usage = world.client.usage();
             assert!(usage.sessions <= 100 && usage.in_flight <= 100, "{behavior:?}: {usage:?}");

@@ -6,18 +6,18 @@ use rand_core::{Rng as _, SeedableRng as _};
 use super::super::*;
 use super::world::*;
 use crate::marks::reaches;
-use crate::sql::{Op, RequestError, TransactionId};
+use crate::sql::{Consistency, Op, RequestError, TransactionId};
 
 /// Begins a transaction while all servers are healthy.
 pub(super) fn begin(world: &mut World) -> TransactionId {
-    let ticket = world.request(RequestKind::Begin, 0, 2000);
+    let ticket = world.request(world.begin(), 0, 2000);
     world.run_until_idle();
     let Ok(response) = &world.results[&ticket] else { panic!("{:?}", world.results) };
     response.transaction.expect("the transaction is open")
 }
 
-fn is_lost(answer: Option<&ClientResult>) -> bool {
-    matches!(answer, Some(Err(ClientError::Shard(RequestError::TransactionLost { .. }))))
+fn is_lost(answer: Option<&Answer>) -> bool {
+    matches!(answer, Some(Err(RequestError::TransactionLost { .. })))
 }
 
 #[test]
@@ -25,17 +25,17 @@ fn transaction_commits_after_its_steps() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
     for key in [1, 2] {
-        let step = world.request(RequestKind::Step(txn), key, 1000);
+        let step = world.request(world.step(txn), key, 1000);
         world.run_until_idle();
         assert_eq!(world.results[&step].as_ref().expect("the step succeeded").rows[0].affected, 1);
     }
     assert!(world.keys.is_empty(), "nothing is committed yet");
-    let finish = world.request(RequestKind::Finish(txn), 0, 1000);
+    let finish = world.request(world.commit(txn), 0, 1000);
     world.run_until_idle();
     let at = world.results[&finish].as_ref().expect("the commit succeeded").position;
     assert_eq!((at.index.0, world.keys.len()), (world.index, 2));
     // A session read sees the commit.
-    let read = world.request(RequestKind::Read(ReadConsistency::Session), 0, 1000);
+    let read = world.request(Op::Read(Consistency::AsConfigured), 0, 1000);
     world.set_applied(at.index.0);
     world.run_until_idle();
     assert!(world.results[&read].as_ref().expect("the read succeeded").position >= at);
@@ -53,7 +53,7 @@ fn session_near_expiry_is_replaced_before_begin() {
     let mut world = World::of(3);
     for idle_ms in [599_000, 1000] {
         let txn = begin(&mut world);
-        world.request_ok(RequestKind::Finish(txn), 0);
+        world.request_ok(world.commit(txn), 0);
         world.run_for(idle_ms);
     }
     assert_eq!(world.sessions.len(), 2, "a new session after ten idle minutes");
@@ -71,8 +71,8 @@ fn eviction_of_an_idle_session_is_invisible() {
     assert!(world.results[&write].is_ok(), "{:?}", world.results);
     world.sessions.clear();
     let txn = begin(&mut world);
-    world.request_ok(RequestKind::Step(txn), 3);
-    world.request_ok(RequestKind::Finish(txn), 0);
+    world.request_ok(world.step(txn), 3);
+    world.request_ok(world.commit(txn), 0);
     assert_eq!(Vec::from_iter(world.keys.into_values()), [1, 1, 1]);
 }
 
@@ -80,10 +80,10 @@ fn eviction_of_an_idle_session_is_invisible() {
 fn idle_session_is_kept_for_the_replay_of_its_transaction() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
-    world.request_ok(RequestKind::Step(txn), 1);
+    world.request_ok(world.step(txn), 1);
     world.run_for(20_000);
     world.change_owner();
-    world.request_ok(RequestKind::Finish(txn), 0);
+    world.request_ok(world.commit(txn), 0);
     assert_eq!((world.keys.len(), world.sessions.len()), (1, 1));
 }
 
@@ -94,7 +94,7 @@ fn commit_proceeds_when_the_session_window_is_full() {
     let writes = (1..=300).map(|key| world.write(key, 10_000)).collect::<Vec<_>>();
     // The owner blocks these writes while the transaction is open.
     let waiting = std::mem::take(&mut world.to_servers);
-    let finish = world.request(RequestKind::Finish(txn), 0, 2000);
+    let finish = world.request(world.commit(txn), 0, 2000);
     world.run_until_idle();
     assert!(world.results[&finish].is_ok(), "{:?}", world.results.get(&finish));
     world.to_servers.extend(waiting);
@@ -106,12 +106,12 @@ fn commit_proceeds_when_the_session_window_is_full() {
 fn failed_statement_leaves_the_transaction_open() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
-    let bad = world.request(RequestKind::Step(txn), -1, 1000);
-    let good = world.request(RequestKind::Step(txn), 1, 1000);
+    let bad = world.request(world.step(txn), -1, 1000);
+    let good = world.request(Op::Step(txn, 1), 1, 1000);
     world.run_until_idle();
-    assert!(matches!(&world.results[&bad], Err(ClientError::Shard(RequestError::Sql(_)))));
+    assert!(matches!(&world.results[&bad], Err(RequestError::Sql(_))));
     assert!(world.results[&good].is_ok());
-    let rollback = world.request(RequestKind::Abandon(txn), 0, 1000);
+    let rollback = world.request(Op::Rollback(txn), 0, 1000);
     world.run_until_idle();
     assert!(world.results[&rollback].is_ok() && world.open.is_none() && world.keys.is_empty());
 }
@@ -122,10 +122,10 @@ fn step_with_a_lost_response_runs_once_in_a_new_transaction() {
     for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
         let txn = begin(&mut world);
-        world.request_ok(RequestKind::Step(txn), 1);
+        world.request_ok(world.step(txn), 1);
         let first = world.server();
         world.set_behavior(first, behavior.clone());
-        let step = world.request(RequestKind::Step(txn), 2, 2000);
+        let step = world.request(world.step(txn), 2, 2000);
         world.deliver_and_run_for(1000);
         assert!(world.succeeded(step), "{behavior:?}: {:?}", world.results);
         let current = world.client.current_transaction(txn);
@@ -139,12 +139,12 @@ fn reads_and_steps_drain_on_the_old_server_after_failover() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
     let first = world.server();
-    let step = world.request(RequestKind::Step(txn), 1, 10_000);
-    let read = world.request(RequestKind::Read(ReadConsistency::Local), 0, 10_000);
+    let step = world.request(world.step(txn), 1, 10_000);
+    let read = world.request(Op::Read(Consistency::Local), 0, 10_000);
     while world.deliver_to_server() {}
     let answers = std::mem::take(&mut world.to_client);
     world.set_behavior(first, Behavior::Fails(RequestError::NotOwner { owner: None }));
-    let elsewhere = world.submit("other", RequestKind::Write, insert(2), 5000);
+    let elsewhere = world.submit("other", Op::Write, insert(2), 5000);
     world.deliver_and_run_for(500);
     assert!(world.results[&elsewhere].is_ok(), "{:?}", world.results);
     assert_ne!(world.server(), first);
@@ -163,7 +163,7 @@ fn step_timeout_loses_the_transaction() {
     let txn = begin(&mut world);
     let first = world.server();
     world.set_behavior(first, Behavior::Frozen);
-    let step = world.request(RequestKind::Step(txn), 1, 300);
+    let step = world.request(world.step(txn), 1, 300);
     world.deliver_and_run_for(301);
     assert!(is_lost(world.results.get(&step)), "{:?}", world.results);
 }
@@ -172,13 +172,12 @@ fn step_timeout_loses_the_transaction() {
 fn queued_begin_keeps_its_place() {
     let mut world = World::of(3);
     let first = begin(&mut world);
-    world.request_ok(RequestKind::Finish(first), 0);
-    let ticket = world.request(RequestKind::Begin, 0, 30_000);
+    world.request_ok(world.commit(first), 0);
+    let ticket = world.request(world.begin(), 0, 30_000);
     let waiting = world.to_servers.pop_front().expect("the request was sent");
-    let ToServer::Sql { kind: Op::Begin, timeout_ms, .. } = waiting.1 else {
-        panic!("{waiting:?}")
-    };
-    assert_eq!(timeout_ms, 15_000, "begin gets half of the remaining time");
+    let ToServer::Sql { request, .. } = &waiting.1 else { panic!("{waiting:?}") };
+    assert!(matches!(request.op, Op::Begin(..)));
+    assert_eq!(request.timeout.as_millis(), 15_000, "begin gets half of the remaining time");
     world.run_for(14_000);
     world.to_servers.push_back(waiting);
     world.run_until_idle();
@@ -190,11 +189,11 @@ fn queued_begin_keeps_its_place() {
 fn unanswered_begin_is_retried_elsewhere() {
     let mut world = World::of(3);
     let first = begin(&mut world);
-    world.request_ok(RequestKind::Finish(first), 0);
+    world.request_ok(world.commit(first), 0);
     let hung = world.server();
-    let ticket = world.request(RequestKind::Begin, 0, 30_000);
+    let ticket = world.request(world.begin(), 0, 30_000);
     let lost = world.to_servers.pop_front().expect("the request was sent");
-    assert!(matches!(lost.1, ToServer::Sql { kind: Op::Begin, .. }));
+    assert!(matches!(lost.1, ToServer::Sql { request, .. } if request.op.begins().is_some()));
     world.run_for(20_000);
     assert!(world.results.get(&ticket).is_some_and(Result::is_ok), "{:?}", world.results);
     assert_ne!(world.server(), hung);
@@ -209,7 +208,7 @@ fn step_that_did_not_run_is_retried() {
         let txn = begin(&mut world);
         let first = world.server();
         world.set_behavior(first, Behavior::Fails(error.clone()));
-        let step = world.request(RequestKind::Step(txn), 1, 5000);
+        let step = world.request(world.step(txn), 1, 5000);
         world.run_until_idle();
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(1000);
@@ -224,10 +223,10 @@ fn commit_with_lost_response_is_retried_and_applied_once() {
     for behavior in [Behavior::AppliesAndDisconnects, Behavior::AppliesWithUnknownOutcome] {
         let mut world = World::of(3);
         let txn = begin(&mut world);
-        world.request_ok(RequestKind::Step(txn), 7);
+        world.request_ok(world.step(txn), 7);
         let first = world.server();
         world.set_behavior(first, behavior.clone());
-        let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+        let finish = world.request(world.commit(txn), 0, 5000);
         world.run_until_idle();
         world.set_behavior(first, Behavior::Healthy);
         world.run_for(1000);
@@ -245,7 +244,7 @@ fn commit_of_a_lost_transaction_fails_immediately() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
     world.open = None;
-    let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+    let finish = world.request(world.commit(txn), 0, 5000);
     world.run_until_idle();
     assert!(is_lost(world.results.get(&finish)), "{:?}", world.results);
 }
@@ -256,7 +255,7 @@ fn commit_with_an_expired_session_fails_immediately() {
     let mut world = World::of(3);
     let txn = begin(&mut world);
     world.sessions.clear();
-    let finish = world.request(RequestKind::Finish(txn), 0, 5000);
+    let finish = world.request(world.commit(txn), 0, 5000);
     world.run_until_idle();
     assert!(is_lost(world.results.get(&finish)), "{:?}", world.results);
     assert_eq!((world.open.clone(), world.keys.len()), (None, 0));
@@ -264,16 +263,51 @@ fn commit_with_an_expired_session_fails_immediately() {
 
 #[test]
 fn cancelled_begin_is_rolled_back() {
-    reaches!(OrphanRolledBack);
+    reaches!(BeginAbandoned);
     let mut world = World::of(3);
     let first = begin(&mut world);
-    world.request_ok(RequestKind::Abandon(first), 0);
-    let ticket = world.request(RequestKind::Begin, 0, 2000);
+    world.request_ok(Op::Rollback(first), 0);
+    let ticket = world.request(world.begin(), 0, 2000);
     world.deliver_to_server();
     assert!(world.open.is_some(), "the response is in flight");
     world.cancel(ticket);
     world.run_until_idle();
     assert_eq!((world.open.clone(), world.client.usage().in_flight), (None, 0));
+}
+
+#[test]
+fn begin_with_a_lost_response_returns_the_same_transaction() {
+    let mut world = World::of(3);
+    world.write_ok(0);
+    world.set_behavior(world.server(), Behavior::AppliesAndDisconnects);
+    let ticket = world.request(world.begin(), 0, 5000);
+    world.deliver_and_run_for(1000);
+    assert_eq!(world.response(ticket).transaction, world.open.as_ref().map(|(id, _)| *id));
+    assert_eq!(world.begun, 1);
+}
+
+#[test]
+fn begin_that_times_out_is_rolled_back() {
+    let mut world = World::of(1);
+    world.write_ok(0);
+    world.set_behavior(1, Behavior::Hangs);
+    let ticket = world.request(world.begin(), 0, 500);
+    world.deliver_and_run_for(501);
+    assert!(matches!(world.results[&ticket], Err(RequestError::GaveUp(_))));
+    assert_eq!((world.begun, world.open), (1, None));
+}
+
+#[test]
+fn repeated_step_is_refused_and_leaves_the_transaction_replayable() {
+    let mut world = World::of(3);
+    let txn = begin(&mut world);
+    world.request_ok(Op::Step(txn, 0), 1);
+    let repeated = world.request(Op::Step(txn, 0), 1, 1000);
+    world.run_until_idle();
+    assert_eq!(world.results[&repeated], Err(RequestError::OutOfOrder));
+    world.change_owner();
+    world.request_ok(world.commit(txn), 0);
+    assert_eq!(world.keys, [(1, 1)].into());
 }
 
 /// The progress of a two-step transaction.
@@ -286,7 +320,7 @@ enum Stage {
     Finished(u32, u32),
 }
 
-fn next_stage(stage: Stage, first_key: i64, answer: &ClientResult) -> Stage {
+fn next_stage(stage: Stage, first_key: i64, answer: &Answer) -> Stage {
     match (stage, answer) {
         (Stage::Begin, Ok(response)) => {
             Stage::Step(response.transaction.expect("the transaction is open"), first_key)
@@ -294,8 +328,8 @@ fn next_stage(stage: Stage, first_key: i64, answer: &ClientResult) -> Stage {
         (Stage::Step(txn, key), Ok(_)) if key == first_key => Stage::Step(txn, key + 1),
         (Stage::Step(txn, _), Ok(_)) => Stage::Finish(txn),
         (Stage::Finish(_), Ok(_)) => Stage::Finished(1, 1),
-        (Stage::Finish(_), Err(ClientError::OutcomeUnknown { .. })) => Stage::Finished(0, 1),
-        (_, Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => Stage::Finished(0, 0),
+        (Stage::Finish(_), Err(RequestError::Unconfirmed(_))) => Stage::Finished(0, 1),
+        (_, Err(error)) if is_not_applied(error) => Stage::Finished(0, 0),
         other => panic!("unexpected result {other:?}"),
     }
 }
@@ -313,7 +347,7 @@ fn explore(seed: u64) -> [bool; 3] {
         match random(100) {
             0..5 if step < 500 => {
                 let key = i64::try_from(step).unwrap() * 2 + 1;
-                txns.push((key, Stage::Begin, world.request(RequestKind::Begin, 0, 3000)));
+                txns.push((key, Stage::Begin, world.request(world.begin(), 0, 3000)));
             }
             5..40 => _ = world.deliver_to_server(),
             40..76 => _ = world.deliver_to_client(),
@@ -374,8 +408,8 @@ fn advance_all(world: &mut World, txns: &mut [(i64, Stage, TicketId)]) {
         *stage = next_stage(*stage, *key, answer);
         *ticket = match *stage {
             Stage::Begin | Stage::Finished(..) => continue,
-            Stage::Step(txn, key) => world.request(RequestKind::Step(txn), key, 1500),
-            Stage::Finish(txn) => world.request(RequestKind::Finish(txn), 0, 3000),
+            Stage::Step(txn, key) => world.request(world.step(txn), key, 1500),
+            Stage::Finish(txn) => world.request(world.commit(txn), 0, 3000),
         };
     }
 }

@@ -8,15 +8,40 @@ use std::time::Duration;
 use super::super::*;
 use crate::configuration::CopyStatus;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Index, LogId, NodeId, Term};
-use crate::interruption;
-use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::sql::{
-    Consistency, IdempotencyKey, Op, Position, Reply, RequestError, Rows, SessionId, ShardId,
-    SqlError, SqlErrorKind, Statement, Transaction, TransactionId, Value,
+    Applied, Consistency, Digest, Failover, Home, IdempotencyKey, Loss, Op, Origin, Outcome,
+    Position, Reply, Request, RequestError, Response, Resume, Rows, SessionId, ShardId, SqlError,
+    SqlErrorKind, Statement, StepCount, Transaction, TransactionId, TransactionKey,
+    TransactionMode, Value,
 };
 
 pub(super) const LOG: LogId = LogId(7);
 pub(super) const DATABASE: DatabaseId = DatabaseId(1);
+
+/// The parts of a successful response.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) struct Success {
+    pub position: Position,
+    pub shard: Option<ShardId>,
+    pub rows: Vec<Rows>,
+    pub transaction: Option<TransactionId>,
+}
+
+/// The result that the application got for a request.
+pub(super) type Answer = Result<Success, RequestError>;
+
+fn answer(Response { reply, shard, .. }: Response) -> Answer {
+    let position = reply.applied_at().unwrap_or_default();
+    let transaction =
+        if let Reply::Began { transaction, .. } = reply { Some(transaction) } else { None };
+    Ok(Success { position, shard, rows: reply.into_rows()?, transaction })
+}
+
+/// Whether a client with valid credentials was told that its request was not applied.
+pub(super) fn is_not_applied(error: &RequestError) -> bool {
+    error.applied() == Applied::No
+        && !matches!(error, RequestError::Denied(_) | RequestError::Unauthenticated(_))
+}
 
 /// How a server handles writes and linearizable reads.
 #[derive(Clone, PartialEq, Debug)]
@@ -52,7 +77,7 @@ pub(super) struct World {
     /// Messages in flight to the servers. `to_client` holds the opposite direction.
     pub to_servers: VecDeque<(ConnectionId, ToServer)>,
     pub to_client: VecDeque<(ConnectionId, ToClient)>,
-    pub results: BTreeMap<TicketId, ClientResult>,
+    pub results: BTreeMap<TicketId, Answer>,
     pub events: Vec<Event>,
     /// The open sessions.
     pub sessions: BTreeSet<SessionId>,
@@ -63,13 +88,22 @@ pub(super) struct World {
     pub index: u64,
     /// The open interactive transaction and the keys that it has inserted.
     pub open: Option<(TransactionId, Vec<i64>)>,
+    /// The number of steps that the open transaction has run.
+    open_steps: StepCount,
+    /// The key with which the open transaction began.
+    open_key: Option<TransactionKey>,
+    /// The keys that may not begin a transaction.
+    abandoned: BTreeSet<TransactionKey>,
+    /// The application's side: the transaction of each step, and how many steps have completed.
+    step_tickets: BTreeMap<TicketId, TransactionId>,
+    completed_steps: BTreeMap<TransactionId, StepCount>,
     pub begun: u64,
     /// The owner's term. Transactions and snapshots of earlier terms are lost.
     term: Term,
     /// The rowid that the next statement in a transaction reports.
     pub rowid: i64,
     /// The open snapshots.
-    pub snapshots: BTreeSet<SnapshotKey>,
+    pub snapshots: BTreeSet<TransactionId>,
     tickets: u64,
     pub dialed: Vec<SocketAddr>,
     pub layout: Layout,
@@ -128,6 +162,11 @@ impl World {
             keys: BTreeMap::new(),
             index: 0,
             open: None,
+            open_steps: 0,
+            open_key: None,
+            abandoned: BTreeSet::new(),
+            step_tickets: BTreeMap::new(),
+            completed_steps: BTreeMap::new(),
             begun: 0,
             term: Term(1),
             rowid: 1,
@@ -183,8 +222,12 @@ impl World {
                 }
                 Output::Send(id, message) => self.to_servers.push_back((id, message)),
                 Output::Close(id) => self.drop_connection(id),
-                Output::Completed(ticket, answer) => {
-                    let before = self.results.insert(ticket, answer);
+                Output::Completed(ticket, response) => {
+                    if let Some(txn) = self.step_tickets.remove(&ticket) {
+                        let completed = self.completed_steps.entry(txn).or_default();
+                        *completed += u64::from(response.reply.completes_step());
+                    }
+                    let before = self.results.insert(ticket, answer(response));
                     assert_eq!(before, None, "{ticket:?} got two results");
                 }
                 Output::Event(event) => self.events.push(event),
@@ -262,26 +305,35 @@ impl World {
         self.servers.get_mut(&address(server)).expect("a server").behavior = behavior;
     }
 
-    pub(super) fn request(&mut self, kind: RequestKind, key: i64, ms: u64) -> TicketId {
-        self.submit("demo", kind, insert(key), ms)
+    /// A `Begin` with a fresh key, if it is submitted next.
+    pub(super) fn begin(&self) -> Op {
+        Op::Begin(TransactionKey(self.tickets), TransactionMode::Immediate)
+    }
+
+    /// The step that follows those that have completed.
+    pub(super) fn step(&self, txn: TransactionId) -> Op {
+        Op::Step(txn, self.completed_steps.get(&txn).copied().unwrap_or_default())
+    }
+
+    /// The commit of the steps that have completed.
+    pub(super) fn commit(&self, txn: TransactionId) -> Op {
+        Op::Commit(txn, self.completed_steps.get(&txn).copied().unwrap_or_default(), None)
+    }
+
+    pub(super) fn request(&mut self, op: Op, key: i64, ms: u64) -> TicketId {
+        self.submit("demo", op, insert(key), ms)
     }
 
     pub(super) fn statement(&mut self, sql: &str, ms: u64) -> TicketId {
-        self.submit("demo", RequestKind::Write, Statement::new(sql), ms)
+        self.submit("demo", Op::Write, Statement::new(sql), ms)
     }
 
-    pub(super) fn submit(
-        &mut self,
-        name: &str,
-        kind: RequestKind,
-        sql: Statement,
-        ms: u64,
-    ) -> TicketId {
+    pub(super) fn submit(&mut self, name: &str, op: Op, sql: Statement, ms: u64) -> TicketId {
         self.submit_request(Request {
             database: name.to_owned(),
             shard: None,
             transaction: Transaction::new(vec![sql]),
-            kind,
+            op,
             timeout: Duration::from_millis(ms),
         })
     }
@@ -289,18 +341,21 @@ impl World {
     pub(super) fn submit_request(&mut self, request: Request) -> TicketId {
         self.tickets += 1;
         let ticket = TicketId(self.tickets);
+        if let Op::Step(txn, _) = request.op {
+            self.step_tickets.insert(ticket, txn);
+        }
         self.handle(Input::Request(ticket, request));
         ticket
     }
 
     pub(super) fn write(&mut self, key: i64, ms: u64) -> TicketId {
-        self.request(RequestKind::Write, key, ms)
+        self.request(Op::Write, key, ms)
     }
 
     /// Submits a request with a timeout of one second, and asserts that it succeeds immediately.
     #[track_caller]
-    pub(super) fn request_ok(&mut self, kind: RequestKind, key: i64) -> TicketId {
-        let ticket = self.request(kind, key, 1000);
+    pub(super) fn request_ok(&mut self, op: Op, key: i64) -> TicketId {
+        let ticket = self.request(op, key, 1000);
         self.run_until_idle();
         self.response(ticket);
         ticket
@@ -308,7 +363,7 @@ impl World {
 
     #[track_caller]
     pub(super) fn write_ok(&mut self, key: i64) -> TicketId {
-        self.request_ok(RequestKind::Write, key)
+        self.request_ok(Op::Write, key)
     }
 
     pub(super) fn succeeded(&self, ticket: TicketId) -> bool {
@@ -317,7 +372,7 @@ impl World {
 
     /// The response to a request that must have succeeded.
     #[track_caller]
-    pub(super) fn response(&self, ticket: TicketId) -> &ClientResponse {
+    pub(super) fn response(&self, ticket: TicketId) -> &Success {
         let Some(Ok(response)) = self.results.get(&ticket) else { panic!("{:?}", self.results) };
         response
     }
@@ -338,96 +393,90 @@ impl World {
         if behavior == Behavior::Frozen {
             return true;
         }
-        let ToServer::Sql { id: wire_id, transaction, kind, .. } = message else {
+        let ToServer::Sql { id: wire_id, request } = message else {
             if let ToServer::Ping(n) = message {
                 self.to_client.push_back((id, ToClient::Pong(n)));
             }
             return true;
         };
         self.servers.get_mut(&to).expect("a server").requests += 1;
-        let writes = !matches!(kind, Op::Read(_));
-        if self.read_only && writes {
-            let reason = "this statement requires the writer role".to_owned();
-            self.to_client.push_back((id, ToClient::Denied { id: wire_id, reason }));
-            return true;
-        }
-        let key = match transaction.statements().first().and_then(|s| s.args.first()) {
-            Some(Value::Integer(key)) => *key,
-            _ => 0,
-        };
-        let owner_needed = !matches!(
-            kind,
-            Op::Read(Consistency::Local | Consistency::AsConfigured | Consistency::Since(_))
-        );
+        let owner_needed = !request.op.can_use_any_copy() && request.op.holder().is_none();
         let reply = match behavior {
+            _ if self.read_only && !request.op.is_read_only() => {
+                let reason = "this statement requires the writer role".to_owned();
+                Reply::Failed(RequestError::Denied(reason))
+            }
             Behavior::Fails(error) if owner_needed => Reply::Failed(error),
             Behavior::AppliesAndDisconnects if owner_needed => {
-                self.run(to, kind, key);
+                self.run(to, &request);
                 self.close(id);
                 return true;
             }
             Behavior::AppliesWithUnknownOutcome if owner_needed => {
-                self.run(to, kind, key);
+                self.run(to, &request);
                 Reply::Failed(RequestError::OutcomeUnknown)
             }
             Behavior::Hangs => {
-                self.run(to, kind, key);
+                self.run(to, &request);
                 return true;
             }
-            _ => match SnapshotRequest::of(transaction.statements()) {
-                Some(request) => self.run_snapshot_request(request, kind),
-                None => self.run(to, kind, key),
-            },
+            _ => self.run(to, &request),
         };
-        let shard_id = ShardId { cluster: self.cluster, database: DATABASE, log: self.log };
-        let no_shard = matches!(reply, Reply::Failed(RequestError::UnknownDatabase { .. }));
-        let shard = (!no_shard).then_some(shard_id);
-        self.to_client.push_back((id, ToClient::Reply { id: wire_id, reply, shard }));
+        let no_shard = matches!(
+            reply,
+            Reply::Failed(RequestError::UnknownDatabase { .. } | RequestError::Denied(_))
+        );
+        let response = Response { shard: (!no_shard).then_some(self.shard()), ..reply.into() };
+        self.to_client.push_back((id, ToClient::Reply { id: wire_id, response }));
         true
     }
 
-    fn run(&mut self, to: SocketAddr, kind: Op, key: i64) -> Reply {
+    fn shard(&self) -> ShardId {
+        ShardId { cluster: self.cluster, database: DATABASE, log: self.log }
+    }
+
+    fn run(&mut self, to: SocketAddr, Request { op, transaction, .. }: &Request) -> Reply {
         let at = |index| Position { index: Index(index), term: Term(1) };
-        match kind {
+        let is_open = |txn| self.open.as_ref().is_some_and(|(id, _)| *id == txn);
+        match *op {
             Op::OpenSession => {
                 self.index += 1;
                 let session = SessionId { at: at(self.index), number: 0 };
                 self.sessions.insert(session);
                 Reply::Session { session }
             }
-            Op::IdempotentWrite(dedup) => self.apply_once(dedup, Ok(vec![key])),
-            Op::Begin if self.open.is_some() => Reply::Failed(RequestError::TimedOut),
-            Op::Begin => {
-                self.begun += 1;
-                let shard = ShardId { cluster: self.cluster, database: DATABASE, log: self.log };
-                let transaction = TransactionId { shard, term: self.term, number: self.begun };
-                self.open = Some((transaction, Vec::new()));
-                Reply::Began { transaction }
+            Op::IdempotentWrite(dedup) => self.apply_once(dedup, Ok(vec![key_of(transaction)])),
+            Op::Begin(_, TransactionMode::ReadOnly(_)) => {
+                self.open_snapshot(vec![self.statement_result()])
             }
-            Op::Step(txn) => match &mut self.open {
-                // A negative key simulates a constraint violation.
-                Some((id, _)) if *id == txn && key < 0 => {
-                    let error = Some(SqlError {
-                        statement: 0,
-                        kind: SqlErrorKind::Constraint,
-                        code: 1555,
-                        message: format!("key {key} already exists"),
-                    });
-                    Reply::Stepped { rows: Vec::new(), error }
-                }
-                Some((id, keys)) if *id == txn => {
-                    keys.push(key);
-                    Reply::Stepped { rows: vec![self.statement_result()], error: None }
-                }
-                _ => self.lost(txn),
-            },
-            Op::Finish(txn, Some(dedup)) => {
+            Op::Begin(key, _) => self.lock(key, None),
+            Op::Resume(ref resume) => self.resume(resume),
+            Op::Step(txn, _) if self.snapshots.contains(&txn) => {
+                self.outcome(transaction).respond(|rows| Reply::Stepped { rows }).reply
+            }
+            Op::Step(txn, steps) | Op::Commit(txn, steps, _)
+                if is_open(txn) && steps != self.open_steps =>
+            {
+                Reply::Failed(RequestError::OutOfOrder)
+            }
+            Op::Step(txn, _) if is_open(txn) => {
+                self.run_step(transaction);
+                self.outcome(transaction).respond(|rows| Reply::Stepped { rows }).reply
+            }
+            Op::Step(txn, _) => self.lost(txn),
+            Op::Commit(txn, _, Some(dedup)) => {
                 let keys = self.open.take_if(|(id, _)| *id == txn).map(|(_, keys)| keys);
                 self.apply_once(dedup, keys.ok_or(txn))
             }
             Op::Rollback(txn) => {
                 self.open.take_if(|(id, _)| *id == txn);
-                Reply::Done { at: at(self.index), rows: Vec::new() }
+                self.snapshots.remove(&txn);
+                Reply::EMPTY
+            }
+            Op::Abandon(key) => {
+                self.abandoned.insert(key);
+                self.open.take_if(|_| self.open_key == Some(key));
+                Reply::EMPTY
             }
             Op::Read(consistency) => {
                 let server = self.servers.get_mut(&to).expect("a server");
@@ -440,7 +489,73 @@ impl World {
                 }
                 Reply::Done { at: at(server.applied), rows: Vec::new() }
             }
-            other => panic!("unexpected request {other:?}"),
+            Op::Write | Op::Commit(_, _, None) | Op::Spool(_) => panic!("unexpected {op:?}"),
+        }
+    }
+
+    /// Begins the transaction with this key, or returns it if it is open.
+    fn lock(&mut self, key: TransactionKey, resume: Option<&Resume>) -> Reply {
+        let began = |transaction| Reply::Began { transaction, at: Position::ZERO, rows: vec![] };
+        match &self.open {
+            Some((id, _)) if self.open_key == Some(key) => return began(*id),
+            _ if self.abandoned.contains(&key) => return aborted("its client has abandoned it"),
+            Some(_) => return Reply::Failed(RequestError::TimedOut),
+            None => {}
+        }
+        let id = self.new_id(Home::Owner(Position { index: Index(self.index), term: self.term }));
+        (self.open, self.open_key, self.open_steps) = (Some((id, Vec::new())), Some(key), 0);
+        for step in resume.iter().flat_map(|resume| resume.journal.steps()) {
+            self.run_step(&step.transaction);
+        }
+        began(id)
+    }
+
+    fn resume(&mut self, resume: &Resume) -> Reply {
+        self.open.take_if(|(id, _)| *id == resume.replaces);
+        let mut steps = resume.journal.steps().iter();
+        match resume.origin {
+            _ if resume.replaces.shard != self.shard() => {
+                aborted("its database was dropped or belongs to another cluster")
+            }
+            Origin::Session(session) if !self.sessions.contains(&session) => {
+                aborted("its database was restored or dropped, or its session expired")
+            }
+            _ if steps
+                .any(|it| it.digest != Digest::of_outcome(&self.outcome(&it.transaction))) =>
+            {
+                aborted("its statements now give different results")
+            }
+            Origin::Session(_) => self.lock(resume.key, Some(resume)),
+            Origin::Position(_) => self.open_snapshot(Vec::new()),
+        }
+    }
+
+    fn open_snapshot(&mut self, rows: Vec<Rows>) -> Reply {
+        let transaction = self.new_id(Home::Holder(NodeId(1)));
+        self.snapshots.insert(transaction);
+        Reply::Began { transaction, at: Position { index: Index(self.index), term: Term(1) }, rows }
+    }
+
+    fn new_id(&mut self, home: Home) -> TransactionId {
+        self.begun += 1;
+        TransactionId { shard: self.shard(), home, number: self.begun }
+    }
+
+    /// Runs a step of the open transaction.
+    pub(super) fn run_step(&mut self, step: &Transaction) {
+        let (_, keys) = self.open.as_mut().expect("a transaction is open");
+        keys.extend(Some(key_of(step)).filter(|key| *key >= 0));
+        self.open_steps += 1;
+    }
+
+    /// The outcome of a step. A negative key simulates a constraint violation.
+    fn outcome(&self, step: &Transaction) -> Outcome {
+        match key_of(step) {
+            0.. => Ok(vec![self.statement_result()]).into(),
+            key => {
+                let (kind, message) = (SqlErrorKind::Constraint, format!("key {key} exists"));
+                Err(SqlError { statement: 0, kind, code: 1555, message }).into()
+            }
         }
     }
 
@@ -449,39 +564,17 @@ impl World {
     }
 
     fn lost(&self, txn: TransactionId) -> Reply {
-        let reason = match txn.term < self.term {
-            true => interruption::OWNER_CHANGED,
-            false => "the transaction is unknown to the owner",
-        };
-        Reply::Failed(RequestError::TransactionLost { reason: reason.to_owned() })
+        Reply::Failed(RequestError::lost(match txn.term() {
+            None => Failover::HolderUnreachable,
+            Some(term) if term < self.term => Failover::OwnerChanged,
+            Some(_) => return aborted("the transaction is unknown to the owner"),
+        }))
     }
 
     /// Starts a new term, which ends the open transaction and all snapshots.
     pub(super) fn change_owner(&mut self) {
         (self.term, self.open) = (Term(self.term.0 + 1), None);
         self.snapshots.clear();
-    }
-
-    fn run_snapshot_request(&mut self, request: SnapshotRequest, kind: Op) -> Reply {
-        if matches!(kind, Op::Read(Consistency::Since(token)) if token.log != self.log) {
-            return Reply::Failed(RequestError::StaleToken { database: "demo".to_owned() });
-        }
-        let mut rows = vec![self.statement_result()];
-        match request {
-            SnapshotRequest::Open => {
-                self.begun += 1;
-                let id = SnapshotId { holder: NodeId(1), key: SnapshotKey(self.begun) };
-                self.snapshots.insert(id.key);
-                id.append_to(&mut rows);
-            }
-            SnapshotRequest::Read(id) if self.snapshots.contains(&id.key) => {}
-            SnapshotRequest::Read(_) => {
-                let reason = interruption::HOLDER_UNREACHABLE.to_owned();
-                return Reply::Failed(RequestError::TransactionLost { reason });
-            }
-            SnapshotRequest::Close(id) => _ = self.snapshots.remove(&id.key),
-        }
-        Reply::Done { at: Position { index: Index(self.index), term: Term(1) }, rows }
     }
 
     /// Applies a write unless it is a duplicate. `keys` is an error if its transaction is no longer
@@ -580,6 +673,17 @@ impl World {
 
 pub(super) fn insert(key: i64) -> Statement {
     Statement::with("INSERT", [Value::Integer(key)])
+}
+
+fn key_of(transaction: &Transaction) -> i64 {
+    match transaction.statements().first().and_then(|statement| statement.args.first()) {
+        Some(Value::Integer(key)) => *key,
+        _ => 0,
+    }
+}
+
+fn aborted(reason: &str) -> Reply {
+    Reply::Failed(RequestError::lost(Loss::aborted(reason)))
 }
 
 fn layout_server(number: u8) -> LayoutServer {

@@ -17,7 +17,7 @@ fn at(index: u64) -> Position {
 
 fn write(copy: &mut MemoryEngine, index: u64, transaction: Transaction) -> Bytes {
     let result = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
-    assert!(result.outcomes[0].is_ok(), "{result:?}");
+    assert!(result.outcomes[0].result.is_ok(), "{result:?}");
     copy.commit(at(index), &[]).unwrap();
     result.effects
 }
@@ -58,10 +58,10 @@ fn readers_see_neither_open_nor_failed_transactions() {
     let duplicate =
         Transaction::new([insert(1).into_statements(), insert(1).into_statements()].concat());
     let result = copy.execute(&[insert(7), duplicate, insert(8)], &SqlLimits::default()).unwrap();
-    assert_eq!(result.outcomes.iter().filter(|o| o.is_ok()).count(), 2);
+    assert_eq!(result.outcomes.iter().filter(|o| o.result.is_ok()).count(), 2);
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
-    let (_, rows) = copy.query(&all, &SqlLimits::default()).unwrap();
-    assert_eq!(rows.unwrap()[0].rows.len(), 0);
+    let (_, outcome) = copy.query(&all, &SqlLimits::default()).unwrap();
+    assert_eq!(outcome.result.unwrap()[0].rows.len(), 0);
     assert_eq!(copy.content_hash().unwrap(), hash);
     copy.commit(at(2), &[]).unwrap();
     assert_eq!(copy.table("t").into_keys().collect::<Vec<_>>(), [7, 8]);
@@ -110,7 +110,7 @@ fn failed_compare_and_swap_changes_nothing() {
     write(&mut copy, 2, insert(1));
     let swap = sql("UPDATE t SET v = ? WHERE k = ? AND v = ?", &[3, 1, 2]);
     let result = copy.execute(&[swap], &SqlLimits::default()).unwrap();
-    assert_eq!(result.outcomes[0].as_ref().unwrap()[0].affected, 0);
+    assert_eq!(result.outcomes[0].result.as_ref().unwrap()[0].affected, 0);
     assert!(result.effects.is_empty() && !copy.is_open());
 }
 

@@ -11,21 +11,6 @@ fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value
 }
 
 #[test]
-fn read_watermark_is_kept_until_the_database_is_dropped() {
-    let mut world = demo(1).0;
-    assert_done(&write(&mut world, 0, insert(1)));
-    let config = world.config(0).clone();
-    let shard_id = ShardId::of(config.shard("demo", "main").unwrap());
-    let has_watermark = |world: &World| world.node(0).sql.watermarks.get(shard_id).is_some();
-    world.command(0, Command::Change(ConfigCommand::create_database("other", DatabaseId(8))));
-    world.run(SECOND);
-    assert!(has_watermark(&world), "an unrelated change keeps the watermark");
-    world.command(0, Command::Change(drop_database("demo")));
-    world.run(SECOND);
-    assert!(!has_watermark(&world));
-}
-
-#[test]
 fn database_is_writable_through_any_node_and_replicated_to_all() {
     for count in [1, 2, 3, 5] {
         let mut world = demo(count).0;
@@ -710,11 +695,11 @@ fn read_quorum_above_one_makes_default_reads_linearizable() {
 }
 
 #[test]
-fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
+fn default_reads_wait_for_acknowledged_writes_on_a_best_effort_basis() {
     let (mut world, _, owner, other) = owner_and_follower();
     world.run(SECOND);
     for count in 1..=20 {
-        assert_done(&write(&mut world, other, insert(count)));
+        assert_done(&write(&mut world, if count % 2 == 0 { other } else { owner }, insert(count)));
         let seen = read(&mut world, other, Consistency::AsConfigured).len();
         assert_eq!(i64::try_from(seen), Ok(count), "the read waits for the local copy");
     }

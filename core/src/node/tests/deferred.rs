@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::marks::reaches;
-use crate::shard::deferred_begin;
 use crate::sql::Reply;
 
 /// A cluster whose table has the rows (1, 1) and (2, 1), and the node that the clients use.
@@ -20,11 +19,7 @@ fn set(key: i64, value: i64) -> Transaction {
 }
 
 fn begin(world: &mut World, at: usize, deferred: bool) -> TransactionId {
-    let statements = deferred.then(deferred_begin).into_iter().collect();
-    match world.query(at, "demo", Op::Begin, Transaction::new(statements)) {
-        Reply::Began { transaction } => transaction,
-        other => panic!("{other:?}"),
-    }
+    world.begin(at, if deferred { TransactionMode::Deferred } else { TransactionMode::Immediate })
 }
 
 /// Runs a step. Returns its first value, or its error code.
@@ -34,9 +29,9 @@ fn step(
     txn: TransactionId,
     sql: Transaction,
 ) -> Result<Option<Value>, i32> {
-    match world.query(at, "demo", Op::Step(txn), sql) {
-        Reply::Stepped { error: Some(error), .. } => Err(error.code),
-        Reply::Stepped { rows, .. } => Ok(rows[0].rows.first().map(|row| row[0].clone())),
+    match world.run_step(at, txn, sql) {
+        Reply::Failed(RequestError::Sql(error)) => Err(error.code),
+        Reply::Stepped { rows } => Ok(rows[0].rows.first().map(|row| row[0].clone())),
         other => panic!("{other:?}"),
     }
 }
@@ -45,10 +40,6 @@ fn step(
 fn assert_reads(world: &mut World, at: usize, txn: TransactionId, (key, value): (i64, i64)) {
     let select = sql("SELECT v FROM t WHERE k = ?", &[key]);
     assert_eq!(step(world, at, txn, select), Ok(Some(Value::Integer(value))));
-}
-
-fn commit(world: &mut World, at: usize, txn: TransactionId) -> Reply {
-    world.query(at, "demo", Op::Finish(txn, None), Transaction::default())
 }
 
 #[test]
@@ -61,9 +52,9 @@ fn demoted_transaction_reads_its_snapshot_and_commits_without_the_lock() {
     assert_done(&write(&mut world, at, set(2, 7)));
     let writer = begin(&mut world, at, false);
     assert_reads(&mut world, at, reader, (2, 1));
-    assert_done(&commit(&mut world, at, reader));
+    assert_done(&world.commit(at, reader, None));
     assert_eq!(world.shard(owner, log).snapshot_count(), 0);
-    assert_done(&commit(&mut world, at, writer));
+    assert_done(&world.commit(at, writer, None));
 }
 
 #[test]
@@ -75,7 +66,7 @@ fn demoted_transaction_writes_if_its_reads_are_unchanged() {
     assert_done(&write(&mut world, at, set(2, 7)));
     assert_eq!(step(&mut world, at, txn, set(1, 2)), Ok(None));
     assert_reads(&mut world, at, txn, (2, 7));
-    assert_done(&commit(&mut world, at, txn));
+    assert_done(&world.commit(at, txn, None));
     assert_eq!(world.shard(owner, log).snapshot_count(), 0);
     let txn = begin(&mut world, at, false);
     assert_reads(&mut world, at, txn, (1, 2));
@@ -95,7 +86,7 @@ fn demoted_transaction_cannot_overwrite_a_later_update() {
             assert_eq!(step(&mut world, at, txn, set(changed, 2)), Err(517));
             assert_reads(&mut world, at, txn, (changed, 1));
         }
-        assert_done(&commit(&mut world, at, txn));
+        assert_done(&world.commit(at, txn, None));
         let txn = begin(&mut world, at, false);
         assert_reads(&mut world, at, txn, (changed, 7));
     }
@@ -127,7 +118,7 @@ fn snapshot_that_opens_after_the_demotion_is_used_if_nothing_has_changed() {
     let (reader, writer) = demote_before_snapshot(&mut world, owner);
     world.run(SECOND * 2);
     assert_eq!(step(&mut world, owner, writer, set(1, 7)), Ok(None));
-    assert_done(&commit(&mut world, owner, writer));
+    assert_done(&world.commit(owner, writer, None));
     assert_reads(&mut world, owner, reader, (1, 1));
 }
 
@@ -136,7 +127,7 @@ fn snapshot_that_opens_after_another_write_is_discarded() {
     let (mut world, log, owner, _) = cluster();
     let (reader, writer) = demote_before_snapshot(&mut world, owner);
     assert_eq!(step(&mut world, owner, writer, set(1, 7)), Ok(None));
-    assert_done(&commit(&mut world, owner, writer));
+    assert_done(&world.commit(owner, writer, None));
     world.run(SECOND * 2);
     assert_eq!(world.shard(owner, log).snapshot_count(), 0);
     let select = sql("SELECT v FROM t WHERE k = ?", &[1]);
@@ -154,7 +145,7 @@ fn transaction_that_is_immediate_or_has_written_is_not_demoted() {
         let waiter = world.sql(at, "demo", Op::Write, set(2, 7));
         world.run(SECOND * 3);
         assert!(!succeeded(&world, at, waiter));
-        assert_done(&commit(&mut world, at, txn));
+        assert_done(&world.commit(at, txn, None));
     }
 }
 
@@ -166,5 +157,5 @@ fn demoted_transaction_ends_with_its_owner() {
     assert_done(&write(&mut world, at, set(2, 7)));
     world.kill(owner);
     world.run(SECOND * 3);
-    assert_lost(&commit(&mut world, at, txn), "changed");
+    assert_lost(&world.commit(at, txn, None), "changed");
 }

@@ -79,9 +79,50 @@ impl World {
     }
 
     /// Runs a SQL request and returns its reply.
-    pub(super) fn query(&mut self, at: usize, db: &str, kind: Op, sql: Transaction) -> SqlReply {
-        let id = self.sql(at, db, kind, sql);
+    pub(super) fn query(&mut self, at: usize, db: &str, op: Op, sql: Transaction) -> SqlReply {
+        let id = self.sql(at, db, op, sql);
         await_reply(self, at, id)
+    }
+
+    /// A `Begin` with an unused key.
+    pub(super) fn begin_op(&mut self, mode: TransactionMode) -> Op {
+        self.next_command += 1;
+        Op::Begin(TransactionKey(self.next_command), mode)
+    }
+
+    /// The next step of a transaction, assuming that all earlier ones have completed.
+    pub(super) fn step_op(&mut self, txn: TransactionId) -> Op {
+        let count = self.steps.entry(txn).or_default();
+        *count += 1;
+        Op::Step(txn, *count - 1)
+    }
+
+    /// The commit of a transaction, assuming that all its steps have completed.
+    pub(super) fn commit_op(&self, txn: TransactionId, key: Option<IdempotencyKey>) -> Op {
+        Op::Commit(txn, self.steps.get(&txn).copied().unwrap_or(0), key)
+    }
+
+    /// Begins a transaction on `demo`.
+    #[track_caller]
+    pub(super) fn begin(&mut self, at: usize, mode: TransactionMode) -> TransactionId {
+        let op = self.begin_op(mode);
+        began(&self.query(at, "demo", op, Transaction::default()))
+    }
+
+    /// Runs the next step of a transaction on `demo`.
+    pub(super) fn run_step(&mut self, at: usize, txn: TransactionId, sql: Transaction) -> SqlReply {
+        let op = self.step_op(txn);
+        self.query(at, "demo", op, sql)
+    }
+
+    /// Commits a transaction on `demo`.
+    pub(super) fn commit(
+        &mut self,
+        at: usize,
+        txn: TransactionId,
+        key: Option<IdempotencyKey>,
+    ) -> SqlReply {
+        self.query(at, "demo", self.commit_op(txn, key), Transaction::default())
     }
 
     pub(super) fn config(&self, at: usize) -> &Arc<Configuration> {
@@ -144,6 +185,12 @@ pub(super) fn assert_done(reply: &SqlReply) {
     assert!(is_success(reply), "{reply:?}");
 }
 
+#[track_caller]
+pub(super) fn began(reply: &SqlReply) -> TransactionId {
+    let SqlReply::Began { transaction, .. } = reply else { panic!("{reply:?}") };
+    *transaction
+}
+
 pub(super) fn recover_and_start(world: &mut World, at: usize) {
     recover(world, at);
     world.start(at);
@@ -195,11 +242,11 @@ pub(super) fn forward(
     world: &mut World,
     from: usize,
     to: usize,
-    (log, transaction, kind): (LogId, Transaction, Op),
+    (log, transaction, op): (LogId, Transaction, Op),
     timeout_ms: u32,
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
-    let packet = Packet::Sql { id: 1, log, transaction, kind, timeout_ms };
+    let packet = Packet::Sql { id: 1, log, op, transaction, timeout_ms };
     world.input(to, Input::Packet { link, bytes: encode_packet(&packet).into() });
     link
 }
@@ -390,7 +437,7 @@ pub(super) fn assert_lost(reply: &SqlReply, cause: &str) {
     let SqlReply::Failed(RequestError::TransactionLost { reason }) = reply else {
         panic!("{reply:?}")
     };
-    assert!(reason.contains(cause), "{reason}");
+    assert!(reason.to_string().contains(cause), "{reason}");
 }
 
 pub(super) fn create(name: &str) -> Command {

@@ -185,7 +185,7 @@ fn a_request_that_meets_a_bad_page_is_answered_from_an_intact_copy() {
             let bad = if kind.can_use_any_copy() { servers[via] } else { servers[0] };
             world[bad].bad_page = Some((log, Generation(1)));
             let request = if kind == Op::Write { update(1) } else { select_all() };
-            let id = world.submit(servers[via], ("demo", None), kind, request, SECOND * 10);
+            let id = world.submit(servers[via], ("demo", None), kind.clone(), request, SECOND * 10);
             world.wait(SECOND * 10, |w| w[servers[via]].sql_replies.contains_key(&id));
             assert_done(&world[servers[via]].sql_replies[&id]);
             assert_repaired(&mut world, log, &[bad]);

@@ -2,48 +2,35 @@
 
 use super::*;
 use crate::sql::Reply;
+use crate::sql::TransactionMode::{Immediate, ReadOnly};
 
-fn send(world: &mut World, at: usize, kind: Op) -> CommandId {
-    world.sql(at, "demo", kind, Transaction::default())
+fn send_begin(world: &mut World, at: usize) -> CommandId {
+    let op = world.begin_op(Immediate);
+    world.sql(at, "demo", op, Transaction::default())
 }
 
-fn call(world: &mut World, at: usize, kind: Op) -> Reply {
-    world.query(at, "demo", kind, Transaction::default())
-}
-
-fn begin(world: &mut World, at: usize) -> TransactionId {
-    match call(world, at, Op::Begin) {
-        Reply::Began { transaction } => transaction,
-        other => panic!("{other:?}"),
-    }
-}
-
-fn step(world: &mut World, at: usize, txn: TransactionId, statements: Transaction) -> Reply {
-    world.query(at, "demo", Op::Step(txn), statements)
-}
-
-fn finish(world: &mut World, at: usize, txn: TransactionId, key: Option<IdempotencyKey>) -> Reply {
-    call(world, at, Op::Finish(txn, key))
+fn call(world: &mut World, at: usize, op: Op) -> Reply {
+    world.query(at, "demo", op, Transaction::default())
 }
 
 #[test]
 fn any_node_forwards_each_call_to_the_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
     let third = (owner + 2) % 3;
-    let txn = begin(&mut world, other);
-    let first = step(&mut world, other, txn, insert(1));
-    assert_matches!(first, Reply::Stepped { error: None, .. });
-    let Reply::Stepped { rows, error: None } = step(&mut world, third, txn, select_all()) else {
+    let txn = world.begin(other, Immediate);
+    let first = world.run_step(other, txn, insert(1));
+    assert_matches!(first, Reply::Stepped { .. });
+    let Reply::Stepped { rows } = world.run_step(third, txn, select_all()) else {
         panic!("the step failed");
     };
     assert_eq!(rows[0].rows, [[Value::Integer(1), Value::Integer(1)]]);
-    assert_done(&finish(&mut world, owner, txn, None));
+    assert_done(&world.commit(owner, txn, None));
     world.run(SECOND / 10);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1]));
-    let txn = begin(&mut world, third);
-    step(&mut world, third, txn, insert(2));
+    let txn = world.begin(third, Immediate);
+    world.run_step(third, txn, insert(2));
     assert_done(&call(&mut world, other, Op::Rollback(txn)));
-    assert_lost(&finish(&mut world, owner, txn, None), "rolled it back");
+    assert_lost(&world.commit(owner, txn, None), "rolled it back");
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
     (0..3).for_each(|at| assert_eq!(keys(&world, at, log), [1, 3]));
@@ -52,11 +39,11 @@ fn any_node_forwards_each_call_to_the_owner() {
 #[test]
 fn transaction_is_lost_with_its_owner() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let txn = begin(&mut world, other);
-    step(&mut world, other, txn, insert(1));
+    let txn = world.begin(other, Immediate);
+    world.run_step(other, txn, insert(1));
     world.kill(owner);
-    assert_lost(&step(&mut world, other, txn, insert(2)), "");
-    assert_lost(&finish(&mut world, other, txn, None), "changed");
+    assert_lost(&world.run_step(other, txn, insert(2)), "");
+    assert_lost(&world.commit(other, txn, None), "changed");
     assert_done(&call(&mut world, other, Op::Rollback(txn)));
     assert_done(&write(&mut world, other, insert(3)));
     world.run(SECOND / 10);
@@ -66,8 +53,8 @@ fn transaction_is_lost_with_its_owner() {
 #[test]
 fn step_in_flight_on_a_broken_link_loses_the_transaction() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let txn = begin(&mut world, other);
-    let id = world.sql(other, "demo", Op::Step(txn), insert(1));
+    let txn = world.begin(other, Immediate);
+    let id = world.sql(other, "demo", Op::Step(txn, 0), insert(1));
     world.cut(owner, other);
     assert_lost(&await_reply(&mut world, other, id), "");
     // The owner rolls back after the idle timeout, and other writes continue.
@@ -80,9 +67,9 @@ fn step_in_flight_on_a_broken_link_loses_the_transaction() {
 fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
     let (mut world, log, owner, other) = owner_and_follower();
     let key = open_session(&mut world, other);
-    let txn = begin(&mut world, other);
-    step(&mut world, other, txn, insert(1));
-    let id = send(&mut world, other, Op::Finish(txn, Some(key)));
+    let txn = world.begin(other, Immediate);
+    world.run_step(other, txn, insert(1));
+    let id = world.sql(other, "demo", world.commit_op(txn, Some(key)), Transaction::default());
     world.run(SECOND / 500);
     world.kill(owner);
     let result = await_reply(&mut world, other, id);
@@ -92,24 +79,24 @@ fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
         Reply::Failed(RequestError::TransactionLost { .. } | RequestError::OutcomeUnknown) => {}
         other => panic!("{other:?}"),
     }
-    let retry = finish(&mut world, other, txn, Some(key));
+    let retry = world.commit(other, txn, Some(key));
     match keys(&world, other, log).as_slice() {
         [1] => assert!(is_success(&retry), "{retry:?}"),
         [] => assert_lost(&retry, "changed"),
         other => panic!("{other:?}"),
     }
     let foreign = IdempotencyKey { cluster: ClusterId(key.cluster.0 ^ 1), ..key };
-    let foreign = finish(&mut world, other, txn, Some(foreign));
+    let foreign = world.commit(other, txn, Some(foreign));
     assert_eq!(foreign, Reply::Failed(RequestError::SessionExpired));
 }
 
 #[test]
 fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
     let (mut world, log) = demo(1);
-    let txn = begin(&mut world, 0);
+    let txn = world.begin(0, Immediate);
     world.command(0, Command::Change(drop_database("demo")));
-    let step = world.sql(0, "demo", Op::Step(txn), insert(1));
-    let begin = send(&mut world, 0, Op::Begin);
+    let step = world.sql(0, "demo", Op::Step(txn, 0), insert(1));
+    let begin = send_begin(&mut world, 0);
     world.wait(SECOND, |w| w.node(0).shard(log).is_none());
     let result = |id| world[0].sql_replies.get(&id).cloned();
     match result(step) {
@@ -119,27 +106,27 @@ fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
     }
     let begin = result(begin);
     assert_matches!(begin, Some(Reply::Failed(RequestError::Unavailable(_))));
-    let reply = call(&mut world, 0, Op::Step(txn));
+    let reply = call(&mut world, 0, Op::Step(txn, 0));
     assert_matches!(reply, Reply::Failed(RequestError::UnknownDatabase { .. }));
 }
 
 #[test]
 fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
     let mut world = demo(1).0;
-    let former = begin(&mut world, 0);
+    let former = world.begin(0, Immediate);
     world.command(0, Command::Change(drop_database("demo")));
     world.run(SECOND);
     create_demo_with_table(&mut world, 0, &Settings::default());
-    let txn = begin(&mut world, 0);
-    assert_eq!((txn.term, txn.number), (former.term, former.number), "only the shard differs");
-    assert!(matches!(step(&mut world, 0, txn, insert(1)), Reply::Stepped { error: None, .. }));
-    assert_lost(&step(&mut world, 0, former, insert(2)), "dropped");
-    assert_lost(&finish(&mut world, 0, former, None), "dropped");
+    let txn = world.begin(0, Immediate);
+    assert_eq!((txn.home, txn.number), (former.home, former.number), "only the shard differs");
+    assert!(matches!(world.run_step(0, txn, insert(1)), Reply::Stepped { .. }));
+    assert_lost(&world.run_step(0, former, insert(2)), "dropped");
+    assert_lost(&world.commit(0, former, None), "dropped");
     assert!(
         is_success(&call(&mut world, 0, Op::Rollback(former))),
         "rolling back a lost transaction succeeds"
     );
-    assert_done(&finish(&mut world, 0, txn, None));
+    assert_done(&world.commit(0, txn, None));
     world.run(SECOND / 10);
     let log = log(&world, 0, "demo");
     assert_eq!(keys(&world, 0, log), [1]);
@@ -148,7 +135,8 @@ fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
 #[test]
 fn orphaned_transaction_does_not_block_writes() {
     let (mut world, log, owner, other) = owner_and_follower();
-    let link = forward(&mut world, other, owner, (log, Transaction::default(), Op::Begin), 5000);
+    let begin = world.begin_op(Immediate);
+    let link = forward(&mut world, other, owner, (log, Transaction::default(), begin), 5000);
     // The forwarding node disconnects before it receives the transaction id.
     world.input(owner, Input::LinkDown { link });
     let id = world.sql(owner, "demo", Op::Write, insert(1));
@@ -158,35 +146,60 @@ fn orphaned_transaction_does_not_block_writes() {
 }
 
 #[test]
-fn stopping_node_waits_for_the_open_transaction() {
-    for (stops_owner, via_owner) in [(true, true), (true, false), (false, false)] {
+fn stopping_owner_waits_for_the_open_transaction() {
+    for via_owner in [true, false] {
         let (mut world, log, owner, other) = owner_and_follower();
         let third = 3 - owner - other;
-        let stopping = if stops_owner { owner } else { other };
         let via = if via_owner { owner } else { other };
-        let txn = begin(&mut world, via);
-        world.stop(stopping);
-        let next = send(&mut world, third, Op::Begin);
+        let txn = world.begin(via, Immediate);
+        world.stop(owner);
+        let next = send_begin(&mut world, third);
         for key in [1, 2] {
             world.run(SECOND / 2);
-            let reply = step(&mut world, via, txn, insert(key));
-            assert_matches!(reply, Reply::Stepped { error: None, .. });
+            let reply = world.run_step(via, txn, insert(key));
+            assert_matches!(reply, Reply::Stepped { .. });
         }
-        assert_done(&finish(&mut world, via, txn, None));
-        assert_eq!(world.await_stop(SECOND, stopping), StopReason::Left);
-        let Reply::Began { transaction } = await_reply(&mut world, third, next) else {
-            panic!("the next transaction did not begin");
-        };
-        assert_done(&finish(&mut world, third, transaction, None));
+        assert_done(&world.commit(via, txn, None));
+        assert_eq!(world.await_stop(SECOND, owner), StopReason::Left);
+        let transaction = began(&await_reply(&mut world, third, next));
+        assert_done(&world.commit(third, transaction, None));
         assert_eq!(keys(&world, third, log), [1, 2]);
+    }
+}
+
+#[test]
+fn transaction_continues_through_another_node_when_its_forwarder_stops() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let txn = world.begin(other, Immediate);
+    world.stop(other);
+    assert_eq!(world.await_stop(SECOND, other), StopReason::Left);
+    let third = 3 - owner - other;
+    assert_matches!(world.run_step(third, txn, insert(1)), Reply::Stepped { .. });
+    assert_done(&world.commit(third, txn, None));
+    world.run(SECOND / 10);
+    assert_eq!(keys(&world, owner, log), [1]);
+}
+
+#[test]
+fn stopping_node_answers_the_requests_that_it_has_accepted() {
+    for stops_owner in [true, false] {
+        let (mut world, _, owner, other) = owner_and_follower();
+        let stopping = if stops_owner { owner } else { other };
+        world[owner].engine = SECOND / 5;
+        let write = world.sql(other, "demo", Op::Write, insert(1));
+        let read = world.sql(stopping, "demo", Op::Read(Consistency::Linearizable), select_all());
+        world.run(SECOND / 100);
+        world.stop(stopping);
+        assert_eq!(world.await_stop(SECOND * 3, stopping), StopReason::Left);
+        assert_done(&await_reply(&mut world, other, write));
+        assert_done(&world[stopping].sql_replies[&read]);
     }
 }
 
 #[test]
 fn stopping_node_waits_for_a_limited_time() {
     let (mut world, _, owner, other) = owner_and_follower();
-    let open = Transaction::new(vec![crate::snapshot_read::SnapshotRequest::Open.marker()]);
-    assert_done(&world.query(owner, "demo", Op::Read(Consistency::Local), open));
+    world.begin(owner, ReadOnly(Consistency::Local));
     world.stop(owner);
     assert_done(&write(&mut world, other, insert(1)));
     world.run(SECOND * 4);
@@ -198,12 +211,12 @@ fn stopping_node_waits_for_a_limited_time() {
 fn step_at_a_silent_owner_fails_once_its_successor_is_known() {
     let (mut world, log, owner, other) = owner_and_follower();
     let third = 3 - owner - other;
-    let txn = begin(&mut world, other);
+    let txn = world.begin(other, Immediate);
     for peer in [other, third] {
         world.block(owner, peer);
         world.block(peer, owner);
     }
-    let id = world.sql(other, "demo", Op::Step(txn), insert(1));
+    let id = world.sql(other, "demo", Op::Step(txn, 0), insert(1));
     world.wait(SECOND * 5, |w| w.leads(other, log) || w.leads(third, log));
     world.run(SECOND / 10);
     assert_lost(&world[other].sql_replies[&id], "owner changed");
@@ -218,12 +231,12 @@ fn owner_without_memory_refuses_forwarded_writes_but_not_the_lock_holder() {
     world.restart(owner);
     world.run(SECOND * 10);
     assert_eq!(super::owner(&world, log), owner);
-    let txn = begin(&mut world, other);
+    let txn = world.begin(other, Immediate);
     let queued = world.sql(other, "demo", Op::Write, insert(1));
     assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(RequestError::Busy));
     assert_eq!((budget.used(), budget.refusals()), (insert(1).bytes(), 1));
-    assert_matches!(step(&mut world, other, txn, insert(3)), Reply::Stepped { error: None, .. });
-    assert_done(&finish(&mut world, other, txn, None));
+    assert_matches!(world.run_step(other, txn, insert(3)), Reply::Stepped { .. });
+    assert_done(&world.commit(other, txn, None));
     assert_done(&await_reply(&mut world, other, queued));
     assert_eq!(budget.used(), 0);
     assert_done(&write(&mut world, other, insert(4)));
@@ -250,9 +263,9 @@ fn node_with_a_full_request_table_admits_one_request_per_shard() {
     world.restart(owner);
     world.run(SECOND * 10);
     assert_eq!(super::owner(&world, log), owner);
-    let txn = begin(&mut world, other);
+    let txn = world.begin(other, Immediate);
     let first = world.sql(other, "demo", Op::Write, insert(1));
     assert_eq!(write(&mut world, other, insert(2)), Reply::Failed(RequestError::Busy));
-    assert_done(&finish(&mut world, other, txn, None));
+    assert_done(&world.commit(other, txn, None));
     assert_done(&await_reply(&mut world, other, first));
 }

@@ -39,6 +39,7 @@ mod readiness;
 mod rejoin;
 mod releases;
 mod restore;
+mod resume;
 mod seeds;
 mod shard_moves;
 mod snapshot_reads;
@@ -68,7 +69,7 @@ use crate::raft::{Entry, Payload, Raft, Snapshot};
 use crate::shard::{HashResult, HashUnavailable, ShardLimits, Upload};
 use crate::sql::{
     Consistency, ConsistencyToken, IdempotencyKey, Op, Position, Reply as SqlReply, RequestError,
-    ShardId, Statement, Transaction, TransactionId, Value,
+    Statement, Transaction, TransactionId, TransactionKey, TransactionMode, Value,
 };
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable};
 use crate::transfer::CopyState;

@@ -10,12 +10,12 @@ use crate::wire::{self, Packet};
 fn send_slow(
     world: &mut World,
     (owner, at): (usize, usize),
-    kind: Op,
+    op: Op,
     duration: Duration,
 ) -> CommandId {
     let latency = std::mem::replace(&mut world.machines[owner].engine, duration);
     world.machines[owner].engine_is_working = true;
-    let id = world.sql(at, "demo", kind, insert(1));
+    let id = world.sql(at, "demo", op, insert(1));
     world.run(SECOND / 10);
     world.machines[owner].engine = latency;
     id
@@ -43,16 +43,12 @@ fn session_survives_a_transaction_that_outlasts_it() {
     world.run(SECOND * 10);
     assert_eq!(super::owner(&world, log), owner);
     let key = open_session(&mut world, other);
-    let Reply::Began { transaction } =
-        world.query(other, "demo", Op::Begin, Transaction::default())
-    else {
-        panic!("not begun");
-    };
-    let step = send_slow(&mut world, (owner, other), Op::Step(transaction), SECOND * 25);
+    let transaction = world.begin(other, TransactionMode::Immediate);
+    let step = send_slow(&mut world, (owner, other), Op::Step(transaction, 0), SECOND * 25);
     world.run(SECOND * 26);
-    assert_matches!(world.machines[other].sql_replies[&step], Reply::Stepped { error: None, .. });
-    let commit = Op::Finish(transaction, Some(key));
-    let first = world.query(other, "demo", commit, Transaction::default());
+    assert_matches!(world.machines[other].sql_replies[&step], Reply::Stepped { .. });
+    let commit = Op::Commit(transaction, 1, Some(key));
+    let first = world.query(other, "demo", commit.clone(), Transaction::default());
     assert_done(&first);
     assert_eq!(world.query(other, "demo", commit, Transaction::default()), first);
 }

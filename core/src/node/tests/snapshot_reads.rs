@@ -1,8 +1,7 @@
 //! Read snapshots: routing, limits and loss.
 
 use super::*;
-use crate::snapshot_read::SnapshotRequest::{Close, Open, Read};
-use crate::snapshot_read::{SnapshotId, SnapshotRequest};
+use crate::engine::SnapshotKey;
 use crate::sql::Reply;
 
 const WITHOUT_COPY: usize = 3;
@@ -14,24 +13,27 @@ fn cluster() -> World {
     world
 }
 
-fn send(world: &mut World, at: usize, request: SnapshotRequest) -> Reply {
-    let mut read = select_all();
-    read.statements_mut().push(request.marker());
-    world.query(at, "demo", Op::Read(Consistency::Local), read)
+fn try_open(world: &mut World, at: usize) -> Reply {
+    let op = world.begin_op(TransactionMode::ReadOnly(Consistency::Local));
+    world.query(at, "demo", op, select_all())
 }
 
-/// Opens a snapshot and returns its id and content.
-fn open(world: &mut World, at: usize) -> (SnapshotId, Reply) {
-    let mut reply = send(world, at, Open);
-    let Reply::Done { rows, .. } = &mut reply else { panic!("{reply:?}") };
-    (SnapshotId::take_from(rows).unwrap(), reply)
+/// Opens a snapshot. Returns its id, and the reply that reading it again must give.
+fn open(world: &mut World, at: usize) -> (TransactionId, Reply) {
+    let reply = try_open(world, at);
+    (began(&reply), Reply::Stepped { rows: reply.rows().to_vec() })
 }
 
-/// Releases a snapshot in the engine without telling the shard. Returns whether it was open.
-fn release_in_engine(world: &mut World, at: usize, id: SnapshotId) -> bool {
+fn read(world: &mut World, at: usize, id: TransactionId) -> Reply {
+    world.run_step(at, id, select_all())
+}
+
+/// Releases the copy's `number`th snapshot in the engine without telling the shard. Returns whether
+/// it was open.
+fn release_in_engine(world: &mut World, at: usize, number: u64) -> bool {
     let log = log(world, at, "demo");
     let files = world[at].files.get_mut(&log).unwrap();
-    files.generations.values_mut().any(|copy| copy.close_snapshot(id.key))
+    files.generations.values_mut().any(|copy| copy.close_snapshot(SnapshotKey(number)))
 }
 
 #[test]
@@ -44,7 +46,7 @@ fn snapshot_is_readable_through_any_node_and_survives_owner_failover() {
     assert_done(&write(&mut world, WITHOUT_COPY, insert(1)));
     world.run(SECOND);
     for at in (0..4).filter(|at| *at != owner) {
-        assert_eq!(send(&mut world, at, Read(id)), content);
+        assert_eq!(read(&mut world, at, id), content);
     }
 }
 
@@ -52,12 +54,12 @@ fn snapshot_is_readable_through_any_node_and_survives_owner_failover() {
 fn snapshot_is_lost_with_its_holder() {
     let mut world = cluster();
     let (id, _) = open(&mut world, WITHOUT_COPY);
-    let holder = (0..3).find(|at| world.id(*at) == id.holder).unwrap();
+    let holder = (0..3).find(|at| Some(world.id(*at)) == id.holder()).unwrap();
     world.kill(holder);
-    assert_lost(&send(&mut world, WITHOUT_COPY, Read(id)), "unreachable");
+    assert_lost(&read(&mut world, WITHOUT_COPY, id), "unreachable");
     world.start(holder);
     world.run(SECOND * 5);
-    assert_lost(&send(&mut world, WITHOUT_COPY, Read(id)), "no longer exists");
+    assert_lost(&read(&mut world, WITHOUT_COPY, id), "no longer exists");
 }
 
 #[test]
@@ -70,23 +72,23 @@ fn snapshots_expire_by_idle_time_and_age() {
     let ((idle, _), (active, content)) = (open(&mut world, 0), open(&mut world, 0));
     for _ in 0..5 {
         world.run(SECOND * 11);
-        assert_eq!(send(&mut world, 0, Read(active)), content);
+        assert_eq!(read(&mut world, 0, active), content);
     }
-    assert_lost(&send(&mut world, 0, Read(idle)), "idle limit of 15 s");
+    assert_lost(&read(&mut world, 0, idle), "idle limit of 15 s");
     world.run(SECOND * 6);
-    assert!(!release_in_engine(&mut world, 0, active), "expiry must not need a request");
-    assert_lost(&send(&mut world, 0, Read(active)), "age limit of 60 s");
+    assert!(!release_in_engine(&mut world, 0, 2), "expiry must not need a request");
+    assert_lost(&read(&mut world, 0, active), "age limit of 60 s");
 }
 
 #[test]
 fn snapshot_count_is_limited_until_one_is_closed() {
     let mut world = cluster();
     let all: Vec<_> = (0..128).map(|_| open(&mut world, 0)).collect();
-    let Reply::Failed(error) = send(&mut world, 0, Open) else { panic!("no limit") };
+    let Reply::Failed(error) = try_open(&mut world, 0) else { panic!("no limit") };
     assert!(error.to_string().contains("128 per copy"), "{error}");
-    assert_done(&send(&mut world, 1, Close(all[7].0)));
+    assert_done(&world.query(1, "demo", Op::Rollback(all[7].0), Transaction::default()));
     open(&mut world, 0);
-    assert_eq!(send(&mut world, 0, Read(all[0].0)), all[0].1);
+    assert_eq!(read(&mut world, 0, all[0].0), all[0].1);
 }
 
 #[test]
@@ -95,6 +97,6 @@ fn snapshot_released_by_the_engine_never_returns_newer_data() {
     let (id, _) = open(&mut world, 0);
     assert_done(&write(&mut world, 0, insert(1)));
     world.run(SECOND);
-    assert!(release_in_engine(&mut world, 0, id));
-    assert_lost(&send(&mut world, 0, Read(id)), "released");
+    assert!(release_in_engine(&mut world, 0, 1));
+    assert_lost(&read(&mut world, 0, id), "released");
 }

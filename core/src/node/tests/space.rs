@@ -67,11 +67,9 @@ fn fill_disks(world: &mut World) -> i64 {
 }
 
 fn interactively(world: &mut World, statements: Transaction) -> SqlReply {
-    let began = world.query(0, "demo", Op::Begin, Transaction::default());
-    let SqlReply::Began { transaction } = began else { panic!("{began:?}") };
-    let stepped = world.query(0, "demo", Op::Step(transaction), statements);
-    assert_matches!(stepped, SqlReply::Stepped { error: None, .. });
-    world.query(0, "demo", Op::Finish(transaction, None), Transaction::default())
+    let txn = world.begin(0, TransactionMode::Immediate);
+    assert_matches!(world.run_step(0, txn, statements), SqlReply::Stepped { .. });
+    world.commit(0, txn, None)
 }
 
 #[test]

@@ -1,14 +1,12 @@
 //! Routing of requests for spooled results.
 
 use super::*;
-use crate::spool::{SpoolId, SpoolOperation, SpoolRequest};
-use crate::sql::Reply;
+use crate::sql::{Reply, SpoolId, SpoolOperation, SpoolRequest};
 
 fn read_page(world: &mut World, at: usize, holder: NodeId) -> Reply {
     let operation = SpoolOperation::Read { start: 0, end: 9 };
     let request = SpoolRequest { id: SpoolId { holder, key: 7 }, operation };
-    let read = Transaction::new(vec![request.marker()]);
-    world.query(at, "demo", Op::Read(Consistency::Local), read)
+    world.query(at, "demo", Op::Spool(request), Transaction::default())
 }
 
 #[test]
@@ -18,7 +16,7 @@ fn spool_requests_reach_their_holder_and_no_other_server() {
     let holder = world.id(1);
     // Each test machine responds with its own number.
     for at in 0..4 {
-        assert_eq!(read_page(&mut world, at, holder), SpoolRequest::reply(vec![1]));
+        assert_eq!(read_page(&mut world, at, holder), Reply::Page(vec![1]));
     }
     world.kill(1);
     for at in [0, 3] {

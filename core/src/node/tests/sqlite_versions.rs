@@ -25,11 +25,7 @@ fn insert_then_ddl(key: i64) -> Transaction {
 
 #[track_caller]
 fn assert_refused(reply: &Reply) {
-    let (Reply::Failed(RequestError::Sql(error)) | Reply::Stepped { error: Some(error), .. }) =
-        reply
-    else {
-        panic!("{reply:?}")
-    };
+    let Reply::Failed(RequestError::Sql(error)) = reply else { panic!("{reply:?}") };
     assert!(error.message.contains("n0: 3.55.0"), "{error}");
     assert!(error.message.contains("n2: 3.54.1"), "{error}");
 }
@@ -52,11 +48,9 @@ fn ddl_is_refused_during_a_rolling_upgrade_and_other_writes_continue() {
 fn refused_ddl_leaves_an_interactive_transaction_open() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
-    let began = world.query(0, "demo", Op::Begin, Transaction::default());
-    let Reply::Began { transaction } = began else { panic!("{began:?}") };
-    assert_refused(&world.query(0, "demo", Op::Step(transaction), insert_then_ddl(1)));
-    let finish = Op::Finish(transaction, None);
-    assert_done(&world.query(0, "demo", finish, Transaction::default()));
+    let txn = world.begin(0, TransactionMode::Immediate);
+    assert_refused(&world.run_step(0, txn, insert_then_ddl(1)));
+    assert_done(&world.commit(0, txn, None));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_eq!(keys(&world, 0, log(&world, 0, "demo")), [1]);
     assert_done(&write(&mut world, 0, ddl()));
@@ -67,7 +61,7 @@ fn a_duplicate_of_a_refused_request_is_refused_after_the_upgrade() {
     let mut world = three_servers();
     upgrade(&mut world, 0);
     let kind = Op::IdempotentWrite(open_session(&mut world, 0));
-    assert_refused(&world.query(0, "demo", kind, ddl()));
+    assert_refused(&world.query(0, "demo", kind.clone(), ddl()));
     (1..3).for_each(|at| upgrade(&mut world, at));
     assert_refused(&world.query(0, "demo", kind, ddl()));
 }

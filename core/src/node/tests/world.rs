@@ -11,7 +11,7 @@ use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits};
 use crate::shard::{EngineCall, EngineCallKind, EngineResponse, ShardLimits, Supervision};
-use crate::sql::{Op, Position, Reply as SqlReply, Request, Transaction};
+use crate::sql::{Op, Position, Reply as SqlReply, Request, StepCount, Transaction, TransactionId};
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
 use crate::transfer::{CopyCall, CopyResult};
@@ -118,6 +118,8 @@ pub(super) struct World {
     links: BTreeMap<LinkId, (usize, usize)>,
     next_link: u64,
     pub next_command: u64,
+    /// The number of steps that each transaction has been sent.
+    pub steps: BTreeMap<TransactionId, StepCount>,
     /// Pairs that cannot reach each other.
     pub cut: BTreeSet<(usize, usize)>,
     /// One-way partitions: packets from the first machine to the second are dropped.
@@ -426,10 +428,10 @@ impl World {
         &mut self,
         number: usize,
         database: &str,
-        kind: Op,
+        op: Op,
         transaction: Transaction,
     ) -> CommandId {
-        self.submit(number, (database, None), kind, transaction, Duration::from_secs(5))
+        self.submit(number, (database, None), op, transaction, Duration::from_secs(5))
     }
 
     /// Submits a SQL request.
@@ -437,13 +439,13 @@ impl World {
         &mut self,
         number: usize,
         (database, shard): (&str, Option<&str>),
-        kind: Op,
+        op: Op,
         transaction: Transaction,
         timeout: Duration,
     ) -> CommandId {
         let id = self.next_command_id();
         let (database, shard) = (database.to_owned(), shard.map(str::to_owned));
-        let request = Request { database, shard, transaction, kind, timeout };
+        let request = Request { database, shard, op, transaction, timeout };
         self.input(number, Input::Sql { id, request });
         id
     }
@@ -568,7 +570,7 @@ impl World {
             }
             WorldEvent::Spool(id) => {
                 let page = vec![u8::try_from(due.to).unwrap()];
-                Input::Spool { id, reply: crate::spool::SpoolRequest::reply(page) }
+                Input::Spool { id, reply: SqlReply::Page(page) }
             }
             WorldEvent::Copied(log, answer) => Input::Copy { log, answer },
             WorldEvent::Backup(call) => {
@@ -669,8 +671,8 @@ impl World {
             Output::Reply { id, reply } => {
                 self.machines[number].replies.insert(id, reply);
             }
-            Output::SqlReply { id, reply, shard: _ } => {
-                let before = self.machines[number].sql_replies.insert(id, reply);
+            Output::SqlReply { id, response } => {
+                let before = self.machines[number].sql_replies.insert(id, response.reply);
                 assert_eq!(before, None, "{id:?} got two replies");
             }
             Output::SqlProgress { id } => self.machines[number].sql_progress.push(id),

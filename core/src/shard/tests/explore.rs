@@ -96,12 +96,13 @@ impl InteractiveClient {
         }
         self.pending = None;
         match (call, reply) {
-            (ClientCall::Begin, Some(Reply::Began { transaction })) => {
+            (_, Some(Reply::Failed(RequestError::OutOfOrder))) => panic!("{id:?} is in order"),
+            (ClientCall::Begin, Some(Reply::Began { transaction, .. })) => {
                 self.open = Some(*transaction)
             }
             (ClientCall::Begin, _) => {}
-            (ClientCall::Step(_), Some(Reply::Stepped { error: None, .. })) => {}
-            (ClientCall::Step(key), Some(Reply::Stepped { error: Some(_), .. })) => {
+            (ClientCall::Step(_), Some(Reply::Stepped { .. })) => {}
+            (ClientCall::Step(key), Some(Reply::Failed(RequestError::Sql(_)))) => {
                 self.failed.insert(key);
             }
             (
@@ -163,7 +164,7 @@ impl CounterClient {
 
     fn act(&mut self, world: &mut World, node: NodeId) {
         let Some(session) = self.session else {
-            let id = world.send(node, Transaction::default(), WriteKind::OpenSession);
+            let id = world.send(node, Transaction::default(), Op::OpenSession);
             self.opening = Some(id);
             return;
         };
@@ -175,7 +176,7 @@ impl CounterClient {
         }
         let (session, sequence) = self.current.expect("an increment is in progress");
         let key = idempotency_key(session, sequence, self.acknowledged);
-        let id = world.send(node, add(Self::ROW, 1), WriteKind::Idempotent(key));
+        let id = world.send(node, add(Self::ROW, 1), Op::IdempotentWrite(key));
         self.attempts.insert(id, (session, sequence));
     }
 
@@ -245,6 +246,7 @@ impl Expectations {
                 Reply::Failed(RequestError::OutcomeUnknown)
                 | Reply::Session { .. }
                 | Reply::Began { .. }
+                | Reply::Page(_)
                 | Reply::Stepped { .. } => {}
                 Reply::Failed(_) => {
                     self.not_done.insert(key);

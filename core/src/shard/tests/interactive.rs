@@ -5,7 +5,10 @@ use std::time::Duration;
 use super::super::*;
 use super::world::*;
 use crate::marks::reaches;
-use crate::sql::{Consistency, Rows, SessionId, SqlErrorKind, Transaction, TransactionId, Value};
+use crate::sql::{
+    Consistency, Rows, SessionId, SqlErrorKind, Transaction, TransactionId, TransactionKey,
+    TransactionMode, Value,
+};
 
 /// Three voters, their owner and a transaction open on it.
 fn with_transaction() -> (World, NodeId, TransactionId) {
@@ -32,7 +35,7 @@ fn finish_ok(world: &mut World, owner: NodeId, txn: TransactionId) {
 #[track_caller]
 fn stepped(world: &World, id: RequestId) -> Vec<Rows> {
     match &world.replies[&id] {
-        Reply::Stepped { rows, error: None } => rows.clone(),
+        Reply::Stepped { rows } => rows.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -40,7 +43,7 @@ fn stepped(world: &World, id: RequestId) -> Vec<Rows> {
 #[track_caller]
 fn assert_lost(world: &World, id: RequestId, expected: &str) {
     match world.error(id) {
-        RequestError::TransactionLost { reason } if reason.contains(expected) => {}
+        RequestError::TransactionLost { reason } if reason.to_string().contains(expected) => {}
         other => panic!("{other:?} does not contain {expected:?}"),
     }
 }
@@ -79,10 +82,8 @@ fn failed_statement_ends_the_step_but_not_the_transaction() {
     batch.statements_mut().extend(insert(3).into_statements());
     let id = world.step(owner, txn, batch);
     world.settle();
-    let Reply::Stepped { rows, error: Some(error) } = &world.replies[&id] else {
-        panic!("{:?}", world.replies[&id]);
-    };
-    assert_eq!((rows.len(), error.kind, error.statement), (1, SqlErrorKind::Constraint, 1));
+    let RequestError::Sql(error) = world.error(id) else { panic!("{:?}", world.replies[&id]) };
+    assert_eq!((error.kind, error.statement), (SqlErrorKind::Constraint, 1));
     finish_ok(&mut world, owner, txn);
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [1, 2]);
 }
@@ -116,7 +117,7 @@ fn waiters_are_served_in_order() {
     world.rollback(owner, txn);
     world.settle();
     assert_eq!(answered(&world), [true, false, false]);
-    let Reply::Began { transaction } = world.replies[&second] else { panic!("not begun") };
+    let transaction = world.began(second);
     finish_ok(&mut world, owner, transaction);
     world.assert_done(write);
     assert!(matches!(world.replies[&third], Reply::Began { .. }));
@@ -196,10 +197,7 @@ fn idle_transaction_is_aborted_and_unblocks_writes() {
 #[test]
 fn step_timeout_aborts_the_transaction() {
     let (mut world, owner, txn) = with_transaction();
-    let id = RequestId(1 << 40);
-    let deadline = world.now + Duration::from_millis(300);
-    let step = TransactionStep { id, transaction_id: txn, transaction: insert(1), deadline };
-    world.with(owner, |shard, now| shard.step(now, step));
+    let id = world.send_within(owner, insert(1), Op::Step(txn, 0), Duration::from_millis(300));
     world.run_but(400, &[owner]);
     assert_lost(&world, id, "one of its requests timed out");
     world.settle();
@@ -396,10 +394,10 @@ fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
     world.host(owner).engine.fail = io_fault();
     let step = world.step(owner, txn, insert(2));
     world.settle();
-    assert_lost(&world, step, crate::interruption::COPY_FAILED);
+    assert_lost(&world, step, &Failover::CopyFailed.to_string());
     let finish = world.finish(owner, txn, None);
     world.run(300);
-    assert_lost(&world, finish, crate::interruption::COPY_FAILED);
+    assert_lost(&world, finish, &Failover::CopyFailed.to_string());
     assert!(matches!(world.replies[&begin], Reply::Began { .. }), "{:?}", world.replies[&begin]);
     assert!(world.keys(owner).is_empty());
 }
@@ -504,10 +502,7 @@ fn change_of_owner_rights_aborts_the_transaction() {
     let txn = world.open_transaction(owner);
     let step = world.step(owner, txn, insert(1));
     world.settle();
-    let Reply::Stepped { error: Some(error), .. } = &world.replies[&step] else {
-        panic!("{:?}", world.replies[&step]);
-    };
-    assert_eq!(error.kind, SqlErrorKind::OwnerOnly);
+    assert_eq!(world.error(step).sql_kind(), Some(SqlErrorKind::OwnerOnly));
 }
 
 #[test]
@@ -547,7 +542,93 @@ fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
         .collect();
     assert!(txns.is_sorted_by(|a, b| a < b), "ids are unique and increasing");
     // For a transaction that ended long ago, the owner knows only that it is not open.
-    let long_ago = world.finish(owner, txns[0], None);
+    let step = world.step(owner, txns[0], insert(100));
+    let commit = world.finish(owner, txns[0], None);
     world.settle();
-    assert_lost(&world, long_ago, "does not know this transaction");
+    assert_lost(&world, step, "does not know this transaction");
+    assert_eq!(world.error(commit), RequestError::OutcomeUnknown);
+}
+
+#[test]
+fn next_owner_reports_a_keyless_commit_as_lost_only_if_the_log_proves_it() {
+    for committed in [true, false] {
+        let (mut world, owner, txn) = with_transaction();
+        step_ok(&mut world, owner, txn, insert(1));
+        if committed {
+            finish_ok(&mut world, owner, txn);
+        }
+        world.kill(owner, 0, true);
+        let next = world.owner_after(3000);
+        let commit = world.finish(next, txn, None);
+        world.settle();
+        let lost = RequestError::lost(Failover::OwnerChanged);
+        assert_eq!(
+            world.error(commit),
+            if committed { RequestError::OutcomeUnknown } else { lost }
+        );
+        assert_eq!(value(&world, 1).is_some(), committed);
+    }
+}
+
+#[test]
+fn repeated_and_skipped_requests_are_refused_and_leave_the_transaction_open() {
+    let (mut world, owner, txn) = with_transaction();
+    step_ok(&mut world, owner, txn, insert(1));
+    let running = world.step(owner, txn, add(1, 1));
+    // The first duplicate arrives while the original is running.
+    for count in [1, 0, 3] {
+        let step = world.send(owner, add(1, 10), Op::Step(txn, count));
+        let commit = world.send(owner, Transaction::default(), Op::Commit(txn, count, None));
+        world.settle();
+        assert_eq!(world.error(step), RequestError::OutOfOrder);
+        assert_eq!(world.error(commit), RequestError::OutOfOrder);
+    }
+    stepped(&world, running);
+    finish_ok(&mut world, owner, txn);
+    assert_eq!(value(&world, 1), Some(Value::Integer(2)));
+}
+
+const KEY: TransactionKey = TransactionKey(u64::MAX);
+
+fn begin_with_key(world: &mut World, owner: NodeId) -> RequestId {
+    world.send(owner, Transaction::default(), Op::Begin(KEY, TransactionMode::Immediate))
+}
+
+#[test]
+fn repeated_begin_returns_the_same_transaction_until_that_is_used() {
+    let (mut world, owner, blocker) = with_transaction();
+    let (replaced, first) = (begin_with_key(&mut world, owner), begin_with_key(&mut world, owner));
+    assert!(matches!(world.error(replaced), RequestError::NotOwner { .. }));
+    finish_ok(&mut world, owner, blocker);
+    let (txn, again) = (world.began(first), begin_with_key(&mut world, owner));
+    assert_eq!(world.began(again), txn);
+    step_ok(&mut world, owner, txn, insert(1));
+    finish_ok(&mut world, owner, txn);
+    let late = begin_with_key(&mut world, owner);
+    assert_lost(&world, late, "no longer waits");
+    world.write_ok(owner, insert(2));
+}
+
+#[test]
+fn abandoned_begin_does_not_hold_the_lock() {
+    for moment in ["before", "queued", "locking", "after"] {
+        let (mut world, owner) = World::with_owner(&[A, B, C]);
+        let blocker = (moment == "queued").then(|| world.open_transaction(owner));
+        let begin = (moment != "before").then(|| begin_with_key(&mut world, owner));
+        if moment == "after" {
+            world.settle();
+        }
+        let abandon = world.send_and_settle(owner, Transaction::default(), Op::Abandon(KEY));
+        world.assert_done(abandon);
+        let mut request = begin.unwrap_or_else(|| begin_with_key(&mut world, owner));
+        if moment == "after" {
+            let txn = world.began(request);
+            request = world.step(owner, txn, insert(1));
+        }
+        assert_lost(&world, request, "client");
+        if let Some(blocker) = blocker {
+            finish_ok(&mut world, owner, blocker);
+        }
+        world.write_ok(owner, insert(1));
+    }
 }

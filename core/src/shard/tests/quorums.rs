@@ -213,7 +213,7 @@ fn remove_and_compact(world: &mut World, owner: NodeId, removed: NodeId, at: Ind
 fn retry_is_not_acknowledged_by_a_later_membership() {
     let (mut world, owner) = with_short_logs();
     let session = world.session(owner);
-    let keyed = |sequence| WriteKind::Idempotent(idempotency_key(session, sequence, 0));
+    let keyed = |sequence| Op::IdempotentWrite(idempotency_key(session, sequence, 0));
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     let first = world.send_and_settle(owner, insert(1), keyed(1));

@@ -3,6 +3,7 @@
 use super::super::*;
 use super::world::*;
 use crate::engine::Engine;
+use crate::marks::reaches;
 use crate::sql::{Consistency, Position};
 
 #[test]
@@ -57,6 +58,44 @@ fn read_with_a_position_is_as_fresh_as_a_local_read_at_the_owner() {
     let id = world.read(owner, Consistency::AtLeast(old));
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 2);
+}
+
+#[test]
+fn default_reads_at_a_follower_share_a_query_and_wait_for_the_acknowledged_write() {
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let other = world.other_than(owner);
+    world.cut(owner, other);
+    world.write_ok(owner, insert(1));
+    let ids: Vec<_> = (0..50).map(|_| world.read(other, Consistency::AsConfigured)).collect();
+    let index = world.shard(owner).acknowledged_index().expect("it leads");
+    // The reads that arrived after the first query was sent need a second one.
+    for number in [1, 2] {
+        assert_eq!(world.with(other, |shard, _| shard.next_owner_query()), Some((owner, number)));
+        world.with(other, |shard, now| shard.on_owner_answer(now, number, index));
+    }
+    assert_eq!(world.with(other, |shard, _| shard.next_owner_query()), None);
+    world.settle();
+    assert!(!ids.iter().any(|id| world.replies.contains_key(id)));
+    world.cut.clear();
+    world.run(300);
+    assert!(ids.iter().all(|id| world.rows(*id)[0].rows.len() == 1));
+}
+
+#[test]
+fn default_read_waits_one_second_for_a_silent_owner_and_later_ones_do_not() {
+    reaches!(ReadWithoutOwner);
+    let (mut world, owner) = World::caught_up(&[A, B, C]);
+    let other = world.other_than(owner);
+    world.isolate(other);
+    world.write_ok(owner, insert(1));
+    let first = world.read(other, Consistency::AsConfigured);
+    world.run(990);
+    assert!(!world.replies.contains_key(&first));
+    world.run(70);
+    assert!(world.rows(first)[0].rows.is_empty());
+    let second = world.read(other, Consistency::AsConfigured);
+    world.settle();
+    world.assert_done(second);
 }
 
 #[test]

@@ -49,8 +49,8 @@ fn run_until(world: &mut World, condition: impl Fn(&World) -> bool) {
 }
 
 /// Sends [`large`] and stops once the other copies are applying its chunks.
-fn start_run(world: &mut World, owner: NodeId, kind: WriteKind) -> RequestId {
-    let id = world.send(owner, large(), kind);
+fn start_run(world: &mut World, owner: NodeId, op: Op) -> RequestId {
+    let id = world.send(owner, large(), op);
     run_until(world, |world| world.hosts.values().all(|host| host.engine.is_open()));
     assert!(world.shard(owner).runs.is_sending());
     id
@@ -81,7 +81,7 @@ fn commit_entry_of_a_run_waits_for_a_backlogged_log() {
 fn run_commits_on_every_copy_with_bounded_chunks_in_flight() {
     reaches!(RunApplied);
     let (mut world, owner) = with_small_entries();
-    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let id = start_run(&mut world, owner, Op::Write);
     let next = world.write(owner, insert(1));
     run_until(&mut world, |world| {
         let log = world.shard(owner).log();
@@ -95,7 +95,7 @@ fn run_commits_on_every_copy_with_bounded_chunks_in_flight() {
 #[test]
 fn reads_and_marks_do_not_wait_for_a_run_or_see_it() {
     let (mut world, owner) = with_small_entries();
-    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let id = start_run(&mut world, owner, Op::Write);
     let (read, mark) = (world.read(owner, Consistency::Linearizable), world.mark(owner));
     run_until(&mut world, |world| world.replies.contains_key(&read));
     assert!(world.rows(read)[0].rows.is_empty() && !world.replies.contains_key(&id));
@@ -107,7 +107,7 @@ fn reads_and_marks_do_not_wait_for_a_run_or_see_it() {
 fn run_of_a_crashed_owner_is_rolled_back_and_compacted() {
     reaches!(RunAbandoned);
     let (mut world, owner) = with_small_entries();
-    start_run(&mut world, owner, WriteKind::Plain);
+    start_run(&mut world, owner, Op::Write);
     let last_chunk = world.shard(owner).log().commit();
     world.kill(owner, usize::MAX, false);
     let successor = world.await_successor(owner);
@@ -120,7 +120,7 @@ fn run_of_a_crashed_owner_is_rolled_back_and_compacted() {
 fn owner_whose_engine_fails_closes_its_run_and_starts_over() {
     reaches!(RunAbortedByOwner);
     let (mut world, owner) = with_small_entries();
-    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let id = start_run(&mut world, owner, Op::Write);
     world.host(owner).engine.fail = io_fault();
     assert_rows(&mut world, ROWS);
     world.assert_done(id);
@@ -130,7 +130,7 @@ fn owner_whose_engine_fails_closes_its_run_and_starts_over() {
 fn follower_that_loses_power_inside_a_run_replays_it_from_the_first_chunk() {
     reaches!(RunReplayedAfterReopen);
     let (mut world, owner) = with_small_entries();
-    start_run(&mut world, owner, WriteKind::Plain);
+    start_run(&mut world, owner, Op::Write);
     let follower = world.other_than(owner);
     let position = world.hosts[&follower].engine.position();
     assert!(world.shard(follower).log().snapshot().index <= position.index);
@@ -161,7 +161,7 @@ fn new_owner_commits_an_inherited_run_exactly_once() {
 #[test]
 fn request_that_times_out_inside_a_run_is_answered_once() {
     let (mut world, owner) = with_small_entries();
-    let id = world.send_within(owner, large(), WriteKind::Plain, Duration::from_millis(10));
+    let id = world.send_within(owner, large(), Op::Write, Duration::from_millis(10));
     run_until(&mut world, |world| world.replies.contains_key(&id));
     assert!(world.shard(owner).runs.is_sending());
     assert_eq!(world.error(id), RequestError::OutcomeUnknown);
@@ -172,7 +172,7 @@ fn request_that_times_out_inside_a_run_is_answered_once() {
 fn slow_run_outlives_the_timeout_of_its_request() {
     let (mut world, owner) = with_small_entries();
     world.with(owner, |shard, _| shard.limits.run_chunk_bytes = 1);
-    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let id = start_run(&mut world, owner, Op::Write);
     let start = world.now;
     while !world.replies.contains_key(&id) {
         round(&mut world);
@@ -188,7 +188,7 @@ fn slow_run_outlives_the_timeout_of_its_request() {
 #[test]
 fn run_is_abandoned_when_its_client_is_gone() {
     let (mut world, owner) = with_small_entries();
-    let id = start_run(&mut world, owner, WriteKind::Plain);
+    let id = start_run(&mut world, owner, Op::Write);
     world.with(owner, |shard, now| shard.cancel(now, id));
     assert_eq!(world.error(id), RequestError::TimedOut);
     assert_rows(&mut world, 0);
@@ -205,7 +205,7 @@ fn run_is_rejected_when_the_owner_lacks_disk_space() {
             world.with(owner, |shard, _| shard.set_disks(&Arc::new([(owner, disk)].into())));
         };
         let id = match midway {
-            true => start_run(&mut world, owner, WriteKind::Plain),
+            true => start_run(&mut world, owner, Op::Write),
             false => world.write(owner, large()),
         };
         set_free_bytes(&mut world, 1 << 16);

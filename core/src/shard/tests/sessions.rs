@@ -207,7 +207,7 @@ fn session_used_by_a_batch_is_not_evicted_by_it() {
     let [first, second] = [(); 2].map(|()| world.session(owner));
     // The next two requests queue behind this one, and form one batch.
     world.write(owner, insert(1));
-    world.send(owner, Transaction::default(), WriteKind::OpenSession);
+    world.send(owner, Transaction::default(), Op::OpenSession);
     let write = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
     let retry = world.send_and_settle(owner, add(1, 1), idempotent(first, 1, 0));
     assert_eq!(world.done_at(write), world.done_at(retry));
@@ -226,9 +226,8 @@ fn session_ids_are_unique_and_unknown_ids_are_rejected() {
         assert_eq!(world.error(id), RequestError::SessionExpired);
     }
     world.write(owner, add(1, 1));
-    let ids: Vec<RequestId> = (0..300)
-        .map(|_| world.send(owner, Transaction::default(), WriteKind::OpenSession))
-        .collect();
+    let ids: Vec<RequestId> =
+        (0..300).map(|_| world.send(owner, Transaction::default(), Op::OpenSession)).collect();
     world.settle();
     let sessions: std::collections::BTreeSet<SessionId> = ids
         .iter()

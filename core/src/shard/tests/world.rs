@@ -14,9 +14,10 @@ use crate::raft::{
     ConfigVersion, Entry, Limits, Membership, MembershipChange, Payload, RaftSettings, Snapshot,
     UnreadableEntry, VoterSet,
 };
+pub(super) use crate::sql::Reply;
 use crate::sql::{
-    Consistency, IdempotencyKey, Rows, SessionId, ShardId, Statement, Transaction, TransactionId,
-    Value,
+    Consistency, IdempotencyKey, Rows, SessionId, ShardId, Statement, StepCount, Transaction,
+    TransactionId, TransactionKey, TransactionMode, Value,
 };
 use crate::storage::{HardState, RecoveredLog};
 
@@ -65,6 +66,8 @@ pub(super) struct World {
     /// Overrides [`Limits::uncommitted_max`] from the next start.
     pub uncommitted_max: Option<u64>,
     requests: u64,
+    /// The number of steps that each transaction has been sent and has not refused at once.
+    steps: BTreeMap<TransactionId, StepCount>,
     /// The number of completed log reads.
     pub reads: u64,
     /// The content that was first seen at each position, which all copies must match.
@@ -266,31 +269,26 @@ impl World {
             let agree = self.allow_divergence || hashes.all(|other| Some(other) == first);
             assert!(agree, "{results:?}");
         }
-        while let Some((id, reply)) = shard.next_reply() {
+        while let Some((id, Response { reply, .. })) = shard.next_response() {
             let before = self.replies.insert(id, reply.clone());
             assert_eq!(before, None, "{id:?} is answered twice, now with {reply:?}");
         }
     }
 
     pub(super) fn write(&mut self, node: NodeId, transaction: Transaction) -> RequestId {
-        self.send(node, transaction, WriteKind::Plain)
+        self.send(node, transaction, Op::Write)
     }
 
     pub(super) fn write_and_settle(&mut self, node: NodeId, sql: Transaction) -> RequestId {
-        self.send_and_settle(node, sql, WriteKind::Plain)
+        self.send_and_settle(node, sql, Op::Write)
     }
 
-    pub(super) fn send(&mut self, node: NodeId, sql: Transaction, kind: WriteKind) -> RequestId {
-        self.send_within(node, sql, kind, Duration::from_secs(5))
+    pub(super) fn send(&mut self, node: NodeId, sql: Transaction, op: Op) -> RequestId {
+        self.send_within(node, sql, op, Duration::from_secs(5))
     }
 
-    pub(super) fn send_and_settle(
-        &mut self,
-        node: NodeId,
-        sql: Transaction,
-        kind: WriteKind,
-    ) -> RequestId {
-        let id = self.send(node, sql, kind);
+    pub(super) fn send_and_settle(&mut self, node: NodeId, sql: Transaction, op: Op) -> RequestId {
+        let id = self.send(node, sql, op);
         self.settle();
         id
     }
@@ -306,34 +304,44 @@ impl World {
         &mut self,
         node: NodeId,
         transaction: Transaction,
-        kind: WriteKind,
+        op: Op,
         time: Duration,
     ) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + time);
-        let write = Write { id, transaction, kind, deadline };
-        self.with(node, |shard, now| shard.write(now, write));
+        let request = ShardRequest { id, op, transaction, deadline };
+        self.with(node, |shard, now| shard.request(now, request));
         id
     }
 
     /// Requests an interactive transaction.
     pub(super) fn begin(&mut self, node: NodeId) -> RequestId {
-        self.send(node, Transaction::default(), WriteKind::Begin)
+        let key = TransactionKey(self.next_id().0);
+        self.send(node, Transaction::default(), Op::Begin(key, TransactionMode::Immediate))
     }
 
     /// Begins an interactive transaction and waits until it is open.
     pub(super) fn open_transaction(&mut self, owner: NodeId) -> TransactionId {
         let id = self.begin(owner);
         self.settle();
-        match &self.replies[&id] {
-            Reply::Began { transaction } => *transaction,
+        self.began(id)
+    }
+
+    /// The transaction that a request has begun.
+    #[track_caller]
+    pub(super) fn began(&self, id: RequestId) -> TransactionId {
+        match self.replies.get(&id) {
+            Some(Reply::Began { transaction, .. }) => *transaction,
             other => panic!("not begun: {other:?}"),
         }
     }
 
+    /// Sends the next step of a transaction.
     pub(super) fn step(&mut self, node: NodeId, txn: TransactionId, sql: Transaction) -> RequestId {
-        let (id, deadline) = (self.next_id(), self.now + Duration::from_secs(5));
-        let step = TransactionStep { id, transaction_id: txn, transaction: sql, deadline };
-        self.with(node, |shard, now| shard.step(now, step));
+        let count = self.steps.get(&txn).copied().unwrap_or(0);
+        let id = self.send(node, sql, Op::Step(txn, count));
+        if self.replies.get(&id).is_none_or(Reply::completes_step) {
+            self.steps.insert(txn, count + 1);
+        }
         id
     }
 
@@ -343,18 +351,17 @@ impl World {
         txn: TransactionId,
         key: Option<IdempotencyKey>,
     ) -> RequestId {
-        self.send(node, Transaction::default(), WriteKind::Finish(txn, key))
+        let count = self.steps.get(&txn).copied().unwrap_or(0);
+        self.send(node, Transaction::default(), Op::Commit(txn, count, key))
     }
 
     pub(super) fn rollback(&mut self, node: NodeId, txn: TransactionId) -> RequestId {
-        let id = self.next_id();
-        self.with(node, |shard, now| shard.rollback_interactive(now, id, txn));
-        id
+        self.send(node, Transaction::default(), Op::Rollback(txn))
     }
 
     /// Opens a session and waits for it.
     pub(super) fn session(&mut self, owner: NodeId) -> SessionId {
-        let id = self.send(owner, Transaction::default(), WriteKind::OpenSession);
+        let id = self.send(owner, Transaction::default(), Op::OpenSession);
         self.settle();
         match &self.replies[&id] {
             Reply::Session { session } => *session,
@@ -364,10 +371,7 @@ impl World {
 
     /// Selects all rows.
     pub(super) fn read(&mut self, node: NodeId, consistency: Consistency) -> RequestId {
-        let (id, deadline) = (self.next_id(), self.now + Duration::from_secs(5));
-        let read = Read { id, transaction: select(), consistency, snapshot: None, deadline };
-        self.with(node, |shard, now| shard.read(now, read));
-        id
+        self.send(node, select(), Op::Read(consistency))
     }
 
     /// Makes every running copy expect a new mark, and has `node` propose it.
@@ -740,6 +744,6 @@ fn apply(disk: &mut RecoveredLog, op: &StorageOp) {
     *disk = recovered.logs.remove(&LOG).unwrap_or_default();
 }
 
-pub(super) fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> WriteKind {
-    WriteKind::Idempotent(idempotency_key(session, sequence, acknowledged))
+pub(super) fn idempotent(session: SessionId, sequence: u64, acknowledged: u64) -> Op {
+    Op::IdempotentWrite(idempotency_key(session, sequence, acknowledged))
 }

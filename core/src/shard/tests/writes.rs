@@ -190,7 +190,7 @@ fn ddl_runs_alone_and_only_a_lone_transaction_may_run_long() {
     ids.push(world.write(owner, insert(3)));
     // Like CREATE INDEX, this may scan a whole table and cannot be split.
     let hour = Duration::from_secs(3600);
-    ids.push(world.send_within(owner, create("u"), WriteKind::Plain, hour));
+    ids.push(world.send_within(owner, create("u"), Op::Write, hour));
     ids.push(world.write(owner, create("w")));
     ids.push(world.write(owner, insert(4)));
     let mut batches = Vec::new();
@@ -213,7 +213,7 @@ fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     let long = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
     let hour = Duration::from_secs(3600);
-    let ddl = world.send_within(owner, long, WriteKind::Plain, hour);
+    let ddl = world.send_within(owner, long, Op::Write, hour);
     let queued = world.write(owner, insert(1));
     world.run_but(6000, &[owner]);
     assert_eq!(world.error(queued), RequestError::TimedOut);

@@ -30,6 +30,8 @@ pub(crate) struct Executor {
     pub(crate) sequences: Arc<Sequences>,
     /// Whether foreign keys are currently enforced, including changes in the open batch.
     pub(crate) foreign_keys: bool,
+    /// The current client's `PRAGMA foreign_keys`, which takes precedence.
+    foreign_keys_override: Option<bool>,
     /// Whether the schema has virtual tables, which buffer their writes.
     pub(crate) has_virtual_tables: bool,
     /// Whether another connection may have changed the schema or sequences.
@@ -72,6 +74,7 @@ impl Executor {
             watch,
             sequences: Arc::default(),
             foreign_keys,
+            foreign_keys_override: None,
             has_virtual_tables: false,
             stale: true,
             schema_changed: false,
@@ -97,14 +100,36 @@ impl Executor {
         self.capture().mode = mode;
     }
 
-    /// Turns foreign key enforcement on or off. Unlike the pragma, this works inside a transaction.
+    /// Changes the database's foreign key setting. Unlike the pragma, this works inside a transaction.
     pub(crate) fn set_foreign_keys(&mut self, on: bool) -> rusqlite::Result<()> {
+        self.configure_foreign_keys(on, self.foreign_keys_override)
+    }
+
+    /// Applies the current client's own foreign key setting, which is not replicated.
+    pub(crate) fn override_foreign_keys(&mut self, on: Option<bool>) -> rusqlite::Result<()> {
+        if on == self.foreign_keys_override {
+            Ok(())
+        } else {
+            self.configure_foreign_keys(self.foreign_keys, on)
+        }
+    }
+
+    pub(crate) fn enforces_foreign_keys(&self) -> bool {
+        self.foreign_keys_override.unwrap_or(self.foreign_keys)
+    }
+
+    fn configure_foreign_keys(
+        &mut self,
+        database: bool,
+        client: Option<bool>,
+    ) -> rusqlite::Result<()> {
+        let on = client.unwrap_or(database);
         self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on)?;
-        if self.foreign_keys != on {
+        if self.enforces_foreign_keys() != on {
             // Cached statement properties depend on which cascades and triggers run.
             self.statements.clear(&self.conn);
         }
-        self.foreign_keys = on;
+        (self.foreign_keys, self.foreign_keys_override) = (database, client);
         Ok(())
     }
 

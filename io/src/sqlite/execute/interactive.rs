@@ -9,10 +9,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_core::engine::{Fault, SqlLimits, StepResult};
-use quorate_core::sql::{ConnectionState, Rows, SqlError, SqlErrorKind, Statement, Transaction};
+use quorate_core::sql::{
+    ConnectionState, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
+    Statement, Transaction,
+};
 
 use super::executor::Executor;
-use super::savepoints::{Savepoint, SavepointCommand};
+use super::savepoints::Savepoint;
 use super::statement::ResultBudget;
 use super::temp_schema::TempLifetime;
 use super::transaction::{BatchOutput, TransactionFlags};
@@ -64,7 +67,7 @@ impl Executor {
         Ok(InteractiveState {
             limits: *limits,
             started,
-            results: ResultBudget::new(limits, &[]),
+            results: ResultBudget::new(limits, None),
             memory: MemoryBudget::new(limits.memory_bytes),
             flags: TransactionFlags::default(),
             count: 0,
@@ -78,40 +81,39 @@ impl Executor {
     pub(crate) fn step(
         &mut self,
         txn: &mut InteractiveState,
-        statements: &Transaction,
+        step: &Transaction,
     ) -> Result<StepResult, Fault> {
-        let mut result = StepResult::default();
-        txn.results = ResultBudget::new(&txn.limits, statements.statements());
+        txn.results = ResultBudget::new(&txn.limits, step.inline_bytes);
         txn.started = Instant::now();
-        let (statements, state) = ConnectionState::split(statements.statements());
-        if let Some(state) = &state {
+        let state = step.state.as_ref();
+        self.override_foreign_keys(state.and_then(|state| state.foreign_keys)).map_err(fault)?;
+        if let Some(state) = state {
             self.counters.load(Some(state.clone()));
             if let Some(error) = self.adopt_temp_schema(txn, state)? {
-                return Ok(StepResult { error: Some(error), lost: true, ..result });
+                return Ok(StepResult { outcome: Err(error).into(), lost: true, changed: false });
             }
         }
-        for (number, statement) in statements.iter().enumerate() {
+        let (mut results, mut failure) = (Vec::new(), None);
+        for (number, statement) in step.statements().iter().enumerate() {
             match self.run_in_savepoint(txn, statement)? {
-                Ok(rows) => result.rows.push(rows),
+                Ok(rows) => results.push(rows),
                 Err(error) => {
-                    result.error = Some(SqlError { statement: number, ..error });
-                    result.lost = self.conn.is_autocommit();
+                    failure = Some(SqlError { statement: number, ..error });
                     break;
                 }
             }
         }
         // Close the spool, which could otherwise not be deleted before the next step.
-        txn.results = ResultBudget::new(&txn.limits, &[]);
-        result.changed = txn.flags.writes || txn.flags.schema || !self.capture().is_empty();
-        if state.is_some() {
-            let deferred_violation = has_deferred_violations(&self.conn);
-            let state = ConnectionState { deferred_violation, ..self.counters.current() };
-            match &mut result.error {
-                Some(error) => state.report_in_error(error),
-                None => state.report_in_results(&mut result.rows),
-            }
-        }
-        Ok(result)
+        txn.results = ResultBudget::new(&txn.limits, None);
+        let state = state.map(|_| StateChange {
+            deferred_violation: has_deferred_violations(&self.conn),
+            ..self.counters.current().report()
+        });
+        Ok(StepResult {
+            lost: failure.is_some() && self.conn.is_autocommit(),
+            changed: txn.flags.writes || txn.flags.schema || !self.capture().is_empty(),
+            outcome: Outcome { result: failure.map_or(Ok(results), Err), state },
+        })
     }
 
     /// Restores the client's temporary objects at its first step. A failure ends the transaction.
@@ -141,7 +143,9 @@ impl Executor {
         txn: &mut InteractiveState,
         statement: &Statement,
     ) -> Result<Result<Rows, SqlError>, Fault> {
-        if let Some(command) = SavepointCommand::parse(&statement.sql) {
+        if let Some(command) =
+            SavepointCommand::parse(&statement.sql).filter(|_| !statement.describe)
+        {
             return self.savepoint(txn, command);
         }
         let before = self.rollback_point();
@@ -280,19 +284,23 @@ impl Executor {
         match result {
             Ok(()) => {
                 let effects = self.take_effects()?;
-                let mut results = Vec::new();
-                if let Some(image) = self.temp.new_image.take() {
-                    self.counters.current().report_in_results(&mut results);
-                    ConnectionState::report_temp(&mut results, image);
-                }
-                Ok(BatchOutput { outcomes: vec![Ok(results)], effects })
+                let report =
+                    |image| StateChange { temp: Some(image), ..self.counters.current().report() };
+                let state = self.temp.new_image.take().map(report);
+                Ok(BatchOutput {
+                    outcomes: vec![Outcome { result: Ok(Vec::new()), state }],
+                    effects,
+                })
             }
             Err(ExecError::Fault(fault)) => Err(fault),
             Err(ExecError::Sql(error)) => {
                 self.rollback()?;
                 self.reset_after_rollback(foreign_keys)?;
                 let error = SqlError { statement: txn.count, ..error };
-                Ok(BatchOutput { outcomes: vec![Err(error)], effects: CapturedEffects::default() })
+                Ok(BatchOutput {
+                    outcomes: vec![Err(error).into()],
+                    effects: CapturedEffects::default(),
+                })
             }
         }
     }

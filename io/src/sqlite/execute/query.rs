@@ -1,7 +1,7 @@
 //! Recognizes queries by their text, for callers that have no connection to compile them on.
 
 use super::pragmas;
-use crate::sqlite::lexer::{Token, lexemes};
+use quorate_core::sql::lexer::{Token, lexemes};
 
 /// Whether the statement `sql` certainly does not write.
 #[must_use]

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_core::engine::{Fault, Reader, SqlLimits};
-use quorate_core::spool::split_hint;
 use quorate_core::sql::{
-    ConnectionState, Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction,
+    ConnectionState, Outcome, Position, Rows, SqlErrorKind, StateChange, Transaction,
 };
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
 use super::authorizer::Authorizer;
 use super::counters::Counters;
-use super::describe::{strip_describe, writes};
+use super::describe::writes;
 use super::settings::Settings;
 use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
 use super::temp_image;
+use super::transaction::with_statement_index;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
@@ -28,10 +28,10 @@ use crate::sqlite::files::open::{
     self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
 };
 use crate::sqlite::files::pins::WalPin;
-use crate::sqlite::lexer::Tokens;
 use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::catalog::RELOAD;
 use crate::sqlite::vacuum::VacuumCommand;
+use quorate_core::sql::lexer::Tokens;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
@@ -137,38 +137,36 @@ impl SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<Outcome, Fault> {
-        let mut budget = ResultBudget::new(limits, transaction.statements());
-        let mut results = Vec::with_capacity(transaction.statements().len());
-        let (statements, state) = ConnectionState::split(transaction.statements());
-        self.settings = Settings(state.as_ref().map_or(0, |state| state.settings));
-        self.counters.load(state.clone());
-        match state.as_ref().map_or(Ok(()), |state| self.restore_temp(&state.temp)) {
-            Ok(()) => {}
-            Err(ExecError::Sql(error)) => return Ok(Err(error)),
+        let state = transaction.state.as_ref();
+        self.settings = Settings(state.map_or(0, |state| state.settings));
+        self.counters.load(state.cloned());
+        let result = match self.run_statements(transaction, limits) {
+            Ok(results) => Ok(results),
+            Err(ExecError::Sql(error)) => Err(error),
             Err(ExecError::Fault(fault)) => return Err(fault),
+        };
+        let state = state.map(|state| StateChange { settings: self.settings.0, ..state.report() });
+        Ok(Outcome { result, state })
+    }
+
+    fn run_statements(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+    ) -> Result<Vec<Rows>, ExecError> {
+        if let Some(state) = &transaction.state {
+            self.restore_temp(&state.temp)?;
         }
-        for (index, statement) in statements.iter().enumerate() {
+        let mut budget = ResultBudget::new(limits, transaction.inline_bytes);
+        let mut results = Vec::with_capacity(transaction.statements().len());
+        for (index, statement) in transaction.statements().iter().enumerate() {
             let settings = self.settings;
             self.switch_settings(settings, Settings::apply)?;
             let result = self.run_statement(statement, limits, &mut budget);
             self.switch_settings(settings, Settings::reset)?;
-            match result {
-                Ok(rows) => results.push(rows),
-                Err(ExecError::Sql(error)) => {
-                    let mut error = SqlError { statement: index, ..error };
-                    if let Some(state) = state.filter(|state| state.settings != settings.0) {
-                        ConnectionState { settings: settings.0, ..state }
-                            .report_in_error(&mut error);
-                    }
-                    return Ok(Err(error));
-                }
-                Err(ExecError::Fault(fault)) => return Err(fault),
-            }
+            results.push(result.map_err(|error| with_statement_index(error, index))?);
         }
-        if let Some(state) = state {
-            ConnectionState { settings: self.settings.0, ..state }.report_in_results(&mut results);
-        }
-        Ok(Ok(results))
+        Ok(results)
     }
 
     fn switch_settings(
@@ -224,10 +222,10 @@ impl SqliteReader {
         limits: &SqlLimits,
         budget: &mut ResultBudget,
     ) -> Result<Rows, ExecError> {
-        if let Some(sql) = strip_describe(&statement.sql) {
+        let sql = statement.sql.as_str();
+        if statement.describe {
             return self.statements.describe(&self.conn, sql, limits);
         }
-        let (_, sql) = split_hint(&statement.sql);
         // A reload would keep a rollback from removing the temporary objects.
         if checks_integrity(sql) && !self.has_temp {
             self.reconnect_virtual_tables()?;
@@ -258,7 +256,11 @@ impl SqliteReader {
         Ok(rows)
     }
 
-    fn begin(&mut self, limits: &SqlLimits) -> rusqlite::Result<Position> {
+    fn begin(
+        &mut self,
+        limits: &SqlLimits,
+        state: Option<&ConnectionState>,
+    ) -> rusqlite::Result<Position> {
         if self.memory_limit != limits.memory_bytes {
             set_length_limit(&self.conn, limits)?;
             self.memory_limit = limits.memory_bytes;
@@ -267,6 +269,7 @@ impl SqliteReader {
             run(&self.conn, BEGIN)?;
         }
         let Meta { at, foreign_keys } = read_meta(&self.conn)?;
+        let foreign_keys = state.and_then(|state| state.foreign_keys).unwrap_or(foreign_keys);
         if self.foreign_keys != Some(foreign_keys) {
             // This has no effect on reads, but `PRAGMA foreign_keys` reports it.
             self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)?;
@@ -280,7 +283,7 @@ impl SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
-        let at = self.begin(limits).map_err(fault)?;
+        let at = self.begin(limits, transaction.state.as_ref()).map_err(fault)?;
         self.watch.begin(limits.time_ms);
         self.statements.authorizer.set_enforcing(true);
         let outcome =

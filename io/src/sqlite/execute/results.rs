@@ -1,8 +1,8 @@
 //! Collects the rows of statements: in memory while they fit in a reply, and otherwise in a spool.
 
 use quorate_core::engine::SqlLimits;
-use quorate_core::spool::{Cell, split_hint};
-use quorate_core::sql::{Column, SqlErrorKind, Statement, Value};
+use quorate_core::spool::Cell;
+use quorate_core::sql::{Column, Rows, SqlErrorKind, Value};
 use rusqlite::types::ValueRef;
 
 use crate::spool::{SpoolWriter, Spooler};
@@ -25,9 +25,9 @@ pub(crate) struct ResultBudget {
 }
 
 impl ResultBudget {
-    pub(crate) fn new(limits: &SqlLimits, statements: &[Statement]) -> Self {
+    pub(crate) fn new(limits: &SqlLimits, inline_bytes: Option<u32>) -> Self {
         let limit = limits.result_bytes;
-        let inline_bytes = statements.iter().find_map(|statement| split_hint(&statement.sql).0);
+        let inline_bytes = inline_bytes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         Self {
             remaining: inline_bytes.map_or(limit, |bytes| bytes.min(limit)),
             limit,
@@ -102,8 +102,8 @@ impl<'a> RowCollector<'a> {
         Ok(())
     }
 
-    /// Returns the rows, or the handle that replaces them.
-    pub(crate) fn finish(self, columns: &[Column]) -> Result<Vec<Vec<Value>>, ExecError> {
+    /// Returns the statement's result, with its rows or the handle that replaces them.
+    pub(crate) fn finish(self, columns: Vec<Column>) -> Result<Rows, ExecError> {
         let Self { budget, rows, bytes, spool, .. } = self;
         budget.remaining -= bytes;
         let name_bytes = |Column { name, decltype }: &Column| {
@@ -115,9 +115,9 @@ impl<'a> RowCollector<'a> {
             Some(rest) => *remaining = rest,
             None => return Err(budget.exceeded()),
         }
-        let Some(mut spool) = spool else { return Ok(rows) };
+        let Some(mut spool) = spool else { return Ok(Rows { columns, rows, ..Rows::default() }) };
         let handle = spool.finish_rows(columns.len()).map_err(ExecError::Sql)?;
         budget.spool = Some(spool);
-        Ok(handle.to_rows())
+        Ok(Rows { columns, spooled: Some(Box::new(handle)), ..Rows::default() })
     }
 }

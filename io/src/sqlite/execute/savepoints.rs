@@ -2,7 +2,7 @@
 //! use for nested transactions. Captured effects are rolled back together with the rows.
 
 use quorate_core::engine::Fault;
-use quorate_core::sql::{Rows, SqlError, SqlErrorKind};
+use quorate_core::sql::{Rows, SavepointCommand, SqlError, SqlErrorKind};
 
 use super::executor::Executor;
 use super::interactive::{InteractiveState, RollbackPoint};
@@ -16,108 +16,6 @@ const NAME_BYTES_MAX: usize = 1000;
 pub(crate) struct Savepoint {
     name: String,
     before: RollbackPoint,
-}
-
-/// A savepoint statement, with the savepoint's name.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SavepointCommand {
-    /// `SAVEPOINT`.
-    Set(String),
-    /// `RELEASE`.
-    Release(String),
-    /// `ROLLBACK TO`.
-    RollbackTo(String),
-}
-
-impl SavepointCommand {
-    /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
-    #[must_use]
-    pub fn parse(sql: &str) -> Option<Self> {
-        let is =
-            |word: &Word, keyword: &str| !word.quoted && word.text.eq_ignore_ascii_case(keyword);
-        let mut words = Words(sql);
-        let first = words.next()?;
-        if !["savepoint", "release", "rollback"].iter().any(|keyword| is(&first, keyword)) {
-            return None;
-        }
-        let mut tail: Vec<Word> = words.by_ref().take(6).collect();
-        if !words.0.is_empty() {
-            return None;
-        }
-        // The last word is the name, even if it looks like a keyword.
-        let name = tail.pop()?.text;
-        match tail.as_slice() {
-            [] if is(&first, "savepoint") => Some(Self::Set(name)),
-            [] if is(&first, "release") => Some(Self::Release(name)),
-            [word] if is(&first, "release") && is(word, "savepoint") => Some(Self::Release(name)),
-            _ if is(&first, "rollback") => {
-                let rest = match tail.as_slice() {
-                    [word, rest @ ..] if is(word, "transaction") => rest,
-                    rest => rest,
-                };
-                let to = match rest {
-                    [to] => is(to, "to"),
-                    [to, word] => is(to, "to") && is(word, "savepoint"),
-                    _ => false,
-                };
-                to.then_some(Self::RollbackTo(name))
-            }
-            _ => None,
-        }
-    }
-}
-
-/// A keyword or a name.
-struct Word {
-    text: String,
-    quoted: bool,
-}
-
-/// Iterates over the words of a statement, skipping comments and semicolons. Stops at any other
-/// character and leaves the rest unconsumed.
-struct Words<'s>(&'s str);
-
-impl Iterator for Words<'_> {
-    type Item = Word;
-
-    fn next(&mut self) -> Option<Word> {
-        loop {
-            let rest = self.0.trim_start_matches([' ', '\t', '\n', '\r', '\u{c}', '\u{feff}']);
-            self.0 = if let Some(comment) = rest.strip_prefix("--") {
-                comment.split_once('\n').map_or("", |(_, tail)| tail)
-            } else if let Some(comment) = rest.strip_prefix("/*") {
-                comment.split_once("*/").map_or("", |(_, tail)| tail)
-            } else if let Some(tail) = rest.strip_prefix(';') {
-                tail
-            } else {
-                self.0 = rest;
-                break;
-            };
-        }
-        let first = self.0.chars().next()?;
-        if matches!(first, '"' | '\'' | '`' | '[') {
-            let end = if first == '[' { ']' } else { first };
-            let mut text = String::new();
-            let mut rest = &self.0[1..];
-            loop {
-                let (part, tail) = rest.split_once(end)?;
-                text.push_str(part);
-                rest = tail;
-                // A doubled quote is an escaped quote.
-                let Some(tail) = rest.strip_prefix(end).filter(|_| end != ']') else { break };
-                text.push(end);
-                rest = tail;
-            }
-            self.0 = rest;
-            return Some(Word { text, quoted: true });
-        }
-        let is_name_char =
-            |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii();
-        let end = self.0.find(|c| !is_name_char(c)).unwrap_or(self.0.len());
-        let (text, rest) = self.0.split_at_checked(end).filter(|(text, _)| !text.is_empty())?;
-        self.0 = rest;
-        Some(Word { text: text.to_owned(), quoted: false })
-    }
 }
 
 impl Executor {

@@ -2,7 +2,7 @@
 //! SQLite does not resolve the functions of a view, a trigger or an added column when it creates
 //! them.
 
-use crate::sqlite::lexer::{Token, Tokens};
+use quorate_core::sql::lexer::{Token, Tokens};
 
 /// Reserved words after which a name is that of a table, an index or a column.
 const BEFORE_NAMES: [&str; 7] = ["add", "exists", "index", "into", "references", "table", "to"];

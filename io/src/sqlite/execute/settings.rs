@@ -137,21 +137,21 @@ fn assign(conn: &Connection, setting: Setting, value: u32) -> Result<(), Fault> 
 }
 
 impl Executor {
-    /// Calls `run`, which executes the client's statement `sql`, under the client's settings.
+    /// Calls `run`, which executes `statement`, under the client's settings.
     pub(crate) fn with_settings(
         &mut self,
-        sql: &str,
+        statement: &Statement,
         run: impl FnOnce(&mut Self) -> Result<Rows, ExecError>,
     ) -> Result<Rows, ExecError> {
+        use quorate_core::sql::StatementKind::{Ddl, ForeignKeys, Pragma, Query, Vacuum};
         let settings = self.counters.settings();
         if settings.is_default() {
             return run(self);
         }
-        let word = Statement::first_word(sql);
-        let is = |words: &[&str]| words.iter().any(|known| word.eq_ignore_ascii_case(known));
-        let may_write = !is(&["select", "values", "explain", "describe", "pragma", "vacuum"]);
+        let kind = statement.kind();
+        let may_write = !matches!(kind, Query | Pragma | ForeignKeys(_) | Vacuum);
         if may_write && settings.is_on(Setting::CaseSensitiveLike) {
-            self.normalize_if_schema_uses_like(is(&["create", "alter"]))?;
+            self.normalize_if_schema_uses_like(kind == Ddl)?;
         }
         self.ignored_checks |= settings.is_on(Setting::IgnoreCheckConstraints);
         let secure_delete = if may_write { settings.get(Setting::SecureDelete) } else { 0 };

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::engine::SqlLimits;
-use quorate_core::spool::split_hint;
 use quorate_core::sql::{Column, Rows, SqlErrorKind, Statement, Value};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
@@ -20,8 +19,8 @@ use crate::spool::Spooler;
 use crate::sqlite::errors::{ExecError, exec_error, refusal};
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
-use crate::sqlite::lexer;
 use crate::sqlite::replicate::alter_column::AlterColumn;
+use quorate_core::sql::lexer;
 
 /// SQLite's own limit on the length of a value.
 const LENGTH_MAX: u64 = 1_000_000_000;
@@ -65,7 +64,6 @@ impl StatementCache {
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<StatementInfo>), ExecError> {
-        let (_, sql) = split_hint(sql);
         // If the rewritten statement is invalid, the original gives the error that SQLite would.
         let filtered = visible_schema::rewrite(sql);
         match filtered.map(|filtered| self.prepare_verbatim(conn, &filtered, limits)) {
@@ -187,8 +185,7 @@ impl StatementCache {
         }
         drop(cursor);
         let columns = header.unwrap_or_else(|| columns(statement));
-        let rows = rows.finish(&columns)?;
-        Ok(Rows { columns, rows, affected: 0, last_insert_rowid: None })
+        rows.finish(columns)
     }
 }
 
@@ -202,7 +199,7 @@ fn refine_info(
     if statement.column_count() == 0 && statement.expanded_sql().is_none() {
         return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
     }
-    let begins = |word: &str| Statement::first_word(sql).eq_ignore_ascii_case(word);
+    let begins = |word: &str| quorate_core::sql::lexer::first_word(sql).eq_ignore_ascii_case(word);
     if !begins("pragma") {
         info.pragma = None;
         info.pragma_reply = None;
@@ -333,7 +330,7 @@ fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
         return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
     }
     // SQLite does not call the authorizer for VACUUM.
-    if Statement::first_word(sql).eq_ignore_ascii_case("vacuum")
+    if quorate_core::sql::lexer::first_word(sql).eq_ignore_ascii_case("vacuum")
         && lexer::Tokens(sql).any(|token| token.is("into"))
     {
         let message = "VACUUM INTO is not supported because it would write a file on the server; \

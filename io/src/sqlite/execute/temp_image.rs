@@ -15,8 +15,8 @@ use super::authorizer::is_reserved;
 use super::statement::StatementCache;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::memory;
-use crate::sqlite::lexer;
 use crate::sqlite::replicate::tables::quoted;
+use quorate_core::sql::lexer;
 
 /// Maximum size of an image, which travels with each of the client's requests.
 const IMAGE_BYTES_MAX: usize = 1024 * 1024;

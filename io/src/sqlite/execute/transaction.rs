@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 
 use quorate_core::engine::{Fault, SqlLimits, WriteRights};
 use quorate_core::sql::{
-    ConnectionState, Outcome, Rows, SqlError, SqlErrorKind, Statement, Transaction,
+    ConnectionState, Outcome, Rows, SqlError, SqlErrorKind, StateChange, Statement, Transaction,
 };
 use rusqlite::config::DbConfig;
 
 use super::conflict::kept_changes;
-use super::describe::strip_describe;
 use super::executor::Executor;
 use super::statement::{ResultBudget, bind, set_length_limit};
 use super::temp_schema::{TempLifetime, TempSchema};
@@ -20,7 +19,6 @@ use crate::sqlite::ffi::{has_deferred_violations, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
-use crate::sqlite::lexer::{Token, Tokens};
 use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::capture::{CaptureError, CaptureMark, CaptureMode};
 use crate::sqlite::replicate::declare::Declaration;
@@ -29,6 +27,7 @@ use crate::sqlite::replicate::fts_merge::with_fts_advice;
 use crate::sqlite::replicate::sequences::Sequences;
 use crate::sqlite::replicate::spool::CapturedEffects;
 use crate::sqlite::vacuum::VacuumCommand;
+use quorate_core::sql::lexer::{Token, Tokens};
 
 /// The result of a batch.
 pub(crate) struct BatchOutput {
@@ -40,7 +39,7 @@ pub(crate) struct BatchOutput {
 /// How one transaction of a batch ended.
 enum TransactionEnd {
     /// It has an outcome, and the batch continues.
-    Completed(Outcome),
+    Completed(Result<Vec<Rows>, SqlError>),
     /// Deferred to a later batch: its effects do not fit after the earlier ones, a full-text index
     /// had to be merged first, or it must be normalized. Normalizing rolls the transaction back and
     /// applies its effects instead, as a follower would, so that every copy computes the same
@@ -48,17 +47,6 @@ enum TransactionEnd {
     Deferred,
     /// It failed, and SQLite rolled back the whole batch. Without an error it is deferred.
     BatchRolledBack(Option<SqlError>),
-}
-
-impl TransactionEnd {
-    /// Adds the client's connection state to the reply, if there is a reply.
-    fn report(&mut self, state: &ConnectionState) {
-        match self {
-            Self::Completed(outcome) => state.report(outcome),
-            Self::BatchRolledBack(Some(error)) => state.report_in_error(error),
-            Self::Deferred | Self::BatchRolledBack(None) => {}
-        }
-    }
 }
 
 /// The first transaction of a batch was rolled back because its effects, including the writes of
@@ -74,7 +62,7 @@ enum PassResult {
     /// limit.
     Done(Vec<Outcome>),
     /// The transaction at this index rolled back the earlier ones.
-    RolledBack(usize, Option<SqlError>),
+    RolledBack(usize, Option<Outcome>),
 }
 
 impl Executor {
@@ -97,7 +85,7 @@ impl Executor {
                     if let Some(error) = last_error
                         && outcomes.len() == count
                     {
-                        outcomes.push(Err(error));
+                        outcomes.push(error);
                     }
                     break outcomes;
                 }
@@ -147,21 +135,21 @@ impl Executor {
             if index > 0 && started.elapsed() >= Duration::from_millis(limits.batch_ms) {
                 break;
             }
-            let mut end = self.run_transaction(transaction, limits)?;
-            if let (_, Some(_)) = ConnectionState::split(transaction.statements()) {
-                let failed_with_changes = self.failed_with_changes;
-                end.report(&ConnectionState { failed_with_changes, ..self.counters.current() });
-            }
-            if let (TransactionEnd::Completed(Ok(results)), Some(image)) =
-                (&mut end, self.temp.new_image.take())
-            {
-                ConnectionState::report_temp(results, image);
-            }
+            let end = self.run_transaction(transaction, limits)?;
+            let temp = self.temp.new_image.take();
+            let outcome = |result: Result<Vec<Rows>, SqlError>| {
+                let state = transaction.state.as_ref().map(|_| StateChange {
+                    temp: temp.filter(|_| result.is_ok()),
+                    failed_with_changes: self.failed_with_changes,
+                    ..self.counters.current().report()
+                });
+                Outcome { result, state }
+            };
             match end {
-                TransactionEnd::Completed(outcome) => outcomes.push(outcome),
+                TransactionEnd::Completed(result) => outcomes.push(outcome(result)),
                 TransactionEnd::Deferred => break,
                 TransactionEnd::BatchRolledBack(error) => {
-                    return Ok(PassResult::RolledBack(index, error));
+                    return Ok(PassResult::RolledBack(index, error.map(Err).map(outcome)));
                 }
             }
             let capture = self.capture();
@@ -232,11 +220,12 @@ impl Executor {
         merge_disabled: &[String],
         limits: &SqlLimits,
     ) -> Result<Result<TransactionEnd, OversizedFts>, Fault> {
-        let (statements, state) = ConnectionState::split(transaction.statements());
+        let state = transaction.state.as_ref();
         // VACUUM does not involve temporary objects, and its entry must not be normalized.
         let uses_state = |_: &&ConnectionState| self.vacuum.rebuilt.is_none();
-        let lifetime = TempLifetime::of(state.as_ref().filter(uses_state), statements.len());
-        self.counters.load(Some(state.unwrap_or_default()));
+        let lifetime = TempLifetime::of(state.filter(uses_state), transaction.statements().len());
+        self.counters.load(Some(state.cloned().unwrap_or_default()));
+        self.override_foreign_keys(state.and_then(|state| state.foreign_keys)).map_err(fault)?;
         self.failed_with_changes = false;
         let mark = self.capture().begin_transaction();
         // If nothing was written before, a full rollback is enough and no savepoint is needed.
@@ -251,7 +240,7 @@ impl Executor {
             let merge_disabled = self.disable_auto_merge(merge_disabled)?;
             self.statements.authorizer.set_enforcing(true);
             self.open_temp_schema(lifetime)?;
-            let rows = self.run_statements(statements, limits)?;
+            let rows = self.run_statements(transaction, limits)?;
             self.restore_auto_merge(&merge_disabled)?;
             Ok(rows)
         });
@@ -325,10 +314,11 @@ impl Executor {
     /// Runs a transaction's statements and its final checks.
     fn run_statements(
         &mut self,
-        statements: &[Statement],
+        transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, ExecError> {
-        let mut budget = ResultBudget::new(limits, statements);
+        let statements = transaction.statements();
+        let mut budget = ResultBudget::new(limits, transaction.inline_bytes);
         let mut results = Vec::with_capacity(statements.len());
         let mut flags = TransactionFlags::default();
         for (index, statement) in statements.iter().enumerate() {
@@ -348,11 +338,11 @@ impl Executor {
         flags: &mut TransactionFlags,
     ) -> Result<Rows, ExecError> {
         let mut dispatch = |executor: &mut Self| {
-            executor.with_settings(&statement.sql, |executor| {
+            executor.with_settings(statement, |executor| {
                 executor.dispatch_statement(statement, limits, budget, flags)
             })
         };
-        if !is_create_index(&statement.sql) {
+        if statement.describe || !is_create_index(&statement.sql) {
             let result = dispatch(self);
             return result.map_err(|error| self.abort_on_index_mismatch(error));
         }
@@ -377,8 +367,8 @@ impl Executor {
         self.capture().take_inserted();
         // Compiling can make a virtual table read its shadow tables, but never changes a row.
         self.set_capture_mode(CaptureMode::All);
-        if let Some(sql) = strip_describe(&statement.sql) {
-            return self.statements.describe(&self.conn, sql, limits);
+        if statement.describe {
+            return self.statements.describe(&self.conn, &statement.sql, limits);
         }
         if let Some(alter) = AlterColumn::parse(&statement.sql) {
             flags.schema = true;
@@ -573,7 +563,7 @@ impl TransactionFlags {
     }
 }
 
-fn with_statement_index(failure: ExecError, index: usize) -> ExecError {
+pub(super) fn with_statement_index(failure: ExecError, index: usize) -> ExecError {
     match failure {
         ExecError::Sql(error) => ExecError::Sql(SqlError { statement: index, ..error }),
         fault @ ExecError::Fault(_) => fault,

@@ -7,7 +7,7 @@
 use rusqlite::Connection;
 
 use crate::sqlite::ffi::query_table::{self, Query, QueryTable};
-use crate::sqlite::lexer::{Lexeme, Token, lexemes};
+use quorate_core::sql::lexer::{Lexeme, Token, lexemes};
 
 /// Turns the name of a listing into the name of its filtered twin.
 const PREFIX: &str = "_quorate_visible_";

@@ -24,9 +24,9 @@ use crate::sqlite::checksum::{self, MAGIC, wal_mark::WalMark};
 use crate::sqlite::errors::{code_and_message, fault};
 use crate::sqlite::execute::{authorizer, extensions, schema_text};
 use crate::sqlite::ffi::memory;
-use crate::sqlite::lexer::Token;
 use crate::sqlite::replicate::schema::find_forbidden_name;
 use crate::sqlite::replicate::tables::{TableError, TableInfo};
+use quorate_core::sql::lexer::Token;
 
 /// Why a file cannot be used as the content of a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -99,23 +99,6 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
     WalMark::remove(&open::with_suffix(path, "-wal"));
     convert(path, reserved)?;
     Ok(sync(path)?)
-}
-
-/// Fails if `refusal` returns a reason for the SQL text of a schema object.
-fn check_definitions(
-    conn: &Connection,
-    refusal: impl Fn(&str) -> Option<String>,
-) -> Result<(), AdoptError> {
-    let mut statement =
-        conn.prepare("SELECT type, name, CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL")?;
-    let mut rows = statement.query([])?;
-    while let Some(row) = rows.next()? {
-        if let Some(reason) = refusal(&String::from_utf8_lossy(&row.get::<_, Vec<u8>>(2)?)) {
-            let (kind, name): (String, String) = (row.get(0)?, row.get(1)?);
-            return Err(AdoptError::Unsupported(format!("{kind} {name}: {reason}")));
-        }
-    }
-    Ok(())
 }
 
 /// Checks that a staged file is a valid copy, and verifies all its pages.

@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::sqlite::errors::code_and_message;
 use crate::sqlite::execute::extensions;
 use crate::sqlite::ffi::{checksum_vfs, memory};
-use crate::sqlite::lexer::Tokens;
+use quorate_core::sql::lexer::Tokens;
 
 /// The pragmas that affect the content of the database. All others are ignored.
 #[rustfmt::skip]

@@ -13,7 +13,7 @@ use super::capture::CaptureMode;
 use super::catalog::{BUMP_VERSION, RELOAD, literal};
 use crate::sqlite::errors::{ExecError, refusal};
 use crate::sqlite::execute::executor::Executor;
-use crate::sqlite::lexer::{Token, Tokens};
+use quorate_core::sql::lexer::{Token, Tokens};
 
 /// A virtual table's row in `sqlite_schema`.
 #[derive(PartialEq, Eq, Debug)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rusqlite::Connection;
 
-use crate::sqlite::lexer::{Token, Tokens};
+use quorate_core::sql::lexer::{Token, Tokens};
 
 /// Functions whose result depends on whether an argument came from a JSON function. SQLite tracks
 /// this *subtype* during a statement but does not store it, so followers never see it.

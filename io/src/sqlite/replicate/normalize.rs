@@ -11,7 +11,7 @@
 //! Such a transaction is the only one in its batch that writes, and the last one in it.
 
 use quorate_core::engine::Fault;
-use quorate_core::sql::{ConnectionState, SqlError, SqlErrorKind, Transaction};
+use quorate_core::sql::{SqlError, SqlErrorKind};
 
 use super::expressions::schema_reads_subtypes;
 use crate::sqlite::SqliteEngine;
@@ -20,13 +20,8 @@ use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::execute::transaction::BatchOutput;
 
 impl SqliteEngine {
-    /// Normalizes the batch that the executor has just finished, if necessary. `requests` are its
-    /// transactions; there are none for an interactive transaction.
-    pub(crate) fn normalize(
-        &mut self,
-        mut batch: BatchOutput,
-        requests: &[Transaction],
-    ) -> Result<BatchOutput, Fault> {
+    /// Normalizes the batch that the executor has just finished, if necessary.
+    pub(crate) fn normalize(&mut self, mut batch: BatchOutput) -> Result<BatchOutput, Fault> {
         if batch.effects.is_empty() || !self.executor.capture().needs_normalizing() {
             return Ok(batch);
         }
@@ -48,23 +43,16 @@ impl SqliteEngine {
             Err(ExecError::Sql(error)) => {
                 self.applier.rollback()?;
                 batch.effects.clear();
-                if let Some(index) = batch.outcomes.iter().rposition(Result::is_ok) {
-                    let outcome = &mut batch.outcomes[index];
-                    let mut state = requests
-                        .get(index)
-                        .and_then(|request| ConnectionState::split(request.statements()).1);
-                    if let (Some(state), Ok(results)) = (&mut state, &mut *outcome) {
-                        state.update_from_results(results);
-                    }
+                if let Some(outcome) = batch.outcomes.iter_mut().rfind(|it| it.result.is_ok()) {
                     let message = format!(
                         "{} (after recomputing generated columns and indexes from the stored \
                          values); the transaction was rolled back",
                         error.message
                     );
-                    let statement = outcome.as_ref().map_or(0, Vec::len);
-                    *outcome = Err(SqlError { message, statement, ..error });
-                    if let Some(state) = state {
-                        state.report(outcome);
+                    let statement = outcome.result.as_ref().map_or(0, Vec::len);
+                    outcome.result = Err(SqlError { message, statement, ..error });
+                    if let Some(state) = &mut outcome.state {
+                        state.temp = None;
                     }
                 }
             }

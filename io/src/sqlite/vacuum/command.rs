@@ -5,7 +5,7 @@ use std::fmt;
 use rusqlite::Connection;
 
 use crate::sqlite::execute::schema_text::{name, significant_tokens};
-use crate::sqlite::lexer::Token;
+use quorate_core::sql::lexer::Token;
 
 /// A value of `PRAGMA auto_vacuum`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

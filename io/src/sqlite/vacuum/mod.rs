@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::{Fault, SqlLimits};
-use quorate_core::sql::{ConnectionState, Rows, SqlError, SqlErrorKind, Transaction};
+use quorate_core::sql::{Rows, SqlError, SqlErrorKind, Transaction};
 use rusqlite::{Connection, ffi};
 use tracing::{info, warn};
 
@@ -86,10 +86,10 @@ impl SqliteEngine {
     ) -> Result<&'b [Transaction], Fault> {
         self.executor.vacuum.rebuilt = None;
         let command = |transaction: &Transaction| {
-            let ([statement], _) = ConnectionState::split(transaction.statements()) else {
+            let [statement] = transaction.statements() else {
                 return None;
             };
-            VacuumCommand::parse(&statement.sql)
+            VacuumCommand::parse(&statement.sql).filter(|_| !statement.describe)
         };
         let Some(first) = batch.first().and_then(command) else {
             let end = batch.iter().position(|transaction| command(transaction).is_some());

@@ -1,6 +1,6 @@
 //! Recognizes the statements of `sqlite3 .dump` that cannot be run as they are.
 
-use quorate_io::sqlite::lexer::{Token, Tokens};
+use quorate_core::sql::lexer::{Token, Tokens};
 
 use super::literals::LiteralInsert;
 

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_core::sql::lexer::{Token, Tokens};
 use quorate_core::sql::{Statement, Value};
-use quorate_io::sqlite::lexer::{Token, Tokens};
 
 use super::statement::first_word;
 

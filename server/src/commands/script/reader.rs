@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read};
 
-use quorate_io::sqlite::lexer::Scanner;
+use quorate_core::sql::lexer::Scanner;
 
 use super::literals::{INVALID_BYTE, cast_invalid_text};
 use super::statement::split;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::time::Instant;
 
 use quorate_core::sql::Statement;
-use quorate_io::sqlite::lexer::Tokens;
+use quorate_core::sql::lexer::Tokens;
 
 use super::dot;
 use super::errors::ShellError;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX};
+use quorate_core::sql::StatementKind;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -12,10 +13,9 @@ use super::messages::{SocketRequest, SocketResponse, StreamSql};
 use super::responder::{Completion, Outgoing};
 use super::worker::{self, Job, Operation};
 use crate::admission::budget;
-use crate::hrana::classify::{self, StatementKind};
 use crate::hrana::proto::{Error, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
-use crate::hrana::stream::{Stream, TIMEOUT};
+use crate::hrana::stream::{Stream, StreamState, TIMEOUT};
 
 /// Maximum number of open streams.
 const STREAMS_MAX: usize = 256;
@@ -181,8 +181,9 @@ impl Dispatcher {
         }
         // Release the tasks of closed streams.
         while self.workers.try_join_next().is_some() {}
-        let mut stream = Stream::new(login.holder.clone(), login.database.clone());
-        stream.sees_autocommit = self.is_version_3;
+        let mut stream =
+            Stream::new(login.backend.clone(), login.database.clone(), StreamState::default());
+        stream.state.connection.set_sees_autocommit(self.is_version_3);
         let (jobs, queue) = mpsc::unbounded_channel();
         self.workers.spawn(worker::run(stream, queue, self.completion_sender.clone()));
         self.streams.insert(stream_id, StreamHandle { jobs, cursor_id: None });
@@ -246,7 +247,7 @@ fn admit(
         return Ok(budget().charge(bytes));
     }
     let ends_transaction = |text| {
-        let kind = stored.resolve(text).map(classify::kind);
+        let kind = stored.resolve(text).map(StatementKind::of);
         matches!(kind, Ok(StatementKind::Commit | StatementKind::Rollback))
     };
     // Operations without SQL are essential too: they close a stream or a cursor, or read a result.

@@ -40,7 +40,7 @@ use super::route::DatabaseSelector;
 use super::{Gateway, RequestContext};
 use crate::admission::{budget, request_bytes_max};
 use crate::auth::RequiredRole;
-use crate::http::backend::Backend;
+use crate::gateway::Backend;
 use crate::http::request_body::parse_with;
 use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
 use crate::http::upgrade::UpgradeGuard;

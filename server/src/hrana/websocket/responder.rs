@@ -7,8 +7,8 @@ use tungstenite::protocol::frame::Frame;
 use tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use super::messages::{ServerMessage, SocketResponse};
+use crate::gateway::results::{HeldResults, JsonStream, write_json};
 use crate::hrana::proto::{Error, ROW_FORMAT};
-use crate::http::results::{HeldResults, JsonStream, write_json};
 
 /// A response is sent in fragments once it has this many bytes.
 const FRAGMENT_BYTES: usize = 64 * 1024;

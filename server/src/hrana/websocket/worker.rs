@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use super::Login;
 use super::messages::SocketResponse;
 use super::responder::{Completion, Cursor, Responder};
+use crate::gateway::results::HeldResults;
 use crate::hrana::proto::{Batch, SqlText, StreamRequest, StreamResponse};
 use crate::hrana::stored_sql::StoredSql;
 use crate::hrana::stream::{Stream, StreamExecutor};
 use crate::hrana::{batch, cursor};
-use crate::http::results::HeldResults;
 
 /// How long a running request may continue after its connection has closed.
 const CLOSED_GRACE: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ pub(super) async fn run(
     while let Some(Job { request_id, operation, stored, login, bytes, memory }) = jobs.recv().await
         && !completions.is_closed()
     {
-        stream.stored = stored;
+        stream.state.stored = stored;
         let executor = StreamExecutor::new(&login.backend, &mut stream, &login.holder);
         let responder = Responder::new(&completions, request_id, bytes);
         let abandoned = async {
@@ -78,12 +78,12 @@ pub(super) async fn run(
             () = abandoned => {}
         }
         drop(memory);
-        stream.stored = StoredSql::default();
+        stream.state.stored = StoredSql::default();
         last_login = Some(login);
     }
     // Dropping the stream would also roll back, but a shutdown would not wait for that.
     if let Some(login) = last_login {
-        StreamExecutor::new(&login.backend, &mut stream, &login.holder).abort_transaction().await;
+        StreamExecutor::new(&login.backend, &mut stream, &login.holder).roll_back().await;
     }
 }
 
@@ -100,11 +100,11 @@ async fn execute(
                 StreamResponse::Close => SocketResponse::CloseStream,
                 response => SocketResponse::Common(response),
             });
-            responder.send(result, executor.held).await;
+            responder.send(result, executor.finish()).await;
         }
         Operation::OpenCursor(batch) => {
             let steps = batch::run(&mut executor, batch).await;
-            *open_cursor = Some(Cursor::new(cursor::entries(&steps, executor.held)));
+            *open_cursor = Some(Cursor::new(cursor::entries(&steps, executor.finish())));
             responder.send(Ok(SocketResponse::OpenCursor), HeldResults::default()).await;
         }
         Operation::FetchCursor { max_count } => {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
+use quorate_core::sql::Response as SqlResponse;
 use quorate_core::sql::{
-    IdempotencyKey, Op, Position, Reply, RequestError, SessionId, Request, Transaction,
+    IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Transaction,
 };
 use quorate_core::{ClusterId, Index, LogId, Term};
-use quorate_io::runtime::SqlResponse;
 use serde_json::json;
 
 use super::sql::{ShardParam, shard_error_response};
@@ -63,11 +63,11 @@ pub(crate) async fn open(
         database,
         shard: params.shard,
         transaction: Transaction::default(),
-        kind: Op::OpenSession,
+        op: Op::OpenSession,
         timeout: TIMEOUT,
     };
     match app.handle.sql(request).await {
-        Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(shard) }) => {
+        Ok(SqlResponse { reply: Reply::Session { session }, shard: Some(shard), .. }) => {
             Json(json!({ "session": format_session((shard.cluster, shard.log), session) }))
                 .into_response()
         }

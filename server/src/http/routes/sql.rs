@@ -9,10 +9,10 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, STANDARD_NO_PAD};
 use quorate_core::CommandError;
-use quorate_core::spool::{SpooledRows, allow_spooling};
+use quorate_core::spool::INLINE_BYTES;
 use quorate_core::sql::{
-    Consistency, ConsistencyToken, Op, Position, Reply, RequestError, Rows, ShardId, SqlErrorKind,
-    Request, Statement, Transaction, Value,
+    Applied, Consistency, ConsistencyToken, Op, Position, Request, RequestError, Rows, ShardId,
+    Statement, Transaction, Value,
 };
 use quorate_core::{DatabaseId, Index, LogId, Term};
 use serde::{Deserialize, Serialize};
@@ -20,13 +20,11 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::admission::RETRY_AFTER_SECONDS;
-use crate::api::sql::{
-    ConsistencyBody, OWNER_AWAY, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody,
-};
+use crate::api::sql::{ConsistencyBody, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
 use crate::auth::RequiredRole;
-use crate::http::backend::{Backend, BackendError};
+use crate::gateway::results::{HeldResults, RowFormat, array_placeholder, write_json};
+use crate::gateway::{Backend, errors};
 use crate::http::request_body::LargeJson;
-use crate::http::results::{HeldResults, INLINE_BYTES, RowFormat, array_placeholder, write_json};
 use crate::http::{App, error_response};
 
 /// The longest timeout that a request can ask for.
@@ -105,33 +103,32 @@ pub(crate) async fn run(
     let timeout = body.timeout_ms.map(|ms| Duration::from_millis(ms).min(TIMEOUT_MAX));
     let timeout = timeout.unwrap_or_else(|| backend.request_timeout());
     let parsed = kind_of(&body, access).and_then(|kind| Ok((kind, transaction(body)?)));
-    let (kind, mut transaction) = match parsed {
+    let (op, mut transaction) = match parsed {
         Ok(parsed) => parsed,
         Err(problem) => return error_response(StatusCode::BAD_REQUEST, &problem),
     };
-    allow_spooling(transaction.statements_mut(), INLINE_BYTES);
+    transaction.inline_bytes = Some(INLINE_BYTES);
     let request =
-        Request { database: database.clone(), shard: shard.clone(), transaction, kind, timeout };
+        Request { database: database.clone(), shard: shard.clone(), op, transaction, timeout };
     let response = backend.sql(request).await;
     let mut held = HeldResults::default();
-    held.hold(backend, (&database, shard.as_deref()), &response.result);
-    match response.result {
-        Ok(Reply::Done { at, rows }) => {
-            // The cached response to a retried write may refer to a spool that is gone.
-            if let Err(lost) = held.check().await {
-                let error = match access {
-                    SqlAccess::Write => RequestError::AlreadyDone { at },
-                    SqlAccess::Read => RequestError::Unavailable(lost.to_string()),
-                };
-                return backend_error_response(backend, &error.into());
-            }
-            let token = response.shard.map(|shard| token(shard, at));
-            let results = rows.into_iter().map(result).collect();
-            held.respond(&SqlResponse { lsn: at.index.0, token, results }, &ROW_FORMAT)
-        }
-        Ok(_) => backend_error_response(backend, &RequestError::OutcomeUnknown.into()),
-        Err(error) => backend_error_response(backend, &error),
+    held.hold(backend, (&database, shard.as_deref()), &response.reply);
+    let at = response.reply.applied_at().unwrap_or_default();
+    let rows = match response.reply.into_rows() {
+        Ok(rows) => rows,
+        Err(error) => return backend_error_response(backend, &error),
+    };
+    // The cached response to a retried write may refer to a spool that is gone.
+    if let Err(lost) = held.check().await {
+        let error = match access {
+            SqlAccess::Write => RequestError::AlreadyDone { at },
+            SqlAccess::Read => RequestError::Unavailable(lost.to_string()),
+        };
+        return backend_error_response(backend, &error);
     }
+    let token = response.shard.map(|shard| token(shard, at));
+    let results = rows.into_iter().map(result).collect();
+    held.respond(&SqlResponse { lsn: at.index.0, token, results }, &ROW_FORMAT)
 }
 
 fn kind_of(body: &SqlBody, access: SqlAccess) -> Result<Op, String> {
@@ -200,7 +197,7 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
             (Vec::new(), named.into_iter().map(pair).collect::<Result<_, _>>()?)
         }
     };
-    Ok(Statement { sql, args, named })
+    Ok(Statement { sql, args, named, describe: false })
 }
 
 /// Converts a JSON parameter to an SQL value. The padding of base64 is optional.
@@ -242,7 +239,7 @@ enum JsonRows {
 }
 
 fn result(rows: Rows) -> ResultBody<JsonRows> {
-    let spooled = SpooledRows::of(&rows);
+    let spooled = rows.spooled.map(|handle| *handle);
     let row = |row: Vec<Value>| row.into_iter().map(value_to_json).collect();
     ResultBody {
         columns: rows.columns.into_iter().map(|column| column.name).collect(),
@@ -269,7 +266,7 @@ fn value_to_json(value: Value) -> serde_json::Value {
 
 /// Like [`backend_error_response`], for an error from the local node.
 pub(crate) fn shard_error_response(app: &App, error: &RequestError) -> Response {
-    backend_error_response(&Backend::Node(app.clone()), &error.clone().into())
+    backend_error_response(&Backend::Node(app.clone()), error)
 }
 
 /// Like [`backend_error_response`], for a comparison or a restore.
@@ -287,68 +284,30 @@ pub(crate) fn command_error_response(app: &App, error: &CommandError) -> Respons
 
 /// Builds an error response. Its `outcome` field says whether the request was applied:
 /// `nothing-done`, `done` or `unknown`.
-fn backend_error_response(backend: &Backend, error: &BackendError) -> Response {
-    let (code, outcome, kind) = classify(error);
-    let message = backend.describe_error(error);
-    let mut body = json!({ "error": message, "outcome": outcome, "kind": kind });
-    if let BackendError::Shard(RequestError::Sql(sql)) = error {
-        body["statement"] = sql.statement.into();
-        body["code"] = sql.code.into();
+fn backend_error_response(backend: &Backend, error: &RequestError) -> Response {
+    let (code, kind) = errors::classify(error);
+    let outcome = match error.applied() {
+        Applied::No => "nothing-done",
+        Applied::Yes => "done",
+        Applied::Unknown => "unknown",
+    };
+    let mut body =
+        json!({ "error": backend.describe_error(error), "outcome": outcome, "kind": kind });
+    if kind == "sql" {
+        let (statement, code) = match error {
+            RequestError::Sql(sql) => (sql.statement, sql.code),
+            _ => (0, 0),
+        };
+        (body["statement"], body["code"]) = (statement.into(), code.into());
     }
     let retry_after = (kind == "busy").then_some([(header::RETRY_AFTER, RETRY_AFTER_SECONDS)]);
     (code, retry_after, Json(body)).into_response()
 }
 
-/// The HTTP status of an error, and the `outcome` and machine-readable `kind` in its body.
-pub(crate) fn classify(error: &BackendError) -> (StatusCode, &'static str, &'static str) {
-    let not_applied = |status, kind| (status, "nothing-done", kind);
-    let unavailable = |kind| not_applied(StatusCode::SERVICE_UNAVAILABLE, kind);
-    let unknown = (StatusCode::GATEWAY_TIMEOUT, "unknown", "outcome-unknown");
-    let error = match error {
-        BackendError::Shard(error) => error,
-        BackendError::Unauthenticated(_) => {
-            return not_applied(StatusCode::UNAUTHORIZED, "not-let-in");
-        }
-        BackendError::PermissionDenied(_) => return not_applied(StatusCode::FORBIDDEN, "denied"),
-        BackendError::TimedOut(_) => return unavailable("timed-out"),
-        BackendError::OutcomeUnknown(_) => return unknown,
-    };
-    match error {
-        RequestError::Sql(error) => match error.kind {
-            SqlErrorKind::Timeout => not_applied(StatusCode::GATEWAY_TIMEOUT, "sql"),
-            SqlErrorKind::TooLarge => not_applied(StatusCode::PAYLOAD_TOO_LARGE, "sql"),
-            _ => not_applied(StatusCode::BAD_REQUEST, "sql"),
-        },
-        RequestError::UnknownDatabase { .. } => {
-            not_applied(StatusCode::NOT_FOUND, "unknown-database")
-        }
-        RequestError::UnknownShard { .. } => not_applied(StatusCode::NOT_FOUND, "unknown-shard"),
-        RequestError::StaleToken { .. } | RequestError::TokenOfAnotherHistory { .. } => {
-            not_applied(StatusCode::GONE, "stale-token")
-        }
-        RequestError::TransactionLost { .. } => {
-            not_applied(StatusCode::CONFLICT, "transaction-lost")
-        }
-        RequestError::Busy => not_applied(StatusCode::TOO_MANY_REQUESTS, "busy"),
-        RequestError::NotOwner { .. } => unavailable("no-owner"),
-        RequestError::OwnerAway { .. } => unavailable(OWNER_AWAY),
-        RequestError::NoQuorum { .. } => unavailable("no-quorum"),
-        RequestError::Unavailable(_) | RequestError::CopyUnusable(_) => unavailable("unavailable"),
-        RequestError::TimedOut => unavailable("timed-out"),
-        RequestError::CommittedBelowQuorum { .. } => {
-            (StatusCode::GATEWAY_TIMEOUT, "done", "committed-below-quorum")
-        }
-        RequestError::OutcomeUnknown => unknown,
-        RequestError::SessionExpired => (StatusCode::GONE, "unknown", "session-expired"),
-        RequestError::AlreadyDone { .. } => (StatusCode::CONFLICT, "done", "already-done"),
-        RequestError::Superseded => (StatusCode::CONFLICT, "unknown", "superseded"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::results::tests::{render_sample, sample_rows};
+    use crate::gateway::results::tests::{render_sample, sample_rows};
 
     #[test]
     fn spooled_rows_are_rendered_like_inline_rows() {

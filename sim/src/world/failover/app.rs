@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::Time;
-use quorate_core::client::{
-    ClientError, ClientResult, Input, ReadConsistency, Request, RequestKind, TicketId,
+use quorate_core::client::{Input, TicketId};
+use quorate_core::sql::{
+    Consistency, Op, Reply, Request, RequestError, Response, Statement, Transaction, Value,
 };
-use quorate_core::sql::{Consistency, Reply, RequestError, Statement, Transaction, Value};
 
 use super::interactive::Transfer;
 use super::{FailoverClients, FailoverEvent, World};
@@ -53,7 +53,7 @@ pub(super) struct AppRequest {
     pub(super) before: BTreeMap<ShardKey, ShardProgress>,
     /// The positions that this client had observed by then.
     pub(super) bound: SessionBound,
-    pub(super) read_level: Option<ReadConsistency>,
+    pub(super) read_level: Option<Consistency>,
     /// The register and operation number in the linearizability history.
     pub(super) history_entry: Option<(i64, u64)>,
     /// Whether it was made in the fault-free phase.
@@ -68,7 +68,7 @@ impl FailoverClients {
         &mut self,
         app_index: usize,
         is_final_write: bool,
-        read_level: ReadConsistency,
+        read_level: Consistency,
     ) -> SqlOperation {
         let app = &mut self.apps[app_index];
         let kind = if is_final_write { AppWorkload::Appends } else { app.plan.workload };
@@ -175,8 +175,8 @@ impl World {
         let deadline = app.clock.local(now) + timeout;
         let counter = op.counter();
         let bound = app.guarantees.bound();
-        let kind = read_level.map_or(RequestKind::Write, RequestKind::Read);
-        let request = request(&app.plan, &statements, kind, timeout);
+        let kind = read_level.map_or(Op::Write, Op::Read);
+        let request = request(&app.plan, kind, Transaction::new(statements.clone()), timeout);
         let pending = AppRequest {
             operation,
             counter,
@@ -210,8 +210,9 @@ impl World {
         &mut self,
         app_index: usize,
         ticket: TicketId,
-        answer: &ClientResult,
+        response: &Response,
     ) -> CheckResult {
+        let answer = &response.reply;
         let event = TraceEvent::Response(RequestRef::Ticket(app_index, ticket.0), answer.into());
         trace_event!(self, event, "client {app_index} completes request {}: {answer:?}", ticket.0);
         let (now, lateness) = (self.now, Duration::from_micros(self.plan.clocks.lateness_us));
@@ -225,7 +226,7 @@ impl World {
             );
             return Err(Violation::new("duplicate-response", detail));
         };
-        if app.plan.unknown_user && answer.is_ok() {
+        if app.plan.unknown_user && answer.error().is_none() {
             let detail =
                 format!("client {app_index} has an unknown user but was served: {answer:?}");
             return Err(Violation::new("unknown-user-served", detail));
@@ -244,29 +245,27 @@ impl World {
             return Err(Violation::new("response-after-deadline", detail));
         }
         app.consecutive_failures = match (self.fault_free.is_some(), answer) {
-            (true, Err(_)) => app.consecutive_failures.saturating_add(1),
+            (true, Reply::Failed(_)) => app.consecutive_failures.saturating_add(1),
             _ => 0,
         };
-        self.counts.add(match answer {
-            Ok(_) => Count::ClientDone,
-            Err(ClientError::OutcomeUnknown { .. }) => Count::ClientUnknown,
-            Err(ClientError::TimedOut { .. }) => Count::ClientTimedOut,
-            Err(ClientError::Busy) => Count::ClientBusy,
-            Err(ClientError::Shard(RequestError::CommittedBelowQuorum { .. })) => {
-                Count::ClientBelowQuorum
-            }
-            Err(_) => Count::ClientFailed,
+        self.counts.add(match answer.error() {
+            None => Count::ClientDone,
+            Some(RequestError::Unconfirmed(_)) => Count::ClientUnknown,
+            Some(RequestError::GaveUp(_)) => Count::ClientTimedOut,
+            Some(RequestError::Busy) => Count::ClientBusy,
+            Some(RequestError::CommittedBelowQuorum { .. }) => Count::ClientBelowQuorum,
+            Some(_) => Count::ClientFailed,
         });
         let shard = shard.map(|shard| (shard.cluster, shard.log));
-        if let (Operation::Finish { .. }, Ok(_)) = (&pending.op, answer) {
+        if let (Operation::Finish { .. }, Reply::Done { .. }) = (&pending.op, answer) {
             self.counts.add(Count::ClientTransactionsDone);
         }
-        if self.on_transfer_response(app_index, &pending, answer)? {
-            return Ok(());
+        if pending.op == Operation::Step {
+            return self.on_transfer_response(app_index, pending, response);
         }
         let linearizable =
             shard.is_some_and(|(cluster, log)| self.checks.has_linearizable_reads(cluster, log));
-        if let (Operation::Read(_, consistency), Some(ReadConsistency::Session), false) =
+        if let (Operation::Read(_, consistency), Some(Consistency::AsConfigured), false) =
             (&mut pending.op, pending.read_level, linearizable)
         {
             // The database may have been recreated or reconfigured without linearizable reads.
@@ -275,30 +274,30 @@ impl World {
         self.record_register_outcome(&pending, shard, answer);
         self.check_app_response(app_index, &pending, shard, answer)?;
         self.update_app(app_index, &pending, answer);
-        Ok(())
+        self.on_transfer_response(app_index, pending, response)
     }
 
     fn record_register_outcome(
         &mut self,
         pending: &AppRequest,
         shard: Option<ShardKey>,
-        answer: &ClientResult,
+        answer: &Reply,
     ) {
         let Some((key, number)) = pending.history_entry else { return };
         let Some(failover) = &mut self.failover else { return };
         let outcome = match answer {
-            Ok(result) => match pending.op {
+            Reply::Failed(RequestError::Unconfirmed(_)) => RegisterOutcome::Unknown,
+            Reply::Failed(error) if error.applied_at().is_some() => RegisterOutcome::Done,
+            Reply::Failed(_) => RegisterOutcome::NotApplied,
+            _ => match pending.op {
                 Operation::Read(..) => {
-                    RegisterOutcome::Value(result.rows.first().and_then(first_integer))
+                    RegisterOutcome::Value(answer.rows().first().and_then(first_integer))
                 }
                 Operation::Swap { .. } => {
-                    RegisterOutcome::Swapped(result.rows.iter().any(|rows| rows.affected > 0))
+                    RegisterOutcome::Swapped(answer.rows().iter().any(|rows| rows.affected > 0))
                 }
                 _ => RegisterOutcome::Done,
             },
-            Err(ClientError::Shard(error)) if error.applied_at().is_some() => RegisterOutcome::Done,
-            Err(ClientError::OutcomeUnknown { .. }) => RegisterOutcome::Unknown,
-            Err(_) => RegisterOutcome::NotApplied,
         };
         failover.histories.record_response(key, number, outcome, shard);
     }
@@ -309,13 +308,13 @@ impl World {
         app_index: usize,
         pending: &AppRequest,
         shard: Option<ShardKey>,
-        answer: &ClientResult,
+        answer: &Reply,
     ) -> CheckResult {
         let reply = match answer {
-            Ok(result) => Reply::Done { at: result.position, rows: result.rows.clone() },
-            Err(ClientError::Shard(error)) => Reply::Failed(error.clone()),
-            Err(ClientError::OutcomeUnknown { .. }) => Reply::Failed(RequestError::OutcomeUnknown),
-            Err(_) => Reply::Failed(RequestError::TimedOut),
+            Reply::Failed(RequestError::Unconfirmed(_)) => {
+                Reply::Failed(RequestError::OutcomeUnknown)
+            }
+            other => other.clone(),
         };
         let definitely_failed = matches!(
             &reply,
@@ -339,14 +338,14 @@ impl World {
         }
         let Some((cluster, log)) = shard else {
             return match answer {
+                Reply::Failed(_) => Ok(()),
                 // If the shard is gone, so is the transaction, and a rollback succeeds trivially.
-                Ok(_) if matches!(pending.op, Operation::Abandon(_)) => Ok(()),
-                Ok(result) => {
+                _ if matches!(pending.op, Operation::Abandon(_)) => Ok(()),
+                _ => {
                     let detail =
-                        format!("{:?} succeeded with {result:?}, but no shard replied", pending.op);
+                        format!("{:?} succeeded with {answer:?}, but no shard replied", pending.op);
                     Err(Violation::new("success-without-shard", detail))
                 }
-                Err(_) => Ok(()),
             };
         };
         if reply == Reply::Failed(RequestError::Superseded) {
@@ -371,8 +370,8 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let guarantees = &mut failover.apps[app_index].guarantees;
         let is_read = pending.read_level.is_some();
-        let is_bounded = pending.read_level != Some(ReadConsistency::Local)
-            && pending.bound.is_current(guarantees);
+        let is_bounded =
+            pending.read_level != Some(Consistency::Local) && pending.bound.is_current(guarantees);
         let describe = || format!("client {app_index}, {:?}", pending.op);
         if is_bounded && let Some(content) = model {
             pending.bound.check_reply(describe, (cluster, log), at.index, content, is_read)?;
@@ -381,13 +380,13 @@ impl World {
         Ok(())
     }
 
-    fn update_app(&mut self, app_index: usize, pending: &AppRequest, answer: &ClientResult) {
+    fn update_app(&mut self, app_index: usize, pending: &AppRequest, answer: &Reply) {
         let Some(failover) = &mut self.failover else { return };
         let app = &mut failover.apps[app_index];
-        match answer {
-            Ok(result) => {
+        match answer.error() {
+            None => {
                 if let (Operation::Read(key, _), Some(value)) =
-                    (&pending.op, result.rows.first().and_then(first_integer))
+                    (&pending.op, answer.rows().first().and_then(first_integer))
                 {
                     app.last_read = Some((*key, value));
                 }
@@ -395,8 +394,8 @@ impl World {
                     app.final_write = Ok(());
                 }
             }
-            Err(error) => {
-                if let ClientError::Shard(RequestError::Sql(sql)) = error {
+            Some(error) => {
+                if let RequestError::Sql(sql) = error {
                     app.lacks_table = sql.message.starts_with("no such table");
                 } else if let Operation::CreateTable(_) = pending.op {
                     app.lacks_table = true;
@@ -409,7 +408,7 @@ impl World {
         // A final write that is committed below its write quorum still shows that the client makes
         // progress.
         if pending.is_final_write
-            && let Err(ClientError::Shard(RequestError::CommittedBelowQuorum { .. })) = answer
+            && let Reply::Failed(RequestError::CommittedBelowQuorum { .. }) = answer
         {
             app.final_write = Ok(());
         }
@@ -419,27 +418,23 @@ impl World {
 /// Builds a request for an application's shard.
 pub(super) fn request(
     plan: &AppPlan,
-    statements: &[Statement],
-    kind: RequestKind,
+    op: Op,
+    transaction: Transaction,
     timeout: Duration,
 ) -> Request {
     Request {
         database: format!("db{}", plan.database),
         shard: (plan.shard != "main").then(|| plan.shard.to_owned()),
-        transaction: Transaction::new(statements.to_vec()),
-        kind,
+        op,
+        transaction,
         timeout,
     }
 }
 
 /// The consistency level that the position-based check should expect of a read.
-fn consistency(read_level: ReadConsistency, linearizable: bool) -> Consistency {
+fn consistency(read_level: Consistency, linearizable: bool) -> Consistency {
     match read_level {
-        ReadConsistency::Linearizable => Consistency::Linearizable,
-        ReadConsistency::Session | ReadConsistency::Since(_) if linearizable => {
-            Consistency::Linearizable
-        }
-        ReadConsistency::Session | ReadConsistency::Since(_) => Consistency::AsConfigured,
-        ReadConsistency::Local => Consistency::Local,
+        Consistency::AsConfigured if linearizable => Consistency::Linearizable,
+        other => other,
     }
 }

@@ -1,4 +1,4 @@
-//! Bank transfers in interactive transactions through a failover client.
+//! Bank transfers in interactive transactions on a connection through a failover client.
 //!
 //! A transfer reads two accounts, writes the new balances, inserts a unique key, and then commits
 //! or rolls back. A lack of isolation would change the total balance. The key shows whether the
@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::Index;
-use quorate_core::client::{ClientError, ClientResult, Input, RequestKind, TicketId};
-use quorate_core::sql::{RequestError, Statement, TransactionId};
+use quorate_core::client::{Input, TicketId};
+use quorate_core::connection::{Connection, ConnectionError};
+use quorate_core::sql::{Op, Reply, RequestError, Response, Rows, Transaction, TransactionId};
 
 use super::World;
 use super::app::{AppRequest, OPERATION_ID_BIT, request};
@@ -19,6 +20,7 @@ use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::trace::trace_event;
 use crate::view::{Lane, RequestRef, TraceEvent};
+use crate::world::call::{self, Call, CallState};
 use crate::world::workload::{append, draw_transfer, read_balances, write_balances};
 
 /// The step of a transfer that was requested last.
@@ -28,14 +30,16 @@ enum Stage {
     Read,
     Write,
     AddKey,
-    /// The commit or rollback.
-    End,
+    Commit,
+    Rollback,
 }
 
 /// The state of an application's transfer.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     stage: Stage,
+    /// The statements of that step.
+    call: Call,
     pub(super) transaction: Option<TransactionId>,
     accounts: [i64; 2],
     amount: i64,
@@ -50,32 +54,53 @@ impl World {
     pub(super) fn begin_app_transfer(&mut self, app_index: usize) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let (accounts, amount) = draw_transfer(&mut failover.rng);
+        let (key, is_deferred) = (failover.unique(), failover.rng.one_in(3));
         let transfer = Transfer {
             stage: Stage::Begin,
+            call: Call::new(Connection::default(), call::begin(is_deferred), key),
             transaction: None,
             accounts,
             amount,
-            key: failover.unique(),
+            key,
             key_inserted: false,
             begun: BTreeMap::new(),
         };
-        self.send_transfer_step(
-            app_index,
-            transfer,
-            RequestKind::Begin,
-            Operation::Step,
-            Vec::new(),
-        )
+        self.continue_app_transfer(app_index, transfer)
     }
 
-    fn send_transfer_step(
+    /// Sends the next request of a transfer, if it has not ended.
+    fn continue_app_transfer(&mut self, app_index: usize, transfer: Transfer) -> CheckResult {
+        match transfer.call.state() {
+            CallState::Sends(kind, statements) => {
+                self.send_transfer_request(app_index, transfer, kind, statements)
+            }
+            CallState::Done(connection, result) => {
+                self.on_transfer_result(app_index, transfer, *connection, &result)
+            }
+        }
+    }
+
+    fn send_transfer_request(
         &mut self,
         app_index: usize,
         transfer: Transfer,
-        kind: RequestKind,
-        op: Operation,
-        statements: Vec<Statement>,
+        kind: Op,
+        statements: Transaction,
     ) -> CheckResult {
+        let key = transfer.key_inserted.then_some(transfer.key);
+        let op = match kind {
+            Op::Begin(..) | Op::Step(..) => Operation::Step,
+            Op::Commit(..) => Operation::Finish { key, late: false },
+            // A connection also rolls back after a commit whose outcome is unknown.
+            Op::Rollback(_) => Operation::Abandon(key.filter(|_| transfer.stage != Stage::Commit)),
+            _ => {
+                let detail = format!("{transfer:?} sends {kind:?}");
+                return Err(Violation::new("autocommit-in-transaction", detail));
+            }
+        };
+        if let Some(id) = kind.transaction() {
+            self.aim_fault_at_transaction(app_index, id.shard);
+        }
         let before = self.checks.all_shard_progress();
         let now = self.now;
         let Some(failover) = &mut self.failover else { return Ok(()) };
@@ -84,11 +109,11 @@ impl World {
         let timeout_ms = failover.rng.pick(&failover.apps[app_index].plan.timeouts_ms);
         let timeout = Duration::from_millis(timeout_ms);
         let app = &mut failover.apps[app_index];
-        let request = request(&app.plan, &statements, kind, timeout);
+        let request = request(&app.plan, kind.clone(), statements.clone(), timeout);
         let pending = AppRequest {
             operation,
             counter: None,
-            statements,
+            statements: statements.into_statements(),
             op,
             deadline: app.clock.local(now) + timeout,
             before,
@@ -111,70 +136,74 @@ impl World {
         self.deliver_to_client(app_index, Input::Request(ticket, request))
     }
 
-    /// Handles the response to an intermediate step of a transfer and sends the next step. Returns
-    /// false if the request was not such a step.
+    /// Continues the transfer that a request is part of, if any.
     pub(super) fn on_transfer_response(
         &mut self,
         app_index: usize,
-        pending: &AppRequest,
-        answer: &ClientResult,
-    ) -> Result<bool, Violation> {
-        let Some(transfer) = pending.transfer.as_deref().filter(|_| pending.op == Operation::Step)
-        else {
-            return Ok(false);
-        };
-        let mut transfer = transfer.clone();
-        let balances: Vec<i64> = match answer {
-            Ok(result) => result.rows.iter().filter_map(first_integer).collect(),
-            Err(ClientError::Shard(RequestError::Sql(_))) if transfer.stage == Stage::AddKey => {
-                Vec::new()
-            }
-            Err(error) => {
-                if let ClientError::Shard(RequestError::TransactionLost { .. }) = error {
-                    self.counts.add(Count::ClientTransactionsLost);
-                }
-                return self.abandon_app_transfer(app_index, &transfer, error).map(|()| true);
-            }
-        };
-        let Some(failover) = &mut self.failover else { return Ok(true) };
-        let next: (fn(TransactionId) -> RequestKind, _, _) = match transfer.stage {
-            Stage::Begin => {
-                transfer.transaction = answer.as_ref().ok().and_then(|result| result.transaction);
-                transfer.stage = Stage::Read;
+        pending: AppRequest,
+        response: &Response,
+    ) -> CheckResult {
+        let Some(mut transfer) = pending.transfer else { return Ok(()) };
+        match response.reply {
+            Reply::Began { transaction, .. } => {
+                transfer.transaction = Some(transaction);
                 transfer.begun = self.checks.all_shard_progress();
-                (RequestKind::Step, Operation::Step, read_balances(transfer.accounts))
             }
-            Stage::Read if balances.len() == transfer.accounts.len() => {
-                transfer.stage = Stage::Write;
-                let statements = write_balances(transfer.accounts, &balances, transfer.amount);
-                (RequestKind::Step, Operation::Step, statements)
+            Reply::Failed(RequestError::TransactionLost { .. }) => {
+                self.counts.add(Count::ClientTransactionsLost);
+            }
+            _ => {}
+        }
+        transfer.call.responses.push(response.clone());
+        self.continue_app_transfer(app_index, *transfer)
+    }
+
+    /// Handles the result of a step, and starts the next one.
+    fn on_transfer_result(
+        &mut self,
+        app_index: usize,
+        mut transfer: Transfer,
+        connection: Connection,
+        result: &Result<Vec<Rows>, ConnectionError>,
+    ) -> CheckResult {
+        ensure(*result != Err(ConnectionError::Outdated), "step-count-mismatch", || {
+            format!("client {app_index} has seen every response, but is outdated: {transfer:?}")
+        })?;
+        let Some(failover) = &mut self.failover else { return Ok(()) };
+        let balances: Vec<i64> = result.iter().flatten().filter_map(first_integer).collect();
+        let (stage, statements) = match (transfer.stage, result) {
+            (Stage::Begin, Ok(_)) => (Stage::Read, read_balances(transfer.accounts)),
+            (Stage::Read, Ok(_)) if balances.len() == transfer.accounts.len() => {
+                (Stage::Write, write_balances(transfer.accounts, &balances, transfer.amount))
             }
             // One of the accounts does not exist.
-            Stage::Read => {
-                transfer.stage = Stage::End;
-                (RequestKind::Abandon, Operation::Abandon(None), Vec::new())
+            (Stage::Read, Ok(_)) => (Stage::Rollback, call::end(false)),
+            (Stage::Write, Ok(_)) => (Stage::AddKey, append(transfer.key).1),
+            // The insertion fails if the table for keys does not exist.
+            (Stage::AddKey, Ok(_) | Err(ConnectionError::Request(RequestError::Sql(_))))
+                if connection.in_transaction() =>
+            {
+                transfer.key_inserted = result.is_ok();
+                let commits = !failover.rng.one_in(6);
+                (if commits { Stage::Commit } else { Stage::Rollback }, call::end(commits))
             }
-            Stage::Write => {
-                transfer.stage = Stage::AddKey;
-                (RequestKind::Step, Operation::Step, append(transfer.key).1)
+            (Stage::Begin, Err(error))
+            | (Stage::Commit, Err(error @ ConnectionError::LostAtCommit(_))) => {
+                return self.record_failed_transfer(app_index, &transfer, error);
             }
-            Stage::AddKey | Stage::End => {
-                // The insertion fails if the table for keys does not exist.
-                transfer.key_inserted = answer.is_ok();
-                transfer.stage = Stage::End;
-                let key = transfer.key_inserted.then_some(transfer.key);
-                if failover.rng.one_in(6) {
-                    (RequestKind::Abandon, Operation::Abandon(key), Vec::new())
-                } else {
-                    (RequestKind::Finish, Operation::Finish { key, late: false }, Vec::new())
+            (Stage::Commit | Stage::Rollback, _) | (Stage::AddKey, Ok(_)) => return Ok(()),
+            (Stage::Read | Stage::Write | Stage::AddKey, Err(error)) => {
+                let vanishes = failover.rng.one_in(2);
+                call::check_failed_connection(&connection)?;
+                self.record_failed_transfer(app_index, &transfer, error)?;
+                if vanishes {
+                    return Ok(());
                 }
+                (Stage::Rollback, call::end(false))
             }
         };
-        let (Some(id), (kind, op, statements)) = (transfer.transaction, next) else {
-            return Ok(true);
-        };
-        self.aim_fault_at_transaction(app_index, id.shard);
-        self.send_transfer_step(app_index, transfer, kind(id), op, statements).map(|()| true)
+        (transfer.stage, transfer.call) = (stage, Call::new(connection, statements, transfer.key));
+        self.continue_app_transfer(app_index, transfer)
     }
 
     /// Checks a transfer that committed at index `at` of `shard`.
@@ -197,16 +226,16 @@ impl World {
         })
     }
 
-    /// Drops a transfer after an error. It was never committed, so its key must stay absent.
-    fn abandon_app_transfer(
+    /// Records that a transfer will never be committed, so its key must stay absent.
+    fn record_failed_transfer(
         &mut self,
         app_index: usize,
         transfer: &Transfer,
-        error: &ClientError,
+        error: &ConnectionError,
     ) -> CheckResult {
         if let Some(failover) = &mut self.failover {
             failover.rejected_keys.insert(transfer.key);
-            if let ClientError::Shard(RequestError::Sql(sql)) = error {
+            if let ConnectionError::Request(RequestError::Sql(sql)) = error {
                 failover.apps[app_index].lacks_table |= sql.message.starts_with("no such table");
             }
         }

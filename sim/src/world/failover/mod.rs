@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::client::{
     Client, ClientConfig, ConnectionId, Event, Input, Output, TicketId, ToClient, ToServer,
 };
-use quorate_core::sql::{Op, SessionId, ShardId};
+use quorate_core::sql::{Op, Request, SessionId, ShardId};
 use quorate_core::{ClusterId, LogId};
 
 use connections::Connection;
@@ -300,9 +300,7 @@ impl World {
         let app = &mut failover.apps[app_index];
         let local = app.clock.local(self.now);
         let Some(client) = app.client.as_mut() else { return Ok(()) };
-        if let Input::Received(_, quorate_core::client::ToClient::Pong(number)) = input
-            && quorate_core::client::ToClient::progress_of(number).is_some()
-        {
+        if let Input::Received(_, ToClient::Progress(_)) = input {
             // The client adds its own failover time to the server's grace period.
             let until = local + quorate_core::shard::PROGRESS_GRACE * 2;
             app.pending
@@ -399,8 +397,8 @@ impl World {
                 trace_client!(self, app_index, "closes connection {}", id.0);
                 self.client_close(app_index, id);
             }
-            Output::Completed(ticket, answer) => {
-                self.on_app_response(app_index, ticket, &answer)?
+            Output::Completed(ticket, response) => {
+                self.on_app_response(app_index, ticket, &response)?
             }
             Output::Event(Event::ServerChanged(node)) => {
                 trace_client!(self, app_index, "uses {node:?}");
@@ -446,20 +444,19 @@ impl World {
         id: ConnectionId,
         message: &ToServer,
     ) -> CheckResult {
-        let ToServer::Sql { id: number, kind, transaction, .. } = message else { return Ok(()) };
+        let ToServer::Sql { id: number, request: Request { op, transaction, .. } } = message else {
+            return Ok(());
+        };
         trace_client!(
             self,
             app_index,
-            "sends {number} on connection {}: {kind:?} {transaction:?}",
+            "sends {number} on connection {}: {op:?} {transaction:?}",
             id.0
         );
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let app = &mut failover.apps[app_index];
-        let key = match kind {
-            // A replay asks whether its session exists. This is not recorded, so the checks fail if
-            // it is ever executed.
-            Op::Finish(txn, _) if txn.number == 0 => return Ok(()),
-            Op::IdempotentWrite(key) | Op::Finish(_, Some(key)) => key,
+        let key = match op {
+            Op::IdempotentWrite(key) | Op::Commit(_, _, Some(key)) => key,
             Op::OpenSession => {
                 if std::mem::replace(&mut app.had_session, true) {
                     self.counts.add(Count::ClientSessionsReopened);
@@ -469,11 +466,11 @@ impl World {
             _ => return Ok(()),
         };
         let current = |id| Some(app.client.as_ref()?.current_transaction(id));
-        let request = app.pending.values().find(|request| match (kind, &request.transfer) {
-            (Op::Finish(txn, _), Some(transfer)) => {
+        let request = app.pending.values().find(|request| match (op, &request.transfer) {
+            (Op::Commit(txn, ..), Some(transfer)) => {
                 transfer.transaction.and_then(current) == Some(*txn)
             }
-            (Op::Finish(..), None) | (_, Some(_)) => false,
+            (Op::Commit(..), None) | (_, Some(_)) => false,
             (_, None) => request.statements == transaction.statements(),
         });
         let Some(request) = request else {

@@ -7,8 +7,7 @@ use quorate_core::client::{
     AccessLevel, ConnectionId, Input as ClientInput, Layout, Service, ServiceAction, ToClient,
     ToServer, greeting,
 };
-use quorate_core::configuration::MAIN;
-use quorate_core::sql::{Consistency, Op, Reply, RequestError, ShardId, Request};
+use quorate_core::sql::{Op, Reply, RequestError, Response, ShardId};
 use quorate_core::transfer::CopyReport;
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
@@ -19,9 +18,9 @@ use crate::plan::UNLIMITED_SESSION_TTL;
 use crate::trace::{trace_client, trace_host};
 use crate::view::MessageId;
 use crate::world::clients::AckKind;
+use crate::world::fresh_reads::FreshRead;
 use crate::world::outputs::DeferredCheck;
-use crate::world::read_watermark::WatermarkRequest;
-use crate::world::{FailoverClients, ProcessId, World};
+use crate::world::{ProcessId, World};
 
 /// Command ids from this value on belong to failover clients.
 const FIRST_COMMAND_ID: u64 = 1 << 62;
@@ -53,18 +52,9 @@ pub(super) struct ServerRequest {
     process: ProcessId,
     connection: u64,
     id: u64,
-    kind: Op,
-    /// The context for the read watermark check, if the node knows the shard.
-    watermark: Option<WatermarkRequest>,
-}
-
-impl FailoverClients {
-    /// The pending requests, in the form that the read watermark check takes.
-    pub(in crate::world) fn pending_watermark_requests(
-        &self,
-    ) -> impl Iterator<Item = WatermarkRequest> {
-        self.pending.values().filter_map(|request| request.watermark)
-    }
+    op: Op,
+    /// What it must see, if it is a default read.
+    fresh: Option<FreshRead>,
 }
 
 impl World {
@@ -158,10 +148,9 @@ impl World {
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 let command = FIRST_COMMAND_ID + failover.next();
                 let process = ProcessId { host, boot: self.hosts[host].boot };
-                let kind = request.kind;
-                let watermark = self.watermark_request(process, &request);
+                let (op, fresh) = (request.op.clone(), self.fresh_read(host, &request));
                 let Some(failover) = &mut self.failover else { return Ok(()) };
-                let pending = ServerRequest { process, connection: conn, id, kind, watermark };
+                let pending = ServerRequest { process, connection: conn, id, op, fresh };
                 failover.pending.insert(command, pending);
                 ensure(failover.pending.len() <= PENDING_MAX, "queue-unbounded", || {
                     format!("{} client requests are pending at the nodes", failover.pending.len())
@@ -171,7 +160,8 @@ impl World {
                     self,
                     host,
                     Requests,
-                    "host {host} receives request {command} on connection {conn}: {kind:?}"
+                    "host {host} receives request {command} on connection {conn}: {:?}",
+                    request.op
                 );
                 let input = Input::Sql { id: CommandId(command), request };
                 return self.deliver(host, input, false);
@@ -184,21 +174,6 @@ impl World {
         Ok(())
     }
 
-    /// Captures the context for the read watermark check of a request.
-    fn watermark_request(
-        &self,
-        process: ProcessId,
-        request: &Request,
-    ) -> Option<WatermarkRequest> {
-        let config = self.node(process.host)?.configuration()?;
-        let shard = config.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
-        let shard_key = (config.cluster, shard?.shard.log);
-        let watermark = self.clients.watermarks.get(process, shard_key.0, shard_key.1);
-        let as_configured = request.kind == Op::Read(Consistency::AsConfigured);
-        let (at, timeout) = (self.now, request.timeout);
-        Some(WatermarkRequest { process, shard: shard_key, at, timeout, watermark, as_configured })
-    }
-
     /// Passes a node's progress report on to the failover client.
     pub(in crate::world) fn on_failover_progress(&mut self, host: usize, command: CommandId) {
         let pending = self.failover.as_ref().and_then(|failover| failover.pending.get(&command.0));
@@ -206,7 +181,7 @@ impl World {
             return;
         };
         if self.host_connections(host).is_some_and(|state| state.services.contains_key(&conn)) {
-            self.send_to_client(conn, ToClient::progress(id));
+            self.send_to_client(conn, ToClient::Progress(id));
         }
     }
 
@@ -215,9 +190,9 @@ impl World {
         &mut self,
         host: usize,
         id: CommandId,
-        reply: Reply,
-        shard: Option<ShardId>,
+        response: Response,
     ) -> CheckResult {
+        let (reply, shard) = (&response.reply, response.shard);
         trace_host!(
             self,
             host,
@@ -234,14 +209,13 @@ impl World {
             );
             return Err(Violation::new("unexpected-reply", detail));
         };
-        self.count_reply(&reply);
-        if let Some(watermark) = pending.watermark {
-            self.track_watermark(watermark, &reply);
-        }
-        self.queue_reply_checks(host, &pending, &reply, shard);
+        self.count_reply(reply);
+        self.expect_fresh(pending.fresh, reply);
+        self.clients.transactions.check_step_runs_once(&pending.op, reply)?;
+        self.queue_reply_checks(host, &pending, reply, shard);
         let Some(state) = self.host_connections(host) else { return Ok(()) };
         let service = state.services.get_mut(&pending.connection);
-        if let Some(answer) = service.and_then(|service| service.on_reply(pending.id, reply, shard))
+        if let Some(answer) = service.and_then(|service| service.on_response(pending.id, response))
         {
             self.send_to_client(pending.connection, answer);
         }
@@ -257,7 +231,7 @@ impl World {
         shard: Option<ShardId>,
     ) {
         let Some(shard) = shard else { return };
-        let ack_kind = AckKind::of(pending.kind);
+        let ack_kind = AckKind::of(&pending.op);
         self.defer(DeferredCheck::WriteQuorum(shard.log, ack_kind, reply.clone()));
         let shard_key = (shard.cluster, shard.log);
         if let Reply::Session { .. } = reply {
@@ -266,7 +240,7 @@ impl World {
             let opened = RequestRecord { cluster, log, operation: Operation::OpenSession, before };
             self.defer(DeferredCheck::ClientReply(Box::new(opened), reply.clone()));
         }
-        let Some(idempotency) = pending.kind.idempotency_key() else { return };
+        let Some(idempotency) = pending.op.idempotency_key() else { return };
         let request_key = (idempotency.session.key(), idempotency.sequence);
         if reply.is_final() && (idempotency.cluster, idempotency.log) == shard_key {
             self.defer(DeferredCheck::SessionReply(shard_key, request_key, reply.clone()));
@@ -382,7 +356,7 @@ impl World {
         trace_client!(self, app_index, "receives on connection {}: {message:?}", id.0);
         let Some(failover) = &mut self.failover else { return Ok(()) };
         failover.replying_shard = match &message {
-            ToClient::Reply { shard, .. } => *shard,
+            ToClient::Reply { response, .. } => response.shard,
             _ => None,
         };
         if let (ToClient::Layout(layout), Some(client)) =

@@ -42,8 +42,6 @@ pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     })
 }
 
-}
-
 /// An error that fails the calling statement with `message`.
 fn function_error(message: impl Into<String>) -> rusqlite::Error {
     rusqlite::Error::UserFunctionError(message.into().into())

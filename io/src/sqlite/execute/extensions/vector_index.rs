@@ -10,8 +10,8 @@ use rusqlite::{Connection, Error, OptionalExtension as _, Result};
 
 use super::{function_error, vector};
 use crate::sqlite::ffi::query_table::{Query, QueryTable};
-use crate::sqlite::lexer::{Token, lexemes};
 use crate::sqlite::replicate::tables::quoted;
+use quorate_core::sql::lexer::{Token, lexemes};
 
 /// The function that marks an index as a vector index.
 pub(super) const MARKER: &str = "libsql_vector_idx";

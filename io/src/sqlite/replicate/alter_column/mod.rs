@@ -21,7 +21,7 @@ use crate::sqlite::execute::authorizer::is_reserved;
 use crate::sqlite::execute::executor::Executor;
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{self, ConnectionRole};
-use crate::sqlite::lexer::Tokens;
+use quorate_core::sql::lexer::Tokens;
 pub(crate) use syntax::AlterColumn;
 
 /// The indexes that implement a table's `PRIMARY KEY` and `UNIQUE` constraints, as comparable text.
@@ -240,7 +240,7 @@ impl Executor {
             if result.is_err() {
                 self.conn.execute_batch(RELOAD)?;
             }
-            configure(&self.conn, true, self.foreign_keys)
+            configure(&self.conn, true, self.enforces_foreign_keys())
         };
         self.watch.suspended(|| memory::unlimited(restore)).map_err(fault)?;
         result

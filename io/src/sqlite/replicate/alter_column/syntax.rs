@@ -2,9 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_core::sql::Statement;
-
-use crate::sqlite::lexer::{Lexeme, Token, lexemes};
+use quorate_core::sql::lexer::{Lexeme, Token, lexemes};
 
 /// `ALTER TABLE [schema.]table ALTER [COLUMN] column TO definition`.
 #[derive(PartialEq, Eq, Debug)]
@@ -21,7 +19,9 @@ pub(crate) struct AlterColumn<'s> {
 impl<'s> AlterColumn<'s> {
     /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
     pub(crate) fn parse(sql: &'s str) -> Option<Self> {
-        if !Statement::first_word(sql).eq_ignore_ascii_case("alter") || sql.contains('\0') {
+        if !quorate_core::sql::lexer::first_word(sql).eq_ignore_ascii_case("alter")
+            || sql.contains('\0')
+        {
             return None;
         }
         let words = lexemes(sql);

@@ -12,16 +12,14 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
-use quorate_core::spool::{Cell, MalformedCell, SpoolId, SpooledRows};
-use quorate_core::sql::{Consistency, Op, Reply, Request, Transaction, Value};
+use quorate_core::spool::{Cell, MalformedCell};
+use quorate_core::sql::{Reply, Request, SpoolId, SpooledRows, Transaction, Value};
 use quorate_io::client::spool::{IncompleteResult, RowAssembler, SpoolLease, SpoolReader};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::backend::{Backend, BackendError};
+use super::Backend;
 
-/// The most bytes of rows in the reply to one request. Larger results are spooled.
-pub(crate) const INLINE_BYTES: usize = 4 * 1024 * 1024;
 /// A chunk ends with the first row that reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// A chunk that reaches this size ends in the middle of its row.
@@ -77,10 +75,9 @@ impl HeldResults {
         &mut self,
         backend: &Backend,
         (database, shard): (&str, Option<&str>),
-        reply: &Result<Reply, BackendError>,
+        reply: &Reply,
     ) {
-        let Ok(Reply::Done { rows, .. } | Reply::Stepped { rows, .. }) = reply else { return };
-        for SpooledRows { id, .. } in rows.iter().filter_map(SpooledRows::of) {
+        for id in reply.rows().iter().filter_map(|rows| Some(rows.spooled.as_ref()?.id)) {
             self.0.entry(id).or_insert_with(|| lease(backend, database, shard, id));
         }
     }
@@ -132,21 +129,11 @@ impl HeldResults {
 fn lease(backend: &Backend, database: &str, shard: Option<&str>, id: SpoolId) -> SpoolLease {
     let (backend, database, shard) =
         (backend.clone(), database.to_owned(), shard.map(String::from));
-    SpoolLease::new(id, move |marker| {
-        let request = Request {
-            database: database.clone(),
-            shard: shard.clone(),
-            transaction: Transaction::new(vec![marker]),
-            kind: Op::Read(Consistency::Local),
-            timeout: PAGE_TIMEOUT,
-        };
-        let backend = backend.clone();
+    SpoolLease::new(id, move |op| {
+        let (backend, database, shard) = (backend.clone(), database.clone(), shard.clone());
+        let transaction = Transaction::default();
         async move {
-            match backend.sql(request).await.result {
-                Ok(Reply::Done { rows, .. }) => Ok(rows),
-                Ok(_) => Err("unexpected reply from the server that holds it".to_owned()),
-                Err(error) => Err(backend.describe_error(&error)),
-            }
+            backend.sql(Request { database, shard, op, transaction, timeout: PAGE_TIMEOUT }).await
         }
     })
 }
