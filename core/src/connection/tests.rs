@@ -226,13 +226,14 @@ fn step_with_an_unknown_outcome_is_never_committed() {
     it.fails("COMMIT", ConnectionError::LostAtCommit(loss), &[Op::Rollback(ID)]);
 }
 
+/// Even without writes: the connection may be an outdated copy of one that has written.
 #[test]
-fn commit_has_an_unknown_outcome_only_after_a_write() {
+fn commit_with_an_unknown_outcome_is_reported_as_such() {
     for sql in [SELECT, INSERT] {
         let mut it = Fixture::after(&["BEGIN", sql]);
         let (result, ops) = it.respond(RequestError::OutcomeUnknown).run("COMMIT");
-        assert_eq!(result == Err(RequestError::OutcomeUnknown.into()), sql == INSERT);
-        assert!(result.is_err() && it.connection.is_autocommit());
+        assert_eq!(result, Err(RequestError::OutcomeUnknown.into()));
+        assert!(it.connection.is_autocommit());
         assert_eq!(ops, [Op::Commit(ID, 1, None), Op::Rollback(ID)]);
     }
 }

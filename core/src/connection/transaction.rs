@@ -47,8 +47,6 @@ pub(super) enum TransactionState {
 pub(super) struct OpenTransaction {
     id: TransactionId,
     steps: StepCount,
-    /// Whether any statement other than a query has been sent.
-    may_have_written: bool,
     /// Whether `COMMIT` would fail because of a deferred foreign key.
     pub(super) violates_foreign_key: bool,
 }
@@ -168,7 +166,6 @@ impl Connection {
             Reply::Began { transaction: id, .. } => TransactionState::Open(OpenTransaction {
                 id,
                 steps: 0,
-                may_have_written: false,
                 violates_foreign_key: false,
             }),
             // A reader needs only a snapshot.
@@ -204,8 +201,6 @@ impl Connection {
         let TransactionState::Open(open) = &mut self.transaction else {
             return Err(ConnectionError::Lost(Loss::aborted("it is not open at the owner")));
         };
-        open.may_have_written |=
-            request.statements().iter().any(|it| it.kind() != StatementKind::Query);
         let (id, steps) = (open.id, open.steps);
         let reply = self.send(transport, Op::Step(id, steps), request).await;
         if let TransactionState::Open(open) = &mut self.transaction {
@@ -303,10 +298,6 @@ impl Connection {
             }
             Err(RequestError::OutOfOrder | RequestError::AlreadyDone { .. }) => {
                 return Err(ConnectionError::Outdated);
-            }
-            Err(RequestError::OutcomeUnknown) if !open.may_have_written => {
-                let loss = Loss::aborted("the shard's owner has changed or is not responding");
-                return Err(ConnectionError::LostAtCommit(loss));
             }
             Err(error) => return Err(error.into()),
         };

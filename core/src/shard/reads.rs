@@ -136,7 +136,7 @@ impl Shard {
         } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_))
             || faults::active(Fault::OwnerPositionIgnored)
         {
-            self.wait_for_required(read);
+            self.wait_for_required(Index::ZERO, read);
         } else {
             let (wait, until) = match self.acknowledged_index() {
                 Some(index) => (FreshWait::Applied(index), self.now + WAIT_MAX),
@@ -151,11 +151,11 @@ impl Shard {
         }
     }
 
-    /// Queues a read until the copy has what its token requires, and what this node has
+    /// Queues a read until the copy has `index`, what its token requires, and what this node has
     /// acknowledged.
-    fn wait_for_required(&mut self, read: Read) {
+    fn wait_for_required(&mut self, index: Index, read: Read) {
         let token = read.consistency.at_least().map_or(Index::ZERO, |at| at.index);
-        self.wait_for(token.max(self.apply_state.last_acknowledged), read);
+        self.wait_for(index.max(token).max(self.apply_state.last_acknowledged), read);
     }
 
     /// If this replica leads, an index that covers every write acknowledged so far.
@@ -199,10 +199,14 @@ impl Shard {
             if let FreshWait::Answer(_) = fresh.wait {
                 fresh.wait = self.acknowledged_index().map_or(fresh.wait, FreshWait::Applied);
             }
-            let is_fresh = matches!(fresh.wait, FreshWait::Applied(index) if index <= self.apply_state.applied);
-            if is_fresh || now >= fresh.until {
-                sometimes!(!is_fresh, ReadWithoutOwner);
-                self.wait_for_required(fresh.read);
+            let reached = match fresh.wait {
+                FreshWait::Applied(index) if index <= self.apply_state.applied => Some(index),
+                _ => None,
+            };
+            if reached.is_some() || now >= fresh.until {
+                sometimes!(reached.is_none(), ReadWithoutOwner);
+                // The copy may be reopened at an earlier position before the read runs.
+                self.wait_for_required(reached.unwrap_or(Index::ZERO), fresh.read);
             } else {
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
                 self.reads.fresh.push(fresh);

@@ -119,7 +119,7 @@ fn detects_copy_with_wrong_session_records() {
     let outcome = Ok(rows());
     sessions.apply_records(at(5), &execution(1, 0, &outcome)).expect("once");
     sessions.apply_records(at(6), &execution(2, 1, &outcome)).expect("once");
-    let answer: Bytes = postcard::to_allocvec(&outcome).expect("encodes").into();
+    let answer: Bytes = postcard::to_allocvec(&Outcome::from(outcome)).expect("encodes").into();
     let session = |sequences: &[u64], last_used, acknowledged| Session {
         term: Term(2),
         time_to_live: 1_000,

@@ -30,7 +30,7 @@ pub(super) enum CallState {
     /// It waits for the response to this request.
     Sends(Op, Transaction),
     /// It has ended, and left the connection in this state.
-    Done(Box<Connection>, Result<Vec<Rows>, ConnectionError>),
+    Done(Connection, Result<Vec<Rows>, ConnectionError>),
 }
 
 /// Answers requests with the recorded responses, and keeps the first one without a response.
@@ -73,7 +73,7 @@ impl Call {
         };
         let poll = pin!(run).poll(&mut Context::from_waker(Waker::noop()));
         match (poll, transport.unanswered) {
-            (Poll::Ready(result), _) => CallState::Done(Box::new(connection), result),
+            (Poll::Ready(result), _) => CallState::Done(connection, result),
             (Poll::Pending, Some((op, transaction))) => CallState::Sends(op, transaction),
             (Poll::Pending, None) => unreachable!("a connection awaits only its transport"),
         }

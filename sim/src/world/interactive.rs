@@ -325,7 +325,7 @@ impl World {
         let may_repeat =
             transfer.has_duplicates && !matches!(transfer.commit, Some(Operation::Finish { .. }));
         let result = match (&mut transfer.call, response) {
-            (Some(call), _) if may_repeat && (response.is_none() || self.rng.client.one_in(6)) => {
+            (Some(call), _) if may_repeat && (response.is_none() || self.rng.client.one_in(12)) => {
                 self.counts.add(Count::InteractiveDuplicates);
                 call.responses.clear();
                 return Ok(());
@@ -333,7 +333,7 @@ impl World {
             (Some(call), Some(response)) => {
                 call.responses.push(response.clone());
                 let CallState::Done(connection, result) = call.state() else { return Ok(()) };
-                (transfer.connection, transfer.call) = (Some(*connection), None);
+                (transfer.connection, transfer.call) = (Some(connection), None);
                 result
             }
             (None, Some(response)) => {

@@ -41,7 +41,7 @@ const FAULTS: &[&str] = &[
     "sessions-lost-in-delta",
     "session-of-another-cluster",
     "retry-with-a-new-sequence",
-    "read-watermark-ignored",
+    "owner-position-ignored",
     "interactive-survives-term",
     "interactive-without-a-limit",
     "older-layout-accepted",

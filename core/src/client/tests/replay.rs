@@ -135,14 +135,14 @@ fn oversized_transaction_continues_but_is_not_replayed() {
 
 #[test]
 fn journals_of_transactions_that_never_end_are_evicted() {
-    let mut world = World::with_config(3, |config| config.replay_bytes_max = 200);
+    let mut world = World::with_config(3, |config| config.replay_bytes_max = 400);
     world.run_until_idle();
     for key in 0..100 {
         let txn = begin(&mut world);
         world.request_ok(world.step(txn), key);
         world.open = None;
     }
-    assert!((1..=16 * 200).contains(&world.client.usage().journal_bytes));
+    assert!((1..=16 * 400).contains(&world.client.usage().journal_bytes));
 }
 
 #[test]

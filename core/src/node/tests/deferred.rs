@@ -152,10 +152,14 @@ fn transaction_that_is_immediate_or_has_written_is_not_demoted() {
 #[test]
 fn demoted_transaction_ends_with_its_owner() {
     let (mut world, _, owner, at) = cluster();
+    let key = open_session(&mut world, at);
     let txn = begin(&mut world, at, true);
     assert_reads(&mut world, at, txn, (1, 1));
     assert_done(&write(&mut world, at, set(2, 7)));
     world.kill(owner);
     world.run(SECOND * 3);
-    assert_lost(&world.commit(at, txn, None), "changed");
+    assert_lost(&world.run_step(at, txn, select_all()), "changed");
+    assert_lost(&world.commit(at, txn, Some(key)), "changed");
+    // Without a key, the entry of the other write might be that of an earlier attempt.
+    assert_eq!(world.commit(at, txn, None), Reply::Failed(RequestError::OutcomeUnknown));
 }

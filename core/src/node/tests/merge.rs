@@ -302,7 +302,10 @@ fn dissolved_cluster_confirms_again_if_its_response_was_lost() {
     }
     world.run(SECOND * 2);
     world.heal();
+    // The coordinators must be connected by the time of the offer.
+    world.cut(survivors[0], dissolving[1]);
     world.wait(SECOND * 5, |w| !w.config(survivors[0]).absorbed.is_empty());
+    world.heal();
     // The dissolving coordinator's packets are dropped, so it lingers for its follower.
     let others = [survivors[0], survivors[1], dissolving[1]];
     others.into_iter().for_each(|other| world.block(dissolving[0], other));

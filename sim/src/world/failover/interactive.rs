@@ -75,7 +75,7 @@ impl World {
                 self.send_transfer_request(app_index, transfer, kind, statements)
             }
             CallState::Done(connection, result) => {
-                self.on_transfer_result(app_index, transfer, *connection, &result)
+                self.on_transfer_result(app_index, transfer, connection, &result)
             }
         }
     }
@@ -152,6 +152,10 @@ impl World {
             Reply::Failed(RequestError::TransactionLost { .. }) => {
                 self.counts.add(Count::ClientTransactionsLost);
             }
+            Reply::Failed(RequestError::OutOfOrder) => {
+                let detail = format!("client {app_index} has seen every response: {transfer:?}");
+                return Err(Violation::new("step-count-mismatch", detail));
+            }
             _ => {}
         }
         transfer.call.responses.push(response.clone());
@@ -166,9 +170,6 @@ impl World {
         connection: Connection,
         result: &Result<Vec<Rows>, ConnectionError>,
     ) -> CheckResult {
-        ensure(*result != Err(ConnectionError::Outdated), "step-count-mismatch", || {
-            format!("client {app_index} has seen every response, but is outdated: {transfer:?}")
-        })?;
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let balances: Vec<i64> = result.iter().flatten().filter_map(first_integer).collect();
         let (stage, statements) = match (transfer.stage, result) {
