@@ -20,7 +20,6 @@ mod counts;
 mod disk;
 mod hash;
 mod liveness;
-mod message_bench;
 mod network;
 pub mod outcome;
 pub mod plan;

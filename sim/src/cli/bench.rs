@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use clap::Args;
 
-use super::madsim_comparison;
 use crate::plan::Plan;
 use crate::{Options, run_plan};
 
@@ -24,30 +23,13 @@ pub(super) struct Bench {
     /// Mean interval between a client's requests, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 100, requires = "databases")]
     every: u64,
-    /// Number of runs. The best is reported (default: 3), or with --beside-madsim the median of
-    /// each simulator (default: 9).
+    /// Number of runs. The best is reported (default: 3).
     #[arg(long)]
     runs: Option<u32>,
-    /// Compare with madsim on a message-passing workload that has no Quorate nodes.
-    #[arg(long, conflicts_with_all = ["nodes", "seconds", "databases"])]
-    beside_madsim: bool,
-    /// Run this simulator's side of the madsim comparison once.
-    #[arg(long, hide = true)]
-    messengers: bool,
 }
 
 impl Bench {
     pub(super) fn run(&self) -> ExitCode {
-        if self.messengers {
-            return madsim_comparison::run_once();
-        }
-        if self.beside_madsim {
-            return madsim_comparison::compare(self.runs.unwrap_or(9).max(1));
-        }
-        self.run_fault_free()
-    }
-
-    fn run_fault_free(&self) -> ExitCode {
         let mut best = 0;
         for seed in 0..u64::from(self.runs.unwrap_or(3).max(1)) {
             let mut plan = Plan::fault_free(seed, self.nodes.clamp(1, 16), self.seconds * 1_000);

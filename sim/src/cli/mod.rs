@@ -2,7 +2,6 @@
 
 mod bench;
 mod campaign;
-mod madsim_comparison;
 #[cfg(quorate_faults)]
 mod mutants;
 mod shrink;
@@ -29,8 +28,7 @@ const EXAMPLES: &str = "Examples:
   quorate-sim shrink --seed 7 --out case.json
   quorate-sim run --case case.json --verbose
   quorate-sim campaign --seeds 0..1000000 --shard 2/8 --summary shard-2.json
-  quorate-sim bench
-  quorate-sim bench --beside-madsim";
+  quorate-sim bench";
 
 #[derive(Debug, Subcommand)]
 enum Command {

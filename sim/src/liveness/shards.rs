@@ -223,10 +223,22 @@ impl ShardCheck<'_> {
             voters.flat_map(|membership| membership.voters()).collect();
         holders.retain(|holder| self.shard.config.servers.contains_key(holder));
         holders.extend(self.shard.shard.copies.keys());
+        // A copy cannot apply the log if one with the same flaw has rejected an entry ahead of it.
+        let is_behind_rejection = |member: &RunningNode<'_>| {
+            let position = self.local(member).map(|copy| copy.position().index);
+            self.members.iter().any(|other| {
+                let rejected = match self.local(other).and_then(|copy| copy.broken()) {
+                    Some(quorate_core::engine::Fault::Conflict { at, .. }) => Some(at.index),
+                    _ => None,
+                };
+                position < rejected && self.flaw(other) == self.flaw(member)
+            })
+        };
         let is_independent = |member: &&&RunningNode<'_>| {
             let record = member.directory.durable.logs.get(&self.log());
             holders.contains(&member.id)
                 && self.has_intact_copy(member)
+                && !is_behind_rejection(member)
                 && self.local(member).is_some_and(|s| s.is_open() && s.needs_full_sync().is_none())
                 && record.is_some_and(|record| record.trust.donor.is_none())
         };

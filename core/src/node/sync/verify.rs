@@ -73,11 +73,14 @@ pub(crate) struct Verifications {
 }
 
 /// The servers whose copies are compared: those on which the shard is placed, and those that are
-/// still members of its log.
+/// still members of its log. A removed server counts only itself, since it may be the last voter.
 pub(super) fn participants(cx: &Context, log: LogId) -> BTreeSet<NodeId> {
     let membership = cx.shards.shard(log).map(|local| local.log().membership());
     let members = membership.into_iter().flat_map(|membership| membership.voters());
-    members.filter(|node| cx.is_server(*node)).chain(cx.placed_on(log)).collect()
+    members
+        .filter(|node| cx.is_server(*node) || *node == cx.id())
+        .chain(cx.placed_on(log))
+        .collect()
 }
 
 impl Verifications {
