@@ -142,7 +142,7 @@ fn read(engine: &SqliteEngine, rows: usize, time: Duration) -> BenchResult<(usiz
         let id = (reads.wrapping_mul(7_919) % rows.max(1)) as i64 + 1;
         let select = single_statement("SELECT v FROM t WHERE id = ?", vec![Value::Integer(id)]);
         let (_, outcome) = reader.query(&select, &limits)?;
-        assert_eq!(outcome?[0].rows.len(), 1);
+        assert_eq!(outcome.result?[0].rows.len(), 1);
         reads += 1;
     }
     Ok((reads, watch.stop()))

@@ -6,15 +6,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use quorate_io::net::Source;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use crate::exit::Failure;
 
 /// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Time for the TCP handshakes in progress to complete before a listener closes.
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(10);
 /// Connections that may wait to be accepted, unless `net.core.somaxconn` is lower. With tokio's
 /// default of 128, a burst of clients would lose packets and wait seconds for retransmissions.
 const LISTEN_BACKLOG: u32 = 4096;
@@ -125,8 +128,8 @@ async fn first_free(
 }
 
 impl BoundListener {
-    /// Serves each connection on its own task until `stop_rx` is set, then waits up to `grace` for
-    /// them to finish.
+    /// Serves each connection on its own task until `stop` completes, and closes the socket.
+    /// Returns the connections that are still open.
     ///
     /// At most `slots` connections are served at once, or fewer if the open-file limit is low; the
     /// rest wait in the listen backlog. One remote host may hold three quarters of the slots, and
@@ -134,26 +137,36 @@ impl BoundListener {
     pub(crate) async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         self,
         slots: u32,
-        grace: Duration,
-        mut stop_rx: watch::Receiver<bool>,
+        stop: impl Future<Output = ()>,
         connection: impl Fn(TcpStream, SocketAddr) -> F,
-    ) {
+    ) -> OpenConnections {
         let limit = connection_limit(slots);
         let slots = Arc::new(Semaphore::new(usize::try_from(limit).unwrap_or(usize::MAX)));
         let limiter = Arc::new(ConnectionLimiter {
             per_host_max: limit / 4 * 3,
             ..ConnectionLimiter::default()
         });
+        let mut closing = Box::pin(async {
+            stop.await;
+            ignore_new_connections(&self.listener);
+            tokio::time::sleep(HANDSHAKE_GRACE).await;
+        });
+        let mut is_closing = false;
         loop {
-            let slot = tokio::select! {
-                slot = slots.clone().acquire_owned() => slot,
-                _ = stop_rx.wait_for(|stop_rx| *stop_rx) => break,
-            };
-            // The semaphore is never closed.
-            let Ok(slot) = slot else { break };
-            let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
-                _ = stop_rx.wait_for(|stop_rx| *stop_rx) => break,
+            let next =
+                async { (slots.clone().acquire_owned().await, self.listener.accept().await) };
+            let (slot, accepted) = if is_closing {
+                // Empty the backlog, without waiting.
+                let Some(next) = tokio::task::unconstrained(next).now_or_never() else { break };
+                next
+            } else {
+                tokio::select! {
+                    next = next => next,
+                    () = &mut closing => {
+                        is_closing = true;
+                        continue;
+                    }
+                }
             };
             match accepted {
                 Ok((stream, from)) => {
@@ -165,6 +178,7 @@ impl BoundListener {
                         drop((slot, permit));
                     });
                 }
+                Err(_) if is_closing => break,
                 Err(error) => {
                     // Out of file descriptors, or the client has already disconnected. Both are
                     // transient.
@@ -174,12 +188,40 @@ impl BoundListener {
                 }
             }
         }
-        // Close the socket now, so that new clients are refused instead of waiting.
-        drop(self.listener);
-        // All permits are available again once every connection has ended.
-        let _ = tokio::time::timeout(grace, slots.acquire_many(limit)).await;
+        OpenConnections { slots, limit }
     }
 }
+
+/// The connections of a listener that has closed.
+pub(crate) struct OpenConnections {
+    slots: Arc<Semaphore>,
+    limit: u32,
+}
+
+impl OpenConnections {
+    /// Waits until all of them have ended.
+    pub(crate) async fn ended(self) {
+        let _ = self.slots.acquire_many(self.limit).await;
+    }
+}
+
+/// Makes the kernel ignore new connection attempts, so that the backlog can be emptied. Closing the
+/// listener resets the connections in its backlog, whose clients cannot tell whether their requests
+/// ran. An ignored client retransmits and is refused, after which it can safely go elsewhere.
+#[cfg(target_os = "linux")]
+fn ignore_new_connections(listener: &TcpListener) {
+    use socket2::{SockFilter, SockRef};
+    // Classic BPF: load the TCP flags, and drop the packet if SYN is set.
+    let program = [(0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, u32::MAX)];
+    let program =
+        program.map(|(code, if_true, if_false, k)| SockFilter::new(code, if_true, if_false, k));
+    if let Err(error) = SockRef::from(listener).attach_filter(&program) {
+        tracing::debug!(%error, "cannot filter new connections");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn ignore_new_connections(_: &TcpListener) {}
 
 /// Limits the number of connections per remote host. Loopback clients are exempt.
 #[derive(Default)]

@@ -18,6 +18,7 @@ mod output;
 mod proxy;
 mod random;
 mod request_stats;
+mod shutdown;
 #[cfg(test)]
 mod test_support;
 mod timeouts;

@@ -7,7 +7,6 @@ use quorate_core::configuration::{Addresses, ConfigCommand, Configuration, CopyS
 use quorate_core::{ClusterId, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId, Term};
 use quorate_io::client::Options;
 use quorate_io::runtime::{Inbox, channel};
-use tokio::sync::watch;
 
 use crate::auth::admin_token::AdminToken;
 use crate::http::{App, AppState};
@@ -61,7 +60,7 @@ pub(crate) fn app() -> (App, Inbox) {
 pub(crate) fn proxy(token: Option<&str>) -> Proxy {
     let mut options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
     options.token = token.map(str::to_owned);
-    ProxyState::new(options, None, Default::default(), watch::channel(false).1).unwrap()
+    ProxyState::new(options, None, Default::default()).unwrap()
 }
 
 /// A cluster of one server, without users.

@@ -7,6 +7,9 @@ use quorate_core::shard::ShardLimits;
 
 const HEADING: &str = "Time limits, in seconds";
 const REQUEST_DEFAULT: Duration = Duration::from_secs(10);
+const SHUTDOWN_DELAY_DEFAULT: Duration = Duration::from_millis(250);
+/// Keeps a whole shutdown within the minute that `quorate stop` and service managers allow.
+const SHUTDOWN_DELAY_SECONDS_MAX: f64 = 30.0;
 const SECONDS_MAX: f64 = 30.0 * 86_400.0;
 
 /// The limits that a node or proxy applies to its own clients.
@@ -17,10 +20,11 @@ pub(crate) struct ClientTimeouts {
     #[arg(long, env = "QUORATE_REQUEST_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
     request_timeout: Option<Duration>,
-    /// How long a transaction may be idle if no other writer waits for it [default: 300]
-    #[arg(long, env = "QUORATE_IDLE_TRANSACTION_TIMEOUT", value_name = "SECONDS",
-        value_parser = seconds, help_heading = HEADING)]
-    idle_transaction_timeout: Option<Duration>,
+    /// How long a graceful shutdown keeps serving after /readyz has started to fail, so that load
+    /// balancers notice [default: 0.25]
+    #[arg(long, env = "QUORATE_SHUTDOWN_DELAY", value_name = "SECONDS",
+        value_parser = delay_seconds, help_heading = HEADING)]
+    shutdown_delay: Option<Duration>,
 }
 
 impl ClientTimeouts {
@@ -34,9 +38,9 @@ impl ClientTimeouts {
         self.request_timeout.unwrap_or(REQUEST_DEFAULT)
     }
 
-    /// How long a transaction that blocks no writer may be idle.
-    pub(crate) fn idle_transaction(self) -> Duration {
-        self.idle_transaction_timeout.unwrap_or(ShardLimits::default().abandoned_timeout)
+    /// How long a shutdown keeps accepting connections.
+    pub(crate) fn shutdown_delay(self) -> Duration {
+        self.shutdown_delay.unwrap_or(SHUTDOWN_DELAY_DEFAULT)
     }
 }
 
@@ -58,6 +62,10 @@ pub(crate) struct NodeTimeouts {
     #[arg(long, env = "QUORATE_IDLE_LOCK_TIMEOUT", value_name = "SECONDS", value_parser = seconds,
         help_heading = HEADING)]
     idle_lock_timeout: Option<Duration>,
+    /// How long a transaction may be idle if no other writer waits for it [default: 300]
+    #[arg(long, env = "QUORATE_IDLE_TRANSACTION_TIMEOUT", value_name = "SECONDS",
+        value_parser = seconds, help_heading = HEADING)]
+    idle_transaction_timeout: Option<Duration>,
     /// How often each copy is checked and compared with the others in the background
     /// [default: 86400]
     #[arg(long, env = "QUORATE_SCRUB_INTERVAL", value_name = "SECONDS", value_parser = seconds,
@@ -76,10 +84,16 @@ impl NodeTimeouts {
                 .idle_lock_timeout
                 .unwrap_or(defaults.interactive_idle_timeout),
             scrub_interval: self.scrub_interval.unwrap_or(defaults.scrub_interval),
-            abandoned_timeout: self.client.idle_transaction(),
+            abandoned_timeout: self.idle_transaction_timeout.unwrap_or(defaults.abandoned_timeout),
             ..defaults
         }
     }
+}
+
+fn delay_seconds(text: &str) -> Result<Duration, &'static str> {
+    let range = 0.0..=SHUTDOWN_DELAY_SECONDS_MAX;
+    let seconds = text.parse().ok().filter(|seconds| range.contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds from 0 to 30")
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {

@@ -29,6 +29,7 @@ pub(super) const CONNECTION_EVENTS_MAX: usize = 256;
 const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 
 /// An event that a connection task reports to the driver.
+#[expect(clippy::large_enum_variant, reason = "nearly all events are the large variant")]
 #[derive(Debug)]
 pub(super) enum ConnectionEvent {
     /// A message was received from the node.

@@ -322,7 +322,7 @@ pub enum Error {
         last_error: String,
     },
     /// The statements and parameters exceed the request size limit. The request was not run.
-    #[error("request too large: the limit is {max} bytes; split it into smaller requests")]
+    #[error("request too large: the limit is {max} bytes; split it or raise --max-request-size")]
     TooLarge {
         /// The limit in bytes.
         max: usize,

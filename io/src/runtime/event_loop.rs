@@ -285,6 +285,7 @@ struct EventLoop {
 }
 
 /// An event from one of the loop's sources.
+#[expect(clippy::large_enum_variant, reason = "events are handled at once, and never stored")]
 enum RuntimeEvent {
     /// The timer has fired or must be set again.
     Timer,

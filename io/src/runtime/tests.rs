@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_core::configuration::ConfigCommand;
 use quorate_core::shard::ShardLimits;
-use quorate_core::sql::{Consistency, Op, Request, Statement, Transaction};
+use quorate_core::sql::{
+    Consistency, Op, Request, Statement, Transaction, TransactionKey, TransactionMode,
+};
 use quorate_core::{
     Command, CommandError, ConfigVersion, DatabaseId, NodeConfig, Reply, State, Status, StopReason,
 };
@@ -130,10 +132,10 @@ async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     drop(first.task);
 }
 
-fn sql(kind: Op, text: &str) -> Request {
+fn sql(op: Op, text: &str) -> Request {
     let transaction = Transaction::new(vec![Statement::new(text)]);
     let database = "demo".to_owned();
-    Request { database, shard: None, transaction, kind, timeout: TEST_TIMEOUT }
+    Request { database, shard: None, transaction, op, timeout: TEST_TIMEOUT }
 }
 
 /// Starts a single node with a table in the database `demo`.
@@ -151,17 +153,18 @@ async fn with_table() -> (TempDir, Running) {
     (scratch, node)
 }
 
-/// An unclaimed transaction blocks all other writes until it is rolled back.
+/// A transaction whose caller is gone would block all other writes until it timed out.
 #[tokio::test]
-async fn unclaimed_transaction_is_rolled_back_immediately() {
+async fn abandoned_transactions_do_not_block_writes() {
     let (_scratch, node) = with_table().await;
-    let begin = || sql(Op::Begin, "SELECT 1");
-    let begin = || Request { transaction: Transaction::default(), ..begin() };
-    let first = node.handle.sql(begin()).await.unwrap().reply;
-    let quorate_core::sql::Reply::Began { transaction } = first else { panic!("{first:?}") };
-    for _ in 0..5 {
+    let begin = |key| sql(Op::Begin(TransactionKey(key), TransactionMode::Immediate), "");
+    let begin = |key| Request { transaction: Transaction::default(), ..begin(key) };
+    let first = node.handle.sql(begin(0)).await.unwrap().reply;
+    let quorate_core::sql::Reply::Began { transaction, .. } = first else { panic!("{first:?}") };
+    for key in 1..=5 {
         // These wait behind the first transaction until their callers time out.
-        assert!(timeout(Duration::from_millis(20), node.handle.sql(begin())).await.is_err());
+        assert!(timeout(Duration::from_millis(20), node.handle.sql(begin(key))).await.is_err());
+        node.handle.sql(sql(Op::Abandon(TransactionKey(key)), "")).await.unwrap();
     }
     let start_time = Instant::now();
     node.handle.sql(sql(Op::Rollback(transaction), "")).await.unwrap();

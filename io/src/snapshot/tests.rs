@@ -39,7 +39,7 @@ impl Server {
 
     fn run(&mut self, index: u64, sql: &str) {
         let result = self.engine.execute(&[transaction(&[sql])], &SqlLimits::default()).unwrap();
-        assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
+        assert!(result.outcomes[0].result.is_ok(), "{:?}", result.outcomes);
         self.engine.commit(at(index), &[]).unwrap();
     }
 

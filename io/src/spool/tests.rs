@@ -1,15 +1,15 @@
 //! Tests of spooling with the real engine.
 
 use quorate_core::engine::{Engine as _, Reader as _, SqlLimits};
-use quorate_core::spool::{CellDecoder, allow_spooling};
-use quorate_core::sql::{Outcome, Rows, Transaction, Value};
+use quorate_core::spool::CellDecoder;
+use quorate_core::sql::{Rows, Transaction, Value};
 use tempfile::TempDir;
 
 use super::*;
 use crate::sqlite::SqliteEngine;
 use crate::test_util::{at, transaction};
 
-const INLINE_BYTES: usize = 1000;
+const INLINE_BYTES: u32 = 1000;
 const RESULT_BYTES_MAX: u64 = 1_000_000;
 const ALL: &str = "SELECT * FROM t";
 
@@ -21,8 +21,12 @@ struct Fixture {
 
 fn spooling(statements: &[&str]) -> Transaction {
     let mut transaction = transaction(statements);
-    allow_spooling(transaction.statements_mut(), INLINE_BYTES);
+    transaction.inline_bytes = Some(INLINE_BYTES);
     transaction
+}
+
+fn handle(result: &Rows) -> SpooledRows {
+    *result.spooled.clone().unwrap()
 }
 
 impl Fixture {
@@ -38,15 +42,15 @@ impl Fixture {
         Self { engine, spooler, dir }
     }
 
-    fn query(&self, transaction: &Transaction, limits: &SqlLimits) -> Outcome {
+    fn query(&self, transaction: &Transaction, limits: &SqlLimits) -> Result<Vec<Rows>, SqlError> {
         let mut reader = self.engine.reader().unwrap();
         reader.spool_to(self.spooler.clone());
-        reader.query(transaction, limits).unwrap().1
+        reader.query(transaction, limits).unwrap().1.result
     }
 
     fn spool(&self, sql: &str) -> Result<SpooledRows, SqlError> {
         let results = self.query(&spooling(&[sql]), &SqlLimits::default())?;
-        Ok(SpooledRows::of(&results[0]).unwrap())
+        Ok(handle(&results[0]))
     }
 
     fn send(&self, id: SpoolId, operation: SpoolOperation) -> Result<Vec<u8>, SqlError> {
@@ -55,13 +59,14 @@ impl Fixture {
 
     /// Replaces a handle with its rows.
     fn fetch(&self, result: &Rows) -> Rows {
-        let SpooledRows { id, start, end, width, .. } = SpooledRows::of(result).unwrap();
+        let SpooledRows { id, start, end, width, .. } = handle(result);
         let (mut decoder, mut values) = (CellDecoder::default(), Vec::new());
         decoder.push(&self.send(id, SpoolOperation::Read { start, end }).unwrap());
         while let Some(cell) = decoder.next_cell().unwrap() {
             values.push(cell.append_to(None));
         }
-        Rows { rows: values.chunks(width).map(<[Value]>::to_vec).collect(), ..result.clone() }
+        let rows = values.chunks(width).map(<[Value]>::to_vec).collect();
+        Rows { rows, spooled: None, ..result.clone() }
     }
 
     fn total_bytes(&self) -> u64 {
@@ -78,17 +83,23 @@ fn spooled_rows_equal_inline_rows_in_reads_writes_and_steps() {
     let read = fixture.query(&request, &limits).unwrap();
     let executed = fixture.engine.execute(std::slice::from_ref(&request), &limits).unwrap();
     fixture.engine.begin(&limits).unwrap();
-    let stepped = fixture.engine.step(&request).unwrap().rows;
-    for results in [&read, executed.outcomes[0].as_ref().unwrap(), &stepped] {
+    let stepped = fixture.engine.step(&request).unwrap().outcome.result.unwrap();
+    for results in [&read, executed.outcomes[0].result.as_ref().unwrap(), &stepped] {
         let [first, second, third, fourth] = &results[..] else { panic!("{results:?}") };
         assert_eq!(
             expected,
             [first.clone(), fixture.fetch(second), third.clone(), fixture.fetch(fourth)]
         );
     }
-    let digest = |result| SpooledRows::of(result).unwrap().digest;
+    let digest = |result| handle(result).digest;
     assert!(digest(&read[1]) == digest(&stepped[1]) && digest(&read[1]) != digest(&read[3]));
-    let deleted = fixture.engine.step(&spooling(&["DELETE FROM t RETURNING *"])).unwrap().rows;
+    let deleted = fixture
+        .engine
+        .step(&spooling(&["DELETE FROM t RETURNING *"]))
+        .unwrap()
+        .outcome
+        .result
+        .unwrap();
     assert_eq!(
         (fixture.fetch(&deleted[0]).rows, deleted[0].affected),
         (expected[1].rows.clone(), 300)
@@ -97,7 +108,7 @@ fn spooled_rows_equal_inline_rows_in_reads_writes_and_steps() {
 
 #[test]
 fn request_that_did_not_opt_in_gets_an_error() {
-    let limits = SqlLimits { result_bytes: INLINE_BYTES, ..SqlLimits::default() };
+    let limits = SqlLimits { result_bytes: INLINE_BYTES as usize, ..SqlLimits::default() };
     let error = Fixture::new().query(&transaction(&[ALL]), &limits).unwrap_err();
     assert_eq!(error.kind, SqlErrorKind::TooLarge);
 }
@@ -107,7 +118,7 @@ fn write_with_an_oversized_result_is_rolled_back_and_leaves_no_spool() {
     let mut fixture = Fixture::new();
     let delete = spooling(&["DELETE FROM t RETURNING zeroblob(4000)"]);
     let executed = fixture.engine.execute(&[delete], &SqlLimits::default()).unwrap();
-    let error = executed.outcomes[0].as_ref().unwrap_err();
+    let error = executed.outcomes[0].result.as_ref().unwrap_err();
     assert!(error.message.contains("--max-result-size"), "{error}");
     assert!(executed.effects.is_empty());
     assert_eq!(fixture.total_bytes(), 0);

@@ -45,10 +45,10 @@
 //! change the file's format; tables whose columns hide the rowid; and objects named
 //! `_quorate…` or foreign keys that refer to them.
 //!
-//! # `DESCRIBE`
+//! # Descriptions
 //!
-//! `DESCRIBE statement` reports whether a statement writes, its columns and its parameters, without
-//! running it. It is allowed wherever a statement is, and takes no parameter values.
+//! A statement with the `describe` flag is compiled but not run. Its result says whether it writes,
+//! and lists its columns and parameters. It is allowed wherever a statement is.
 //!
 //! # Limits
 //!

@@ -112,11 +112,6 @@ impl Principal {
     pub(crate) fn admin() -> Self {
         Self(AuthMethod::AdminToken)
     }
-
-    /// A user who authenticated with a password.
-    pub(crate) fn user(name: &str) -> Self {
-        Self(AuthMethod::Password { user: name.to_owned(), hash: PasswordHash(String::new()) })
-    }
 }
 
 impl Principal {

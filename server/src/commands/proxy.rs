@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_io::client::{ConnectError, Options};
-use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::logging::LogArgs;
@@ -20,6 +19,7 @@ use crate::http::Tls;
 use crate::listener::{bind_exact, raise_open_files};
 use crate::proxy;
 use crate::proxy::ProxyState;
+use crate::shutdown::Phase;
 
 /// A warning is logged if no server is reachable this long after startup.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +43,8 @@ the proxy's, so any client that can connect gets its permissions. Such requests 
 proxy by IP address or as localhost, which prevents DNS rebinding. A user token is valid on every
 node; an admin token only on its node's host.
 
-On SIGTERM or SIGINT (Ctrl-C), in-flight requests get up to 15 seconds to finish.")]
+On SIGTERM or SIGINT (Ctrl-C), /readyz fails at once. After --shutdown-delay the port closes, and
+in-flight requests get up to 15 seconds to finish.")]
 pub(crate) struct ProxyArgs {
     /// Cluster URL listing one or more servers: `quorate://HOST[:PORT],HOST[/DB][?key=value]`.
     /// Keys: strategy, data-center, reading, tls, tls-ca
@@ -116,17 +117,16 @@ async fn serve(
             args.listen
         ))
     })?;
-    let (stop_tx, stop_rx) = watch::channel(false);
-    let drain = move || {
-        info!("shutting down after in-flight requests finish; a second signal stops immediately");
-        let _ = stop_tx.send(true);
-    };
-    signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends_token = options.token.is_some();
-    let proxy =
-        ProxyState::new(options, database, args.timeouts, stop_rx).map_err(Failure::refused)?;
+    let proxy = ProxyState::new(options, database, args.timeouts).map_err(Failure::refused)?;
+    let shutdown = proxy.shutdown.clone();
+    let drain = move || {
+        shutdown.advance(Phase::Announced);
+        info!("shutting down after in-flight requests finish; a second signal stops immediately");
+    };
+    signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
     match proxy.start_connecting().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
         Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),

@@ -15,8 +15,8 @@ Examples:
   quorate stop                       the node in ./quorate-data
   quorate stop --data /srv/quorate
 
-The node transfers its leadership first. A dynamic server is removed from the cluster; a static
-server is marked AWAY and remains a member.")]
+The node first finishes the requests that it has accepted and transfers its leadership. A dynamic
+server is removed from the cluster; a static server is marked AWAY and remains a member.")]
 pub(crate) struct Stop {
     #[command(flatten)]
     target: Target,

@@ -264,7 +264,7 @@ mod tests {
         let prepare = |(condition, sql): &(Value, &str)| PreparedStep {
             condition: serde_json::from_value(condition.clone()).unwrap(),
             statement: Statement::new(*sql),
-            kind: classify::kind(sql),
+            kind: StatementKind::of(sql),
             without_rows: false,
         };
         steps.iter().map(prepare).collect()

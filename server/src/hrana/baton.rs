@@ -29,7 +29,8 @@ pub(super) fn decode(baton: &str, key: &[u8; 32]) -> Result<StreamState, HranaRe
     // Compared in constant time.
     if blake3::keyed_hash(key, payload) != blake3::Hash::from(*hash) {
         return Err(invalid(
-            "this baton was issued to another user, for another database or by another cluster",
+            "this baton was issued to another user, for another database or by another cluster, or \
+             it has moved between a proxy and a node",
         ));
     }
     postcard::from_bytes(payload).map_err(|_| malformed())

@@ -119,6 +119,7 @@ mod tests {
             rows: vec![vec![Value::Integer(1)], vec![Value::Null]],
             affected: 2,
             last_insert_rowid: Some(7),
+            ..Rows::default()
         };
         let steps = vec![
             StepOutcome::Done(StmtResult { rows, without_rows: false }),

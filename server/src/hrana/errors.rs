@@ -184,19 +184,25 @@ impl Error {
 
 #[cfg(test)]
 mod tests {
+    use quorate_core::sql::{SqlError, SqlErrorKind};
     use rusqlite::{Connection, ffi};
 
     use super::*;
+    use crate::test_support;
+
+    fn from_sql(error: SqlError) -> Error {
+        Error::from_request(&Backend::Node(test_support::app().0), &error.into())
+    }
 
     fn code_for(kind: SqlErrorKind, code: i32) -> String {
         let error = SqlError { kind, code, message: "m".to_owned(), statement: 0 };
-        let Error { code, extended_code, .. } = Error::from_sql(&error);
+        let Error { code, extended_code, .. } = from_sql(error);
         assert!(code.matches('_').count() == 1 && extended_code.as_ref() != Some(&code));
         extended_code.unwrap_or(code)
     }
 
-    #[test]
-    fn error_codes_use_sqlite_names() {
+    #[tokio::test]
+    async fn error_codes_use_sqlite_names() {
         use SqlErrorKind::{Constraint, Engine, ReadOnly, Statement, TooLarge, Type};
         for (kind, code, expected) in [
             (Constraint, ffi::SQLITE_CONSTRAINT_UNIQUE, "SQLITE_CONSTRAINT_UNIQUE"),
@@ -221,13 +227,13 @@ mod tests {
         }
     }
 
-    #[test]
-    fn sqlite_messages_are_prefixed() {
+    #[tokio::test]
+    async fn sqlite_messages_are_prefixed() {
         let conn = Connection::open_in_memory().unwrap();
         let error = conn.prepare("SELEC 1").unwrap_err().to_string();
         let kind = SqlErrorKind::Statement;
         let sql = |code| SqlError { kind, code, message: error.clone(), statement: 0 };
-        assert_eq!(Error::from_sql(&sql(1)).message, format!("SQLite error: {error}"));
-        assert_eq!(Error::from_sql(&sql(0)).message, error);
+        assert_eq!(from_sql(sql(1)).message, format!("SQLite error: {error}"));
+        assert_eq!(from_sql(sql(0)).message, error);
     }
 }

@@ -61,3 +61,33 @@ impl StoredSql {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_sql_is_available_until_closed() {
+        let (mut stored, by_id) = (StoredSql::default(), SqlText { sql: None, sql_id: Some(1) });
+        stored.store(1, "SELECT 1".to_owned(), 100).unwrap();
+        assert_eq!(stored.resolve(&by_id).unwrap(), "SELECT 1");
+        assert_eq!(stored.store(1, String::new(), 100).unwrap_err().code, "HRANA_PROTO_ERROR");
+        let both = SqlText { sql: Some("SELECT 1".to_owned()), sql_id: Some(1) };
+        assert!(stored.resolve(&both).is_err());
+        assert!(stored.resolve(&SqlText { sql: None, sql_id: None }).is_err());
+        stored.close(1);
+        assert_eq!(stored.resolve(&by_id).unwrap_err().code, "HRANA_PROTO_ERROR");
+    }
+
+    #[test]
+    fn stored_sql_is_limited() {
+        for (count, bytes) in [(2, 50), (128, 0)] {
+            let mut stored = StoredSql::default();
+            for id in 0..count {
+                stored.store(id, "x".repeat(bytes), 100).unwrap();
+            }
+            let error = stored.store(count, "x".to_owned(), 100).unwrap_err();
+            assert_eq!(error.code, "SQL_STORE_TOO_LARGE");
+        }
+    }
+}

@@ -335,3 +335,81 @@ impl<'r> StreamExecutor<'r> {
 fn no_statement() -> Error {
     Error::new("SQL_NO_STATEMENT", "the text contains no SQL statement")
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderMap;
+    use serde_json::json;
+
+    use super::*;
+    use crate::auth::Principal;
+    use crate::test_support;
+
+    fn backend() -> Backend {
+        Backend::Cluster(test_support::proxy(None).caller(&HeaderMap::new()).unwrap())
+    }
+
+    fn stream() -> Stream {
+        Stream::new(backend(), "demo".to_owned(), StreamState::default())
+    }
+
+    #[tokio::test]
+    async fn each_use_of_stored_sql_counts_against_request_limit() {
+        let (backend, mut stream, holder) = (backend(), stream(), Principal::admin().into());
+        let long = "x".repeat(STORED_BYTES_MAX / 2 - 100);
+        // The whole text must be scanned to find that it has no statement.
+        stream.state.stored.store(1, format!("-- {long}"), STORED_BYTES_MAX).unwrap();
+        stream.state.stored.store(2, format!("SELECT 1 -- {long}"), STORED_BYTES_MAX).unwrap();
+        for (kind, first_code) in
+            [("execute", "SQL_NO_STATEMENT"), ("sequence", ""), ("describe", "SQL_NO_STATEMENT")]
+        {
+            let request = match kind {
+                "execute" => json!({ "type": kind, "stmt": { "sql_id": 1 } }),
+                _ => json!({ "type": kind, "sql_id": 1 }),
+            };
+            let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+            let mut codes = Vec::new();
+            for _ in 0..160 {
+                let request = serde_json::from_value(request.clone()).unwrap();
+                let result = executor.request(request).await;
+                codes.push(result.err().map_or(String::new(), |error| error.code));
+            }
+            assert_eq!(
+                (codes[0].as_str(), codes[159].as_str()),
+                (first_code, "SQLITE_TOOBIG"),
+                "{kind}"
+            );
+        }
+        // The condition is false, so none of these steps runs.
+        let never = json!({ "type": "not", "cond": { "type": "is_autocommit" } });
+        let step = json!({ "condition": never, "stmt": { "sql_id": 2 } });
+        let batch = |count: usize| serde_json::from_value(json!({ "steps": vec![&step; count] }));
+        let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+        assert_eq!(batch::run(&mut executor, batch(80).unwrap()).await.unwrap().len(), 80);
+        let error = batch::run(&mut executor, batch(80).unwrap()).await.unwrap_err();
+        assert_eq!(error.code, "SQLITE_TOOBIG", "earlier references in the request also count");
+    }
+
+    #[tokio::test]
+    async fn commit_and_rollback_work_when_response_is_full() {
+        let (backend, holder) = (backend(), Principal::admin().into());
+        for end in ["COMMIT", "ROLLBACK"] {
+            let mut stream = stream();
+            let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+            executor.statement(Statement::new("BEGIN READONLY")).await.unwrap();
+            executor.transport.response_bytes = RESPONSE_BYTES_MAX + 1;
+            let read = executor.statement(Statement::new("SELECT 1")).await.unwrap_err();
+            assert_eq!(read.code, "RESPONSE_TOO_LARGE");
+            executor.statement(Statement::new(end)).await.unwrap();
+            assert!(executor.connection.is_autocommit(), "{end}");
+        }
+    }
+
+    #[tokio::test]
+    async fn text_without_a_statement_is_rejected() {
+        let stmt = serde_json::from_value(json!({ "sql": " -- nothing\n;" })).unwrap();
+        let (backend, mut stream, holder) = (backend(), stream(), Principal::admin().into());
+        let error = StreamExecutor::new(&backend, &mut stream, &holder).prepare(stmt);
+        assert_eq!(error.unwrap_err().code, "SQL_NO_STATEMENT");
+    }
+}

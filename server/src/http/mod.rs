@@ -87,6 +87,7 @@ use crate::auth::admin_token::AdminToken;
 use crate::auth::{Authenticator, RequiredRole, guard};
 use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
+use crate::shutdown::Shutdown;
 use crate::timeouts::ClientTimeouts;
 
 /// Replaces a claim that a database does not exist, on a node with a damaged configuration log.
@@ -111,6 +112,7 @@ pub(crate) struct AppState {
     pub(crate) auth: Authenticator,
     pub(crate) hrana: Arc<HranaState>,
     pub(crate) timeouts: ClientTimeouts,
+    pub(crate) shutdown: Shutdown,
     warnings: Vec<String>,
     /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
@@ -164,6 +166,7 @@ impl AppState {
             auth: Authenticator::new(admin)?,
             hrana: Arc::new(HranaState::new(database)),
             timeouts,
+            shutdown: Shutdown::default(),
             warnings,
             rules,
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::http::{Request, StatusCode, header};
+use axum::http::{HeaderValue, Request, StatusCode, header};
 use axum::response::Response;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -14,7 +14,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -28,6 +27,7 @@ use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use super::{App, router};
 use crate::auth::Peer;
 use crate::listener::BoundListener;
+use crate::shutdown::{DrainGuard, Phase, Shutdown};
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 pub(crate) const CONNECTIONS_MAX: u32 = 4096;
@@ -45,37 +45,54 @@ const DRAIN_BYTES_MAX: u64 = 64 * 1024;
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Minimum interval between log lines about clients using the wrong protocol.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Time allowed for in-flight requests after the node stops.
+/// How long a drain keeps an idle connection open, because a request may be in transit.
+const IDLE_LINGER: Duration = Duration::from_millis(500);
+/// Time allowed for the last responses after [`Phase::Stopped`].
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves a node's HTTP API until `stop_rx` is set, then drains in-flight requests for up to two
-/// seconds.
-pub(crate) async fn serve(
-    listener: BoundListener,
-    app: App,
-    tls: Option<TlsAcceptor>,
-    stop_rx: watch::Receiver<bool>,
-) {
-    let router = TowerToHyperService::new(router(app.clone()));
+/// Serves a node's HTTP API until it has shut down.
+pub(crate) async fn serve(listener: BoundListener, app: App, tls: Option<TlsAcceptor>) {
+    let (router, shutdown) = (TowerToHyperService::new(router(app.clone())), app.shutdown.clone());
     let service = move |peer| FastPath { app: app.clone(), router: router.clone(), peer };
-    serve_with(listener, service, tls, stop_rx, SHUTDOWN_TIMEOUT).await;
+    serve_with(listener, service, tls, shutdown).await;
 }
 
-/// Serves until `stop_rx` is set, then drains in-flight requests for up to `grace`. `service` creates
-/// the service for each connection.
+/// Serves until `shutdown` has drained the connections or given up on them. `service` creates the
+/// service for each connection.
 pub(crate) async fn serve_with<S>(
     listener: BoundListener,
     service: impl Fn(Peer) -> S + Clone + Send + Sync + 'static,
     tls: Option<TlsAcceptor>,
-    stop_rx: watch::Receiver<bool>,
-    grace: Duration,
+    shutdown: Shutdown,
 ) where
     S: HttpService + Send + 'static,
     S::Future: Send,
 {
-    let handler = ConnectionHandler { service, tls, grace, last_warning: Arc::default() };
-    let connection = |stream, from| handler.clone().connection(stream, from, stop_rx.clone());
-    listener.serve_each(CONNECTIONS_MAX, grace, stop_rx.clone(), connection).await;
+    let handler = ConnectionHandler {
+        service,
+        tls,
+        shutdown: shutdown.clone(),
+        last_warning: Arc::default(),
+    };
+    let connection = |stream, from| handler.clone().connection(stream, from, shutdown.track());
+    let listening = shutdown.track();
+    let open =
+        listener.serve_each(CONNECTIONS_MAX, shutdown.reached(Phase::Draining), connection).await;
+    drop(listening);
+    let expired = async {
+        shutdown.reached(Phase::Stopped).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    };
+    tokio::select! {
+        () = open.ended() => {}
+        () = expired => {}
+    }
+}
+
+/// Waits until a connection that has no request should be closed.
+async fn idle_deadline(shutdown: &Shutdown) {
+    shutdown.reached(Phase::Draining).await;
+    let _ = tokio::time::timeout(IDLE_LINGER, shutdown.reached(Phase::Stopped)).await;
 }
 
 /// Alias for the service type of one connection.
@@ -94,8 +111,7 @@ impl<S: Service<Request<BodyReadTimeout>, Response = Response, Error = Infallibl
 struct ConnectionHandler<F> {
     service: F,
     tls: Option<TlsAcceptor>,
-    /// Time allowed for in-flight requests at shutdown.
-    grace: Duration,
+    shutdown: Shutdown,
     /// When a protocol mismatch was last logged.
     last_warning: Arc<Mutex<Option<Instant>>>,
 }
@@ -105,15 +121,15 @@ impl<F> ConnectionHandler<F> {
         self,
         stream: TcpStream,
         from: SocketAddr,
-        mut stop_rx: watch::Receiver<bool>,
+        _guard: DrainGuard,
     ) where
         F: Fn(Peer) -> S,
     {
         let peer = Peer::new(from, stream.local_addr().ok());
-        let (service, grace) = ((self.service)(peer), self.grace);
+        let service = (self.service)(peer);
         let Some(tls) = &self.tls else {
             let result =
-                http(with_write_timeout(stream, WRITE_TIMEOUT), service, stop_rx, grace).await;
+                http(with_write_timeout(stream, WRITE_TIMEOUT), service, &self.shutdown).await;
             if result.is_err_and(|error| error.is_parse()) {
                 self.warn_throttled(
                     from,
@@ -126,11 +142,11 @@ impl<F> ConnectionHandler<F> {
         let tls_stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(tls, stream, from));
         let tls_stream = tokio::select! {
             tls_stream = tls_stream => tls_stream,
-            _ = stop_rx.wait_for(|e| *e) => return,
+            () = idle_deadline(&self.shutdown) => return,
         };
         // A client that stalls during the handshake is disconnected.
         if let Ok(Some(stream)) = tls_stream {
-            let _ = http(stream, service, stop_rx, grace).await;
+            let _ = http(stream, service, &self.shutdown).await;
         }
     }
 
@@ -187,14 +203,13 @@ async fn reject_plain_http(mut stream: TcpStream) {
 async fn http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: impl HttpService,
-    mut stop_rx: watch::Receiver<bool>,
-    grace: Duration,
+    shutdown: &Shutdown,
 ) -> hyper::Result<()> {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(16 * 1024);
     let in_progress = RequestInProgress::default();
     let stream = HeaderReadTimeout::new(stream, in_progress.clone(), HEADER_TIMEOUT);
-    let upgrades = UpgradeTracker::new(stop_rx.clone());
+    let upgrades = UpgradeTracker::new(shutdown.clone());
     let (stream, tracker) = (upgrades.limit_reads(stream), upgrades.clone());
     let service = service_fn(move |mut request: Request<_>| {
         in_progress.store(true, Ordering::Relaxed);
@@ -205,10 +220,16 @@ async fn http(
             service.call(request.map(|body| BodyReadTimeout::new(body, BODY_READ_TIMEOUT)));
         let in_progress = in_progress.clone();
         async move {
-            let Ok(response) = response.await;
+            let Ok(mut response) = response.await;
             // No more headers follow an upgrade, so the header timeout stays off.
             let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             in_progress.store(is_upgrade, Ordering::Relaxed);
+            // Otherwise the client's next request could race with the end of the connection.
+            if shutdown.has_begun() && !is_upgrade {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
             Ok::<_, Infallible>(response)
         }
     });
@@ -218,9 +239,9 @@ async fn http(
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
             served = connection.as_mut() => return served,
-            _ = stop_rx.wait_for(|e| *e) => connection.as_mut().graceful_shutdown(),
+            () = idle_deadline(shutdown) => connection.as_mut().graceful_shutdown(),
         }
-        let _ = tokio::time::timeout(grace, connection).await;
+        let _ = connection.await;
         Ok(())
     };
     let served = repoll(served).await;

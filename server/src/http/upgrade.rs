@@ -12,20 +12,21 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
+use crate::shutdown::{Phase, Shutdown};
+
 /// The listener's side of one connection that may be upgraded.
 #[derive(Clone)]
 pub(super) struct UpgradeTracker {
     /// Has one receiver for each guard.
     guards: watch::Sender<()>,
     read_allowance: Arc<AtomicU64>,
-    ended: watch::Receiver<bool>,
+    shutdown: Shutdown,
 }
 
 impl UpgradeTracker {
-    /// `ended` is set when the server shuts down.
-    pub(super) fn new(ended: watch::Receiver<bool>) -> Self {
+    pub(super) fn new(shutdown: Shutdown) -> Self {
         let read_allowance = Arc::new(AtomicU64::new(u64::MAX));
-        Self { guards: watch::Sender::new(()), read_allowance, ended }
+        Self { guards: watch::Sender::new(()), read_allowance, shutdown }
     }
 
     /// Wraps the connection's stream, so that a guard can limit reads from it.
@@ -57,9 +58,10 @@ impl UpgradeGuard {
         self.tracker.read_allowance.store(bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Waits until the server shuts down.
-    pub(crate) async fn shutdown(&mut self) {
-        let _ = self.tracker.ended.wait_for(|ended| *ended).await;
+    /// Waits until the server's shutdown has reached `phase`.
+    pub(crate) fn shutdown(&self, phase: Phase) -> impl Future<Output = ()> + use<> {
+        let shutdown = self.tracker.shutdown.clone();
+        async move { shutdown.reached(phase).await }
     }
 }
 

@@ -356,6 +356,6 @@ fn admit(Request { op, transaction, .. }: &Request) -> Result<Reservation, Reque
     budget().admit(bytes, op.is_essential()).map_err(|_| RequestError::Busy)
 }
 
-async fn wait_for_shutdown(stop_rx: &mut watch::Receiver<bool>) {
+pub(super) async fn wait_for_shutdown(stop_rx: &mut watch::Receiver<bool>) {
     let _ = stop_rx.wait_for(|stop_rx| *stop_rx).await;
 }

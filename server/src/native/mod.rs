@@ -27,6 +27,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves clients until `stop_rx` is set, then drains in-flight requests for up to one second.
+///
+/// Unlike the HTTP port, this one stays open while the node leaves. Its clients take a refused
+/// request to another server, whereas a closed connection would leave outcomes in doubt.
 pub(crate) async fn serve(
     listener: BoundListener,
     app: App,
@@ -37,7 +40,10 @@ pub(crate) async fn serve(
     let connection = |stream, from| {
         client(app.clone(), stream, from, tls.clone(), layouts.clone(), stop_rx.clone())
     };
-    listener.serve_each(CLIENTS_MAX, DRAIN_TIMEOUT, stop_rx.clone(), connection).await;
+    let mut stopping = stop_rx.clone();
+    let stop = connection::wait_for_shutdown(&mut stopping);
+    let open = listener.serve_each(CLIENTS_MAX, stop, connection).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, open.ended()).await;
 }
 
 async fn client(

@@ -10,7 +10,6 @@ use quorate_core::sql::{
     Consistency, Op, Reply, Request, RequestError, Response, Statement, Transaction,
 };
 use quorate_io::client::{Client, ClusterView, Options, ReadConsistency};
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::pool::TokenKey;
@@ -42,7 +41,7 @@ impl ProxyCaller {
     /// `options`.
     pub(crate) fn standalone(options: Options, client: Client) -> std::io::Result<Self> {
         let timeouts = ClientTimeouts::with_request(options.timeout);
-        let proxy = ProxyState::new(options, None, timeouts, watch::channel(false).1)?;
+        let proxy = ProxyState::new(options, None, timeouts)?;
         let caller = Self::new(Arc::clone(&proxy), proxy.default_token.clone());
         proxy.pool.insert(caller.token_key, client);
         Ok(caller)
@@ -247,8 +246,7 @@ mod tests {
 
     fn caller(token: Option<&str>) -> ProxyCaller {
         let options = Options::new(vec![("a.invalid".to_owned(), 7), ("127.0.0.1".to_owned(), 1)]);
-        let proxy =
-            ProxyState::new(options, None, Default::default(), watch::channel(false).1).unwrap();
+        let proxy = ProxyState::new(options, None, Default::default()).unwrap();
         ProxyCaller::new(proxy, token.map(Into::into))
     }
 
@@ -256,41 +254,29 @@ mod tests {
     fn read_consistency_is_passed_to_client() {
         let token =
             ConsistencyToken { database: DatabaseId(7), log: LogId(3), at: Position::default() };
-        for (given, expected) in [
-            (Consistency::AsConfigured, ReadConsistency::Session),
-            (Consistency::Local, ReadConsistency::Local),
-            (Consistency::Linearizable, ReadConsistency::Linearizable),
-            (Consistency::Since(token), ReadConsistency::Since(token)),
-        ] {
-            let kind = client_kind(Op::Read(given), ReadConsistency::Session);
-            assert_eq!(kind, Ok(RequestKind::Read(expected)));
+        let since = Consistency::Since(token);
+        for given in
+            [Consistency::AsConfigured, Consistency::Local, Consistency::Linearizable, since]
+        {
+            assert_eq!(with_default(given, ReadConsistency::Session), given);
         }
-        let configured = Op::Read(Consistency::AsConfigured);
-        let kind = client_kind(configured, ReadConsistency::Local);
-        assert_eq!(kind, Ok(RequestKind::Read(ReadConsistency::Local)));
-        assert_eq!(client_kind(Op::Write, ReadConsistency::Local), Ok(RequestKind::Write));
-        assert!(client_kind(Op::OpenSession, ReadConsistency::Session).is_err());
+        let (local, linearizable) = (ReadConsistency::Local, ReadConsistency::Linearizable);
+        assert_eq!(with_default(Consistency::AsConfigured, local), Consistency::Local);
+        assert_eq!(with_default(Consistency::Linearizable, local), Consistency::Linearizable);
+        assert_eq!(with_default(since, linearizable), Consistency::LinearizableAtLeast(token.at));
     }
 
     #[test]
     fn errors_preserve_outcome_and_list_seed_servers() {
         let (named, anonymous) = (caller(Some("token")), caller(None));
-        let denied = || Error::PermissionDenied("it writes".to_owned());
-        let error = named.to_backend_error(denied(), true);
-        assert!(matches!(error, RequestError::Denied(_)));
-        let error = anonymous.to_backend_error(denied(), true);
-        assert!(matches!(error, RequestError::Unauthenticated(_)));
-        let timed_out = || Error::TimedOut { last_error: "no server is reachable".to_owned() };
-        let message = named.to_backend_error(timed_out(), true).to_string();
+        let denied = || RequestError::Denied("it writes".to_owned());
+        assert!(matches!(named.explain(denied()), RequestError::Denied(_)));
+        assert!(matches!(anonymous.explain(denied()), RequestError::Unauthenticated(_)));
+        let message =
+            named.explain(RequestError::GaveUp("no server is reachable".to_owned())).to_string();
         assert!(message.contains("a.invalid:7, 127.0.0.1:1"), "{message}");
-        let unknown = Error::OutcomeUnknown { last_error: "no server has answered".to_owned() };
-        assert!(matches!(named.to_backend_error(unknown, true), RequestError::OutcomeUnknown(_)));
-        // The write may have been sent before the client shut down.
-        let error = named.to_backend_error(Error::Closed, true);
-        assert!(matches!(error, RequestError::OutcomeUnknown(_)));
-        assert!(matches!(named.to_backend_error(Error::Closed, false), RequestError::GaveUp(_)));
-        let large = named.to_backend_error(Error::TooLarge { bytes: 9, max: 5 }, true);
-        assert!(matches!(large, RequestError::Shard(RequestError::Sql(_))), "{large:?}");
+        let unknown = RequestError::Unconfirmed("no server has answered".to_owned());
+        assert!(matches!(named.explain(unknown), RequestError::Unconfirmed(_)));
     }
 
     #[tokio::test]
@@ -305,7 +291,7 @@ mod tests {
         let began = Instant::now();
         let response = caller(Some("token")).sql(request).await;
         let elapsed = began.elapsed();
-        assert!(matches!(response.result, Err(RequestError::GaveUp(_))), "{:?}", response.result);
+        assert!(matches!(response.reply.error(), Some(RequestError::GaveUp(_))), "{response:?}");
         assert!(
             elapsed >= Duration::from_millis(300) && elapsed < Duration::from_secs(3),
             "{elapsed:?}"

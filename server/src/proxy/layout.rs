@@ -19,6 +19,7 @@ use super::{Proxy, ProxyCaller};
 use crate::api::view::{LayoutCopy, LayoutShard};
 use crate::http::routes::events::{layout_event, sse_response};
 use crate::http::{EVENTS_MAX, HANDLER_TIMEOUT, unavailable};
+use crate::shutdown::{Phase, Shutdown};
 
 /// The layout as the proxy serves it.
 #[derive(Debug, Serialize)]
@@ -84,7 +85,7 @@ struct EventSubscriber {
     /// Keeps the cluster client alive.
     _client: Client,
     view: watch::Receiver<ClusterView>,
-    stop_rx: watch::Receiver<bool>,
+    shutdown: Shutdown,
     /// The layout last sent.
     last_sent: Option<Arc<Layout>>,
     /// Releases the subscriber slot on drop.
@@ -105,9 +106,9 @@ pub(super) async fn events(
         Ok(client) => client,
         Err(rejection) => return rejection.into_response(),
     };
-    let (view, stop_rx) = (client.watch(), proxy.stop_rx.clone());
+    let (view, shutdown) = (client.watch(), proxy.shutdown.clone());
     let subscriber =
-        EventSubscriber { _client: client, view, stop_rx, last_sent: None, _permit: permit };
+        EventSubscriber { _client: client, view, shutdown, last_sent: None, _permit: permit };
     let events = stream::unfold(subscriber, |mut subscriber| async move {
         let layout = subscriber.next().await?;
         // Serializing a view cannot fail.
@@ -129,7 +130,7 @@ impl EventSubscriber {
                 let view = view.ok()?;
                 view.rejection_reason.is_none().then(|| Arc::clone(&view.layout))?
             }
-            _ = self.stop_rx.wait_for(|stop_rx| *stop_rx) => return None,
+            () = self.shutdown.reached(Phase::Draining) => return None,
         };
         self.last_sent = Some(Arc::clone(&layout));
         Some(layout)

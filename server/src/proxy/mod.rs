@@ -24,7 +24,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, StatusCode, header};
 use hyper::service::service_fn;
 use quorate_io::client::{ConnectError, Options};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
@@ -37,10 +37,8 @@ use crate::hrana::HranaState;
 use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
 use crate::listener::BoundListener;
+use crate::shutdown::{Phase, Shutdown};
 use crate::timeouts::ClientTimeouts;
-
-/// Time allowed for in-flight requests at shutdown.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// State shared by all of the proxy's handlers.
 pub(crate) type Proxy = Arc<ProxyState>;
@@ -53,17 +51,16 @@ pub(crate) struct ProxyState {
     pub(crate) hrana: Arc<HranaState>,
     timeouts: ClientTimeouts,
     subscriber_slots: Arc<Semaphore>,
-    stop_rx: watch::Receiver<bool>,
+    pub(crate) shutdown: Shutdown,
 }
 
 impl ProxyState {
     /// Creates a proxy for the cluster in `options`, whose token is used for requests without one.
-    /// `database` is the default for libSQL drivers. Event streams close once `stop_rx` is set.
+    /// `database` is the default for libSQL drivers.
     pub(crate) fn new(
         mut options: Options,
         database: Option<String>,
         timeouts: ClientTimeouts,
-        stop_rx: watch::Receiver<bool>,
     ) -> io::Result<Proxy> {
         let default_token = options.token.take().map(Into::into);
 
@@ -73,7 +70,7 @@ impl ProxyState {
             hrana: Arc::new(HranaState::new(database)),
             timeouts,
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
-            stop_rx,
+            shutdown: Shutdown::default(),
         }))
     }
 
@@ -143,12 +140,17 @@ impl ProxyState {
     }
 }
 
-/// Serves until shutdown, then drains in-flight requests for up to [`DRAIN_TIMEOUT`].
+/// Serves until a shutdown has drained the connections.
 pub(crate) async fn serve(listener: BoundListener, proxy: Proxy, tls: Option<TlsAcceptor>) {
-    let (routes, stop_rx) = (routes(proxy.clone()), proxy.stop_rx.clone());
+    let (routes, shutdown) = (routes(proxy.clone()), proxy.shutdown.clone());
+    let delay = proxy.timeouts.shutdown_delay();
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
     let service = service_fn(move |request| dispatch(proxy.clone(), routes.clone(), request));
-    serve_with(listener, move |_| service.clone(), tls, stop_rx, DRAIN_TIMEOUT).await;
+    let drain = async {
+        shutdown.drain(delay).await;
+        shutdown.advance(Phase::Stopped);
+    };
+    tokio::join!(serve_with(listener, move |_| service.clone(), tls, shutdown.clone()), drain);
     sweeping.abort();
 }
 

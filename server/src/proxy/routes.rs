@@ -18,7 +18,7 @@ use crate::gateway::Backend;
 use crate::hrana;
 use crate::http::body_timeout::BodyReadTimeout;
 use crate::http::request_body::LargeJson;
-use crate::http::routes::readiness::readiness_response;
+use crate::http::routes::readiness::{SHUTTING_DOWN, readiness_response};
 use crate::http::routes::sql;
 use crate::http::routes::sql::{ShardParam, SqlAccess};
 use crate::http::{error_response, healthy};
@@ -95,6 +95,9 @@ async fn execute(
 /// Reports whether any server is reachable. A server that rejects anonymous clients counts, because
 /// requests carry their own tokens.
 async fn readyz(State(proxy): State<Proxy>) -> Response {
+    if proxy.shutdown.has_begun() {
+        return readiness_response(Some(SHUTTING_DOWN.to_owned()));
+    }
     readiness_response(proxy.unreachable_reason(READY_TIMEOUT).await)
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use quorate_core::client::ToServer;
-use quorate_core::sql::{Consistency, Op, Statement, Transaction};
+use quorate_core::sql::{Consistency, Op, Request, Statement, Transaction};
 use quorate_io::client::wire::{Hello, MAGIC, frame};
 use quorate_io::client::{Client, Error, ReadConsistency};
 use quorate_tests::{
@@ -167,15 +167,14 @@ fn client_that_never_reads_is_disconnected_with_bounded_memory() {
                    SELECT hex(randomblob(500)) FROM n";
         let statements = vec![Statement::new(big)];
         for id in 0..200 {
-            let message = ToServer::Sql {
-                id,
+            let request = Request {
                 database: "demo".to_owned(),
                 shard: None,
                 transaction: Transaction::new(statements.clone()),
-                kind: Op::Read(Consistency::Local),
-                timeout_ms: 60_000,
+                op: Op::Read(Consistency::Local),
+                timeout: Duration::from_secs(60),
             };
-            frame(&message, &mut out);
+            frame(&ToServer::Sql { id, request }, &mut out);
         }
         let started = Instant::now();
         // The node applies backpressure, so this write may time out.

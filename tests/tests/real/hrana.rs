@@ -6,7 +6,6 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;
-use std::time::Duration;
 
 use quorate_tests::drivers::{Language, script};
 use quorate_tests::{CheckOutput as _, Lab, Node, RESPONSE_TIMEOUT, SETTLE_TIMEOUT, eventually};
@@ -376,47 +375,28 @@ fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
 }
 
 #[test]
-fn baton_is_single_use_bound_to_node_and_user_and_expires() {
+fn baton_works_at_any_node_and_is_bound_to_user_and_database() {
     let cluster = Cluster::new(2);
     let (node, other) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let request = |node: &Node, baton: &Value| {
-        cluster.pipeline(node, baton, json!([{ "type": "execute", "stmt": { "sql_id": 1 } }]))
-    };
+    let stored = json!([{ "type": "execute", "stmt": { "sql_id": 1 } }]);
     let store = json!([{ "type": "store_sql", "sql_id": 1, "sql": "SELECT 9" }]);
     let (_, opened) = cluster.pipeline(node, &Value::Null, store);
-    let first = &opened["baton"];
-    let (code, response) = request(node, first);
-    assert!(
-        code == 200 && first_value(&response, 0) == "9" && response["baton"] != *first,
-        "{response}"
-    );
-    let second = &response["baton"];
-    let (code, output) = request(node, first);
-    assert!(code == 400 && output["code"] == "BATON_REUSED", "{code} {output}");
-    let (code, output) = request(other, second);
-    let message = output["message"].as_str().unwrap_or_default();
-    assert!(code == 400 && output["code"] == "BATON_INVALID", "{code} {output}");
-    assert!(message.contains("belongs to node 'n1'"), "{message}");
-    let body = json!({ "baton": second, "requests": [execute("SELECT 1")] }).to_string();
-    send(node, "POST", "/db/demo/v3/pipeline", &cluster.reader, &body)
-        .assert(400, &["another user"]);
+    let baton = &opened["baton"];
+    // Outside a transaction, a baton can be used again.
+    for node in [node, node, other] {
+        let (code, response) = cluster.pipeline(node, baton, stored.clone());
+        assert!(code == 200 && first_value(&response, 0) == "9", "{response}");
+    }
     for wrong in [json!(""), json!("x"), json!("A".repeat(96))] {
-        let (code, output) = request(node, &wrong);
+        let (code, output) = cluster.pipeline(node, &wrong, stored.clone());
         assert!(code == 400 && output["code"] == "BATON_INVALID", "{wrong}: {code} {output}");
     }
-    // A stream with an open transaction expires after ten seconds.
-    let (_, response) = cluster.pipeline(node, second, json!([execute("BEGIN READONLY")]));
-    let open_baton = response["baton"].clone();
-    std::thread::sleep(Duration::from_millis(11_500));
-    let (code, output) = request(node, &open_baton);
-    assert!(code == 410 && output["code"] == "STREAM_EXPIRED", "{code} {output}");
-    // A stream without stored SQL can move to another node. Its statements fail until the client
-    // ends the lost transaction.
-    let (_, response) = cluster.pipeline(node, &Value::Null, json!([execute("BEGIN READONLY")]));
-    let statements = json!([execute("SELECT 1"), execute("ROLLBACK"), execute("SELECT 1")]);
-    let (_, response) = cluster.pipeline(other, &response["baton"], statements);
-    assert_eq!(response["results"][0]["error"]["code"], "BATON_INVALID", "{response}");
-    assert_eq!(first_value(&response, 2), "1", "{response}");
+    let body = json!({ "baton": baton, "requests": stored }).to_string();
+    node.run_ok(&["db", "create", "other"]);
+    for (database, token) in [("demo", &cluster.reader), ("other", &cluster.writer)] {
+        send(node, "POST", &format!("/db/{database}/v3/pipeline"), token, &body)
+            .assert(400, &["BATON_INVALID", "another user"]);
+    }
 }
 
 #[test]

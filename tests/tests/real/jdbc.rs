@@ -37,12 +37,12 @@ impl Connection<'_> {
 
     #[track_caller]
     fn execute(self, statement: impl Into<Value>) -> Value {
-        self.batch(&json!([statement.into()])).unwrap().remove(0)
+        self.batch(&json!([statement.into()])).expect("results").remove(0)
     }
 
     #[track_caller]
     fn fails(self, statements: &Value, part: &str) {
-        let error = self.batch(statements).unwrap_err();
+        let error = self.batch(statements).expect_err("an error");
         assert!(error.contains(part), "{error}");
     }
 }
@@ -54,7 +54,7 @@ fn check_connecting(connection: Connection<'_>) {
 
         let path = format!("{}/version", path.trim_end_matches('/'));
         let get = || exchange(connection.address, "GET", &path, "", "");
-        let (code, version) = connection.lab.inside(1, get).unwrap();
+        let (code, version) = connection.lab.inside(1, get).expect("a response");
         assert!(code == 200 && version.starts_with("quorate 0."), "{code} {version}");
     }
     let select = json!(["SELECT 1"]);
@@ -94,8 +94,8 @@ fn check_transactions(connection: Connection<'_>) {
     let child = "CREATE TABLE c(j REFERENCES j DEFERRABLE INITIALLY DEFERRED)";
     connection.fails(&json!([child, insert(6), "INSERT INTO c VALUES (0)"]), "FOREIGN KEY");
 
-    connection.batch(&json!(["BEGIN", insert(7), "COMMIT"])).unwrap();
-    let results = connection.batch(&json!([insert(8), "SELECT id FROM j"])).unwrap();
+    connection.batch(&json!(["BEGIN", insert(7), "COMMIT"])).expect("results");
+    let results = connection.batch(&json!([insert(8), "SELECT id FROM j"])).expect("results");
     assert_eq!((results.len(), &results[1]["rows"]), (2, &json!([[1], [7], [8]])));
 }
 

@@ -1,6 +1,5 @@
 //! Requests far larger than a packet reach the owner through every interface.
 
-use quorate_core::sql::SqlErrorKind;
 use quorate_io::client::Error;
 use quorate_tests::{
     Lab, Proxy, SETTLE_TIMEOUT, await_rows, connect, url, with_database_on, with_user,
@@ -39,7 +38,7 @@ fn configured_size_limit_applies_to_native_clients() {
         let client = connect(&url).await;
         let length = |bytes| client.fetch_one::<(i64,)>("SELECT length(?)", ("x".repeat(bytes),));
         let error = length(1_100_000).await.unwrap_err();
-        assert!(matches!(&error, Error::Sql(e) if e.kind == SqlErrorKind::TooLarge), "{error}");
+        assert!(matches!(error, Error::TooLarge { max: 1_000_000 }), "{error}");
         assert!(error.to_string().contains("--max-request-size"), "{error}");
         assert_eq!(length(900_000).await.unwrap(), (900_000,));
     });

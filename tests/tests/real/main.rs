@@ -5,6 +5,7 @@
 mod addresses;
 mod backups;
 mod bad_input;
+mod balancer;
 mod bit_flips;
 mod bootstrap;
 mod client_strategies;
@@ -38,8 +39,8 @@ mod http;
 mod import;
 mod integrity;
 mod interrupted_sync;
-mod join_rejection;
 mod jdbc;
+mod join_rejection;
 mod large_requests;
 mod large_results;
 mod large_transactions;

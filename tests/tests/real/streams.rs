@@ -66,6 +66,7 @@ impl Cluster {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Stream<'c> {
     lab: &'c Lab,
     token: &'c str,
@@ -152,7 +153,6 @@ impl<'c> Stream<'c> {
                 (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{sql}"),
                 (Err(actual), Err(expected)) => {
                     assert!(actual.contains(&expected.to_string()), "{actual} / {expected}");
-                    assert!(!actual.contains("connection state"), "{actual}");
                 }
                 different => panic!("{sql}: {different:?}"),
             }
@@ -245,7 +245,9 @@ fn change_counters_match_sqlite() {
             stream.assert_state(&sqlite, last);
         }
         // The baton carries the counters to another node.
-        stream.address.clone_from(&addresses[0]);
+        if *address != cluster.proxy.address {
+            stream.address.clone_from(&addresses[0]);
+        }
         stream.compare(&sqlite, "SELECT * FROM log\nSELECT * FROM p\nSELECT * FROM c");
     }
     await_verified(&cluster.nodes[0], "demo");
@@ -369,15 +371,15 @@ fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
 }
 
 #[test]
-fn stream_finishes_its_transaction_while_its_node_shuts_down() {
+fn stream_finishes_its_transaction_elsewhere_when_its_node_shuts_down() {
     let cluster = Cluster::start();
     let addresses = cluster.addresses();
     // The third node has no copy, so it only forwards the transaction.
     let mut stream = cluster.stream(&addresses[2]);
     stream.sequence("CREATE TABLE a (n); BEGIN; INSERT INTO a VALUES (1)").unwrap();
     cluster.nodes[2].terminate();
-    cluster.nodes[2].await_log("before shutdown", DEADLINE);
-    cluster.stream(&addresses[2]).run("BEGIN").expect_err("new transactions are refused");
+    cluster.nodes[2].await_log("node stopped", DEADLINE);
+    stream.address.clone_from(&addresses[0]);
     stream.sequence("INSERT INTO a VALUES (2); COMMIT").unwrap();
     eventually("both rows are committed", DEADLINE, || {
         let rows = cluster.stream(&addresses[0]).run("SELECT n FROM a")?;
@@ -442,8 +444,8 @@ fn snapshot_is_lost_after_resync_restore_and_drop() {
                     Err(error) => Ok(error),
                 }
             });
-            // On a slow machine the idle stream can expire before the disruption is complete.
-            assert!(error.contains("read snapshot") || error.contains("STREAM_EXPIRED"), "{error}");
+            assert!(error.starts_with("TRANSACTION_LOST"), "{error}");
+            assert!(error.contains("read snapshot") || error.contains("was dropped"), "{error}");
             assert_eq!(stream.run("SELECT 1"), Err(error));
             stream.run("ROLLBACK").unwrap();
         }
@@ -500,11 +502,91 @@ fn settings_and_temporary_tables_last_for_one_stream() {
             SELECT * FROM kept\nDROP TABLE kept\nSELECT * FROM p\nPRAGMA query_only = ON",
         );
         other.run("DELETE FROM p").unwrap();
-        // The baton carries settings to another node. It cannot carry temporary tables.
-        stream.address.clone_from(&addresses[0]);
         stream.assert_fails("DELETE FROM p", "SQLITE_READONLY");
-        other.run("CREATE TEMP TABLE p (id)").unwrap();
-        other.address.clone_from(&addresses[0]);
-        other.run("SELECT * FROM p").unwrap_err();
+    }
+    // The baton carries settings and temporary tables to another node.
+    let mut stream = cluster.stream(&addresses[2]);
+    stream.sequence("CREATE TEMP TABLE p AS SELECT 7; PRAGMA query_only = ON").unwrap();
+    stream.address.clone_from(&addresses[0]);
+    stream.assert_fails("DELETE FROM p", "SQLITE_READONLY");
+    assert_eq!(stream.run("SELECT * FROM p").unwrap(), "7");
+}
+
+#[test]
+fn stream_continues_at_any_node_and_after_a_restart() {
+    let mut cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    let insert = json!({ "type": "execute", "stmt": { "sql_id": 1 } });
+    let mut stream = cluster.stream(&addresses[2]);
+    stream.sequence("CREATE TABLE a (n); CREATE TEMP TABLE t AS SELECT 7; BEGIN").unwrap();
+    let sql = "INSERT INTO a SELECT * FROM t";
+    stream.send(&json!({ "type": "store_sql", "sql_id": 1, "sql": sql })).unwrap();
+    for address in &addresses[..3] {
+        stream.address.clone_from(address);
+        stream.send(&insert).unwrap();
+    }
+    let baton = stream.baton;
+    // The third node has no copy, so the transaction outlives it.
+    cluster.nodes[2].restart();
+    cluster.lab.await_cluster(&cluster.nodes);
+    cluster.wait_until_readable();
+    let mut stream = Stream { baton, ..cluster.stream(&cluster.addresses()[2]) };
+    stream.send(&insert).unwrap();
+    assert_eq!(cluster.stream(&addresses[0]).run("SELECT count(*) FROM a").unwrap(), "0");
+    stream.run("COMMIT").unwrap();
+    assert_eq!(cluster.stream(&addresses[1]).run("SELECT n FROM a").unwrap(), "7 7 7 7");
+    // A snapshot stays on its copy, whichever node receives the next statement.
+    stream.sequence("BEGIN READONLY; SELECT * FROM a").unwrap();
+    cluster.stream(&addresses[0]).run("DELETE FROM a").unwrap();
+    for address in &addresses[..2] {
+        stream.address.clone_from(address);
+        assert_eq!(stream.run("SELECT count(*) FROM a, t").unwrap(), "4");
+    }
+}
+
+#[test]
+fn repeated_steps_are_refused_and_never_autocommit() {
+    let cluster = Cluster::start();
+    for address in cluster.addresses() {
+        reset_tables(&cluster, &address);
+        let rows = || cluster.stream(&address).run("SELECT * FROM p").unwrap();
+        let mut stream = cluster.stream(&address);
+        stream.run("BEGIN").unwrap();
+        let begun = stream.clone();
+        for id in [1, 2] {
+            stream.run(&format!("INSERT INTO p VALUES ({id})")).unwrap();
+            let mut stale = begun.clone();
+            stale.assert_fails("INSERT INTO p VALUES (8)", "BATON_REUSED");
+            stale.assert_fails("INSERT INTO p VALUES (9)", "BATON_REUSED");
+        }
+        let mut before_commit = stream.clone();
+        stream.run("COMMIT").unwrap();
+        for mut stale in [begun, before_commit.clone()] {
+            stale.run("INSERT INTO p VALUES (8)").unwrap_err();
+            stale.run("INSERT INTO p VALUES (9)").unwrap_err();
+        }
+        // A repeated commit must not claim that nothing was committed.
+        let repeated = before_commit.run("COMMIT").err().unwrap_or_default();
+        assert!(!repeated.contains("TRANSACTION_LOST"), "{repeated}");
+        assert_eq!(rows(), "1 2");
+
+        // A commit must not include a step whose response the client has not seen.
+        stream.sequence("BEGIN; INSERT INTO p VALUES (3)").unwrap();
+        stream.clone().run("INSERT INTO p VALUES (4)").unwrap();
+        stream.assert_fails("COMMIT", "BATON_REUSED");
+        stream.run("ROLLBACK").unwrap();
+        assert_eq!(rows(), "1 2");
+    }
+}
+
+#[test]
+fn write_is_visible_at_once_from_a_new_stream_at_any_node() {
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    cluster.stream(&addresses[0]).run("CREATE TABLE a AS SELECT 0 AS n").unwrap();
+    for round in 0..64 {
+        let (writer, reader) = (&addresses[round % 4], &addresses[round / 4 % 4]);
+        cluster.stream(writer).run(&format!("UPDATE a SET n = {round}")).unwrap();
+        assert_eq!(cluster.stream(reader).run("SELECT n FROM a").unwrap(), round.to_string());
     }
 }

@@ -5,8 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_core::client::{ReadConsistency, RequestKind, greeting};
-use quorate_core::sql::{Op, Position, Reply, Rows, SessionId, ShardId, Statement, Value};
+use quorate_core::client::greeting;
+use quorate_core::sql::{
+    Consistency, Op, Position, Reply, Response, Rows, SessionId, ShardId, Statement, Value,
+};
 use quorate_core::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
@@ -26,19 +28,19 @@ fn large_text() -> String {
 
 /// A fake server's response. Every read returns one large value.
 fn respond(message: ToServer) -> ToClient {
-    let (id, kind) = match message {
+    let (id, op) = match message {
         ToServer::Ping(number) | ToServer::Cancel(number) => return ToClient::Pong(number),
-        ToServer::Sql { id, kind, .. } => (id, kind),
+        ToServer::Sql { id, request } => (id, request.op),
     };
     let at = Position { index: Index(1), term: Term(1) };
     let row = |value| vec![Rows { rows: vec![vec![value]], ..Rows::default() }];
-    let reply = match kind {
+    let reply = match op {
         Op::OpenSession => Reply::Session { session: SessionId { at, number: 0 } },
         Op::Read(_) => Reply::Done { at, rows: row(Value::Text(large_text())) },
         _ => Reply::Done { at, rows: Vec::new() },
     };
     let of = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(7) };
-    ToClient::Reply { id, reply, shard: Some(of) }
+    ToClient::Reply { id, response: Response { reply, state: None, shard: Some(of) } }
 }
 
 async fn serve(stream: TcpStream) {
@@ -100,8 +102,8 @@ async fn client_over_slow_link() -> Client {
 async fn large_response_completes_over_a_slow_link() {
     let client = client_over_slow_link().await;
     let statements = vec![Statement::new("SELECT content FROM file")];
-    let response = client.run(statements, RequestKind::Read(ReadConsistency::Local)).await.unwrap();
-    assert_eq!(response.rows[0].rows[0], [Value::Text(large_text())]);
+    let (_, results) = client.run(statements, Op::Read(Consistency::Local)).await.unwrap();
+    assert_eq!(results[0].rows[0], [Value::Text(large_text())]);
 }
 
 #[tokio::test]

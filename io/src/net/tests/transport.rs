@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_core::sql::{Reply, RequestError};
+use quorate_core::sql::RequestError;
 use quorate_core::wire::{PACKET_BYTES_MAX, Packet};
 use quorate_core::{DialError, NodeId, wire};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -310,7 +310,7 @@ async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
     let (a, link_a, mut b, _) = linked_pair().await;
     let answer = wire::encode_packet(&Packet::SqlReply {
         id: 7,
-        reply: Reply::Failed(RequestError::Unavailable("x".repeat(4 * 1024 * 1024))),
+        response: RequestError::Unavailable("x".repeat(4 * 1024 * 1024)).into(),
     });
     let answer = Bytes::from(answer);
     for _ in 0..40 {
@@ -337,8 +337,8 @@ async fn responses_are_not_starved_by_priority_traffic() {
     for _ in 0..400 {
         a.net.send(link_a, chunk.clone());
     }
-    let reply = Reply::Failed(RequestError::Busy);
-    let answer = Bytes::from(wire::encode_packet(&Packet::SqlReply { id: 7, reply }));
+    let response = RequestError::Busy.into();
+    let answer = Bytes::from(wire::encode_packet(&Packet::SqlReply { id: 7, response }));
     a.net.send(link_a, answer.clone());
     let mut before = 0;
     while b.packet().await != answer {

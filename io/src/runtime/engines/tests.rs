@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::engine::{Effect, Fault};
 use quorate_core::shard::RequestId;
-use quorate_core::sql::Outcome;
+use quorate_core::sql::{Outcome, Rows, SqlError};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -59,14 +59,14 @@ impl Fixture {
 
     /// Executes and commits the statements in batches, as a shard does, and returns the outcome of
     /// each.
-    fn run(&mut self, sqls: &[&str]) -> Vec<Outcome> {
-        let mut outcomes: Vec<Outcome> = Vec::new();
+    fn run(&mut self, sqls: &[&str]) -> Vec<Result<Vec<Rows>, SqlError>> {
+        let mut outcomes = Vec::new();
         while outcomes.len() < sqls.len() {
             let batch = sqls[outcomes.len()..].iter().map(|sql| transaction(&[sql])).collect();
             let response = self.call(EngineCallKind::Execute(batch, SqlLimits::default()));
             let EngineResponse::Executed(executed) = response else { panic!("{response:?}") };
             assert!(!executed.outcomes.is_empty(), "the batch made no progress");
-            outcomes.extend(executed.outcomes);
+            outcomes.extend(executed.outcomes.into_iter().map(|outcome| outcome.result));
             if !executed.effects.is_empty() {
                 self.index += 1;
                 let committed = self.call(EngineCallKind::Commit(at(self.index), Vec::new()));
@@ -111,7 +111,7 @@ fn engine_is_reopened_after_a_panic() {
     };
     assert!(matches!(read(PANIC_SQL), Err(Fault::Io(message)) if message.contains("panicked")));
     let (position, rows) = read("SELECT a FROM t").unwrap();
-    assert_eq!((position.index.0, rows.unwrap()[0].rows.len()), (fixture.index, 2));
+    assert_eq!((position.index.0, rows.result.unwrap()[0].rows.len()), (fixture.index, 2));
 }
 
 #[test]
@@ -124,7 +124,10 @@ fn slow_query_does_not_block_others() {
     }
     let order: Vec<u64> = (0..3)
         .map(|_| match fixture.responses.blocking_recv() {
-            Some((.., EngineResponse::Queried(RequestId(id), Ok((_, Ok(_)))))) => id,
+            Some((
+                ..,
+                EngineResponse::Queried(RequestId(id), Ok((_, Outcome { result: Ok(_), .. }))),
+            )) => id,
             other => panic!("{other:?}"),
         })
         .collect();
@@ -186,7 +189,7 @@ fn false_corruption_report_fails_only_the_statement() {
     fixture.call(EngineCallKind::Begin(SqlLimits::default()));
     let response = fixture.call(EngineCallKind::Step(transaction(&[write])));
     let EngineResponse::Stepped(stepped) = response else { panic!("{response:?}") };
-    assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");
+    assert!(stepped.lost && stepped.outcome.error().is_some(), "{stepped:?}");
     assert!(fixture.run(&["INSERT INTO t VALUES(3)"])[0].is_ok());
 }
 
@@ -204,7 +207,7 @@ fn idle_copy_closes_its_files_and_reopens_on_use() {
     for rows in 0..3 {
         assert!(fixture.suspend());
         assert_eq!(open_files(), 0);
-        let EngineResponse::Queried(_, Ok((_, Ok(results)))) =
+        let EngineResponse::Queried(_, Ok((_, Outcome { result: Ok(results), .. }))) =
             fixture.call(query(1, "SELECT a FROM t"))
         else {
             panic!("the query failed");

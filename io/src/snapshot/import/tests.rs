@@ -22,7 +22,7 @@ fn sql(text: &str) -> Transaction {
 
 /// A verification mark entry, as `core` encodes it.
 fn mark() -> bytes::Bytes {
-    let mark = [vec![2], vec![0; 16]].concat().into();
+    let mark = bytes::Bytes::from_static(&[1, 0, 0, 0, 0]);
     assert!(is_mark(&mark), "the encoding of marks has changed");
     mark
 }
@@ -76,7 +76,7 @@ fn import(files: &CopyFiles, origin: ImportOrigin) -> Result<(), Fault> {
 fn rows(engine: &SqliteEngine) -> Value {
     let mut reader = engine.reader().unwrap();
     let (_, outcome) = reader.query(&sql("SELECT count(*) FROM t"), &SqlLimits::default()).unwrap();
-    outcome.unwrap()[0].rows[0][0].clone()
+    outcome.result.unwrap()[0].rows[0][0].clone()
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn plain_database_becomes_a_writable_copy() {
             assert_eq!(rows(engine.path()), rows_in(&content));
             let batch = [transaction(&["INSERT INTO t VALUES ('new', 1)"])];
             let result = engine.execute(&batch, &SqlLimits::default()).unwrap();
-            assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
+            assert!(result.outcomes[0].result.is_ok(), "{:?}", result.outcomes);
             engine.commit(at(41), &[]).unwrap();
             hashes.push(engine.content_hash().unwrap());
             let names = list(&files.shard(LOG)).unwrap();
@@ -124,7 +124,7 @@ fn backup_of_a_copy_is_restored_with_its_settings() {
     let setup =
         ["PRAGMA foreign_keys = OFF", "CREATE TABLE t (k, v)", "INSERT INTO t VALUES (1, 2)"];
     let result = engine.execute(&[transaction(&setup)], &SqlLimits::default()).unwrap();
-    assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
+    assert!(result.outcomes[0].result.is_ok(), "{:?}", result.outcomes);
     let record = MetadataRecord { key: 7, value: Bytes::from_static(b"of another log") };
     engine.commit(at(5), &[record]).unwrap();
     let before = engine.content_hash().unwrap();

@@ -116,7 +116,7 @@ fn invalid_changes_leave_the_table_usable() {
     copies.refused(&["INSERT INTO ft VALUES('a')", alter, "INSERT INTO u(b) VALUES(0)"]);
     assert_eq!(copies.run(&["INSERT INTO u(a) VALUES('z') RETURNING b"])[0].rows, [[Value::Null]]);
     copies.run(&["INSERT INTO ft VALUES('a')", alter, "INSERT INTO ft VALUES('b')"]);
-    assert_eq!(query(&copies.owner, &format!("DESCRIBE {alter}"))[0][1], text("write"));
+    assert!(describe(&copies.owner, alter).unwrap().description.unwrap().writes);
     assert_eq!(read(&copies.owner, &[alter]).unwrap_err().kind, SqlErrorKind::ReadOnly);
     copies.finish();
 }

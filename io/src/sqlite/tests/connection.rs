@@ -11,20 +11,19 @@ struct Client(ConnectionState);
 impl Client {
     fn request(&self, statements: &[&str]) -> Transaction {
         let mut request = transaction(statements);
-        request.statements_mut().push(self.0.marker());
+        request.state = Some(self.0.clone());
         request
     }
 
-    fn receive(&mut self, mut outcome: Outcome) -> Outcome {
-        match &mut outcome {
-            Ok(results) => self.0.update_from_results(results),
-            Err(error) => self.0.update_from_error(&mut error.message),
+    fn receive(&mut self, outcome: Outcome) -> SqlResult {
+        if let Some(change) = &outcome.state {
+            self.0.apply(change);
         }
-        outcome
+        outcome.result
     }
 
-    fn try_write(&mut self, copies: &mut Copies, statements: &[&str]) -> Outcome {
-        let outcome = copies.batch(&[self.request(statements)]).remove(0);
+    fn try_write(&mut self, copies: &mut Copies, statements: &[&str]) -> SqlResult {
+        let outcome = copies.batch_outcomes(&[self.request(statements)]).remove(0);
         copies.assert_same();
         self.receive(outcome)
     }
@@ -247,5 +246,26 @@ fn forged_image_cannot_reach_the_database() {
         client.try_write(&mut copies, &["INSERT INTO t VALUES(1)"]).unwrap_err();
     }
     assert_eq!(copies.run(&["SELECT count(*) FROM t"])[0].rows, [[int(0)]]);
+    copies.finish();
+}
+
+#[test]
+fn foreign_keys_setting_of_a_client_is_not_replicated() {
+    let mut copies =
+        Copies::with(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
+    let mut client = Client(ConnectionState { foreign_keys: Some(false), ..Default::default() });
+    let (orphan, setting) = ("INSERT INTO c VALUES(1)", "SELECT * FROM pragma_foreign_keys");
+    for _ in 0..2 {
+        let batch = [transaction(&[orphan]), client.request(&[orphan]), transaction(&[orphan])];
+        let mut succeeded = Vec::new();
+        while succeeded.len() < batch.len() {
+            succeeded.extend(copies.batch(&batch[succeeded.len()..]).iter().map(Result::is_ok));
+        }
+        assert_eq!(succeeded, [false, true, false]);
+        let mut reader = copies.follower.reader().unwrap();
+        assert_eq!(client.read(&mut reader, setting), [[int(0)]]);
+        assert_eq!(Client::default().read(&mut reader, setting), [[int(1)]]);
+        copies.swap();
+    }
     copies.finish();
 }

@@ -1,34 +1,18 @@
-//! `DESCRIBE` reports on a statement without running it.
+//! Describing a statement reports on it without running it.
 
 use super::*;
 use crate::sqlite::SqliteReader;
 
-fn described(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
-    query(copy, &format!("DESCRIBE {sql}"))
-}
-
-fn row(kind: &str, name: Option<&str>, decltype: Option<&str>) -> Vec<Value> {
-    let optional = |value: Option<&str>| value.map_or(Value::Null, text);
-    vec![text(kind), optional(name), optional(decltype)]
-}
-
 #[test]
 fn columns_and_parameters_are_listed_in_order() {
     let copies = Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY, name VARCHAR(9))"]);
-    assert_eq!(
-        described(&copies.owner, "SELECT *, id + 1 AS more FROM t WHERE id > ? AND name <> :n"),
-        [
-            row("statement", Some("read"), None),
-            row("column", Some("id"), Some("INTEGER")),
-            row("column", Some("name"), Some("VARCHAR(9)")),
-            row("column", Some("more"), None),
-            row("parameter", None, None),
-            row("parameter", Some(":n"), None),
-        ]
-    );
-    let numbered = described(&copies.owner, "SELECT ?3");
-    let names: Vec<&Value> = numbered[2..].iter().map(|row| &row[1]).collect();
-    assert_eq!(names, [&Value::Null, &Value::Null, &text("?3")]);
+    let sql = "SELECT *, id + 1 AS more FROM t WHERE id > ? AND name <> :n";
+    let Rows { columns, description, .. } = describe(&copies.owner, sql).unwrap();
+    let columns: Vec<_> = columns.iter().map(|it| (&*it.name, it.decltype.as_deref())).collect();
+    assert_eq!(columns, [("id", Some("INTEGER")), ("name", Some("VARCHAR(9)")), ("more", None)]);
+    assert_eq!(description.unwrap().parameters, [None, Some(":n".to_owned())]);
+    let numbered = describe(&copies.owner, "SELECT ?3").unwrap().description.unwrap();
+    assert_eq!(numbered.parameters, [None, None, Some("?3".to_owned())]);
 }
 
 #[test]
@@ -48,11 +32,14 @@ fn writes_are_reported_but_not_executed() {
         ("EXPLAIN DELETE FROM t", "explain"),
         ("EXPLAIN QUERY PLAN SELECT 1", "explain"),
     ] {
-        let reader = described(&copies.owner, sql);
-        assert_eq!(reader[0][1], text(kind), "{sql}");
+        let reader = describe(&copies.owner, sql).unwrap();
+        let description = reader.description.as_ref().unwrap();
+        let flags = (description.writes, description.is_explain);
+        assert_eq!(flags, (kind == "write", kind == "explain"), "{sql}");
         // The writer returns the same description and produces no effects.
-        let executed = copies.execute(&[&format!("DESCRIBE {sql}")]);
-        assert_eq!(executed.outcomes[0].as_ref().unwrap()[0].rows, reader, "{sql}");
+        let request = Transaction::new(vec![Statement::described(sql)]);
+        let executed = copies.owner.execute(&[request], &copies.limits).unwrap();
+        assert_eq!(executed.outcomes[0].result, Ok(vec![reader]), "{sql}");
         assert!(executed.effects.is_empty(), "{sql}");
     }
     assert_eq!(copies.owner.content_hash().unwrap(), before);
@@ -62,32 +49,35 @@ fn writes_are_reported_but_not_executed() {
 fn describe_sees_the_current_schema() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
+    let sql = "SELECT * FROM t";
     let columns = |reader: &mut SqliteReader| {
-        let request = transaction(&["DESCRIBE SELECT * FROM t", "SELECT * FROM t"]);
+        let request = Transaction::new(vec![Statement::described(sql), Statement::new(sql)]);
         let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
-        outcome.unwrap()[0].rows.len() - 1
+        outcome.result.unwrap()[0].columns.len()
     };
     assert_eq!(columns(&mut reader), 1);
     copies.run(&["ALTER TABLE t ADD COLUMN b"]);
     assert_eq!(columns(&mut reader), 2);
-    let inside = transaction(&["CREATE TABLE u(a, b, c)", "DESCRIBE SELECT * FROM u"]);
+    let mut inside = transaction(&["CREATE TABLE u(a, b, c)"]);
+    inside.statements_mut().push(Statement::described("SELECT * FROM u"));
     let executed = copies.owner.execute(&[inside], &copies.limits).unwrap();
-    assert_eq!(executed.outcomes[0].as_ref().unwrap()[1].rows.len(), 4);
+    assert_eq!(executed.outcomes[0].result.as_ref().unwrap()[1].columns.len(), 3);
 }
 
 #[test]
 fn invalid_statements_fail_to_be_described() {
     let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
     for (sql, kind, expected) in [
-        ("DESCRIBE SELECT * FROM nosuch", SqlErrorKind::Statement, "no such table"),
-        ("DESCRIBE ", SqlErrorKind::Statement, "no SQL"),
-        ("DESCRIBE SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
-        ("DESCRIBE VACUUM INTO 'x'", Unsupported, "VACUUM"),
-        ("DESCRIBE COMMIT", Unsupported, "COMMIT"),
-        ("DESCRIBE SELECT * FROM _quorate_meta", Unsupported, "is reserved for Quorate"),
-        ("DESCRIBE DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),
+        ("SELECT * FROM nosuch", SqlErrorKind::Statement, "no such table"),
+        ("", SqlErrorKind::Statement, "no SQL"),
+        ("SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
+        ("VACUUM INTO 'x'", Unsupported, "VACUUM"),
+        ("COMMIT", Unsupported, "COMMIT"),
+        ("SELECT * FROM _quorate_meta", Unsupported, "is reserved for Quorate"),
+        ("DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),
     ] {
-        assert_kind(&read(&copies.owner, &[sql]).unwrap_err(), kind, expected);
-        copies.rejects(&[sql], kind, expected);
+        assert_kind(&describe(&copies.owner, sql).unwrap_err(), kind, expected);
+        let request = Transaction::new(vec![Statement::described(sql)]);
+        assert_kind(&copies.batch(&[request]).remove(0).unwrap_err(), kind, expected);
     }
 }

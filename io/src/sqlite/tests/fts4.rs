@@ -49,7 +49,7 @@ fn writes_replicate_across_rollbacks_and_owner_changes() {
                 "INSERT INTO ft(body) VALUES('lost')",
                 "ROLLBACK TO s",
             ] {
-                assert_eq!(copies.try_step(&[sql]).error, None, "{sql}");
+                assert_eq!(copies.try_step(&[sql]).outcome.error(), None, "{sql}");
             }
             let effects = copies.owner.finish().unwrap().effects;
             copies.replicate(effects);
@@ -137,7 +137,7 @@ fn the_table_that_fts3_creates_during_an_insert_is_replicated() {
         copies.refused(&[insert, &command, "SELECT absent"]);
         copies.begin();
         for sql in ["SAVEPOINT s", &command, "ROLLBACK TO s", insert] {
-            assert_eq!(copies.try_step(&[sql]).error, None, "{sql}");
+            assert_eq!(copies.try_step(&[sql]).outcome.error(), None, "{sql}");
         }
         let effects = copies.owner.finish().unwrap().effects;
         copies.replicate(effects);

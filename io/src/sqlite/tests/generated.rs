@@ -320,8 +320,8 @@ impl CopySet {
             false => self.owner.execute(batch, &limits).unwrap(),
         };
         for outcome in &executed.outcomes {
-            self.counts[usize::from(outcome.is_err())] += 1;
-            if let Err(error) = outcome {
+            self.counts[usize::from(outcome.result.is_err())] += 1;
+            if let Err(error) = &outcome.result {
                 assert_ne!(error.kind, SqlErrorKind::Engine, "{error}");
             }
         }
@@ -345,9 +345,9 @@ impl CopySet {
         self.owner.begin(limits).unwrap();
         for statements in batch {
             let result = self.owner.step(statements).unwrap();
-            if let Some(error) = &result.error {
+            if let Some(error) = result.outcome.error() {
                 assert_ne!(error.kind, SqlErrorKind::Engine, "{error}");
-                assert_eq!(error.statement, result.rows.len());
+                assert!(error.statement < statements.statements().len());
             }
             if result.lost {
                 return ExecuteResult {

@@ -19,27 +19,27 @@ impl Copies {
     /// Runs a step that must succeed.
     #[track_caller]
     fn step(&mut self, statements: &[&str]) -> Vec<Rows> {
-        let StepResult { rows, error, lost, .. } = self.try_step(statements);
-        assert_eq!((error, lost), (None, false), "{statements:?}");
-        rows
+        let StepResult { outcome, lost, .. } = self.try_step(statements);
+        assert_eq!((outcome.error(), lost), (None, false), "{statements:?}");
+        outcome.result.unwrap()
     }
 
     /// Runs one statement that must fail without ending the transaction.
     #[track_caller]
     fn fails(&mut self, statement: &str) -> SqlError {
-        let StepResult { rows, error, lost, .. } = self.try_step(&[statement]);
-        assert_eq!((rows.len(), lost), (0, false), "{statement}");
-        error.expect("the statement should fail")
+        let StepResult { outcome, lost, .. } = self.try_step(&[statement]);
+        assert!(!lost, "{statement}");
+        outcome.result.expect_err("the statement should fail")
     }
 
     /// Finishes the transaction, replicates any changes, and checks that both copies are equal.
     #[track_caller]
-    fn end(&mut self) -> Outcome {
+    fn end(&mut self) -> SqlResult {
         let ExecuteResult { mut outcomes, effects, .. } = self.owner.finish().unwrap();
         self.replicate(effects);
         self.assert_same();
         assert_eq!(outcomes.len(), 1);
-        outcomes.remove(0)
+        outcomes.remove(0).result
     }
 }
 
@@ -69,7 +69,7 @@ fn fts_index_is_still_captured_after_a_rolled_back_drop() {
         Copies::with(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "CREATE TABLE t(x UNIQUE)"]);
     copies.begin();
     let result = copies.try_step(&["DROP TABLE ft", "CREATE TABLE _quorate_mine(x)"]);
-    assert_eq!(result.rows.len(), 1);
+    assert_eq!(result.outcome.error().unwrap().statement, 1);
     copies.owner.rollback().unwrap();
     copies.begin();
     copies.step(&["INSERT INTO ft VALUES('still')"]);
@@ -146,8 +146,8 @@ fn sqlite_rollback_ends_the_transaction() {
         copies.begin();
         copies.step(&["INSERT INTO t VALUES(2)", "PRAGMA foreign_keys = OFF"]);
         let result = copies.try_step(&["SELECT 1", sql, "INSERT INTO t VALUES(3)"]);
-        assert_eq!((result.rows.len(), result.lost), (1, true));
-        assert_kind(&result.error.unwrap(), Constraint, expected);
+        assert_eq!((result.outcome.error().unwrap().statement, result.lost), (1, true));
+        assert_kind(result.outcome.error().unwrap(), Constraint, expected);
         assert_eq!(copies.owner.content_hash().unwrap(), before);
         assert!(copies.owner.finish().is_err(), "nothing is open");
     }
@@ -232,7 +232,7 @@ fn time_limit_applies_to_each_step() {
     // An interrupted write may roll back the whole transaction.
     copies.begin();
     let result = copies.try_step(&[&format!("INSERT INTO t {ENDLESS}")]);
-    assert_kind(&result.error.unwrap(), Timeout, "longer than");
+    assert_kind(result.outcome.error().unwrap(), Timeout, "longer than");
     if !result.lost {
         copies.owner.rollback().unwrap();
     }

@@ -24,7 +24,7 @@ impl Copies {
     /// Commits the owner's spooled transaction, and applies it to the follower in chunks.
     #[track_caller]
     fn replicate_chunks(&mut self, executed: ExecuteResult) {
-        assert!(executed.outcomes[0].is_ok(), "{:?}", executed.outcomes);
+        assert!(executed.outcomes[0].result.is_ok(), "{:?}", executed.outcomes);
         assert!(executed.spooled > 0, "the effects fit in one entry");
         let at = at(self.log.len() as u64 + 1);
         let (mut chunk, mut effects) = (executed.effects, Vec::new());
@@ -87,7 +87,7 @@ fn value_of_100_megabytes_is_inserted_and_updated() {
     copies.replicate_chunks(executed.unwrap());
     copies.log[1].effects.clear();
     copies.begin();
-    assert_eq!(copies.try_step(&["UPDATE t SET b = zeroblob(100000001)"]).error, None);
+    assert_eq!(copies.try_step(&["UPDATE t SET b = zeroblob(100000001)"]).outcome.error(), None);
     let executed = copies.owner.finish().unwrap();
     copies.replicate_chunks(executed);
     assert_eq!(query(&copies.follower, "SELECT length(b) FROM t"), [[int(100_000_001)]]);
@@ -100,10 +100,10 @@ fn savepoints_truncate_the_spool() {
     let failing = fill("notes", "iif(i < 400, NULL, 1), hex(randomblob(500))", 400);
     copies.begin();
     let undone = ["SAVEPOINT a", "CREATE TABLE u AS SELECT * FROM notes", &rows, "ROLLBACK TO a"];
-    assert_eq!(copies.try_step(&[&rows]).error, None);
-    assert_eq!(copies.try_step(&undone).error, None);
-    assert_eq!(copies.try_step(&[&failing]).error.unwrap().kind, Constraint);
-    assert_eq!(copies.try_step(&[&rows]).error, None);
+    assert_eq!(copies.try_step(&[&rows]).outcome.error(), None);
+    assert_eq!(copies.try_step(&undone).outcome.error(), None);
+    assert_eq!(copies.try_step(&[&failing]).outcome.result.unwrap_err().kind, Constraint);
+    assert_eq!(copies.try_step(&[&rows]).outcome.error(), None);
     assert_eq!(copies.spool_files(), 1);
     let executed = copies.owner.finish().unwrap();
     copies.replicate_chunks(executed);
@@ -111,7 +111,7 @@ fn savepoints_truncate_the_spool() {
     // Effects that shrink below the size of an entry are an ordinary entry again.
     copies.begin();
     let small = ["DELETE FROM notes WHERE id = 1", "SAVEPOINT a", &rows, "ROLLBACK TO a"];
-    assert_eq!(copies.try_step(&small).error, None);
+    assert_eq!(copies.try_step(&small).outcome.error(), None);
     let executed = copies.owner.finish().unwrap();
     assert_eq!(executed.spooled, 0);
     copies.replicate(executed.effects);
@@ -157,7 +157,7 @@ fn failed_transaction_leaves_neither_spool_nor_wal() {
     assert_eq!(copies.spool_files(), 0);
     assert_eq!(with_suffix(copies.owner.path(), "-wal").metadata().unwrap().len(), 0);
     copies.begin();
-    assert_eq!(copies.try_step(&[&fill("notes", "i, zeroblob(1000)", 100)]).error, None);
+    assert_eq!(copies.try_step(&[&fill("notes", "i, zeroblob(1000)", 100)]).outcome.error(), None);
     copies.owner.rollback().unwrap();
     assert_eq!(copies.spool_files(), 0);
     copies.finish();
@@ -169,7 +169,7 @@ fn memory_does_not_grow_with_the_number_of_statements() {
     copies.limits.memory_bytes = 16_000_000;
     copies.begin();
     for _ in 0..5_000 {
-        assert_eq!(copies.try_step(&["INSERT INTO t VALUES(1)"]).error, None);
+        assert_eq!(copies.try_step(&["INSERT INTO t VALUES(1)"]).outcome.error(), None);
     }
     let executed = copies.owner.finish().unwrap();
     copies.replicate_chunks(executed);

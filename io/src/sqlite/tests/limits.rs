@@ -106,9 +106,9 @@ fn text_with_many_statements_is_rejected() {
     let mut copies = limited(|_| {});
     let many = "SELECT 1;".repeat(300_000);
     copies.rejects(&[&many], SqlErrorKind::Statement, "more than one statement");
-    for sql in [many.clone(), format!("DESCRIBE {many}")] {
+    for statement in [Statement::new(&many), Statement::described(&many)] {
         assert_kind(
-            &read(&copies.owner, &[&sql]).unwrap_err(),
+            &read_request(&copies.owner, &Transaction::new(vec![statement])).unwrap_err(),
             SqlErrorKind::Statement,
             "more than one statement",
         );
@@ -126,8 +126,8 @@ fn text_result_near_the_memory_limit_is_an_error() {
     copies.run(&["SELECT 1"]);
     let mut reader = copies.owner.reader().unwrap();
     let (_, outcome) = reader.query(&transaction(&[sql]), &copies.limits).unwrap();
-    assert_kind(&outcome.unwrap_err(), TooLarge, "results");
-    assert!(reader.query(&transaction(&["SELECT 1"]), &copies.limits).unwrap().1.is_ok());
+    assert_kind(&outcome.result.unwrap_err(), TooLarge, "results");
+    assert!(reader.query(&transaction(&["SELECT 1"]), &copies.limits).unwrap().1.result.is_ok());
     copies.finish();
 }
 
@@ -183,8 +183,8 @@ fn oversized_parameter_is_named_in_the_error() {
     let mut copies = limited(|limits| limits.memory_bytes = 3_000_000);
     let statement = Statement {
         sql: "INSERT INTO t VALUES(:photo)".into(),
-        args: Vec::new(),
         named: vec![("photo".into(), Value::Blob(vec![0; 100_000_000]))],
+        ..Statement::default()
     };
     let outcomes = copies.batch(&[Transaction::new(vec![statement])]);
     assert_kind(outcomes[0].as_ref().unwrap_err(), TooLarge, ":photo has 100000000 bytes");
@@ -216,7 +216,7 @@ fn words(n: u32) -> String {
 
 /// Retries a transaction until it has an outcome, as a shard does. Also returns the number of merge
 /// steps that preceded it.
-fn run_until_done(copies: &mut Copies, statements: &[&str]) -> (Outcome, u32) {
+fn run_until_done(copies: &mut Copies, statements: &[&str]) -> (SqlResult, u32) {
     let batch = [transaction(statements)];
     for merged in 0..30 {
         if let Some(outcome) = copies.batch(&batch).pop() {
@@ -269,9 +269,9 @@ fn fts_index_is_merged_before_retrying_an_interactive_transaction() {
             assert!(tries < 3, "row {n} is never written");
             copies.begin();
             let result = copies.try_step(&[&words(n)]);
-            match result.error {
+            match result.outcome.error() {
                 None => break,
-                Some(error) => assert_kind(&error, TooLarge, "full-text index ft"),
+                Some(error) => assert_kind(error, TooLarge, "full-text index ft"),
             }
             refused += 1;
             if !result.lost {
@@ -293,12 +293,12 @@ fn fts_index_with_a_pending_merge_can_be_dropped_or_renamed() {
         let mut step = |statement: &str| {
             copies.begin();
             let result = copies.try_step(&[statement]);
-            if result.error.is_some() {
+            if result.outcome.error().is_some() {
                 copies.owner.rollback().unwrap();
                 return false;
             }
             let ExecuteResult { outcomes, effects, .. } = copies.owner.finish().unwrap();
-            assert!(outcomes[0].is_ok(), "{outcomes:?}");
+            assert!(outcomes[0].result.is_ok(), "{outcomes:?}");
             copies.replicate(effects);
             true
         };
@@ -371,7 +371,8 @@ fn transaction_memory_does_not_grow_with_the_number_of_statements() {
         let limits = SqlLimits { memory_bytes: 1 << 20, time_ms: 600_000, ..copies.limits };
         copies.owner.begin(&limits).unwrap();
         for _ in 0..1000 {
-            if let Some(error) = copies.owner.step(&transaction(statements)).unwrap().error {
+            if let Err(error) = copies.owner.step(&transaction(statements)).unwrap().outcome.result
+            {
                 assert_kind(&error, Constraint, "NOT NULL");
             }
         }

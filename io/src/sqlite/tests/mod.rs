@@ -45,6 +45,9 @@ use crate::test_util::{at, transaction};
 const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
+/// The result of each statement of a transaction, or the error of the one that failed.
+type SqlResult = Result<Vec<Rows>, SqlError>;
+
 fn int(value: i64) -> Value {
     Value::Integer(value)
 }
@@ -106,7 +109,12 @@ impl Copies {
     }
 
     /// Executes and commits a batch, and applies it to the follower.
-    fn batch(&mut self, batch: &[Transaction]) -> Vec<Outcome> {
+    fn batch(&mut self, batch: &[Transaction]) -> Vec<SqlResult> {
+        self.batch_outcomes(batch).into_iter().map(|outcome| outcome.result).collect()
+    }
+
+    /// Like [`Self::batch`], with the changes to each connection's state.
+    fn batch_outcomes(&mut self, batch: &[Transaction]) -> Vec<Outcome> {
         let ExecuteResult { outcomes, effects, .. } =
             self.owner.execute(batch, &self.limits).unwrap();
         self.replicate(effects);
@@ -126,7 +134,7 @@ impl Copies {
     }
 
     /// Runs one transaction as one entry.
-    fn outcome(&mut self, statements: &[&str]) -> Outcome {
+    fn outcome(&mut self, statements: &[&str]) -> SqlResult {
         let mut outcomes = self.batch(&[transaction(statements)]);
         assert_eq!(outcomes.len(), 1);
         outcomes.remove(0)
@@ -230,8 +238,17 @@ fn reopen(copy: &mut SqliteEngine) {
 }
 
 /// Runs a transaction on a new reader of the copy.
-fn read(copy: &SqliteEngine, statements: &[&str]) -> Outcome {
-    copy.reader().unwrap().query(&transaction(statements), &SqlLimits::default()).unwrap().1
+fn read(copy: &SqliteEngine, statements: &[&str]) -> SqlResult {
+    read_request(copy, &transaction(statements))
+}
+
+fn read_request(copy: &SqliteEngine, request: &Transaction) -> SqlResult {
+    copy.reader().unwrap().query(request, &SqlLimits::default()).unwrap().1.result
+}
+
+/// Describes a statement on a new reader of the copy.
+fn describe(copy: &SqliteEngine, sql: &str) -> Result<Rows, SqlError> {
+    Ok(read_request(copy, &Transaction::new(vec![Statement::described(sql)]))?.remove(0))
 }
 
 /// The rows of a query that must succeed.

@@ -21,7 +21,7 @@ fn transfer(engine: &mut SqliteEngine, index: u64) {
     ];
     let batch = [Transaction::new(sql.into_iter().map(Statement::new).collect())];
     let result = engine.execute(&batch, &SqlLimits::default()).unwrap();
-    assert!(result.outcomes[0].is_ok(), "{:?}", result.outcomes);
+    assert!(result.outcomes[0].result.is_ok(), "{:?}", result.outcomes);
     engine.commit(at(index), &[]).unwrap();
 }
 

@@ -9,7 +9,7 @@ fn reader_never_sees_an_open_batch() {
     let count = transaction(&["SELECT count(*) FROM t"]);
     let mut read = || {
         let (at, outcome) = reader.query(&count, &SqlLimits::default()).unwrap();
-        (at, outcome.unwrap()[0].rows[0][0].clone())
+        (at, outcome.result.unwrap()[0].rows[0][0].clone())
     };
     assert_eq!(read(), (at(1), int(1)));
     copies.execute(&["INSERT INTO t VALUES(2)"]);
@@ -22,7 +22,8 @@ fn reader_never_sees_an_open_batch() {
 fn integrity_check_sees_the_current_full_text_index() {
     let mut copies = Copies::with(&["CREATE VIRTUAL TABLE f USING fts5(b)"]);
     let mut reader = copies.owner.reader().unwrap();
-    let mut read = |sql| reader.query(&transaction(&[sql]), &SqlLimits::default()).unwrap().1;
+    let mut read =
+        |sql| reader.query(&transaction(&[sql]), &SqlLimits::default()).unwrap().1.result;
     for check in ["PRAGMA integrity_check", "SELECT * FROM pragma_quick_check"] {
         copies.batch(&[transaction(&["INSERT INTO f VALUES ('one')"])]);
         read("SELECT * FROM f WHERE f MATCH 'one'").unwrap();
@@ -40,7 +41,7 @@ fn reader_sees_a_consistent_state_during_writes() {
         let mut last = at(0);
         while last.index.0 < 150 {
             let (now, outcome) = reader.query(&both, &SqlLimits::default()).unwrap();
-            let outcome = outcome.unwrap();
+            let outcome = outcome.result.unwrap();
             assert_eq!(outcome[0].rows, outcome[1].rows);
             assert_eq!(outcome[0].rows, [[int(now.index.0.cast_signed() - 1)]]);
             assert!(now >= last);
@@ -66,7 +67,7 @@ fn reader_reports_the_foreign_keys_setting() {
             .run(&["CREATE TABLE IF NOT EXISTS t(a)", &format!("PRAGMA foreign_keys = {change}")]);
         for reader in &mut readers {
             let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
-            assert_eq!(outcome.unwrap()[0].rows, [[int(on)]], "{change}");
+            assert_eq!(outcome.result.unwrap()[0].rows, [[int(on)]], "{change}");
         }
     }
 }
@@ -88,7 +89,7 @@ fn reader_rejects_writes() {
         "PRAGMA optimize",
     ] {
         let (_, outcome) = reader.query(&transaction(&["SELECT 1", sql]), &copies.limits).unwrap();
-        let error = outcome.unwrap_err();
+        let error = outcome.result.unwrap_err();
         assert_kind(&error, SqlErrorKind::ReadOnly, "this request is read-only");
         assert_eq!(error.statement, 1);
     }
@@ -98,10 +99,10 @@ fn reader_rejects_writes() {
         "PRAGMA integrity_check",
         "EXPLAIN DELETE FROM t",
     ] {
-        reader.query(&transaction(&[sql]), &copies.limits).unwrap().1.unwrap();
+        reader.query(&transaction(&[sql]), &copies.limits).unwrap().1.result.unwrap();
     }
     let (_, outcome) = reader.query(&transaction(&["COMMIT"]), &copies.limits).unwrap();
-    assert_kind(&outcome.unwrap_err(), Unsupported, "one transaction");
+    assert_kind(&outcome.result.unwrap_err(), Unsupported, "one transaction");
     copies.finish();
 }
 
@@ -112,8 +113,8 @@ fn reader_is_usable_after_an_error() {
     let short = SqlLimits { time_ms: 20, ..copies.limits };
     for (sql, kind) in [("SELECT no", SqlErrorKind::Statement), (ENDLESS, Timeout)] {
         let (_, outcome) = reader.query(&transaction(&[sql]), &short).unwrap();
-        assert_eq!(outcome.unwrap_err().kind, kind);
-        reader.query(&transaction(&["SELECT * FROM t"]), &short).unwrap().1.unwrap();
+        assert_eq!(outcome.result.unwrap_err().kind, kind);
+        reader.query(&transaction(&["SELECT * FROM t"]), &short).unwrap().1.result.unwrap();
     }
 }
 

@@ -86,9 +86,9 @@ fn a_constraint_that_normalized_rows_violate_fails_only_that_transaction() {
         assert_kind(error, Constraint, "rolled back");
 
         copies.owner.begin(&copies.limits).unwrap();
-        assert_eq!(copies.owner.step(&failing).unwrap().error, None);
+        assert_eq!(copies.owner.step(&failing).unwrap().outcome.error(), None);
         let finished = copies.owner.finish().unwrap();
-        assert!(finished.outcomes[0].is_err() && finished.effects.is_empty());
+        assert!(finished.outcomes[0].result.is_err() && finished.effects.is_empty());
 
         copies.run(&["INSERT INTO t(a) VALUES(2)", "INSERT INTO other VALUES(1)"]);
         assert_eq!(query(&copies.follower, "SELECT count(*) FROM other"), [[int(3)]]);

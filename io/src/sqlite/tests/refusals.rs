@@ -43,7 +43,7 @@ fn connection_setting_pragmas_can_be_read() {
     for pragma in ["read_uncommitted", "secure_delete", "temp_store", "trusted_schema"] {
         let request = transaction(&[&format!("PRAGMA {pragma}")]);
         let (_, outcome) = reader.query(&request, &SqlLimits::default()).unwrap();
-        assert_eq!(outcome.unwrap()[0].rows.len(), 1, "{pragma}");
+        assert_eq!(outcome.result.unwrap()[0].rows.len(), 1, "{pragma}");
         assert!(copies.batch(&[request])[0].is_ok(), "{pragma}");
     }
     copies.finish();

@@ -217,10 +217,10 @@ fn other_connections_pick_up_schema_changes() {
     let mut copies = Copies::with(&["CREATE TABLE t(a, b)", "INSERT INTO t VALUES(1, 2)"]);
     let mut reader = copies.follower.reader().unwrap();
     let select = transaction(&["SELECT * FROM t"]);
-    reader.query(&select, &SqlLimits::default()).unwrap().1.unwrap();
+    reader.query(&select, &SqlLimits::default()).unwrap().1.result.unwrap();
     copies.run(&["ALTER TABLE t DROP COLUMN a"]);
     let (_, outcome) = reader.query(&select, &SqlLimits::default()).unwrap();
-    assert_eq!(outcome.unwrap()[0].rows, [[int(2)]]);
+    assert_eq!(outcome.result.unwrap()[0].rows, [[int(2)]]);
     copies.swap();
     copies.run(&["INSERT INTO t VALUES(3)", "ALTER TABLE t ADD COLUMN c"]);
     copies.swap();
@@ -367,9 +367,9 @@ fn drop_table_is_refused_only_if_it_would_change_another_table() {
 
         copies.owner.begin(&copies.limits).unwrap();
         let refused = copies.owner.step(&transaction(&["DROP TABLE a"])).unwrap();
-        assert_kind(&refused.error.unwrap(), Unsupported, "foreign_keys = OFF");
+        assert_kind(&refused.outcome.result.unwrap_err(), Unsupported, "foreign_keys = OFF");
         let remedy = transaction(&["PRAGMA foreign_keys = OFF", "DROP TABLE a"]);
-        assert_eq!(copies.owner.step(&remedy).unwrap().error, None);
+        assert_eq!(copies.owner.step(&remedy).unwrap().outcome.error(), None);
         let effects = copies.owner.finish().unwrap().effects;
         copies.replicate(effects);
         assert_eq!(query(&copies.follower, "SELECT a FROM b"), [[int(2)]]);

@@ -6,7 +6,7 @@ fn table() -> Copies {
     Copies::with(&["CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE NOT NULL)"])
 }
 
-fn kinds(outcomes: &[Outcome]) -> Vec<Option<SqlErrorKind>> {
+fn kinds(outcomes: &[SqlResult]) -> Vec<Option<SqlErrorKind>> {
     outcomes.iter().map(|outcome| outcome.as_ref().err().map(|error| error.kind)).collect()
 }
 
@@ -36,7 +36,7 @@ fn transactions_see_earlier_ones_but_readers_see_none() {
     ];
     let before = copies.owner.content_hash().unwrap();
     let executed = copies.owner.execute(&batch, &copies.limits).unwrap();
-    assert_eq!(executed.outcomes[1].as_ref().unwrap()[0].rows, [[text("a2")]]);
+    assert_eq!(executed.outcomes[1].result.as_ref().unwrap()[0].rows, [[text("a2")]]);
     assert_eq!(query(&copies.owner, "SELECT count(*) FROM t"), [[int(0)]]);
     assert_eq!(copies.owner.content_hash().unwrap(), before);
     copies.owner.rollback().unwrap();
@@ -131,7 +131,7 @@ fn rolled_back_batch_does_not_affect_later_ones() {
         "CREATE VIRTUAL TABLE ft USING fts5(x)",
         "INSERT INTO ft VALUES('y')",
     ])];
-    copies.owner.execute(&aborted, &copies.limits).unwrap().outcomes[0].as_ref().unwrap();
+    copies.owner.execute(&aborted, &copies.limits).unwrap().outcomes[0].result.as_ref().unwrap();
     copies.owner.rollback().unwrap();
     copies.assert_same();
     copies.run(&[
@@ -282,9 +282,10 @@ fn parameters_bind_by_position_and_by_name() {
             sql: sql.into(),
             args: args.to_vec(),
             named: named.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),
+            describe: false,
         }])
     };
-    let rows = |outcome: &Outcome| outcome.as_ref().unwrap()[0].rows.clone();
+    let rows = |outcome: &SqlResult| outcome.as_ref().unwrap()[0].rows.clone();
     let outcomes = copies.batch(&[
         select("SELECT ?, ?3, ?2", &[int(1), int(2), int(3)], &[]),
         select("SELECT :a, @b, $c, :a", &[], &[("a", int(1)), ("@b", int(2)), ("$c", Value::Null)]),

@@ -129,7 +129,7 @@ fn vacuum_fails_in_a_transaction_on_a_reader_and_during_an_upgrade() {
     copies.rejects(&["DELETE FROM t", "VACUUM"], SqlErrorKind::Statement, message);
     copies.begin();
     let step = copies.try_step(&["VACUUM"]);
-    assert_eq!((step.error.unwrap().message.as_str(), step.lost), (message, false));
+    assert_eq!((step.outcome.result.unwrap_err().message.as_str(), step.lost), (message, false));
     copies.owner.rollback().unwrap();
     copies.rejects(&["VACUUM other"], SqlErrorKind::Statement, "unknown database");
     assert_eq!(read(&copies.follower, &["VACUUM"]).unwrap_err().kind, SqlErrorKind::ReadOnly);

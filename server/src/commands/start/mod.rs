@@ -40,22 +40,31 @@ use crate::http::{App, AppState, Tls};
 use crate::listener::{BoundListener, raise_open_files};
 use crate::output::terminal::shell_quote;
 use crate::request_stats::RequestStats;
+use crate::shutdown::Phase;
 use crate::{http, listener, native};
 
 /// More threads would mostly wait for the lock of the node.
 const CLIENT_THREADS_MAX: usize = 16;
 
 /// The first signal starts a graceful shutdown, and the second exits immediately.
-fn shut_down_on_signals(handle: Handle, info_file: Arc<NodeInfoFile>) -> Result<(), Failure> {
+fn shut_down_on_signals(app: &App, info_file: Arc<NodeInfoFile>) -> Result<(), Failure> {
+    let shutdown = app.shutdown.clone();
     let leave = move || {
+        shutdown.advance(Phase::Announced);
         info!("shutting down gracefully; a second signal stops immediately");
-        tokio::spawn(async move { handle.command(Command::Stop).await });
     };
     let stop = move || {
         warn!("second signal received; stopping without a graceful shutdown");
         info_file.remove();
     };
     signals::listen(leave, stop, "a second signal interrupted the graceful shutdown")
+}
+
+/// Stops the node once a shutdown has drained the HTTP port. A node that is leaving refuses new
+/// requests, and HTTP clients do not fail over.
+async fn leave_when_drained(app: App) {
+    app.shutdown.drain(app.timeouts.shutdown_delay()).await;
+    let _ = app.handle.command(Command::Stop).await;
 }
 
 /// Starts a node and returns when it has stopped.
@@ -128,7 +137,6 @@ async fn node(args: &Start, clients: &tokio::runtime::Handle) -> Result<(), Fail
     let client_listener = listener::bind(&listener::CLIENTS, args.client, saved.client).await?;
     let (handle, inbox) = runtime::channel();
     let info_file = Arc::new(NodeInfoFile::new(&data));
-    shut_down_on_signals(handle.clone(), info_file.clone())?;
 
     match &tls {
         Some(tls) => tls.watch()?,
@@ -161,7 +169,7 @@ struct Listeners<'a> {
 async fn run_identities(
     mut config: StartupConfig,
     mut dir: DataDir,
-    (data, file): (&Path, &NodeInfoFile),
+    (data, file): (&Path, &Arc<NodeInfoFile>),
     listeners: Listeners<'_>,
     mut inbox: Inbox,
 ) -> Result<(), Failure> {
@@ -188,6 +196,8 @@ async fn run_identities(
         certificate,
     )
     .map_err(Failure::refused)?;
+    shut_down_on_signals(&app, Arc::clone(file))?;
+    tokio::spawn(leave_when_drained(app.clone()));
     let mut servers = JoinSet::new();
     let mut import_into = None;
     let reason = loop {
@@ -214,7 +224,7 @@ async fn run_identities(
         let (id, name) = (runtime.id(), runtime.name());
         info!(name, %id, %address, listening = %local, http, client, data = %data.display(), "node started");
         if let Some(http_listener) = http_listener.take() {
-            let serve = http::serve(http_listener, app.clone(), tls.clone(), stop_rx.clone());
+            let serve = http::serve(http_listener, app.clone(), tls.clone());
             servers.spawn_on(serve, clients);
         }
         if let Some(http_listener) = client_listener.take() {
@@ -252,6 +262,7 @@ async fn run_identities(
     drop(dir);
     inbox.close(reason.clone());
     // Let the pending stop request get its response before the process exits.
+    app.shutdown.advance(Phase::Stopped);
     let _ = stop_tx.send(true);
     servers.join_all().await;
     exit_result(reason, data)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::budget::{Overloaded, Reservation, SMALL_BYTES_MAX};
 use quorate_core::sql::StatementKind;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Login;
@@ -39,6 +39,10 @@ pub(super) struct Dispatcher {
     in_flight: usize,
     in_flight_bytes: usize,
     is_version_3: bool,
+    /// Has a receiver for each stream that is running a request, or has a transaction or cursor.
+    active: watch::Sender<()>,
+    /// The server is shutting down.
+    pub(super) is_draining: bool,
 }
 
 /// An open stream. Dropping the handle closes the stream after its queued requests.
@@ -67,6 +71,8 @@ impl Dispatcher {
             in_flight: 0,
             in_flight_bytes: 0,
             is_version_3,
+            active: watch::Sender::default(),
+            is_draining: false,
         }
     }
 
@@ -101,7 +107,8 @@ impl Dispatcher {
             Ok(memory) => memory,
             Err(error) => return Some(Err(error.into())),
         };
-        let job = Job { request_id, operation, stored, login: Arc::clone(login), bytes, memory };
+        let (login, is_late) = (Arc::clone(login), self.is_draining);
+        let job = Job { request_id, operation, stored, login, bytes, memory, is_late };
         if self.streams.get(&stream_id).is_none_or(|stream| stream.jobs.send(job).is_err()) {
             return Some(Err(unknown_stream(stream_id)));
         }
@@ -185,7 +192,12 @@ impl Dispatcher {
             Stream::new(login.backend.clone(), login.database.clone(), StreamState::default());
         stream.state.connection.set_sees_autocommit(self.is_version_3);
         let (jobs, queue) = mpsc::unbounded_channel();
-        self.workers.spawn(worker::run(stream, queue, self.completion_sender.clone()));
+        self.workers.spawn(worker::run(
+            stream,
+            queue,
+            self.completion_sender.clone(),
+            self.active.clone(),
+        ));
         self.streams.insert(stream_id, StreamHandle { jobs, cursor_id: None });
         Ok(())
     }
@@ -209,14 +221,19 @@ impl Dispatcher {
         streams.find(|(_, stream)| stream.cursor_id == Some(cursor_id))
     }
 
-    /// Waits for the response to any request in flight. Safe to cancel.
-    pub(super) async fn next_response(&mut self) -> Outgoing {
+    /// Waits for the response to any request in flight. Returns `None` once a drain has nothing
+    /// left to wait for. Safe to cancel.
+    pub(super) async fn next_response(&mut self) -> Option<Outgoing> {
+        if self.is_draining && !self.has_requests_in_flight() {
+            self.active.closed().await;
+            return None;
+        }
         let Some(Completion { response, bytes }) = self.completions.recv().await else {
             unreachable!("the dispatcher holds a sender");
         };
         self.in_flight -= 1;
         self.in_flight_bytes -= bytes;
-        response
+        Some(response)
     }
 
     /// Closes each stream after its queued requests.

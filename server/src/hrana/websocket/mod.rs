@@ -7,6 +7,10 @@
 //! The token arrives in the `hello` message, so the handshake itself is open to any client,
 //! including any web page. Each `hello` is checked like an HTTP request with that token and the
 //! handshake's `Origin` and `Host` headers. Nothing runs before a `hello` has passed.
+//!
+//! The protocol cannot ask a client to reconnect. When the server drains, open transactions get
+//! [`TRANSACTION_GRACE`] to end, and other new requests are neither run nor answered. So a request
+//! that has no response when the close frame arrives has not run.
 
 mod dispatcher;
 mod handshake;
@@ -16,6 +20,7 @@ mod socket;
 mod worker;
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +49,7 @@ use crate::gateway::Backend;
 use crate::http::request_body::parse_with;
 use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
 use crate::http::upgrade::UpgradeGuard;
+use crate::shutdown::Phase;
 
 /// Bytes that a client may send until its first `hello` is complete. This keeps unauthenticated
 /// clients from filling memory with large messages.
@@ -52,6 +58,8 @@ const HELLO_BYTES_MAX: u64 = 64 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A client is pinged after this long without traffic, and disconnected after [`IDLE_TIMEOUT`].
 const PING_AFTER: Duration = Duration::from_secs(30);
+/// Time allowed for open transactions and cursors when the server drains.
+const TRANSACTION_GRACE: Duration = Duration::from_secs(5);
 /// Time allowed for the client to acknowledge a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of the reason in a close frame (RFC 6455).
@@ -145,8 +153,9 @@ impl Connection {
         if let Disconnect::ByServer(code, mut reason) = disconnect {
             // Respond to the accepted requests, so that the client learns their outcome.
             dispatcher.close_streams();
-            while dispatcher.has_requests_in_flight() {
-                let response = dispatcher.next_response().await;
+            while dispatcher.has_requests_in_flight()
+                && let Some(response) = dispatcher.next_response().await
+            {
                 if self.send_response(response).await.is_err() {
                     break;
                 }
@@ -180,7 +189,7 @@ impl Connection {
             text = timeout(HEADER_TIMEOUT, first_text) => text.unwrap_or_else(|_| {
                 Err(Disconnect::ByServer(CloseCode::Policy, "no hello received".to_owned()))
             })?,
-            () = self.guard.shutdown() => return Err(Disconnect::shutdown()),
+            () = self.guard.shutdown(Phase::Draining) => return Err(Disconnect::shutdown()),
         };
         let Ok(ClientMessage::Hello { jwt }) = serde_json::from_str(&text) else {
             return Err(Disconnect::protocol_error("the first message must be a valid hello"));
@@ -222,6 +231,13 @@ impl Connection {
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_traffic = Instant::now();
+        let mut draining = pin!(self.guard.shutdown(Phase::Draining));
+        let (grace_starts, stopped) =
+            (self.guard.shutdown(Phase::Draining), self.guard.shutdown(Phase::Stopped));
+        let mut expired = pin!(async {
+            grace_starts.await;
+            let _ = timeout(TRANSACTION_GRACE, stopped).await;
+        });
         loop {
             tokio::select! {
                 text = receive(&mut self.socket), if dispatcher.has_capacity() => {
@@ -231,7 +247,7 @@ impl Connection {
                     last_traffic = Instant::now();
                 }
                 response = dispatcher.next_response() => {
-                    self.send_response(response).await?;
+                    self.send_response(response.ok_or_else(Disconnect::shutdown)?).await?;
                     last_traffic = Instant::now();
                 }
                 _ = checks.tick() => {
@@ -243,7 +259,8 @@ impl Connection {
                         self.keep_alive(last_traffic.elapsed()).await?;
                     }
                 }
-                () = self.guard.shutdown() => return Err(Disconnect::shutdown()),
+                () = &mut draining, if !dispatcher.is_draining => dispatcher.is_draining = true,
+                () = &mut expired, if dispatcher.is_draining => return Err(Disconnect::shutdown()),
             }
         }
     }
@@ -305,6 +322,7 @@ impl Connection {
     /// Sends a response. No other message can be sent between its fragments.
     async fn send_response(&mut self, response: Outgoing) -> Result<(), Disconnect> {
         let mut fragments = match response {
+            Outgoing::Withheld => return Ok(()),
             Outgoing::Whole(message) => return self.send(message).await,
             Outgoing::Fragments(fragments) => fragments,
         };

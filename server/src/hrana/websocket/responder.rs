@@ -18,6 +18,8 @@ const FETCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// The response to a request.
 pub(super) enum Outgoing {
+    /// The request was not run, because the connection is about to close.
+    Withheld,
     Whole(Message),
     /// The frames of one message. If they end without a final one, its rows were lost.
     Fragments(mpsc::Receiver<Frame>),
@@ -84,6 +86,11 @@ impl<'a> Responder<'a> {
         };
         let written = written.await;
         self.finish(written).await;
+    }
+
+    /// Ends the request without a response.
+    pub(super) async fn withhold(self) {
+        self.complete(Outgoing::Withheld).await;
     }
 
     /// Responds to `fetch_cursor` with at most `max_count` entries. The cursor is `None` once it

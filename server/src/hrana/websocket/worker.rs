@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::budget::Reservation;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::Login;
 use super::messages::SocketResponse;
@@ -29,6 +29,8 @@ pub(super) struct Job {
     /// The request's share of the connection's bytes in flight.
     pub(super) bytes: usize,
     pub(super) memory: Reservation,
+    /// It arrived while the server was draining, so it may only continue a transaction or cursor.
+    pub(super) is_late: bool,
 }
 
 /// The work that a [`Job`] does.
@@ -55,20 +57,29 @@ impl Operation {
     }
 }
 
-/// Runs `jobs` until either channel is closed, then rolls back any open transaction.
+/// Runs `jobs` until either channel is closed, then rolls back any open transaction. Subscribes
+/// to `active` while the stream has work that a shutdown should wait for.
 pub(super) async fn run(
     mut stream: Stream,
     mut jobs: mpsc::UnboundedReceiver<Job>,
     completions: mpsc::Sender<Completion>,
+    active: watch::Sender<()>,
 ) {
     let mut cursor = None;
     let mut last_login = None;
-    while let Some(Job { request_id, operation, stored, login, bytes, memory }) = jobs.recv().await
+    let mut activity = None;
+    while let Some(Job { request_id, operation, stored, login, bytes, memory, is_late }) =
+        jobs.recv().await
         && !completions.is_closed()
     {
+        let responder = Responder::new(&completions, request_id, bytes);
+        if is_late && activity.is_none() {
+            responder.withhold().await;
+            continue;
+        }
+        activity = activity.or_else(|| Some(active.subscribe()));
         stream.state.stored = stored;
         let executor = StreamExecutor::new(&login.backend, &mut stream, &login.holder);
-        let responder = Responder::new(&completions, request_id, bytes);
         let abandoned = async {
             completions.closed().await;
             tokio::time::sleep(CLOSED_GRACE).await;
@@ -80,6 +91,7 @@ pub(super) async fn run(
         drop(memory);
         stream.state.stored = StoredSql::default();
         last_login = Some(login);
+        activity.take_if(|_| stream.state.connection.is_autocommit() && cursor.is_none());
     }
     // Dropping the stream would also roll back, but a shutdown would not wait for that.
     if let Some(login) = last_login {

@@ -12,6 +12,7 @@ use super::barrier;
 use crate::api::admin::{ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse};
 use crate::http::App;
 use crate::http::body::JsonBody;
+use crate::shutdown::Phase;
 
 pub(crate) async fn change(
     State(app): State<App>,
@@ -64,8 +65,8 @@ pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
 
 pub(crate) async fn stop(State(app): State<App>) -> Response {
     tracing::info!("shutdown requested over HTTP");
-    // The node may stop before it replies, so use the stop reason instead of the reply.
-    let _ = app.handle.command(Command::Stop).await;
+    let _exempt = app.shutdown.exempt_connection();
+    app.shutdown.advance(Phase::Announced);
     let reason = app.handle.stopped().await;
     let in_good_order = matches!(reason, Some(StopReason::Left));
     let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());

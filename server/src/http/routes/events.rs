@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, broadcast};
 use crate::auth::{Principal, RequiredRole};
 use crate::http::layout_feed::LayoutUpdate;
 use crate::http::{App, EVENTS_MAX, unavailable};
+use crate::shutdown::Phase;
 
 /// Keep-alive interval, so that both ends detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -83,7 +84,8 @@ impl EventSubscriber {
             }
             let change = tokio::select! {
                 change = self.changes.recv() => change,
-                // End the stream when the node stops, so that it does not delay process exit.
+                // End the stream, so that it does not delay the shutdown.
+                () = self.app.shutdown.reached(Phase::Draining) => return None,
                 _ = self.app.handle.stopped() => return None,
             };
             match change {

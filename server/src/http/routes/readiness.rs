@@ -11,6 +11,9 @@ use serde_json::json;
 
 use crate::http::{App, error_response};
 
+/// The reason for not being ready during a graceful shutdown.
+pub(crate) const SHUTTING_DOWN: &str = "shutting down";
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Probe {
@@ -26,6 +29,9 @@ pub(crate) async fn serve(
         Ok(Query(probe)) => probe,
         Err(rejection) => return error_response(StatusCode::BAD_REQUEST, &rejection.body_text()),
     };
+    if app.shutdown.has_begun() {
+        return readiness_response(Some(SHUTTING_DOWN.to_owned()));
+    }
     readiness_response(match app.handle.readiness(probe.mode, probe.db).await {
         Ok(ready) => ready.err().map(|reason| reason.to_string()),
         Err(stopped) => Some(stopped.to_string()),

@@ -301,7 +301,9 @@ fn backend_error_response(backend: &Backend, error: &RequestError) -> Response {
         (body["statement"], body["code"]) = (statement.into(), code.into());
     }
     let retry_after = (kind == "busy").then_some([(header::RETRY_AFTER, RETRY_AFTER_SECONDS)]);
-    (code, retry_after, Json(body)).into_response()
+    let challenge = (code == StatusCode::UNAUTHORIZED)
+        .then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\"")]);
+    (code, retry_after, challenge, Json(body)).into_response()
 }
 
 #[cfg(test)]

@@ -38,13 +38,13 @@ for key, url in ((10, owner), (20, other)):
     # The connection is usable again.
     connection.execute("INSERT INTO lost VALUES (?)", (key + 2,))
     connection.commit()
-    # The loss is also reported after the stream itself has expired.
+    # The loss is also reported after the idle limit for transactions that block nobody.
     connection.execute("INSERT INTO lost VALUES (?)", (key + 3,))
     time.sleep(11.5)
     try:
         connection.commit()
     except ValueError as error:
-        assert "idle for too long" in str(error), error
+        assert "idle limit" in str(error), error
     else:
         raise AssertionError(f"commit() of a lost transaction did not fail: {keys(url)}")
     connection.rollback()
