@@ -389,6 +389,7 @@ paths:
   /admin/stop:
     post:
       summary: Stop the node gracefully
+      description: The node first fails `/readyz`, then closes its HTTP port and finishes the requests that it has accepted.
       x-role: admin
       responses:
         "200":
@@ -517,7 +518,9 @@ components:
             required: [sql]
             properties: { sql: { type: string }, args: { $ref: "#/components/schemas/Args" } }
         timeout_ms: { type: integer }
-        consistency: { enum: [local, linearizable], description: For `/query`. }
+        consistency:
+          enum: [local, linearizable]
+          description: For `/query`. Without it, the node waits up to 1 s for the writes that the owner has acknowledged.
         token: { type: string, description: "For `/query`: read at least the state of an earlier response." }
         once:
           type: object

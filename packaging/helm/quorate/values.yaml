@@ -28,6 +28,10 @@ existingSecret: ""
 # Name of a kubernetes.io/tls Secret. Enables TLS on the HTTP and client ports.
 tlsSecret: ""
 
+# Seconds for which a terminating pod keeps serving, until the Service has stopped sending it new
+# connections. At most 30.
+shutdownDelay: 5
+
 persistence:
   size: 10Gi
   # Empty selects the default storage class.

@@ -8,8 +8,6 @@ spec:
   ports:
     - { name: http, port: 2480, targetPort: http }
     - { name: client, port: 2424, targetPort: client }
-  # A libSQL transaction spans several HTTP requests, which must reach the same node.
-  sessionAffinity: ClientIP
 ---
 apiVersion: v1
 kind: Service

@@ -60,6 +60,7 @@ spec:
             - { name: QUORATE_PORT, value: "2434" }
             - { name: QUORATE_HTTP, value: "0.0.0.0:2480" }
             - { name: QUORATE_CLIENT, value: "0.0.0.0:2424" }
+            - { name: QUORATE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelay | quote }} }
             - name: QUORATE_DISCOVER
               {{- if eq .Values.discovery "kubernetes" }}
               value: "k8s:service-name={{ $name }}-peers,namespace={{ .Release.Namespace }}"
