@@ -55,6 +55,7 @@ pub(super) struct Replays {
 
 /// The next step after a pending request completes.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "it is returned once and never stored")]
 pub(super) enum Continuation {
     /// The application gets this response.
     Complete(Response),

@@ -86,7 +86,7 @@ fn initial_config(
     Configuration {
         cluster,
         origin: cluster,
-        secret: secret,
+        secret,
         group: group.to_owned(),
         version,
         servers: [(node, first_server)].into(),

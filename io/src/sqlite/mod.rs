@@ -26,9 +26,10 @@
 //! - **Virtual tables** (full-text indexes, R-Trees) are replicated through their shadow tables.
 //!   If merging a full-text index would make a write too large, the merge runs first and is
 //!   replicated as SQL.
-//! - **`PRAGMA foreign_keys`** is a property of the database, not of a connection. It takes effect
-//!   immediately, even inside a transaction, and stays in effect on every copy. A new database
-//!   enforces foreign keys. `PRAGMA defer_foreign_keys` lasts until its transaction ends.
+//! - **`PRAGMA foreign_keys`** sets a property of the database. It takes effect immediately, even
+//!   inside a transaction, and stays in effect on every copy. A new database enforces foreign keys.
+//!   A client that acts as a connection overrides it in its own state instead.
+//!   `PRAGMA defer_foreign_keys` lasts until its transaction ends.
 //! - `PRAGMA user_version` and `application_id` are replicated as SQL.
 //! - **`VACUUM`** keeps the content, rowids included. Each copy rebuilds its own file.
 //! - Pragmas that only tune SQLite are answered without being executed.

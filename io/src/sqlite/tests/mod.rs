@@ -16,6 +16,7 @@ mod functions;
 mod generated;
 mod interactive;
 mod large;
+mod lexer;
 mod limits;
 mod pinned;
 mod pragmas;
