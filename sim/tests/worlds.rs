@@ -106,6 +106,26 @@ fn shard_is_reported_as_stuck_despite_outdated_or_departed_copies() {
 }
 
 #[test]
+fn audit_that_finds_a_loss_does_not_inherit_the_backoff_of_unreadable_audits() {
+    assert_clean([659]);
+}
+
+#[test]
+fn damaged_segment_is_reported_although_another_covers_part_of_it() {
+    assert_clean([876]);
+}
+
+#[test]
+fn spare_links_do_not_keep_a_peer_from_connecting() {
+    assert_clean([2692]);
+}
+
+#[test]
+fn default_read_at_a_reopened_copy_sees_acknowledged_writes() {
+    assert_clean([160]);
+}
+
+#[test]
 fn lagging_server_does_not_answer_reads_of_a_dropped_database() {
     assert_clean([50_004_467]);
 }

@@ -78,7 +78,9 @@ impl Audit {
                 return Ok(Some(damaged.map_or(missing, Loss::DamagedSegment)));
             };
             if self.depth < AuditDepth::Content || is_intact(segment)? {
-                (reached, damaged) = (segment.last.index, None);
+                reached = segment.last.index;
+                // A damaged segment that is only partly bypassed still hides a gap from the owner.
+                damaged = damaged.filter(|name: &SegmentName| name.last.index > reached);
             } else {
                 catalog.segments.remove(&segment);
                 (chain, damaged) = (catalog.chain(reached).into_iter(), Some(segment));

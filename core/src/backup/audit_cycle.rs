@@ -210,6 +210,9 @@ impl AuditCycle {
             AuditFailure::Lost(loss) => Some(loss),
             AuditFailure::Unreadable { .. } => None,
         };
+        if matches!(self.failure, Some(AuditFailure::Lost(_))) != loss.is_some() {
+            self.failures = 0;
+        }
         let doubled = |delay: Duration, times: u32| delay * (1 << times.min(DOUBLINGS_MAX));
         // Repeating an upload or a complete read is expensive, and repeating a listing is not.
         let is_expensive = loss.is_some() || self.lane == Lane::Content;
@@ -218,8 +221,7 @@ impl AuditCycle {
                 Some(repeats) if is_expensive => doubled(settings.audit_interval, repeats),
                 _ => doubled(settings.interval, self.failures).min(settings.audit_interval),
             };
-        let is_same_kind = matches!(self.failure, Some(AuditFailure::Lost(_))) == loss.is_some();
-        self.failures = if is_same_kind { self.failures.saturating_add(1) } else { 1 };
+        self.failures = self.failures.saturating_add(1);
         self.failure = Some(failure);
         loss
     }

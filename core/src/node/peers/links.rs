@@ -159,6 +159,9 @@ impl Node {
                 other.peer == peer && other.usable() && stays
             });
         let peer_links = self.links.all.values().filter(|l| l.peer == peer).count();
+        if peer_links == 0 && self.links.all.len() >= self.config.node_limits.links_max {
+            self.close_spare_link();
+        }
         let limits = &self.config.node_limits;
         let full =
             self.links.all.len() >= limits.links_max || peer_links >= limits.links_per_peer_max;
@@ -383,6 +386,16 @@ impl Node {
         };
         for link in usable.into_iter().filter(|id| *id != kept) {
             self.close(link);
+        }
+    }
+
+    /// Closes a link to a peer that has a newer usable one, to make room for a peer that has none.
+    fn close_spare_link(&mut self) {
+        let is_spare = |(id, link): &(&LinkId, &Link)| {
+            link.usable() && self.links.usable(link.peer) != Some(**id)
+        };
+        if let Some((&spare, _)) = self.links.all.iter().find(is_spare) {
+            self.close(spare);
         }
     }
 
