@@ -257,7 +257,7 @@ impl Client {
         false
     }
 
-    /// See [`Session::will_last`].
+    /// See [`Session::will_last`](super::session::Session::will_last).
     fn session_will_last(&self, shard: &ShardKey) -> bool {
         let has_transaction = |key: SessionKey| {
             self.replays.depends_on(key)

@@ -28,7 +28,7 @@ pub enum SqlErrorKind {
     ReadOnly,
     /// The engine failed (disk full, I/O error). The copy may need to be reopened.
     Engine,
-    /// An insert while the static owner is unavailable: see [`WriteRights::Caretaker`].
+    /// A write that a caretaker may not run while the static owner is unavailable.
     OwnerOnly,
 }
 
