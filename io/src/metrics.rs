@@ -11,6 +11,8 @@ pub static FSYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(latency_histogram)
 pub static COMMIT_SECONDS: LazyLock<Histogram> = LazyLock::new(latency_histogram);
 /// Elections of a shard owner that this node has seen complete, including planned transfers.
 pub static OWNER_ELECTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
+/// Reads that ran on the thread of their client, without passing through the node.
+pub static DIRECT_READS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// An empty histogram with buckets from 100 µs to one minute.
 #[must_use]

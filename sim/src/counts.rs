@@ -262,6 +262,8 @@ counts! {
     Backups = "backups",
     /// A restore from a file was requested.
     ContentRestores = "content-restores",
+    /// A read ran without passing through its node.
+    DirectReads = "direct-reads",
     /// A restore succeeded.
     ContentRestored = "content-restored",
     /// A restored file was installed as a copy.

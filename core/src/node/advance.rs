@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::context::context;
+use super::context::{context, view};
 use super::persist::LogBatch;
 use super::shards::sql_router::sql_context;
 use super::{Node, Output, State, StopReason};
@@ -44,6 +44,9 @@ impl Node {
             self.update_idle_deadline();
         }
         self.schedule.set_due((!self.stopped).then(|| self.next_deadline()));
+        let is_serving = !self.stopped && view!(self).accepts_requests();
+        let serving = self.cluster_config.as_ref().filter(|_| is_serving);
+        self.shards.permits.publish(serving, &mut self.out);
         if let Some(reason) = self.stopping.take() {
             if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
                 self.backups.finish_all(context!(self));

@@ -47,6 +47,7 @@ pub use self::control::config_log::decode_command;
 pub use self::lifecycle::conflict::MergeError;
 pub use self::peers::local_peers::{LocalAccess, LocalPeers};
 pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
+pub use self::shards::direct_reads::{DirectRead, PermitUpdate, ReadPermits};
 pub use self::shards::stuck::{StuckCopy, StuckShard};
 pub use self::status::advice::RecoveryAdvice;
 pub use self::status::cause::{Cause, MissingVoters};

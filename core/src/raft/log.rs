@@ -128,6 +128,14 @@ impl Log {
         self.runs.get(runs_started.checked_sub(1)?).map(|(_, term)| *term)
     }
 
+    /// The first index of the run of equal terms that contains `index`, or `index` itself if that
+    /// entry is not in the log.
+    pub(super) fn term_start(&self, index: Index) -> Index {
+        let runs_started = self.runs.partition_point(|(at, _)| *at <= index);
+        let run = runs_started.checked_sub(1).and_then(|run| self.runs.get(run));
+        run.filter(|_| index <= self.last).map_or(index, |(start, _)| *start)
+    }
+
     /// Up to `count_max` entries starting at `from`, limited to `bytes_max` but at least one.
     /// Returns `None` if they are not in memory.
     pub(super) fn slice(

@@ -776,6 +776,11 @@ impl Raft {
         self.log.membership_at(index)
     }
 
+    /// An index from which all entries up to `index` have the same term.
+    pub(crate) fn term_start(&self, index: Index) -> Index {
+        self.log.term_start(index)
+    }
+
     /// The term at `index`, for any entry in the log and for the snapshot's index.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {

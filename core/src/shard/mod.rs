@@ -32,6 +32,7 @@ mod log_clock;
 mod log_decoder;
 mod owner_poll;
 mod progress;
+mod read_permit;
 mod reads;
 mod reclaim;
 mod recovery;
@@ -64,6 +65,7 @@ pub use entry::{
 pub use identity::CopyIdentity;
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
+pub use read_permit::ReadPermit;
 pub use restore::{RestoreInstall, RestoreState};
 pub use session::{CachedResponse, Session};
 pub(crate) use transactions::too_many_snapshots;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::writer::WriteBatch;
-use super::{CopyState, EngineCallKind, RequestId, Shard};
+use super::{CopyState, EngineCallKind, ReadPermit, RequestId, Shard};
 use crate::engine::{Fault as EngineFault, SnapshotKey};
 use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};
@@ -168,6 +168,19 @@ impl Shard {
                 state.position.index.max(state.last_acknowledged)
             }
             _ => self.raft.last_index(),
+        })
+    }
+
+    /// The permit to read the copy directly, if it has every write that this node has acknowledged.
+    pub(crate) fn read_permit(&self) -> Option<ReadPermit> {
+        let state = &self.apply_state;
+        let is_usable = self.copy == CopyState::Open && self.policy.online && !self.is_disputed();
+        (is_usable && state.applied >= state.last_acknowledged).then(|| ReadPermit {
+            epoch: state.epoch,
+            position: state.position,
+            term_start: self.raft.term_start(state.position.index),
+            is_owner: !self.raft.is_transferring()
+                && self.acknowledged_index().is_some_and(|index| index <= state.applied),
         })
     }
 

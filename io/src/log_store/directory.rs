@@ -41,7 +41,7 @@ const TEMP_SUFFIX: &str = ".tmp";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    lock: File,
 }
 
 /// Information that a new node inherits from the previous node of its data directory.
@@ -93,13 +93,18 @@ impl DataDir {
         // The pid is informational, for error messages. The lock itself is the OS file lock.
         let written = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
         written.map_err(StoreError::io("write", &name))?;
-        Ok(Self { path, _lock: lock })
+        Ok(Self { path, lock })
     }
 
     /// Returns the directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The open lock file.
+    pub(crate) fn lock_file(&self) -> &File {
+        &self.lock
     }
 
     /// Opens the log store. A new directory first gets a durable identity. `complete` is called for

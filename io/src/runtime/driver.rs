@@ -18,6 +18,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::direct_reads::DirectReads;
 use super::disk::{self, DiskGauge};
 use super::engines::{Dispatch, Engines, TaggedResponse};
 use super::event_logger::EventLogger;
@@ -35,6 +36,7 @@ use crate::spool::Spooler;
 /// The driver of a running node, shared by the threads that deliver inputs.
 pub(super) struct SharedDriver {
     pub(super) disk: DiskGauge,
+    pub(super) direct_reads: DirectReads,
     /// `None` before the node runs and after it has stopped.
     driver: Mutex<Option<Driver>>,
     threads: OnceLock<(WorkerPool, StoreWaker)>,
@@ -58,9 +60,29 @@ struct Wakeups {
     replies: Vec<(PendingSql, Response)>,
 }
 
+/// Links with queued packets, which are written when this is dropped.
+pub(super) struct UnflushedLinks(Vec<Outbox>);
+
+impl UnflushedLinks {
+    /// Lets the other ready tasks of this thread queue their requests too, so that one write carries
+    /// them all.
+    pub(super) async fn flush_together(self) {
+        if !self.0.is_empty() {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+impl Drop for UnflushedLinks {
+    fn drop(&mut self) {
+        self.0.iter().for_each(Outbox::flush);
+    }
+}
+
 impl SharedDriver {
-    pub(super) fn new(disk: DiskGauge) -> Self {
-        Self { disk, driver: Mutex::default(), threads: OnceLock::new(), changed: Notify::new() }
+    pub(super) fn new(disk: DiskGauge, direct_reads: DirectReads) -> Self {
+        let (driver, threads, changed) = Default::default();
+        Self { disk, direct_reads, driver, threads, changed }
     }
 
     pub(super) fn install(&self, driver: Driver) {
@@ -81,12 +103,35 @@ impl SharedDriver {
     /// Calls `action` with the driver, then delivers the inputs that it queued and executes their
     /// outputs. Returns `None` without calling it if the node is not running.
     pub(super) fn with<T>(&self, action: impl FnOnce(&mut Driver) -> T) -> Option<T> {
+        let (result, wakeups) = self.run_locked(action, std::iter::empty())?;
+        self.wake(wakeups);
+        Some(result)
+    }
+
+    /// Delivers events that have arrived together. Each link and thread is woken once for all.
+    pub(super) fn on_network_events(&self, events: impl Iterator<Item = NetEvent>) {
+        if let Some(((), wakeups)) = self.run_locked(|_| (), events) {
+            self.wake(wakeups);
+        }
+    }
+
+    fn run_locked<T>(
+        &self,
+        action: impl FnOnce(&mut Driver) -> T,
+        events: impl Iterator<Item = NetEvent>,
+    ) -> Option<(T, Wakeups)> {
         // After a panic the node's state is unknown. The event loop then ends the process.
         let mut guard = self.driver.lock().ok()?;
         let driver = guard.as_mut().filter(|driver| driver.stop_reason.is_none())?;
         let result = action(driver);
         let mut wakeups = Wakeups::default();
-        driver.run(&mut wakeups);
+        driver.run(&self.direct_reads, &mut wakeups);
+        for event in events {
+            // One at a time, because the outputs of an event may close the link of the next.
+            let input = driver.network_input(event);
+            driver.inputs.extend(input);
+            driver.run(&self.direct_reads, &mut wakeups);
+        }
         let due = driver.node.next_timeout();
         let is_earlier = due.is_some_and(|due| due < driver.timer);
         if is_earlier {
@@ -94,11 +139,10 @@ impl SharedDriver {
         }
         let wake_event_loop = is_earlier || driver.stop_reason.is_some();
         drop(guard);
-        self.wake(wakeups);
         if wake_event_loop {
             self.changed.notify_one();
         }
-        Some(result)
+        Some((result, wakeups))
     }
 
     fn wake(&self, Wakeups { outboxes, store, jobs, replies }: Wakeups) {
@@ -113,18 +157,23 @@ impl SharedDriver {
         }
     }
 
-    /// Starts an SQL request. The sender is dropped without a response if the node stops.
+    /// Starts an SQL request, and returns the links on which it is forwarded. The sender is dropped
+    /// without a response if the node stops.
     pub(super) fn sql(
         &self,
         request: Request,
         reply_tx: oneshot::Sender<Response>,
         on_progress: Option<ProgressListener>,
-    ) {
-        self.with(|driver| {
+    ) -> UnflushedLinks {
+        let start = |driver: &mut Driver| {
             let id = driver.next_command_id();
             driver.sql_replies.insert(id, PendingSql { reply_tx, on_progress });
             driver.deliver(Input::Sql { id, request });
-        });
+        };
+        let ((), mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();
+        let links = UnflushedLinks(std::mem::take(&mut wakeups.outboxes));
+        self.wake(wakeups);
+        links
     }
 
     pub(super) fn on_engine_response(&self, (log, epoch, answer): TaggedResponse) {
@@ -217,12 +266,12 @@ impl Driver {
     }
 
     /// Delivers the queued inputs and executes all outputs.
-    fn run(&mut self, wakeups: &mut Wakeups) {
+    fn run(&mut self, direct_reads: &DirectReads, wakeups: &mut Wakeups) {
         loop {
             // Publish owner changes in one batch. A failover can change thousands of owners, and
             // subscribers process the whole layout on every update.
             let mut owners = Vec::new();
-            self.execute_outputs(wakeups, &mut owners);
+            self.execute_outputs(direct_reads, wakeups, &mut owners);
             if let Some(layout) = self.layout.as_ref().filter(|_| !owners.is_empty()) {
                 layout.publish(|layout| layout.owners.extend(owners));
             }
@@ -236,7 +285,7 @@ impl Driver {
         }
     }
 
-    pub(super) fn network_input(&self, event: NetEvent) -> Option<Input> {
+    fn network_input(&self, event: NetEvent) -> Option<Input> {
         if !self.transport.is_current(&event) {
             return None;
         }
@@ -329,7 +378,7 @@ impl Driver {
         CommandId(self.last_command_id)
     }
 
-    fn execute_outputs(&mut self, wakeups: &mut Wakeups, owners: &mut Vec<Owner>) {
+    fn execute_outputs(&mut self, direct_reads: &DirectReads, wakeups: &mut Wakeups, owners: &mut Vec<Owner>) {
         while let Some(output) = self.node.poll_output() {
             match output {
                 Output::Persist { id, ops } => {
@@ -365,6 +414,7 @@ impl Driver {
                         wakeups.replies.push((pending, response));
                     }
                 }
+                Output::Permit(update) => direct_reads.apply(update, |log| self.engines.engine(log)),
                 Output::Engine { log, call } => {
                     self.commit_timer.on_call(log, &call.kind);
                     let opens = matches!(call.kind, shard::EngineCallKind::Open { .. });

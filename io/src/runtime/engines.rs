@@ -8,20 +8,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::SqlLimits;
+use quorate_core::node::DirectRead;
+use quorate_core::sql::{Response, Transaction};
 use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::{Generation, LogId};
 
 use super::activity::Worker;
+use super::direct_reads::Backoff;
 use super::file_budget::{ENGINE_FILES, FileBudget, FileUser};
 use super::pool::{Job, WorkerPool};
 use super::readers::{Query, QueueNeeds, Readers};
 use super::writer::Writer;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
+use crate::sqlite::SqliteReader;
 use crate::{lock, open_files};
 
 /// A copy that is idle for this long is closed.
@@ -65,7 +69,7 @@ struct CopyEntry {
 }
 
 /// The part of a copy that its jobs share.
-struct CopyEngine {
+pub(super) struct CopyEngine {
     log: LogId,
     /// The name of the database, for log lines.
     database: OnceLock<String>,
@@ -76,6 +80,7 @@ struct CopyEngine {
     /// The thread of the running writer call.
     worker: Arc<Mutex<Option<Worker>>>,
     readers: Readers,
+    direct_reads: Backoff,
     last_used: Mutex<Instant>,
     has_pending_vacuum: AtomicBool,
     /// Whether the last [`WriterJob::Suspend`] has closed all files.
@@ -214,6 +219,11 @@ impl Engines {
         job.into()
     }
 
+    /// The engine of a copy, for reads that do not pass through [`Engines::call`].
+    pub(super) fn engine(&self, log: LogId) -> Weak<CopyEngine> {
+        self.copies.get(&log).map_or_else(Weak::new, |copy| Arc::downgrade(&copy.engine))
+    }
+
     /// Records the database to which a copy belongs.
     pub(super) fn name_copy(&self, log: LogId, database: &str) {
         if let Some(copy) = self.copies.get(&log) {
@@ -293,6 +303,7 @@ impl CopyEntry {
             writer: Mutex::new(writer),
             worker,
             readers: Readers::new(shared.budget.clone(), spooler.clone(), Arc::clone(&closing)),
+            direct_reads: Backoff::default(),
             closing,
             last_used: Mutex::new(Instant::now()),
             has_pending_vacuum: AtomicBool::default(),
@@ -312,6 +323,34 @@ impl CopyEntry {
 }
 
 impl CopyEngine {
+    /// Runs a read on the calling thread, if that takes little time.
+    pub(super) fn read_directly(
+        self: &Arc<Self>,
+        read: DirectRead,
+        transaction: &Transaction,
+    ) -> Option<Response> {
+        if !SqliteReader::may_be_brief(transaction) {
+            return None;
+        }
+        *lock(&self.last_used) = Instant::now();
+        let close = |connection| {
+            // The engine is kept too, so that `EngineClosed` waits for this connection.
+            let held = (connection, Arc::clone(self));
+            self.shared.pool.submit(Box::new(move || drop(held)));
+        };
+        self.direct_reads.run(|| {
+            let (at, outcome) = self.readers.run_briefly(read.epoch(), transaction, close)?;
+            read.finish(at, outcome)
+        })
+    }
+
+    /// Drops a reference on a thread that must not block, as closing the connections may.
+    pub(super) fn release(self: Arc<Self>) {
+        if let Some(last) = Arc::into_inner(self) {
+            last.shared.pool.clone().submit(Box::new(move || drop(last)));
+        }
+    }
+
     /// Schedules a check of the query queue, and returns a consumer for it, as far as needed.
     fn serve_queries(self: &Arc<Self>, needs: QueueNeeds) -> Option<Job> {
         if needs.check {
@@ -319,10 +358,7 @@ impl CopyEngine {
             self.shared.pool.defer(Box::new(move || {
                 let job = engine.serve_queries(engine.readers.check_queue());
                 job.into_iter().for_each(|job| engine.shared.pool.submit(job));
-                // Closing the connections may block, so it must not happen on this thread.
-                if let Some(last) = Arc::into_inner(engine) {
-                    last.shared.pool.clone().submit(Box::new(move || drop(last)));
-                }
+                engine.release();
             }));
         }
         let engine = needs.consumer.then(|| Arc::clone(self))?;

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::direct_reads::DirectReads;
 use super::disk::DiskGauge;
 use super::driver::{Clock, Driver, SharedDriver, SpoolReply, addresses};
 use super::engines::Engines;
@@ -33,6 +34,8 @@ use crate::sqlite::{ensure_temp_dir, prepare_watchdog};
 
 /// Capacity of the network event channel. Each event can hold a packet of up to 8 MiB.
 const NETWORK_EVENTS_MAX: usize = 256;
+/// Packets are delivered under one hold of the node's lock until they reach this size.
+const NETWORK_BATCH_BYTES: usize = 16 * 1024;
 /// How long shutdown waits for file operations on the copies to finish.
 const FILE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum time between measurements of the free disk space.
@@ -115,7 +118,8 @@ impl Runtime {
             result_bytes_max,
             backup,
         } = setup;
-        let shared = Arc::new(SharedDriver::new(DiskGauge::new(dir.path())));
+        let direct_reads = DirectReads::new(dir.lock_file());
+        let shared = Arc::new(SharedDriver::new(DiskGauge::new(dir.path()), direct_reads));
         let (for_store, for_engines) = (Arc::clone(&shared), Arc::clone(&shared));
         let complete = move |completion| for_store.on_persisted(completion);
         ensure_temp_dir(dir.path());
@@ -306,7 +310,7 @@ impl EventLoop {
                     let Some(due) = self.fire_timer() else { return };
                     timer.as_mut().reset(self.clock.instant(due));
                 }
-                RuntimeEvent::Network(event) => self.deliver(|driver| driver.network_input(event)),
+                RuntimeEvent::Network(event) => self.deliver_network_events(event),
                 RuntimeEvent::Request(request) => {
                     self.deliver(|driver| driver.handle_request(request))
                 }
@@ -341,6 +345,18 @@ impl EventLoop {
 
     fn deliver(&self, input: impl FnOnce(&mut Driver) -> Option<Input>) {
         self.shared.with(|driver| input(driver).map(|input| driver.deliver(input)));
+    }
+
+    /// Delivers `first` and the events that are queued behind it.
+    fn deliver_network_events(&mut self, first: NetEvent) {
+        let (mut next, mut bytes_left) = (Some(first), NETWORK_BATCH_BYTES);
+        self.shared.on_network_events(std::iter::from_fn(|| {
+            let event = next.take()?;
+            let size = if let NetEvent::Packet { bytes, .. } = &event { bytes.len() } else { bytes_left };
+            bytes_left = bytes_left.saturating_sub(size);
+            next = (bytes_left > 0).then(|| self.network.try_recv().ok()).flatten();
+            Some(event)
+        }));
     }
 
     /// Delivers the node's timer if it is due. Returns when it is due next, or `None` if the node

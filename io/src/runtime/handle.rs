@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
 use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor};
-use quorate_core::sql::{Request, Response};
+use quorate_core::sql::{Op, Request, Response};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
@@ -217,7 +217,10 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: Request) -> Result<Response, Stopped> {
-        self.run_sql(request, None).await
+        match self.read_directly(&request) {
+            Some(response) => Ok(response),
+            None => self.run_sql(request, None).await,
+        }
     }
 
     /// Like [`Handle::sql`], and calls `on_progress` periodically while a slow request makes
@@ -230,7 +233,16 @@ impl Handle {
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<Response, Stopped> {
-        self.run_sql(request, Some(Box::new(on_progress))).await
+        match self.read_directly(&request) {
+            Some(response) => Ok(response),
+            None => self.run_sql(request, Some(Box::new(on_progress))).await,
+        }
+    }
+
+    fn read_directly(&self, request: &Request) -> Option<Response> {
+        // Cloned, so that the channel is not locked during the query.
+        let driver = matches!(request.op, Op::Read(_)).then(|| self.driver.borrow().clone())??;
+        driver.direct_reads.run(request)
     }
 
     async fn run_sql(
@@ -245,7 +257,7 @@ impl Handle {
             driver = drivers.wait_for(Option::is_some).await.map_err(|_| Stopped)?.clone();
         }
         let (reply_tx, response) = oneshot::channel();
-        driver.ok_or(Stopped)?.sql(request, reply_tx, on_progress);
+        driver.ok_or(Stopped)?.sql(request, reply_tx, on_progress).flush_together().await;
         response.await.map_err(|_| Stopped)
     }
 

@@ -5,7 +5,8 @@
 //!
 //! The node is behind a lock. On the paths that SQL requests take, the thread that has an input
 //! delivers it, because waking another thread would cost more than the node's work. All other
-//! events reach the event loop through channels.
+//! events reach the event loop through channels. Most short reads do not reach the node at all: see
+//! `direct_reads`.
 //!
 //! ```text
 //! Handle::sql (client threads) ───────┐            ┌── Engine ──> worker pool
@@ -16,6 +17,7 @@
 //! ```
 
 mod activity;
+mod direct_reads;
 mod disk;
 mod driver;
 mod engines;

@@ -218,6 +218,30 @@ impl Readers {
         result
     }
 
+    /// Runs a [brief](SqliteReader::query_briefly) query on an idle connection of `epoch`, if there
+    /// is one. Never blocks: a connection that must be closed is passed to `close`.
+    pub(super) fn run_briefly(
+        &self,
+        epoch: u64,
+        transaction: &Transaction,
+        close: impl FnOnce(Box<dyn Send>),
+    ) -> Option<(Position, Outcome)> {
+        self.running.fetch_add(1, Ordering::SeqCst);
+        let mut connection = lock(&self.idle).pop_if(|open| open.epoch == epoch);
+        // It is over long before it could keep the WAL from restarting, so its pin stays idle.
+        let open = connection.as_mut().filter(|open| open.pin.check().is_ok());
+        let reader = open.and_then(|open| open.reader.as_mut());
+        let result = reader.and_then(|it| panic_to_fault(|| it.query_briefly(transaction)).ok());
+        let mut idle = lock(&self.idle);
+        idle.extend(connection.take_if(|_| result.is_some() && epoch == self.epoch()));
+        drop(idle);
+        if let Some(connection) = connection {
+            close(Box::new(connection));
+        }
+        self.running.fetch_sub(1, Ordering::SeqCst);
+        result
+    }
+
     /// Opens a connection for `query`.
     fn open(&self, query: &Query) -> Result<OpenReader, Fault> {
         let _permit = self.budget.acquire(READER_FILES)?;

@@ -108,6 +108,7 @@ pub(crate) use execute::reader::check_copy_integrity;
 pub(crate) use execute::statement::PANIC_SQL;
 pub(crate) use execute::watch::StatementWatch;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
+pub(crate) use ffi::cached_reads::is_supported as supports_cached_reads;
 pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};
 pub(crate) use files::adopt::{check_adopted, write_position};

@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use futures_util::stream::FuturesUnordered;
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
-use quorate_core::sql::{Request, RequestError};
+use quorate_core::sql::{Request, RequestError, Response};
 use quorate_io::client::wire;
 use quorate_io::client::wire::{
     HELLO_BYTES_MAX, Hello, MAGIC, MessageReader, REQUEST_BYTES_MAX, WireError,
@@ -216,17 +216,12 @@ impl ClientConnection {
                         self.last_write = Instant::now();
                     }
                 }
-                Some((id, result)) = in_flight.next(), if !in_flight.is_empty() => {
-                    let Ok(response) = result else { return Ok(()) };
-                    self.progress.complete(id);
-                    if let Some(message) = self.service.on_response(id, response) {
-                        if self.out.is_empty() && !self.needs_flush {
-                            self.last_write = Instant::now();
-                        }
-                        wire::frame(&message, &mut self.out);
-                    }
-                    if self.is_far_behind() {
-                        return Err(ConnectionError::SlowClient);
+                mut completed = in_flight.next(), if !in_flight.is_empty() => {
+                    // The responses of a batch are ready together, and share one write.
+                    while let Some((id, result)) = completed {
+                        let Ok(response) = result else { return Ok(()) };
+                        self.queue_response(id, response)?;
+                        completed = in_flight.next().now_or_never().flatten();
                     }
                 }
                 Some(id) = self.progress.reports.recv() => {
@@ -269,6 +264,17 @@ impl ClientConnection {
                 }
             }
         }
+    }
+
+    fn queue_response(&mut self, id: u64, response: Response) -> Result<(), ConnectionError> {
+        self.progress.complete(id);
+        if let Some(message) = self.service.on_response(id, response) {
+            if self.out.is_empty() && !self.needs_flush {
+                self.last_write = Instant::now();
+            }
+            wire::frame(&message, &mut self.out);
+        }
+        if self.is_far_behind() { Err(ConnectionError::SlowClient) } else { Ok(()) }
     }
 
     fn handle_message(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_core::configuration::ExecutionMode;
 use quorate_core::sql::{Op, Position, Reply, Request, RequestError, Response, Transaction};
-use quorate_core::{Command, CommandId, Input, LinkId, LogId};
+use quorate_core::{Command, CommandId, LinkId, LogId};
 
 use super::fresh_reads::FreshRead;
 use super::interactive::Transfers;
@@ -319,7 +319,7 @@ impl World {
         request: Request,
     ) -> Result<u64, Violation> {
         let id = self.record_request(host, pending);
-        self.deliver(host, Input::Sql { id: CommandId(id), request }, false)?;
+        self.deliver_sql(host, CommandId(id), request)?;
         Ok(id)
     }
 

@@ -10,6 +10,7 @@ use quorate_core::{DialError, LogId};
 
 use super::FailoverEvent;
 use super::backups::StoreRequest;
+use super::direct_reads::PendingDirectRead;
 use crate::disk::DirId;
 use crate::network::{LinkRef, Side, StreamPacket};
 use crate::view::MessageId;
@@ -51,6 +52,8 @@ pub(crate) enum SimEvent {
     Files { process: ProcessId, log: LogId },
     /// A read-only call on a copy completes.
     Query { process: ProcessId, log: LogId, call: Box<EngineCall> },
+    /// A client's thread runs a read that the node's permits have admitted.
+    DirectRead { process: ProcessId, read: Box<PendingDirectRead> },
     /// A request arrives at the backup store, even if its process has died.
     StoreRequest { process: ProcessId, request: Box<StoreRequest> },
     /// A response from the backup store arrives.

@@ -68,6 +68,8 @@ pub(crate) struct Host {
     pub live_generations: BTreeMap<LogId, Generation>,
     /// The engine of each open copy.
     pub engines: BTreeMap<LogId, SimEngine>,
+    /// The reads that the node lets its driver run directly.
+    pub permits: quorate_core::node::ReadPermits,
     /// The directories of the host's former nodes, from which databases are imported.
     pub former_dirs: BTreeMap<NodeId, DirId>,
     /// The pending file operations of each copy.

@@ -12,6 +12,7 @@ mod convergence;
 mod damage;
 mod deadlines;
 mod deliver;
+mod direct_reads;
 mod engines;
 mod event;
 mod failover;
@@ -267,6 +268,7 @@ impl World {
             | SimEvent::Engine { process, .. }
             | SimEvent::Files { process, .. }
             | SimEvent::Query { process, .. }
+            | SimEvent::DirectRead { process, .. }
             | SimEvent::LogRead { process, .. }
             | SimEvent::StoreReply { process, .. }
             | SimEvent::Traffic(process)
@@ -296,6 +298,7 @@ impl World {
             SimEvent::Engine { process, log } => self.complete_engine_call(process, log)?,
             SimEvent::Files { process, log } => self.complete_file_call(process, log)?,
             SimEvent::Query { process, log, call } => self.complete_query(process, log, *call)?,
+            SimEvent::DirectRead { process, read } => self.complete_direct_read(process, *read)?,
             SimEvent::StoreRequest { process, request } => {
                 self.on_store_request(process, *request)?
             }

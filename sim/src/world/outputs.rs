@@ -135,6 +135,7 @@ impl World {
                 self.on_failover_reply(host, id, response)?;
             }
             Output::SqlReply { id, response } => self.on_sql_reply(host, id, &response)?,
+            Output::Permit(update) => self.hosts[host].permits.apply(update),
             Output::Engine { log, call } if self.plan.databases.is_some() => {
                 self.call_engine(host, log, call)?;
             }

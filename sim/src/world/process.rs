@@ -87,6 +87,7 @@ impl World {
         host_state.leaderships.clear();
         host_state.live_generations.clear();
         host_state.engines.clear();
+        host_state.permits = Default::default();
         host_state.file_calls.clear();
         host_state.links.clear();
         host_state.reported_config = ReportedConfig::default();

@@ -27,6 +27,7 @@ mod departure;
 mod deployment;
 mod differential;
 mod discovery;
+mod direct_reads;
 mod disks;
 mod driver_urls;
 mod dumps;

@@ -11,7 +11,7 @@ use crate::configuration::Rejection;
 use crate::ids::{
     ClusterId, CommandId, ConfigVersion, Generation, Index, LinkId, LogId, NodeId, PersistId,
 };
-use crate::node::{Event, MergeError, NoQuorum, State};
+use crate::node::{Event, MergeError, NoQuorum, PermitUpdate, State};
 use crate::raft::LogRead;
 use crate::shard::{CopyHash, EngineCall, RequestId};
 use crate::sql::{Position, RequestError, Response, SpoolRequest};
@@ -202,6 +202,9 @@ pub enum Output {
         /// The response.
         response: Response,
     },
+    /// Change which reads the adapter may run by itself: see
+    /// [`ReadPermits`](crate::node::ReadPermits).
+    Permit(PermitUpdate),
     /// Call a copy's SQL engine. [`EngineCallKind`] says which calls are followed by an
     /// [`Input::Engine`](super::Input::Engine).
     ///

@@ -3,6 +3,7 @@
 pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod cleanup;
+pub(crate) mod direct_reads;
 pub(crate) mod duties;
 mod early_messages;
 mod idle;

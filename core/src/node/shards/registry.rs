@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 use std::sync::Arc;
 
+use super::direct_reads::PermitPublisher;
 use super::early_messages::EarlyMessages;
 use super::idle::IdleShards;
 use super::sql_router::sql_context;
@@ -44,6 +45,7 @@ pub(crate) struct ShardRegistry {
     pub(crate) importing: BTreeMap<LogId, PendingImport>,
     /// Messages that arrived before their log was initialized.
     pub(crate) early: EarlyMessages,
+    pub(crate) permits: PermitPublisher,
     /// The shards that are not idle. Periodic work covers only these.
     pub(super) awake: BTreeSet<LogId>,
     pub(super) idle: IdleShards,
@@ -334,6 +336,7 @@ impl Node {
     fn forget_shard(&mut self, log: LogId) {
         self.backups.finish(context!(self), log);
         self.shards.all.remove(&log);
+        self.shards.permits.set(log, None);
         self.shards.owners.remove(&log);
         self.shards.touched.remove(log);
         self.shards.awake.remove(&log);
@@ -586,6 +589,7 @@ impl Node {
             if let Some(index) = shard.take_unreadable() {
                 self.out.push_back(Output::Event(Event::LogUnreadable { log, index }));
             }
+            self.shards.permits.set(log, shard.read_permit());
             let install = shard.next_restore_install();
             let used_stage = shard.take_used_stage();
             let restored = shard.last_restored();

@@ -552,24 +552,7 @@ impl SqlRouter {
 fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, RequestError> {
     let target = ShardId::of(shard);
     if let Some(consistency) = op.consistency_mut() {
-        let token = match *consistency {
-            Consistency::AsConfigured => None,
-            Consistency::Since(token)
-                if (token.database, token.log) == (target.database, target.log) =>
-            {
-                Some(token.at)
-            }
-            Consistency::Since(_) => {
-                return Err(RequestError::StaleToken { database: shard.database_name.to_owned() });
-            }
-            _ => return Ok(target),
-        };
-        if shard.reads_are_linearizable() {
-            *consistency =
-                token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast);
-        } else if !shard.read_your_writes() {
-            *consistency = token.map_or(Consistency::Local, Consistency::AtLeast);
-        }
+        *consistency = resolve_consistency(shard, *consistency)?;
     }
     // The session belongs to a dropped database of the same name, or to another cluster.
     if op
@@ -584,6 +567,31 @@ fn resolve(cx: &View, shard: ShardRef<'_>, op: &mut Op) -> Result<ShardId, Reque
         return Err(aborted("its database was dropped or belongs to another cluster"));
     }
     Ok(target)
+}
+
+/// Applies the shard's settings to a default level, and validates its token.
+pub(super) fn resolve_consistency(
+    shard: ShardRef<'_>,
+    consistency: Consistency,
+) -> Result<Consistency, RequestError> {
+    let id = ShardId::of(shard);
+    let token = match consistency {
+        Consistency::AsConfigured => None,
+        Consistency::Since(token) if (token.database, token.log) == (id.database, id.log) => {
+            Some(token.at)
+        }
+        Consistency::Since(_) => {
+            return Err(RequestError::StaleToken { database: shard.database_name.to_owned() });
+        }
+        explicit => return Ok(explicit),
+    };
+    Ok(if shard.reads_are_linearizable() {
+        token.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast)
+    } else if shard.read_your_writes() {
+        consistency
+    } else {
+        token.map_or(Consistency::Local, Consistency::AtLeast)
+    })
 }
 
 /// Passes a request to the local copy, or to the driver if it concerns a spool.

@@ -20,6 +20,7 @@ mod corrupt_logs;
 mod crashes;
 mod databases;
 mod deferred;
+mod direct_reads;
 mod discovery;
 mod duplicate_id;
 mod failures;

@@ -33,6 +33,7 @@ pub(super) struct Machine {
     pub replies: BTreeMap<CommandId, Reply>,
     pub sql_replies: BTreeMap<CommandId, SqlReply>,
     pub sql_progress: Vec<CommandId>,
+    pub permits: crate::node::ReadPermits,
     /// The probes and interrupts that the engines have received.
     pub supervision: Vec<Supervision>,
     /// Whether a slow engine call is working, as opposed to hung.
@@ -320,6 +321,7 @@ impl World {
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
             sql_progress: Vec::new(),
+            permits: Default::default(),
             supervision: Vec::new(),
             engine_is_working: false,
             files: BTreeMap::new(),
@@ -353,6 +355,7 @@ impl World {
         machine.starts += 1;
         machine.dialing = 0;
         machine.open.clear();
+        machine.permits = Default::default();
         machine.failed.clear();
         machine.stopped = None;
         let mut seed = [machine.starts; 32];
@@ -675,6 +678,7 @@ impl World {
                 let before = self.machines[number].sql_replies.insert(id, response.reply);
                 assert_eq!(before, None, "{id:?} got two replies");
             }
+            Output::Permit(update) => self.machines[number].permits.apply(update),
             Output::SqlProgress { id } => self.machines[number].sql_progress.push(id),
             Output::Engine {
                 log,

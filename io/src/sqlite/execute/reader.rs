@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
 use quorate_core::engine::{Fault, Reader, SqlLimits};
 use quorate_core::sql::{
@@ -15,14 +16,14 @@ use super::authorizer::Authorizer;
 use super::counters::Counters;
 use super::describe::writes;
 use super::settings::Settings;
-use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
+use super::statement::{ResultBudget, StatementCache, bind, limit_length, set_length_limit};
 use super::temp_image;
 use super::transaction::with_statement_index;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::ffi::memory;
+use crate::sqlite::ffi::{cached_reads, memory};
 use crate::sqlite::files::integrity::check_integrity;
 use crate::sqlite::files::open::{
     self, BEGIN, ConnectionRole, Meta, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT, read_meta, run,
@@ -32,6 +33,15 @@ use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::catalog::RELOAD;
 use crate::sqlite::vacuum::VacuumCommand;
 use quorate_core::sql::lexer::Tokens;
+
+// The budget of a brief query. SQLite checks the time only between instructions. The limits on pages
+// and values bound a single one, such as `count(*)` or a search in a text.
+const BRIEF_TIME: Duration = Duration::from_micros(500);
+const BRIEF_PAGES: u32 = 128;
+const BRIEF_VALUE_BYTES: usize = 16 * 1024;
+const BRIEF_RESULT_BYTES: usize = 64 * 1024;
+/// Less than the size at which SQLite moves a sort to a file.
+const BRIEF_MEMORY_BYTES: u64 = 1024 * 1024;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
@@ -66,7 +76,6 @@ pub struct SqliteReader {
     statements: StatementCache,
     counters: Counters,
     watch: Arc<StatementWatch>,
-    memory_limit: u64,
     /// The foreign key setting that was last applied to this connection.
     foreign_keys: Option<bool>,
     /// Whether the read transaction stays open between queries.
@@ -97,7 +106,6 @@ impl SqliteReader {
             statements,
             counters,
             watch,
-            memory_limit: 0,
             foreign_keys: None,
             holds_snapshot: false,
             settings: Settings::default(),
@@ -130,6 +138,37 @@ impl SqliteReader {
     /// a transaction after some errors, so callers must compare the positions that queries report.
     pub fn hold_snapshot(&mut self) {
         self.holds_snapshot = true;
+    }
+
+    /// Whether [`Self::query_briefly`] may run `transaction`.
+    pub(crate) fn may_be_brief(transaction: &Transaction) -> bool {
+        transaction.bytes() <= BRIEF_VALUE_BYTES
+            && transaction.state.as_ref().is_none_or(|state| state.temp.is_empty())
+            && !transaction.statements().iter().any(|statement| checks_integrity(&statement.sql))
+    }
+
+    /// Runs a query that must not hold up its thread. It gets an SQL error if it needs more than a
+    /// little time or memory, and never waits for the disk or writes a spool.
+    ///
+    /// # Errors
+    /// As for [`Reader::query`], or it needed a page that is not cached, or too many pages.
+    pub(crate) fn query_briefly(
+        &mut self,
+        transaction: &Transaction,
+    ) -> Result<(Position, Outcome), Fault> {
+        let limits = SqlLimits {
+            memory_bytes: BRIEF_MEMORY_BYTES,
+            result_bytes: BRIEF_RESULT_BYTES,
+            ..SqlLimits::default()
+        };
+        limit_length(&self.conn, BRIEF_VALUE_BYTES).map_err(fault)?;
+        let spooler = self.statements.spooler.take();
+        let (result, was_refused) =
+            cached_reads::only_cached(BRIEF_PAGES, || self.read(transaction, &limits, BRIEF_TIME));
+        self.statements.spooler = spooler;
+        // A virtual table may have kept a wrong conclusion from the failed read.
+        self.failed |= was_refused;
+        if was_refused { Err(Fault::Io("a page is not cached".to_owned())) } else { result }
     }
 
     fn run_transaction(
@@ -256,15 +295,7 @@ impl SqliteReader {
         Ok(rows)
     }
 
-    fn begin(
-        &mut self,
-        limits: &SqlLimits,
-        state: Option<&ConnectionState>,
-    ) -> rusqlite::Result<Position> {
-        if self.memory_limit != limits.memory_bytes {
-            set_length_limit(&self.conn, limits)?;
-            self.memory_limit = limits.memory_bytes;
-        }
+    fn begin(&mut self, state: Option<&ConnectionState>) -> rusqlite::Result<Position> {
         if self.conn.is_autocommit() {
             run(&self.conn, BEGIN)?;
         }
@@ -282,9 +313,25 @@ impl SqliteReader {
         &mut self,
         transaction: &Transaction,
         limits: &SqlLimits,
+        time: Duration,
     ) -> Result<(Position, Outcome), Fault> {
-        let at = self.begin(limits, transaction.state.as_ref()).map_err(fault)?;
-        self.watch.begin(limits.time_ms);
+        if self.failed {
+            let state = "the reader has failed and must be reopened";
+            return Err(Fault::Misuse { call: "query", state });
+        }
+        let result = DamageWatch::start().check(self.read_unchecked(transaction, limits, time));
+        self.failed = result.is_err();
+        result
+    }
+
+    fn read_unchecked(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+        time: Duration,
+    ) -> Result<(Position, Outcome), Fault> {
+        let at = self.begin(transaction.state.as_ref()).map_err(fault)?;
+        self.watch.limit(Instant::now(), time);
         self.statements.authorizer.set_enforcing(true);
         let outcome =
             memory::limited(limits.memory_bytes, || self.run_transaction(transaction, limits));
@@ -307,12 +354,7 @@ impl Reader for SqliteReader {
         transaction: &Transaction,
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
-        if self.failed {
-            let state = "the reader has failed and must be reopened";
-            return Err(Fault::Misuse { call: "query", state });
-        }
-        let result = DamageWatch::start().check(self.read(transaction, limits));
-        self.failed = result.is_err();
-        result
+        set_length_limit(&self.conn, limits).map_err(fault)?;
+        self.read(transaction, limits, Duration::from_millis(limits.time_ms))
     }
 }

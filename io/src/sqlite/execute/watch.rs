@@ -69,8 +69,12 @@ impl StatementWatch {
 
     /// Sets a deadline of `time_ms` milliseconds after `started`.
     pub(crate) fn begin_at(&self, started: Instant, time_ms: u64) {
-        let deadline =
-            started.duration_since(self.start).saturating_add(Duration::from_millis(time_ms));
+        self.limit(started, Duration::from_millis(time_ms));
+    }
+
+    /// Sets a deadline of `time` after `started`.
+    pub(crate) fn limit(&self, started: Instant, time: Duration) {
+        let deadline = started.duration_since(self.start).saturating_add(time);
         self.set_deadline(u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX));
         watchdog::wake();
     }

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 use rusqlite::{Connection, ffi};
 
-use super::{check, memory};
+use super::{cached_reads, check, memory};
 use crate::sqlite::checksum::{self, damage, wal_mark::WalMark};
 
 /// The name of the VFS.
@@ -55,6 +55,7 @@ pub(crate) fn name() -> Result<&'static CStr, &'static str> {
 }
 
 fn register() -> bool {
+    cached_reads::install();
     // SAFETY: the default VFS lives for the whole process, and only its `pNext` is ever modified.
     let Some(default) = (unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }) else {
         return false;

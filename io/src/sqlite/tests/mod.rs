@@ -40,7 +40,7 @@ use quorate_core::sql::{
 use tempfile::TempDir;
 
 use super::files::open::with_suffix;
-use super::{SqliteEngine, open_plain, open_sealing};
+use super::{SqliteEngine, SqliteReader, open_plain, open_sealing};
 use crate::test_util::{at, transaction};
 
 const ENDLESS: &str =

@@ -155,3 +155,42 @@ fn dropping_a_hash_task_stops_it() {
     let result = rx.try_recv().expect("the task has ended");
     assert!(result.is_err() || result == copies.owner.content_hash(), "{result:?}");
 }
+
+/// Runs a brief query. It is repeated if it timed out, because the thread may have been preempted.
+fn brief(reader: &mut SqliteReader, sql: &str) -> Result<SqlResult, Fault> {
+    let mut attempts = (0..1000).map(|_| Ok(reader.query_briefly(&transaction(&[sql]))?.1.result));
+    let timed_out = |result: &Result<SqlResult, Fault>| {
+        matches!(result, Ok(Err(error)) if error.kind == SqlErrorKind::Timeout)
+    };
+    let first = attempts.next().unwrap();
+    if timed_out(&first) { attempts.find(|it| !timed_out(it)).unwrap_or(first) } else { first }
+}
+
+#[test]
+fn brief_query_gives_up_early_and_leaves_the_connection_its_full_limits() {
+    let copies = Copies::with(&["CREATE TABLE t(a)"]);
+    let mut reader = copies.owner.reader().unwrap();
+    // This also loads the pages, which some file systems cannot do without waiting.
+    reader.query(&transaction(&["SELECT * FROM t"]), &SqlLimits::default()).unwrap();
+    assert_eq!(brief(&mut reader, "SELECT count(*) FROM t").unwrap().unwrap()[0].rows, [[int(0)]]);
+    let count = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 300000)";
+    for (sql, kind) in [
+        (format!("{count} SELECT count(*) FROM n"), SqlErrorKind::Timeout),
+        ("SELECT length(randomblob(100000))".to_owned(), SqlErrorKind::TooLarge),
+    ] {
+        assert_eq!(brief(&mut reader, &sql).unwrap().unwrap_err().kind, kind, "{sql}");
+        reader.query(&transaction(&[&sql]), &SqlLimits::default()).unwrap().1.result.unwrap();
+    }
+}
+
+#[test]
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+fn brief_query_does_not_scan_a_large_table_in_one_instruction() {
+    let copies = Copies::with(&[
+        "CREATE TABLE t(a)",
+        "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 1000) \
+         INSERT INTO t SELECT zeroblob(3000) FROM n",
+    ]);
+    let mut reader = copies.owner.reader().unwrap();
+    assert!(matches!(brief(&mut reader, "SELECT count(*) FROM t"), Err(Fault::Io(_))));
+}

@@ -19,7 +19,7 @@ use prometheus_client::encoding::{
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_io::metrics::{COMMIT_SECONDS, FSYNC_SECONDS, OWNER_ELECTIONS};
+use quorate_io::metrics::{COMMIT_SECONDS, DIRECT_READS, FSYNC_SECONDS, OWNER_ELECTIONS};
 
 use crate::api::view::StatusView;
 use crate::http::{App, ClientMetrics, unavailable};
@@ -57,6 +57,7 @@ fn register_io_metrics(registry: &mut Registry) {
     registry.register_with_unit("fsync_duration", help, Unit::Seconds, FSYNC_SECONDS.clone());
     let help = "Elections and transfers of shard owners that this node has seen complete";
     registry.register("owner_elections", help, OWNER_ELECTIONS.clone());
+    registry.register("direct_reads", "Reads that ran on their client's thread", DIRECT_READS.clone());
 }
 
 /// The samples of one metric family, as labels and value.

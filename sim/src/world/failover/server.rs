@@ -163,8 +163,7 @@ impl World {
                     "host {host} receives request {command} on connection {conn}: {:?}",
                     request.op
                 );
-                let input = Input::Sql { id: CommandId(command), request };
-                return self.deliver(host, input, false);
+                return self.deliver_sql(host, CommandId(command), request);
             }
             Err(error) => {
                 let detail = format!("host {host}, connection {conn}: {error}");

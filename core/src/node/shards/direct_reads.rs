@@ -1,0 +1,126 @@
+//! Reads that do not pass through the node.
+//!
+//! The node publishes which copies may be read, and from which position. A driver keeps these
+//! [`ReadPermits`] where any thread can see them, and runs a read that they admit on the thread
+//! that received it. Every other read, and every direct read that does not succeed, is delivered as
+//! [`Input::Sql`](crate::Input::Sql), so that only the router waits, retries or reports errors.
+//!
+//! [`Output::Permit`] precedes all other outputs of its input. A permit therefore covers a write
+//! before the write is acknowledged, and is withdrawn before its copy is closed or replaced.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use super::sql_router::resolve_consistency;
+use crate::configuration::{Configuration, MAIN};
+use crate::ids::{Index, LogId};
+use crate::node::Output;
+use crate::shard::ReadPermit;
+use crate::sql::{Op, Outcome, Position, Reply, Request, Response, ShardId};
+
+/// A change to a node's [`ReadPermits`].
+#[derive(Clone, Debug)]
+pub enum PermitUpdate {
+    /// The configuration in which names are resolved; `None` while the node refuses requests.
+    Configuration(Option<Arc<Configuration>>),
+    /// The permit of the copy with this log; `None` withdraws it.
+    Copy(LogId, Option<ReadPermit>),
+}
+
+/// The reads that a node allows its driver to run by itself. Initially there are none.
+#[derive(Default, Debug)]
+pub struct ReadPermits {
+    configuration: Option<Arc<Configuration>>,
+    copies: BTreeMap<LogId, ReadPermit>,
+}
+
+impl ReadPermits {
+    /// Applies an [`Output::Permit`]. This must be visible to all threads before the next output is
+    /// executed.
+    pub fn apply(&mut self, update: PermitUpdate) {
+        match update {
+            PermitUpdate::Configuration(configuration) => self.configuration = configuration,
+            PermitUpdate::Copy(log, Some(permit)) => _ = self.copies.insert(log, permit),
+            PermitUpdate::Copy(log, None) => _ = self.copies.remove(&log),
+        }
+    }
+
+    /// Admits `request` if it is a read that the local copy can serve without waiting.
+    #[must_use]
+    pub fn admit(&self, request: &Request) -> Option<DirectRead> {
+        let Op::Read(consistency) = request.op else { return None };
+        let name = request.shard.as_deref().unwrap_or(MAIN);
+        let shard = self.configuration.as_ref()?.shard(&request.database, name)?;
+        let permit = self.copies.get(&shard.shard.log)?;
+        let at_least = permit.position_for(resolve_consistency(shard, consistency).ok()?)?.index;
+        Some(DirectRead { shard: ShardId::of(shard), epoch: permit.epoch(), at_least })
+    }
+}
+
+/// A read that [`ReadPermits::admit`] has admitted.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectRead {
+    shard: ShardId,
+    epoch: u64,
+    at_least: Index,
+}
+
+impl DirectRead {
+    /// The log of the copy to read.
+    #[must_use]
+    pub fn log(&self) -> LogId {
+        self.shard.log
+    }
+
+    /// The [epoch](crate::shard::EngineCall::epoch) in which the copy was opened.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Turns the result of the query into the response. Returns `None` if the request must be
+    /// delivered to the node instead, because it failed or the copy has been replaced meanwhile.
+    #[must_use]
+    pub fn finish(self, at: Position, outcome: Outcome) -> Option<Response> {
+        let rows = outcome.result.ok().filter(|_| at.index >= self.at_least)?;
+        let (reply, shard) = (Reply::Done { at, rows }, Some(self.shard));
+        Some(Response { reply, state: outcome.state, shard })
+    }
+}
+
+/// Tells the driver how the permits have changed during an input.
+#[derive(Default, Debug)]
+pub(crate) struct PermitPublisher {
+    /// What the driver has once it has applied `updates`.
+    permits: ReadPermits,
+    updates: Vec<PermitUpdate>,
+}
+
+impl PermitPublisher {
+    /// Records the current permit of a copy.
+    pub(crate) fn set(&mut self, log: LogId, permit: Option<ReadPermit>) {
+        if self.permits.copies.get(&log) != permit.as_ref() {
+            self.update(PermitUpdate::Copy(log, permit));
+        }
+    }
+
+    /// Ends an input: puts its updates before its other outputs. `serving` is the configuration if
+    /// the node accepts requests.
+    pub(crate) fn publish(
+        &mut self,
+        serving: Option<&Arc<Configuration>>,
+        out: &mut VecDeque<Output>,
+    ) {
+        if self.permits.configuration.as_ref().map(Arc::as_ptr) != serving.map(Arc::as_ptr) {
+            self.update(PermitUpdate::Configuration(serving.cloned()));
+        }
+        while let Some(update) = self.updates.pop() {
+            out.push_front(Output::Permit(update));
+        }
+    }
+
+    fn update(&mut self, update: PermitUpdate) {
+        self.permits.apply(update.clone());
+        self.updates.push(update);
+    }
+}

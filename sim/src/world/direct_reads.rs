@@ -1,0 +1,67 @@
+//! Reads that run on the thread of their client, as the node's permits allow.
+//!
+//! Time passes between the check of the permit and the query, so that writes, restores and changes
+//! of owner fall in between. The reply is checked like any other.
+
+use quorate_core::engine::{Reader as _, SqlLimits};
+use quorate_core::node::DirectRead;
+use quorate_core::sql::Request;
+use quorate_core::{CommandId, Input, Output};
+
+use super::{ProcessId, SimEvent, World};
+use crate::counts::Count;
+use crate::outcome::CheckResult;
+
+/// The longest that the client's thread is delayed, in nanoseconds.
+const DELAY_MAX: u64 = 5_000_000;
+
+/// An admitted read that has not run yet.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingDirectRead {
+    id: CommandId,
+    request: Request,
+    read: DirectRead,
+}
+
+impl World {
+    /// Passes a client's request to a node, or runs it directly if it is admitted.
+    pub(super) fn deliver_sql(
+        &mut self,
+        host: usize,
+        id: CommandId,
+        request: Request,
+    ) -> CheckResult {
+        let state = &self.hosts[host];
+        let admitted = state.permits.admit(&request).filter(|_| !state.paused);
+        // The driver may always decline, for example if it has no open connection.
+        let Some(read) = admitted.filter(|_| self.rng.engine.one_in(2)) else {
+            return self.deliver(host, Input::Sql { id, request }, false);
+        };
+        let (at, process) = (self.now + self.rng.engine.below(DELAY_MAX), self.process_of(host));
+        let read = Box::new(PendingDirectRead { id, request, read });
+        self.queue.push(at, SimEvent::DirectRead { process, read });
+        Ok(())
+    }
+
+    pub(super) fn complete_direct_read(
+        &mut self,
+        ProcessId { host, .. }: ProcessId,
+        PendingDirectRead { id, request, read }: PendingDirectRead,
+    ) -> CheckResult {
+        let (state, log) = (&self.hosts[host], read.log());
+        let dir = state.dir.filter(|_| !state.paused && state.engines_hang_until <= self.now);
+        let open = self.open_generation(host, log);
+        let response = dir.filter(|dir| !self.meets_bad_page(*dir, log, open)).and_then(|dir| {
+            let copy = self.disks.get_mut(dir).files(log).copy(open?)?;
+            let (at, outcome) = copy.query(&request.transaction, &SqlLimits::default()).ok()?;
+            read.finish(at, outcome)
+        });
+        let Some(response) = response else {
+            return self.deliver(host, Input::Sql { id, request }, false);
+        };
+        self.fingerprint.word(0x480 + host as u64);
+        self.counts.add(Count::DirectReads);
+        self.execute_output(host, Output::SqlReply { id, response }, false)?;
+        self.run_deferred_checks(host)
+    }
+}

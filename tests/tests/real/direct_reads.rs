@@ -1,0 +1,54 @@
+//! Short reads run on the thread of their client, and still see every acknowledged write.
+
+use std::thread;
+
+use quorate_tests::{Lab, Node, SETTLE_TIMEOUT, eventually, with_database};
+use serde_json::json;
+
+fn direct_reads(node: &Node) -> u64 {
+    let (_, text) = node.get("/metrics").expect("the node serves metrics");
+    let mut lines = text.as_str().expect("text").lines();
+    let value = lines.find_map(|line| line.strip_prefix("quorate_direct_reads_total "));
+    value.and_then(|value| value.parse().ok()).expect("the metric is a number")
+}
+
+fn read(node: &Node, sql: &str) -> serde_json::Value {
+    let response = node.post_ok("/db/demo/query", &json!({ "sql": sql }));
+    response.expect("the query succeeds")["results"][0]["rows"][0][0].take()
+}
+
+#[test]
+fn direct_reads_see_each_write_and_leave_long_queries_to_the_pool() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let node = &nodes[0];
+    thread::scope(|scope| {
+        for writer in 0..4 {
+            scope.spawn(move || {
+                for number in 0..100 {
+                    let insert = format!("INSERT INTO t (writer, number) VALUES ({writer}, {number})");
+                    node.execute("demo", &insert).expect("the row is inserted");
+                    let latest = format!("SELECT max(number) FROM t WHERE writer = {writer}");
+                    assert_eq!(read(node, &latest), number);
+                }
+            });
+        }
+    });
+    let before = direct_reads(node);
+    assert_eq!(read(node, "SELECT count(*) FROM t, t AS u WHERE t.number + u.number >= 0"), 160_000);
+    assert_eq!(direct_reads(node), before, "a long query moves to the pool");
+    if supports_cached_reads(node) {
+        eventually("a short read runs directly", SETTLE_TIMEOUT, || {
+            assert_eq!(read(node, "SELECT count(*) FROM t"), 400);
+            if direct_reads(node) > before { Ok(()) } else { Err("none has".to_owned()) }
+        });
+    }
+}
+
+/// Whether the node's file system supports `RWF_NOWAIT`. Overlays, for example, do not.
+fn supports_cached_reads(node: &Node) -> bool {
+    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+    let file = std::fs::File::open(node.data.join("admin.token")).expect("the file exists");
+    let read = preadv2(file, &mut [std::io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
+    matches!(read, Ok(_) | Err(Errno::AGAIN))
+}
