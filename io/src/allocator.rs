@@ -4,7 +4,9 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
-use mimalloc::MiMalloc;
+use libmimalloc_sys::{
+    mi_free, mi_malloc, mi_malloc_aligned, mi_realloc_aligned, mi_zalloc_aligned,
+};
 
 const SMALL_BYTES_MAX: usize = 32 * 1024;
 
@@ -23,28 +25,35 @@ fn is_small(bytes: usize) -> bool {
 // allocate it. Each call is forwarded with the guarantees of its own caller.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe {
-            if is_small(layout.size()) { MiMalloc.alloc(layout) } else { System.alloc(layout) }
+        match is_small(layout.size()) {
+            // Every block is aligned to a word, and this call is several times cheaper.
+            true if layout.align() <= size_of::<usize>() => unsafe {
+                mi_malloc(layout.size()).cast()
+            },
+            true => unsafe { mi_malloc_aligned(layout.size(), layout.align()).cast() },
+            false => unsafe { System.alloc(layout) },
         }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         match is_small(layout.size()) {
-            true => unsafe { MiMalloc.alloc_zeroed(layout) },
+            true => unsafe { mi_zalloc_aligned(layout.size(), layout.align()).cast() },
             false => unsafe { System.alloc_zeroed(layout) },
         }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         match is_small(layout.size()) {
-            true => unsafe { MiMalloc.dealloc(block, layout) },
+            true => unsafe { mi_free(block.cast()) },
             false => unsafe { System.dealloc(block, layout) },
         }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         match (is_small(layout.size()), is_small(bytes)) {
-            (true, true) => unsafe { MiMalloc.realloc(block, layout, bytes) },
+            (true, true) => unsafe {
+                mi_realloc_aligned(block.cast(), bytes, layout.align()).cast()
+            },
             (false, false) => unsafe { System.realloc(block, layout, bytes) },
             _ => unsafe {
                 let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));

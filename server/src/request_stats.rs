@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::TryFutureExt as _;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -33,18 +34,28 @@ impl RequestStats {
         Self { seconds, errors: Family::default(), slow: Counter::default(), slow_after }
     }
 
-    /// Runs a request on the node and records its duration and outcome.
-    pub(crate) async fn run(
+    /// Starts a request on the node, and records its duration and outcome.
+    pub(crate) fn run(
         &self,
         node: &Handle,
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<Response, Stopped> {
+    ) -> impl Future<Output = Result<Response, Stopped>> {
         let (kind, start) = (kind_label(&request.op), Instant::now());
         let summary = self
             .slow_after
             .map(|_| (request.database.clone(), SqlSummary::of(&request.transaction)));
-        let response = node.sql_with_progress(request, on_progress).await?;
+        node.sql_with_progress(request, on_progress)
+            .inspect_ok(move |response| self.record(kind, start, summary, response))
+    }
+
+    fn record(
+        &self,
+        kind: &'static str,
+        start: Instant,
+        summary: Option<(String, SqlSummary)>,
+        response: &Response,
+    ) {
         let elapsed = start.elapsed();
         self.seconds.get_or_create(&[("kind", kind)]).observe(elapsed.as_secs_f64());
         let code = response.reply.error().map(errors::code);
@@ -56,7 +67,6 @@ impl RequestStats {
         if let Some(code) = code {
             self.errors.get_or_create(&[("code", code)]).inc();
         }
-        Ok(response)
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {

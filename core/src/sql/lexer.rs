@@ -20,6 +20,11 @@ pub enum Token<'s> {
 
 /// Splits off the first token of `sql`.
 fn token(sql: &str) -> Option<(Token<'_>, &str)> {
+    // Most tokens are words of ASCII characters, which need no decoding.
+    let ascii = sql.bytes().take_while(|byte| byte.is_ascii_alphanumeric()).count();
+    if ascii > 0 && sql.as_bytes().get(ascii).is_none_or(|next| *next == b' ') {
+        return Some((Token::Word(&sql[..ascii]), &sql[ascii..]));
+    }
     let first = sql.chars().next()?;
     let end_at = |found: Option<usize>, length: usize| found.map_or(sql.len(), |at| at + length);
     let (token, end): (fn(&str) -> Token<'_>, usize) = match first {

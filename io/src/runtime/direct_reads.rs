@@ -33,7 +33,11 @@ impl DirectReads {
     }
 
     /// Applies an update. `engine` finds the engine of a copy that gets a permit.
-    pub(super) fn apply(&self, update: PermitUpdate, engine: impl FnOnce(LogId) -> Weak<CopyEngine>) {
+    pub(super) fn apply(
+        &self,
+        update: PermitUpdate,
+        engine: impl FnOnce(LogId) -> Weak<CopyEngine>,
+    ) {
         let (permits, engines) = &mut *self.table.write().unwrap_or_else(PoisonError::into_inner);
         match &update {
             PermitUpdate::Copy(log, Some(_)) => _ = engines.insert(*log, engine(*log)),

@@ -22,7 +22,7 @@ use super::direct_reads::DirectReads;
 use super::disk::{self, DiskGauge};
 use super::engines::{Dispatch, Engines, TaggedResponse};
 use super::event_logger::EventLogger;
-use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError};
+use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, Stopped};
 use super::log_reader::EntryReader;
 use super::pool::{Job, WorkerPool};
 use super::transfers::Transfers;
@@ -60,18 +60,26 @@ struct Wakeups {
     replies: Vec<(PendingSql, Response)>,
 }
 
-/// Links with queued packets, which are written when this is dropped.
-pub(super) struct UnflushedLinks(Vec<Outbox>);
+/// An SQL request that the node has received.
+pub(super) struct StartedSql {
+    /// The link on which it is forwarded, if any.
+    links: UnflushedLinks,
+    response: oneshot::Receiver<Response>,
+}
 
-impl UnflushedLinks {
-    /// Lets the other ready tasks of this thread queue their requests too, so that one write carries
-    /// them all.
-    pub(super) async fn flush_together(self) {
-        if !self.0.is_empty() {
+impl StartedSql {
+    pub(super) async fn wait(self) -> Result<Response, Stopped> {
+        if !self.links.0.is_empty() {
+            // The other ready tasks queue their requests meanwhile, and one write carries them all.
             tokio::task::yield_now().await;
         }
+        drop(self.links);
+        self.response.await.map_err(|_| Stopped)
     }
 }
+
+/// Links with queued packets, which are written when this is dropped.
+struct UnflushedLinks(Vec<Outbox>);
 
 impl Drop for UnflushedLinks {
     fn drop(&mut self) {
@@ -157,14 +165,9 @@ impl SharedDriver {
         }
     }
 
-    /// Starts an SQL request, and returns the links on which it is forwarded. The sender is dropped
-    /// without a response if the node stops.
-    pub(super) fn sql(
-        &self,
-        request: Request,
-        reply_tx: oneshot::Sender<Response>,
-        on_progress: Option<ProgressListener>,
-    ) -> UnflushedLinks {
+    /// Starts an SQL request.
+    pub(super) fn sql(&self, request: Request, on_progress: ProgressListener) -> StartedSql {
+        let (reply_tx, response) = oneshot::channel();
         let start = |driver: &mut Driver| {
             let id = driver.next_command_id();
             driver.sql_replies.insert(id, PendingSql { reply_tx, on_progress });
@@ -173,7 +176,7 @@ impl SharedDriver {
         let ((), mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();
         let links = UnflushedLinks(std::mem::take(&mut wakeups.outboxes));
         self.wake(wakeups);
-        links
+        StartedSql { links, response }
     }
 
     pub(super) fn on_engine_response(&self, (log, epoch, answer): TaggedResponse) {
@@ -237,7 +240,7 @@ pub(super) struct Driver {
 /// The caller of an SQL request that is in flight.
 pub(super) struct PendingSql {
     reply_tx: oneshot::Sender<Response>,
-    on_progress: Option<ProgressListener>,
+    on_progress: ProgressListener,
 }
 
 /// The reply to an [`Output::Spool`].
@@ -378,7 +381,12 @@ impl Driver {
         CommandId(self.last_command_id)
     }
 
-    fn execute_outputs(&mut self, direct_reads: &DirectReads, wakeups: &mut Wakeups, owners: &mut Vec<Owner>) {
+    fn execute_outputs(
+        &mut self,
+        direct_reads: &DirectReads,
+        wakeups: &mut Wakeups,
+        owners: &mut Vec<Owner>,
+    ) {
         while let Some(output) = self.node.poll_output() {
             match output {
                 Output::Persist { id, ops } => {
@@ -402,8 +410,7 @@ impl Driver {
                 }
                 Output::SqlProgress { id } => {
                     let is_awaited = self.sql_replies.get(&id).is_some_and(|pending| {
-                        !pending.reply_tx.is_closed()
-                            && pending.on_progress.as_ref().is_none_or(|listener| listener())
+                        !pending.reply_tx.is_closed() && (pending.on_progress)()
                     });
                     if !is_awaited {
                         self.inputs.push_back(Input::CancelSql { id });
@@ -414,7 +421,9 @@ impl Driver {
                         wakeups.replies.push((pending, response));
                     }
                 }
-                Output::Permit(update) => direct_reads.apply(update, |log| self.engines.engine(log)),
+                Output::Permit(update) => {
+                    direct_reads.apply(update, |log| self.engines.engine(log))
+                }
                 Output::Engine { log, call } => {
                     self.commit_timer.on_call(log, &call.kind);
                     let opens = matches!(call.kind, shard::EngineCallKind::Open { .. });

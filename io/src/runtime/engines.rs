@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use quorate_core::engine::SqlLimits;
 use quorate_core::node::DirectRead;
-use quorate_core::sql::{Response, Transaction};
 use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
+use quorate_core::sql::{Response, Transaction};
 use quorate_core::{Generation, LogId};
 
 use super::activity::Worker;
@@ -339,7 +339,7 @@ impl CopyEngine {
             self.shared.pool.submit(Box::new(move || drop(held)));
         };
         self.direct_reads.run(|| {
-            let (at, outcome) = self.readers.run_briefly(read.epoch(), transaction, close)?;
+            let (at, outcome) = self.readers.run_briefly(read, transaction, close)?;
             read.finish(at, outcome)
         })
     }

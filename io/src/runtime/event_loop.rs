@@ -352,7 +352,8 @@ impl EventLoop {
         let (mut next, mut bytes_left) = (Some(first), NETWORK_BATCH_BYTES);
         self.shared.on_network_events(std::iter::from_fn(|| {
             let event = next.take()?;
-            let size = if let NetEvent::Packet { bytes, .. } = &event { bytes.len() } else { bytes_left };
+            let size =
+                if let NetEvent::Packet { bytes, .. } = &event { bytes.len() } else { bytes_left };
             bytes_left = bytes_left.saturating_sub(size);
             next = (bytes_left > 0).then(|| self.network.try_recv().ok()).flatten();
             Some(event)

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use futures_util::future::Either;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
 use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor};
-use quorate_core::sql::{Op, Request, Response};
+use quorate_core::sql::{Request, Response};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
@@ -217,48 +218,41 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: Request) -> Result<Response, Stopped> {
-        match self.read_directly(&request) {
-            Some(response) => Ok(response),
-            None => self.run_sql(request, None).await,
-        }
+        self.sql_with_progress(request, || true).await
     }
 
     /// Like [`Handle::sql`], and calls `on_progress` periodically while a slow request makes
     /// progress. It must not block, and returns false to cancel the request.
     ///
+    /// The request starts with this call, so that the future need not hold it.
+    ///
     /// # Errors
     /// As for [`Handle::sql`].
-    pub async fn sql_with_progress(
+    pub fn sql_with_progress(
         &self,
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<Response, Stopped> {
-        match self.read_directly(&request) {
-            Some(response) => Ok(response),
-            None => self.run_sql(request, Some(Box::new(on_progress))).await,
+    ) -> impl Future<Output = Result<Response, Stopped>> {
+        // Cloned, so that the channel is not locked during a direct read.
+        let Some(driver) = self.driver.borrow().clone() else {
+            let later = self.run_once_started(request, Box::new(on_progress));
+            return Either::Right(Either::Right(Box::pin(later)));
+        };
+        match driver.direct_reads.run(&request) {
+            Some(response) => Either::Left(std::future::ready(Ok(response))),
+            None => Either::Right(Either::Left(driver.sql(request, Box::new(on_progress)).wait())),
         }
     }
 
-    fn read_directly(&self, request: &Request) -> Option<Response> {
-        // Cloned, so that the channel is not locked during the query.
-        let driver = matches!(request.op, Op::Read(_)).then(|| self.driver.borrow().clone())??;
-        driver.direct_reads.run(request)
-    }
-
-    async fn run_sql(
+    /// Runs a request for a node that is starting, or is changing its identity.
+    async fn run_once_started(
         &self,
         request: Request,
-        on_progress: Option<ProgressListener>,
+        on_progress: ProgressListener,
     ) -> Result<Response, Stopped> {
-        let mut driver = self.driver.borrow().clone();
-        if driver.is_none() {
-            // The node is starting, or is changing its identity.
-            let mut drivers = self.driver.clone();
-            driver = drivers.wait_for(Option::is_some).await.map_err(|_| Stopped)?.clone();
-        }
-        let (reply_tx, response) = oneshot::channel();
-        driver.ok_or(Stopped)?.sql(request, reply_tx, on_progress).flush_together().await;
-        response.await.map_err(|_| Stopped)
+        let mut drivers = self.driver.clone();
+        let driver = drivers.wait_for(Option::is_some).await.map_err(|_| Stopped)?.clone();
+        driver.ok_or(Stopped)?.sql(request, on_progress).wait().await
     }
 
     /// Takes a snapshot of this node's copy of a shard, without blocking writes.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorate_core::engine::SnapshotKey;
 use quorate_core::engine::{Fault, Reader as _, SqlLimits};
+use quorate_core::node::DirectRead;
 use quorate_core::shard::RequestId;
 use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
 
@@ -218,20 +219,22 @@ impl Readers {
         result
     }
 
-    /// Runs a [brief](SqliteReader::query_briefly) query on an idle connection of `epoch`, if there
-    /// is one. Never blocks: a connection that must be closed is passed to `close`.
+    /// Runs a [brief](SqliteReader::query_briefly) query on an idle connection of the read's epoch,
+    /// if there is one. Never blocks: a connection that must be closed is passed to `close`.
     pub(super) fn run_briefly(
         &self,
-        epoch: u64,
+        read: DirectRead,
         transaction: &Transaction,
         close: impl FnOnce(Box<dyn Send>),
     ) -> Option<(Position, Outcome)> {
+        let (epoch, at_least) = (read.epoch(), read.at_least());
         self.running.fetch_add(1, Ordering::SeqCst);
         let mut connection = lock(&self.idle).pop_if(|open| open.epoch == epoch);
         // It is over long before it could keep the WAL from restarting, so its pin stays idle.
         let open = connection.as_mut().filter(|open| open.pin.check().is_ok());
         let reader = open.and_then(|open| open.reader.as_mut());
-        let result = reader.and_then(|it| panic_to_fault(|| it.query_briefly(transaction)).ok());
+        let result =
+            reader.and_then(|it| panic_to_fault(|| it.query_briefly(transaction, at_least)).ok());
         let mut idle = lock(&self.idle);
         idle.extend(connection.take_if(|_| result.is_some() && epoch == self.epoch()));
         drop(idle);

@@ -167,11 +167,10 @@ async fn respond(
         Endpoint::Batch => Box::pin(context.batch(body)).await,
         Endpoint::Cursor => Box::pin(context.cursor(body)).await,
         Endpoint::Statements => Box::pin(v0::run(context, body)).await,
-        Endpoint::Pipeline
-        | Endpoint::Probe
-        | Endpoint::Version
-        | Endpoint::WebSocket
-        | Endpoint::Replica => context.pipeline(body, route::is_version_3(parts.uri.path())).await,
+        Endpoint::Pipeline { is_version_3 } => Box::pin(context.pipeline(body, is_version_3)).await,
+        Endpoint::Probe | Endpoint::Version | Endpoint::WebSocket | Endpoint::Replica => {
+            unreachable!("these endpoints have no body, and were answered above")
+        }
     }
 }
 
@@ -381,7 +380,12 @@ impl From<BodyError> for HranaRejection {
 
 /// Parses a body as JSON, ignoring its content type.
 async fn json<T: DeserializeOwned + Send + 'static>(body: &Bytes) -> Result<T, HranaRejection> {
-    request_body::parse_with(body, |body| serde_json::from_slice(body)).await.map_err(|error| {
+    // Validating the whole text at once is cheaper than validating each string.
+    let parse = |body: &[u8]| match str::from_utf8(body) {
+        Ok(text) => serde_json::from_str(text),
+        Err(_) => serde_json::from_slice(body),
+    };
+    request_body::parse_with(body, parse).await.map_err(|error| {
         HranaRejection::malformed(format!("malformed request: {error}; no changes were made"))
     })
 }

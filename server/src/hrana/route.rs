@@ -18,7 +18,7 @@ pub(super) enum Endpoint {
     /// `POST v1/batch`.
     Batch,
     /// `POST v2/pipeline` and `v3/pipeline`.
-    Pipeline,
+    Pipeline { is_version_3: bool },
     /// `POST v3/cursor`.
     Cursor,
     /// `POST` to the URL of the database itself: sqld's first HTTP API.
@@ -48,31 +48,26 @@ pub(super) enum DatabaseSelector {
 
 /// Returns the route of a request, or `None` if it is not a Hrana request.
 pub(crate) fn match_route<B>(request: &Request<B>) -> Option<HranaRoute> {
-    let path = request.uri().path();
+    let parts = segments(request.uri().path());
     match request.headers().get(header::UPGRADE) {
         Some(protocol) if protocol.as_bytes().eq_ignore_ascii_case(b"websocket") => {
-            parse_database_url(path, Endpoint::WebSocket)
+            parse_database_url(&parts, Endpoint::WebSocket)
         }
         _ if request.method() == Method::POST => {
-            parse_database_url(path, Endpoint::Statements).or_else(|| parse_route(path))
+            parse_database_url(&parts, Endpoint::Statements).or_else(|| parse_route(&parts))
         }
-        _ => parse_route(path),
+        _ => parse_route(&parts),
     }
 }
 
 /// Matches the URL of a database itself.
-fn parse_database_url(path: &str, endpoint: Endpoint) -> Option<HranaRoute> {
-    let selector = match segments(path).as_slice() {
+fn parse_database_url(parts: &[&str], endpoint: Endpoint) -> Option<HranaRoute> {
+    let selector = match parts {
         [] => DatabaseSelector::Default,
         ["db", name] => named_database(name),
         _ => return None,
     };
     Some(HranaRoute { selector, endpoint })
-}
-
-/// Whether the path of an HTTP endpoint selects Hrana 3.
-pub(super) fn is_version_3(path: &str) -> bool {
-    matches!(segments(path).as_slice(), [.., "v3", _])
 }
 
 fn segments(path: &str) -> Vec<&str> {
@@ -84,14 +79,13 @@ fn named_database(segment: &str) -> DatabaseSelector {
     DatabaseSelector::Named(name.into_owned())
 }
 
-fn parse_route(path: &str) -> Option<HranaRoute> {
-    let parts = segments(path);
-    if let ["db", version, rest @ ..] = parts.as_slice()
+fn parse_route(parts: &[&str]) -> Option<HranaRoute> {
+    if let ["db", version, rest @ ..] = parts
         && let Some(route) = parse_without_name(version, rest)
     {
         return Some(route);
     }
-    let (selector, rest) = match parts.as_slice() {
+    let (selector, rest) = match parts {
         ["db", name, rest @ ..] => (named_database(name), rest),
         rest => (DatabaseSelector::Default, rest),
     };
@@ -132,7 +126,9 @@ fn endpoint(parts: &[&str]) -> Option<Endpoint> {
         ["v1" | "v2" | "v3"] => Some(Endpoint::Probe),
         ["v1", "execute"] => Some(Endpoint::Execute),
         ["v1", "batch"] => Some(Endpoint::Batch),
-        ["v2" | "v3", "pipeline"] => Some(Endpoint::Pipeline),
+        [version @ ("v2" | "v3"), "pipeline"] => {
+            Some(Endpoint::Pipeline { is_version_3: *version == "v3" })
+        }
         ["v3", "cursor"] => Some(Endpoint::Cursor),
         ["version"] => Some(Endpoint::Version),
         ["info"] | ["wal_log.ReplicationLog" | "proxy.Proxy", _] => Some(Endpoint::Replica),
@@ -149,23 +145,28 @@ mod tests {
         use DatabaseSelector::{Default, NameDropped};
         let dropped = |shadow: Option<&str>| NameDropped { shadow: shadow.map(str::to_owned) };
         let named = |name: &str| DatabaseSelector::Named(name.to_owned());
+        let pipeline = |is_version_3| Endpoint::Pipeline { is_version_3 };
         for (path, selector, endpoint) in [
-            ("/db/demo/v2/pipeline", named("demo"), Endpoint::Pipeline),
-            ("/db/demo//v3/pipeline", named("demo"), Endpoint::Pipeline),
+            ("/db/demo/v2/pipeline", named("demo"), pipeline(false)),
+            ("/db/demo//v3/pipeline", named("demo"), pipeline(true)),
             ("//db//demo//v3//cursor//", named("demo"), Endpoint::Cursor),
             ("/db/demo/v1/execute/", named("demo"), Endpoint::Execute),
             ("/db/d%65mo/v1/batch", named("demo"), Endpoint::Batch),
             ("/db/demo/v2", named("demo"), Endpoint::Probe),
             ("/v3/", Default, Endpoint::Probe),
-            ("/v2/pipeline", Default, Endpoint::Pipeline),
-            ("/db/v2/pipeline", dropped(None), Endpoint::Pipeline),
+            ("/v2/pipeline", Default, pipeline(false)),
+            ("/db/v2/pipeline", dropped(None), pipeline(false)),
             ("/db/v3-protobuf/cursor", dropped(None), Endpoint::Cursor),
             ("/db/v1/execute", dropped(Some("v1")), Endpoint::Execute),
             ("/db/v2", dropped(Some("v2")), Endpoint::Probe),
             ("/db/v2/v3", named("v2"), Endpoint::Probe),
-            ("/db/v2/v2/pipeline", named("v2"), Endpoint::Pipeline),
+            ("/db/v2/v2/pipeline", named("v2"), pipeline(false)),
         ] {
-            assert_eq!(parse_route(path), Some(HranaRoute { selector, endpoint }), "{path}");
+            assert_eq!(
+                parse_route(&segments(path)),
+                Some(HranaRoute { selector, endpoint }),
+                "{path}"
+            );
         }
     }
 
@@ -176,7 +177,7 @@ mod tests {
         let unknown_endpoints = ["/v4", "/v2/cursor", "/v1/pipeline", "/v3-protobuf"];
         let extra_segments = ["/v2/pipeline/x", "/demo/v2/pipeline", "/db/a/b/v2/pipeline"];
         for path in [&other_routes[..], &unknown_endpoints, &extra_segments].concat() {
-            assert_eq!(parse_route(path), None, "{path}");
+            assert_eq!(parse_route(&segments(path)), None, "{path}");
         }
     }
 }

@@ -24,14 +24,16 @@ pub(crate) struct HeaderReadTimeout<S> {
     stream: S,
     in_progress: RequestInProgress,
     max_wait: Duration,
-    /// Timer, running while headers are being read.
+    /// Whether headers are being read.
+    has_begun: bool,
+    /// Starts when they are first found to be incomplete. Most arrive in one piece.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> HeaderReadTimeout<S> {
     pub(crate) fn new(stream: S, in_progress: RequestInProgress, max_wait: Duration) -> Self {
         let timer = Some(Box::pin(tokio::time::sleep(max_wait)));
-        Self { stream, in_progress, max_wait, timer }
+        Self { stream, in_progress, max_wait, has_begun: true, timer }
     }
 }
 
@@ -44,16 +46,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderReadTimeout<S> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if self.in_progress.load(Ordering::Relaxed) {
-            self.timer = None;
+            (self.has_begun, self.timer) = (false, None);
             return read;
         }
         if read.is_ready() {
-            if buffer.filled().len() > before && self.timer.is_none() {
-                self.timer = Some(Box::pin(tokio::time::sleep(self.max_wait)));
-            }
+            self.has_begun |= buffer.filled().len() > before;
             return read;
         }
-        let Some(timer) = &mut self.timer else { return Poll::Pending };
+        if !self.has_begun {
+            return Poll::Pending;
+        }
+        let max_wait = self.max_wait;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
         ready!(timer.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }

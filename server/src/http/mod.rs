@@ -180,18 +180,21 @@ impl AppState {
         }))
     }
 
-    /// Runs a client's SQL request, and counts it in the metrics and the slow-query log.
-    pub(crate) async fn sql(&self, request: Request) -> Result<sql::Response, Stopped> {
-        self.sql_with_progress(request, || true).await
+    /// Starts a client's SQL request, and counts it in the metrics and the slow-query log.
+    pub(crate) fn sql(
+        &self,
+        request: Request,
+    ) -> impl Future<Output = Result<sql::Response, Stopped>> {
+        self.sql_with_progress(request, || true)
     }
 
     /// Like [`AppState::sql`], with a listener as for [`Handle::sql_with_progress`].
-    pub(crate) async fn sql_with_progress(
+    pub(crate) fn sql_with_progress(
         &self,
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<sql::Response, Stopped> {
-        self.request_stats.run(&self.handle, request, on_progress).await
+    ) -> impl Future<Output = Result<sql::Response, Stopped>> {
+        self.request_stats.run(&self.handle, request, on_progress)
     }
 
     /// Whether the configuration log is damaged, so that this node may lack some databases.

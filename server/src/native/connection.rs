@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures_util::{FutureExt as _, StreamExt as _};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
 use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};

@@ -26,7 +26,8 @@ fn direct_reads_see_each_write_and_leave_long_queries_to_the_pool() {
         for writer in 0..4 {
             scope.spawn(move || {
                 for number in 0..100 {
-                    let insert = format!("INSERT INTO t (writer, number) VALUES ({writer}, {number})");
+                    let insert =
+                        format!("INSERT INTO t (writer, number) VALUES ({writer}, {number})");
                     node.execute("demo", &insert).expect("the row is inserted");
                     let latest = format!("SELECT max(number) FROM t WHERE writer = {writer}");
                     assert_eq!(read(node, &latest), number);
@@ -35,7 +36,10 @@ fn direct_reads_see_each_write_and_leave_long_queries_to_the_pool() {
         }
     });
     let before = direct_reads(node);
-    assert_eq!(read(node, "SELECT count(*) FROM t, t AS u WHERE t.number + u.number >= 0"), 160_000);
+    assert_eq!(
+        read(node, "SELECT count(*) FROM t, t AS u WHERE t.number + u.number >= 0"),
+        160_000
+    );
     assert_eq!(direct_reads(node), before, "a long query moves to the pool");
     if supports_cached_reads(node) {
         eventually("a short read runs directly", SETTLE_TIMEOUT, || {

@@ -78,6 +78,12 @@ impl DirectRead {
         self.epoch
     }
 
+    /// The index that the copy has reached, and that the read must see.
+    #[must_use]
+    pub fn at_least(&self) -> Index {
+        self.at_least
+    }
+
     /// Turns the result of the query into the response. Returns `None` if the request must be
     /// delivered to the node instead, because it failed or the copy has been replaced meanwhile.
     #[must_use]

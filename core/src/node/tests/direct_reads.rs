@@ -13,7 +13,8 @@ fn admit(world: &World, at: usize, consistency: Consistency) -> Option<crate::no
 fn default_reads_are_admitted_at_the_owner_and_local_reads_at_any_copy() {
     let (mut world, _, owner, follower) = owner_and_follower();
     world.run(SECOND);
-    let admitted = |consistency| [owner, follower].map(|at| admit(&world, at, consistency).is_some());
+    let admitted =
+        |consistency| [owner, follower].map(|at| admit(&world, at, consistency).is_some());
     assert_eq!(admitted(Consistency::AsConfigured), [true, false]);
     assert_eq!(admitted(Consistency::Local), [true, true]);
     assert_eq!(admitted(Consistency::Linearizable), [false, false]);

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use quorate_core::Index;
 use quorate_core::engine::{Fault, Reader, SqlLimits};
-use quorate_core::sql::{
-    ConnectionState, Outcome, Position, Rows, SqlErrorKind, StateChange, Transaction,
-};
+use quorate_core::sql::{Outcome, Position, Rows, SqlErrorKind, StateChange, Transaction};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -23,6 +22,7 @@ use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::file::data_version;
 use crate::sqlite::ffi::{cached_reads, memory};
 use crate::sqlite::files::integrity::check_integrity;
 use crate::sqlite::files::open::{
@@ -78,6 +78,8 @@ pub struct SqliteReader {
     watch: Arc<StatementWatch>,
     /// The foreign key setting that was last applied to this connection.
     foreign_keys: Option<bool>,
+    /// The metadata that the last transaction saw, and the connection's [`data_version`] then.
+    last_seen: Option<(Meta, u32)>,
     /// Whether the read transaction stays open between queries.
     holds_snapshot: bool,
     /// The current client's pragma settings.
@@ -107,6 +109,7 @@ impl SqliteReader {
             counters,
             watch,
             foreign_keys: None,
+            last_seen: None,
             holds_snapshot: false,
             settings: Settings::default(),
             has_temp: false,
@@ -148,13 +151,15 @@ impl SqliteReader {
     }
 
     /// Runs a query that must not hold up its thread. It gets an SQL error if it needs more than a
-    /// little time or memory, and never waits for the disk or writes a spool.
+    /// little time or memory, and never waits for the disk or writes a spool. The copy is known to
+    /// have reached the index `at_least`.
     ///
     /// # Errors
     /// As for [`Reader::query`], or it needed a page that is not cached, or too many pages.
     pub(crate) fn query_briefly(
         &mut self,
         transaction: &Transaction,
+        at_least: Index,
     ) -> Result<(Position, Outcome), Fault> {
         let limits = SqlLimits {
             memory_bytes: BRIEF_MEMORY_BYTES,
@@ -163,8 +168,14 @@ impl SqliteReader {
         };
         limit_length(&self.conn, BRIEF_VALUE_BYTES).map_err(fault)?;
         let spooler = self.statements.spooler.take();
-        let (result, was_refused) =
-            cached_reads::only_cached(BRIEF_PAGES, || self.read(transaction, &limits, BRIEF_TIME));
+        let (result, was_refused) = cached_reads::only_cached(BRIEF_PAGES, || {
+            self.checked(|reader| {
+                match reader.read_if_unchanged(transaction, &limits, at_least)? {
+                    Some(result) => Ok(result),
+                    None => reader.read(transaction, &limits, BRIEF_TIME),
+                }
+            })
+        });
         self.statements.spooler = spooler;
         // A virtual table may have kept a wrong conclusion from the failed read.
         self.failed |= was_refused;
@@ -295,18 +306,54 @@ impl SqliteReader {
         Ok(rows)
     }
 
-    fn begin(&mut self, state: Option<&ConnectionState>) -> rusqlite::Result<Position> {
-        if self.conn.is_autocommit() {
-            run(&self.conn, BEGIN)?;
+    /// Runs `read`, unless the connection has failed. Any fault or damaged page makes it fail.
+    fn checked<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Result<T, Fault> {
+        if self.failed {
+            let state = "the reader has failed and must be reopened";
+            return Err(Fault::Misuse { call: "query", state });
         }
-        let Meta { at, foreign_keys } = read_meta(&self.conn)?;
-        let foreign_keys = state.and_then(|state| state.foreign_keys).unwrap_or(foreign_keys);
+        let result = DamageWatch::start().check(read(self));
+        self.failed = result.is_err();
+        result
+    }
+
+    /// Runs a client's statements under their limits, on a state with this metadata.
+    fn run_limited(
+        &mut self,
+        transaction: &Transaction,
+        meta: Meta,
+        (limits, time): (&SqlLimits, Duration),
+    ) -> Result<Outcome, Fault> {
+        let chosen = transaction.state.as_ref().and_then(|state| state.foreign_keys);
+        let foreign_keys = chosen.unwrap_or(meta.foreign_keys);
         if self.foreign_keys != Some(foreign_keys) {
             // This has no effect on reads, but `PRAGMA foreign_keys` reports it.
-            self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)?;
+            let option = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+            self.conn.set_db_config(option, foreign_keys).map_err(fault)?;
             self.foreign_keys = Some(foreign_keys);
         }
-        Ok(at)
+        self.watch.limit(Instant::now(), time);
+        self.statements.authorizer.set_enforcing(true);
+        let outcome =
+            memory::limited(limits.memory_bytes, || self.run_transaction(transaction, limits));
+        self.statements.authorizer.set_enforcing(false);
+        self.watch.end();
+        self.drop_temp().map_err(fault)?;
+        outcome
+    }
+
+    /// Saves the three statements that begin a transaction, read its position and end it, which cost
+    /// more than a point read. Returns `None` if the copy has changed since the last transaction.
+    fn read_if_unchanged(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+        at_least: Index,
+    ) -> Result<Option<(Position, Outcome)>, Fault> {
+        let last_seen = self.last_seen.filter(|(meta, _)| meta.at.index >= at_least);
+        let Some((meta, version)) = last_seen else { return Ok(None) };
+        let outcome = self.run_limited(transaction, meta, (limits, BRIEF_TIME))?;
+        Ok((data_version(&self.conn).map_err(fault)? == version).then_some((meta.at, outcome)))
     }
 
     fn read(
@@ -315,36 +362,19 @@ impl SqliteReader {
         limits: &SqlLimits,
         time: Duration,
     ) -> Result<(Position, Outcome), Fault> {
-        if self.failed {
-            let state = "the reader has failed and must be reopened";
-            return Err(Fault::Misuse { call: "query", state });
+        if self.conn.is_autocommit() {
+            run(&self.conn, BEGIN).map_err(fault)?;
         }
-        let result = DamageWatch::start().check(self.read_unchecked(transaction, limits, time));
-        self.failed = result.is_err();
-        result
-    }
-
-    fn read_unchecked(
-        &mut self,
-        transaction: &Transaction,
-        limits: &SqlLimits,
-        time: Duration,
-    ) -> Result<(Position, Outcome), Fault> {
-        let at = self.begin(transaction.state.as_ref()).map_err(fault)?;
-        self.watch.limit(Instant::now(), time);
-        self.statements.authorizer.set_enforcing(true);
-        let outcome =
-            memory::limited(limits.memory_bytes, || self.run_transaction(transaction, limits));
-        self.statements.authorizer.set_enforcing(false);
-        self.watch.end();
-        self.drop_temp().map_err(fault)?;
+        let meta = read_meta(&self.conn).map_err(fault)?;
+        self.last_seen = Some((meta, data_version(&self.conn).map_err(fault)?));
+        let outcome = self.run_limited(transaction, meta, (limits, time));
         if self.holds_snapshot {
             // Hundreds of idle snapshots must not each keep a page cache.
             self.conn.release_memory().map_err(fault)?;
         } else if !self.conn.is_autocommit() {
             run(&self.conn, ROLLBACK).map_err(fault)?;
         }
-        Ok((at, outcome?))
+        Ok((meta.at, outcome?))
     }
 }
 
@@ -355,6 +385,8 @@ impl Reader for SqliteReader {
         limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
         set_length_limit(&self.conn, limits).map_err(fault)?;
-        self.read(transaction, limits, Duration::from_millis(limits.time_ms))
+        self.checked(|reader| {
+            reader.read(transaction, limits, Duration::from_millis(limits.time_ms))
+        })
     }
 }

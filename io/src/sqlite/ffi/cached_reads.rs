@@ -63,7 +63,9 @@ mod system {
             let Some(set) = vfs.as_ref().and_then(|vfs| vfs.xSetSystemCall) else { return false };
             let call = Some(std::mem::transmute::<Pread, unsafe extern "C" fn()>(pread));
             // The build decides which of the two SQLite calls.
-            [c"pread", c"pread64"].iter().all(|name| set(vfs, name.as_ptr(), call) == ffi::SQLITE_OK)
+            [c"pread", c"pread64"]
+                .iter()
+                .all(|name| set(vfs, name.as_ptr(), call) == ffi::SQLITE_OK)
         }
     }
 
@@ -82,10 +84,17 @@ mod system {
         unsafe { libc::preadv2(fd, &raw const vector, 1, offset, libc::RWF_NOWAIT) }
     }
 
-    unsafe extern "C" fn pread(fd: c_int, buffer: *mut c_void, length: usize, offset: i64) -> isize {
+    unsafe extern "C" fn pread(
+        fd: c_int,
+        buffer: *mut c_void,
+        length: usize,
+        offset: i64,
+    ) -> isize {
         // SAFETY: SQLite passes a buffer of this length, and `errno` belongs to this thread.
         unsafe {
-            let Some(left) = READS_LEFT.get() else { return libc::pread(fd, buffer, length, offset) };
+            let Some(left) = READS_LEFT.get() else {
+                return libc::pread(fd, buffer, length, offset);
+            };
             READS_LEFT.set(Some(left.saturating_sub(1)));
             let read = if left > 0 { read_cached(fd, buffer, length, offset) } else { -1 };
             // Linux 5.9 and 5.10 may return 0 before the end of the file (see readv(2)).

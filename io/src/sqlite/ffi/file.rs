@@ -27,6 +27,17 @@ pub(crate) fn wal_frames(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
     check(rc).map(|()| (to_u32(frames), to_u32(checkpointed)))
 }
 
+/// A number that changes whenever a transaction of the connection begins on a newer state than the
+/// previous one. Unlike the PRAGMA, this begins no transaction.
+pub(crate) fn data_version(conn: &Connection) -> rusqlite::Result<u32> {
+    let mut version = 0_u32;
+    let (op, argument) = (ffi::SQLITE_FCNTL_DATA_VERSION, (&raw mut version).cast());
+    // SAFETY: the handle is open while `conn` is borrowed, and this opcode writes one integer. A
+    // null name means the main database.
+    check(unsafe { ffi::sqlite3_file_control(conn.handle(), std::ptr::null(), op, argument) })?;
+    Ok(version)
+}
+
 /// Syncs the database file.
 pub(crate) fn sync(conn: &Connection) -> rusqlite::Result<()> {
     let file = main_file(conn).map_err(error)?;

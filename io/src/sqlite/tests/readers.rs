@@ -158,10 +158,9 @@ fn dropping_a_hash_task_stops_it() {
 
 /// Runs a brief query. It is repeated if it timed out, because the thread may have been preempted.
 fn brief(reader: &mut SqliteReader, sql: &str) -> Result<SqlResult, Fault> {
-    let mut attempts = (0..1000).map(|_| Ok(reader.query_briefly(&transaction(&[sql]))?.1.result));
-    let timed_out = |result: &Result<SqlResult, Fault>| {
-        matches!(result, Ok(Err(error)) if error.kind == SqlErrorKind::Timeout)
-    };
+    let mut attempts =
+        (0..1000).map(|_| Ok(reader.query_briefly(&transaction(&[sql]), at(0).index)?.1.result));
+    let timed_out = |result: &Result<SqlResult, Fault>| matches!(result, Ok(Err(error)) if error.kind == SqlErrorKind::Timeout);
     let first = attempts.next().unwrap();
     if timed_out(&first) { attempts.find(|it| !timed_out(it)).unwrap_or(first) } else { first }
 }
@@ -180,6 +179,22 @@ fn brief_query_gives_up_early_and_leaves_the_connection_its_full_limits() {
     ] {
         assert_eq!(brief(&mut reader, &sql).unwrap().unwrap_err().kind, kind, "{sql}");
         reader.query(&transaction(&[&sql]), &SqlLimits::default()).unwrap().1.result.unwrap();
+    }
+}
+
+#[test]
+fn brief_query_reports_the_position_of_the_rows_that_it_returns() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
+    let mut reader = copies.owner.reader().unwrap();
+    for index in 1..5 {
+        for _ in 0..3 {
+            // A fault means that the file system cannot read without waiting.
+            let result = reader.query_briefly(&transaction(&["SELECT a FROM t"]), at(0).index);
+            let Ok((seen, outcome)) = result else { return };
+            assert_eq!(seen, at(index));
+            assert!(outcome.result.iter().all(|rows| rows[0].rows == [[int(index.cast_signed())]]));
+        }
+        copies.run(&["UPDATE t SET a = a + 1"]);
     }
 }
 

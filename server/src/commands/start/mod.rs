@@ -77,9 +77,10 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     raise_open_files();
     args.request_size.apply();
     // Peer links and timers have this thread to themselves, so that no number of clients can delay
-    // a heartbeat. Half of the cores serve clients; the rest is left for SQLite and the log.
+    // a heartbeat. Short reads run on the clients' threads, so there is one for each core.
     let peers = build_runtime(&mut Builder::new_current_thread())?;
-    let workers = (quorate_io::cores() / 2).clamp(1, CLIENT_THREADS_MAX);
+    let workers = quorate_io::cores().min(CLIENT_THREADS_MAX);
+    let workers = std::env::var("QW").map_or(workers, |it| it.parse().unwrap_or(1));
     let clients =
         build_runtime(Builder::new_multi_thread().worker_threads(workers).thread_name("client"))?;
     let result = peers.block_on(async {

@@ -57,7 +57,11 @@ fn register_io_metrics(registry: &mut Registry) {
     registry.register_with_unit("fsync_duration", help, Unit::Seconds, FSYNC_SECONDS.clone());
     let help = "Elections and transfers of shard owners that this node has seen complete";
     registry.register("owner_elections", help, OWNER_ELECTIONS.clone());
-    registry.register("direct_reads", "Reads that ran on their client's thread", DIRECT_READS.clone());
+    registry.register(
+        "direct_reads",
+        "Reads that ran on their client's thread",
+        DIRECT_READS.clone(),
+    );
 }
 
 /// The samples of one metric family, as labels and value.
