@@ -37,7 +37,12 @@ CARGO = os.environ.get("CARGO", "cargo")
 
 FILES = ["core/src/raft/*.rs"] + [
     f"core/src/shard/{name}.rs"
-    for name in ["writer", "apply", "replies", "session", "interactive", "runs"]
+    for name in [
+        "batch",
+        "session",
+        *(f"copy/{name}" for name in ["apply", "engine", "open", "runs", "sync"]),
+        *(f"writer/{name}" for name in ["mod", "batches", "interactive", "replies", "runs"]),
+    ]
 ]
 # Tests, statistics, formatting, and code for the model checker or the deliberate bugs.
 EXCLUDED = re.compile(

@@ -383,7 +383,7 @@ impl Archiver {
         };
         let is_requested = self.requested.is_pending() && shard.applied() >= self.requested.commit;
         let snapshot_due = snapshot_due || is_requested;
-        let is_ready = snapshot_due && shard.is_open() && !shard.is_disputed();
+        let is_ready = snapshot_due && shard.is_open() && !shard.copy().is_disputed();
         self.comparison = self.comparison.filter(|_| is_ready);
         let live = shard.generation().filter(|_| is_ready);
         let live = live.and_then(|live| Some((live, self.confirmation(now, shard)?)));
@@ -422,7 +422,7 @@ impl Archiver {
         }
         let since = *self.comparison.get_or_insert(now);
         shard.request_comparison(since);
-        shard.confirmed_since(since)
+        shard.copy().confirmed_since(since)
     }
 
     /// Whether the store has every committed entry, and neither a snapshot nor pruning is due.

@@ -11,8 +11,8 @@ use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SnapshotKey, SqlLimits,
     StepResult, Trimmed, WriteRights,
 };
-use crate::faults;
 use crate::ids::{Generation, NodeId};
+use crate::raft::{Membership, Quorum};
 use crate::sql::{Op, Outcome, Position, RequestError, ShardId, Transaction};
 use crate::time::Time;
 
@@ -58,10 +58,23 @@ impl ShardPolicy {
     /// The rights with which this node runs transactions while it leads.
     pub(super) fn rights(&self) -> WriteRights {
         match self.static_owner {
-            Some(_) if faults::active(faults::Fault::CaretakerActsAsOwner) => WriteRights::Owner,
             Some(_) => WriteRights::Caretaker,
             None => WriteRights::Owner,
         }
+    }
+
+    /// Whether the voters of `membership` that store an entry suffice to commit and acknowledge it.
+    pub(super) fn can_acknowledge(
+        &self,
+        membership: &Membership,
+        stores: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let mut voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
+        Quorum::of(membership).is_met(&stores)
+            && voter_sets.all(|set| {
+                let count = set.voters.iter().filter(|node| stores(**node)).count();
+                count >= self.write_quorum.copies(set.voters.len())
+            })
     }
 }
 

@@ -8,9 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::types::SessionRecords;
-use super::{Shard, entry};
-use crate::faults::{self, Fault};
+use super::copy::LocalCopy;
+use super::environment::Environment;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
@@ -47,6 +46,10 @@ struct RetentionHold {
 pub(super) struct LogRetention {
     points: VecDeque<CompactionPoint>,
     holds: BTreeMap<NodeId, RetentionHold>,
+    /// The last index that is known to be in the backup store.
+    archived: Index,
+    /// Set from a request to reclaim disk space until the log has been compacted.
+    reclaim: Option<Urgency>,
 }
 
 impl LogRetention {
@@ -62,7 +65,8 @@ impl LogRetention {
         };
         // A short log has fewer entries than steps, and needs only the last point for each.
         let is_last = |step: &u64| *step == steps || point(*step).index < point(step + 1).index;
-        Self { points: (1..=steps).filter(is_last).map(point).collect(), holds: BTreeMap::new() }
+        let points = (1..=steps).filter(is_last).map(point).collect();
+        Self { points, holds: BTreeMap::new(), archived: Index::ZERO, reclaim: None }
     }
 
     /// The latest point that is at least `bytes` before `end` and satisfies `old`.
@@ -74,20 +78,22 @@ impl LogRetention {
         }
         self.points.iter().rev().find(qualifies).map_or(Index::ZERO, |point| point.index)
     }
-}
 
-fn fraction(total: u64, step: u64, steps: u64) -> u64 {
-    u64::try_from(u128::from(total) * u128::from(step) / u128::from(steps)).unwrap_or(total)
-}
-
-impl Shard {
     /// Retains the entries after `index` until `until` for a snapshot transfer to `peer`, replacing
     /// its previous hold. Returns false if they are already compacted or there are too many holds.
-    pub fn hold_log(&mut self, now: Time, peer: NodeId, index: Index, until: Time) -> bool {
-        let holds = &mut self.retention.holds;
+    pub(super) fn hold_log(
+        &mut self,
+        raft: &Raft,
+        env: &Environment,
+        now: Time,
+        peer: NodeId,
+        index: Index,
+        until: Time,
+    ) -> bool {
+        let holds = &mut self.holds;
         holds.retain(|_, hold| hold.until > now);
-        let has_capacity = holds.len() < self.limits.holds_max || holds.contains_key(&peer);
-        if !has_capacity || index < self.raft.snapshot().index {
+        let has_capacity = holds.len() < env.limits.holds_max || holds.contains_key(&peer);
+        if !has_capacity || index < raft.snapshot().index {
             sometimes!(RetentionRefused);
             return false;
         }
@@ -96,72 +102,115 @@ impl Shard {
     }
 
     /// Releases the hold for `peer`.
-    pub fn release_log_hold(&mut self, peer: NodeId) {
-        self.retention.holds.remove(&peer);
+    pub(super) fn release_log_hold(&mut self, peer: NodeId) {
+        self.holds.remove(&peer);
     }
 
-    /// Advances the copy's position to at least `index` by proposing an empty batch, if necessary.
-    ///
-    /// A peer that cannot get the entries up to `index` from any log needs a copy at that position.
-    /// If the last of those entries have no content (membership changes, for example), no copy
-    /// reaches the position until something else is written.
-    pub fn advance_copy_position(&mut self, now: Time, index: Index) {
-        self.now = now;
-        let (applied, copy_index) = (self.apply_state.applied, self.apply_state.position.index);
-        let idle =
-            self.writer.open.is_none() && !self.transactions.is_locked() && !self.runs.is_sending();
-        let caught_up = applied == self.raft.last_index() && self.is_open() && idle;
-        if caught_up && copy_index < index && index <= applied && self.raft.is_established_leader()
-        {
-            sometimes!(UnreadableEntrySkipped);
-            let empty_batch = entry::encode(self.commit_time(), &SessionRecords::default(), &[]);
-            // If the proposal fails, the peer will ask again.
-            let _proposed = self.raft.propose(empty_batch);
-        }
-        self.drive();
+    /// Retains the entries after `archived`, up to a size limit. Followers do so too, because any
+    /// of them may have to continue the backup. Returns whether the index has changed.
+    pub(super) fn set_archived(&mut self, archived: Index) -> bool {
+        std::mem::replace(&mut self.archived, archived) != archived
+    }
+
+    /// The index after which the continuous backup still needs the log.
+    pub(super) fn backup_hold(&self, env: &Environment) -> Option<Index> {
+        env.wall.map(|_| self.archived)
     }
 
     /// Compacts entries that are no longer needed, in large steps.
-    pub(super) fn compact_log(&mut self) {
-        self.record_compaction_point();
-        let base = self.raft.snapshot().index;
-        let first = self.retention.points.front().map(|point| point.index);
-        if !self.has_compactable_entries() || self.is_new_leader() {
+    pub(super) fn compact_log(&mut self, raft: &mut Raft, env: &Environment, copy: &LocalCopy) {
+        self.record_compaction_point(raft, env);
+        let base = raft.snapshot().index;
+        let first = self.points.front().map(|point| point.index);
+        if !self.has_compactable_entries(raft, copy) || env.is_new_leader(raft) {
             return;
         }
-        let cut = self.local_compaction_limit().min(self.peer_compaction_limit());
-        let cut = self.backup_compaction_limit().map_or(cut, |limit| cut.min(limit));
+        let cut =
+            self.local_compaction_limit(raft, copy).min(self.peer_compaction_limit(raft, env));
+        let cut = self.backup_compaction_limit(raft, env).map_or(cut, |limit| cut.min(limit));
         if first.is_none_or(|first| first > cut) {
             return;
         }
-        let Some(point) = self.retention.points.iter().rev().find(|point| point.index <= cut)
-        else {
+        let Some(point) = self.points.iter().rev().find(|point| point.index <= cut) else {
             return;
         };
         let index = point.index;
-        self.retention.points.retain(|point| point.index > index);
+        self.points.retain(|point| point.index > index);
         if index > base {
-            self.raft.compact_to(index);
+            raft.compact_to(index);
         }
     }
 
-    /// Compacts the log further than [`Shard::compact_log`] would, to free disk space.
-    pub(super) fn shorten_log(&mut self, urgency: Urgency) {
-        let Some(index) = self.shortened_log_start(self.now, urgency) else { return };
-        sometimes!(RetentionGaveWay);
-        self.retention.points.retain(|point| point.index > index);
-        self.retention.holds.retain(|_, hold| hold.index >= index);
-        self.raft.compact_to(index);
+    /// Asks for the log to be compacted without the usual retention, to free disk space.
+    pub(super) fn request_reclaim(&mut self, urgency: Urgency) {
+        self.reclaim = self.reclaim.max(Some(urgency));
     }
 
-    /// The index up to which [`Shard::shorten_log`] compacts, if it compacts anything.
-    pub(super) fn shortened_log_start(&self, now: Time, urgency: Urgency) -> Option<Index> {
-        let (base, end) = (self.raft.snapshot().index, self.raft.appended_bytes());
-        let (reserve, points) = (self.disk_reserve().unwrap_or_default(), &self.retention.points);
+    /// Whether the log has yet to be compacted to reclaim space.
+    pub(super) fn is_reclaiming_space(&self) -> bool {
+        self.reclaim.is_some()
+    }
+
+    /// Reclaims space once the copy is synced, or cannot be synced soon.
+    pub(super) fn drive_reclaim(
+        &mut self,
+        raft: &mut Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+        has_long_transaction: bool,
+    ) {
+        if self.is_reclaiming_space()
+            && !copy.is_syncing_soon(has_long_transaction)
+            && !env.is_new_leader(raft)
+        {
+            self.finish_reclaiming_space(raft, env, copy);
+        }
+    }
+
+    /// Compacts the log as far as is possible now.
+    pub(super) fn finish_reclaiming_space(
+        &mut self,
+        raft: &mut Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+    ) {
+        if let Some(urgency) = self.reclaim.take() {
+            self.shorten_log(raft, env, copy, urgency);
+        }
+    }
+
+    /// Compacts the log further than [`Self::compact_log`] would, to free disk space.
+    fn shorten_log(
+        &mut self,
+        raft: &mut Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+        urgency: Urgency,
+    ) {
+        let Some(index) = self.shortened_log_start(raft, env, copy, env.now, urgency) else {
+            return;
+        };
+        sometimes!(RetentionGaveWay);
+        self.points.retain(|point| point.index > index);
+        self.holds.retain(|_, hold| hold.index >= index);
+        raft.compact_to(index);
+    }
+
+    /// The index up to which [`Self::shorten_log`] compacts, if it compacts anything.
+    pub(super) fn shortened_log_start(
+        &self,
+        raft: &Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+        now: Time,
+        urgency: Urgency,
+    ) -> Option<Index> {
+        let (base, end) = (raft.snapshot().index, raft.appended_bytes());
+        let (reserve, points) = (self.disk_reserve(raft, env).unwrap_or_default(), &self.points);
         // The first index after which the log has at most `bytes`.
         let within = |bytes: u64| {
             let first = points.iter().find(|point| end - point.bytes <= bytes);
-            first.map_or(self.raft.last_index(), |point| point.index)
+            first.map_or(raft.last_index(), |point| point.index)
         };
         // Entries that are being waited for are kept, but an urgent pass limits their size.
         let needed_after = |index: Index, bytes_max: u64| match urgency {
@@ -172,61 +221,62 @@ impl Shard {
             }
             _ => (index >= base).then_some(index),
         };
-        let share = reserve / self.policy.local_shard_count.max(1) as u64;
+        let share = reserve / env.policy.local_shard_count.max(1) as u64;
         let follows = |node: &NodeId| {
-            *node != self.raft.node()
-                && self.raft.is_active(now, *node)
-                && self.admission.level(*node) < SpaceLevel::Exhausted
+            *node != raft.node()
+                && raft.is_active(now, *node)
+                && env.disks.level(*node) < SpaceLevel::Exhausted
         };
-        let membership = self.raft.membership();
+        let membership = raft.membership();
         let members = membership.voters().into_iter().chain(membership.learners.iter().copied());
-        let matched = members.filter(follows).filter_map(|node| self.raft.matched(node));
-        let holds = self.retention.holds.values().filter(|hold| hold.until > now);
+        let matched = members.filter(follows).filter_map(|node| raft.matched(node));
+        let holds = self.holds.values().filter(|hold| hold.until > now);
         let peers = matched.chain(holds.map(|hold| hold.index));
-        let backup = self.backup.hold().and_then(|index| needed_after(index, share / 2));
+        let backup = self.backup_hold(env).and_then(|index| needed_after(index, share / 2));
         let needed = peers.filter_map(|index| needed_after(index, reserve)).chain(backup);
         let cut = needed.fold(within(share / TAIL_DIVISOR), Index::min);
         // The copy's own limit is exact, and so need not be a compaction point.
-        Some(cut.min(self.local_compaction_limit())).filter(|cut| *cut > base)
+        Some(cut.min(self.local_compaction_limit(raft, copy))).filter(|cut| *cut > base)
     }
 
     /// Approximately the size of the entries that have not been applied.
-    pub(super) fn unapplied_bytes(&self) -> u64 {
-        let (applied, points) = (self.apply_state.applied, &self.retention.points);
-        if applied >= self.raft.last_index() {
+    pub(super) fn unapplied_bytes(&self, raft: &Raft, copy: &LocalCopy) -> u64 {
+        let (applied, points) = (copy.applied(), &self.points);
+        if applied >= raft.last_index() {
             return 0;
         }
         let after = points.partition_point(|point| point.index <= applied);
         let point = points.get(after.saturating_sub(1));
-        point.map_or(0, |point| self.raft.appended_bytes() - point.bytes)
+        point.map_or(0, |point| raft.appended_bytes() - point.bytes)
     }
 
-    fn disk_reserve(&self) -> Option<u64> {
-        self.admission.disk(self.raft.node()).map(|disk| disk.space.reserve())
+    fn disk_reserve(&self, raft: &Raft, env: &Environment) -> Option<u64> {
+        env.disks.disk(raft.node()).map(|disk| disk.space.reserve())
     }
 
     /// Whether the local copy no longer needs the entries up to the first compaction point.
-    fn has_compactable_entries(&self) -> bool {
-        let first = self.retention.points.front();
-        first.is_some_and(|first| first.index <= self.local_compaction_limit())
-    }
-
-    /// A new leader does not know its followers' progress yet.
-    pub(super) fn is_new_leader(&self) -> bool {
-        self.raft.is_leader() && self.now.since(self.role_since) < self.limits.grace_period
+    fn has_compactable_entries(&self, raft: &Raft, copy: &LocalCopy) -> bool {
+        let first = self.points.front();
+        first.is_some_and(|first| first.index <= self.local_compaction_limit(raft, copy))
     }
 
     /// Whether compaction may be waiting for a short period to end.
-    pub(super) fn is_compaction_deferred(&self) -> bool {
-        self.has_compactable_entries() && (self.is_new_leader() || !self.retention.holds.is_empty())
+    pub(super) fn is_compaction_deferred(
+        &self,
+        raft: &Raft,
+        env: &Environment,
+        copy: &LocalCopy,
+    ) -> bool {
+        self.has_compactable_entries(raft, copy)
+            && (env.is_new_leader(raft) || !self.holds.is_empty())
     }
 
-    fn record_compaction_point(&mut self) {
-        let (now, limits) = (self.now, self.limits);
-        let span = self.retain_bytes().min(self.disk_reserve().unwrap_or(u64::MAX));
+    fn record_compaction_point(&mut self, raft: &Raft, env: &Environment) {
+        let (now, limits) = (env.now, env.limits);
+        let span = self.retain_bytes(env).min(self.disk_reserve(raft, env).unwrap_or(u64::MAX));
         let step = (span / u64::from(COMPACTION_STEPS)).max(1);
-        let (index, bytes) = (self.raft.last_index(), self.raft.appended_bytes());
-        let points = &mut self.retention.points;
+        let (index, bytes) = (raft.last_index(), raft.appended_bytes());
+        let points = &mut self.points;
         // Drop the points whose entries were truncated.
         while points.back().is_some_and(|point| point.index > index) {
             points.pop_back();
@@ -236,53 +286,50 @@ impl Shard {
             index > last.index
                 && (step_reached || now.since(last.at) >= limits.retain_age / COMPACTION_STEPS)
         });
-        if due && index > self.raft.snapshot().index {
+        if due && index > raft.snapshot().index {
             points.push_back(CompactionPoint { index, bytes, at: now });
         }
     }
 
     /// The minimum number of bytes to retain, reduced when many shards share the disk.
-    fn retain_bytes(&self) -> u64 {
-        self.limits.retain_bytes.min(self.share_of_node_bytes())
+    fn retain_bytes(&self, env: &Environment) -> u64 {
+        env.limits.retain_bytes.min(self.share_of_node_bytes(env))
     }
 
-    fn share_of_node_bytes(&self) -> u64 {
-        NODE_RETAIN_BYTES / self.policy.local_shard_count.max(1) as u64
+    fn share_of_node_bytes(&self, env: &Environment) -> u64 {
+        NODE_RETAIN_BYTES / env.policy.local_shard_count.max(1) as u64
     }
 
     /// The index up to which no entry is retained for the continuous backup. The size limit keeps
     /// an unreachable store from filling the disk; the backup then continues from a new snapshot.
-    fn backup_compaction_limit(&self) -> Option<Index> {
-        let hold = self.backup.hold()?;
-        let bytes_max = self.limits.retain_bytes_max.min(self.share_of_node_bytes());
-        let end = self.raft.appended_bytes();
-        Some(hold.max(self.retention.latest_point_before(end, bytes_max, |_| true)))
+    fn backup_compaction_limit(&self, raft: &Raft, env: &Environment) -> Option<Index> {
+        let hold = self.backup_hold(env)?;
+        let bytes_max = env.limits.retain_bytes_max.min(self.share_of_node_bytes(env));
+        let end = raft.appended_bytes();
+        Some(hold.max(self.latest_point_before(end, bytes_max, |_| true)))
     }
 
     /// The index up to which this node's own copy no longer needs the log.
-    fn local_compaction_limit(&self) -> Index {
-        let into_run = faults::active(Fault::CompactedIntoRun) && self.runs.is_active();
-        let synced = match into_run || faults::active(Fault::CompactedPastSynced) {
-            true => self.apply_state.applied,
-            false => self.apply_state.synced.index,
-        };
-        synced.min(self.apply_state.applied).min(self.raft.commit())
+    fn local_compaction_limit(&self, raft: &Raft, copy: &LocalCopy) -> Index {
+        copy.synced().index.min(copy.applied()).min(raft.commit())
     }
 
     /// The index up to which no entry is retained for a peer.
-    fn peer_compaction_limit(&mut self) -> Index {
-        let (now, limits, retain_bytes) = (self.now, self.limits, self.retain_bytes());
-        let end = self.raft.appended_bytes();
-        let base = self.raft.snapshot().index;
-        let retain = &mut self.retention;
-        retain.holds.retain(|_, hold| hold.until > now);
-        let excess = retain.latest_point_before(end, limits.retain_bytes_max, |_| true);
+    fn peer_compaction_limit(&mut self, raft: &Raft, env: &Environment) -> Index {
+        let (now, limits, retain_bytes) = (env.now, env.limits, self.retain_bytes(env));
+        let end = raft.appended_bytes();
+        let base = raft.snapshot().index;
+        self.holds.retain(|_, hold| hold.until > now);
+        let excess = self.latest_point_before(end, limits.retain_bytes_max, |_| true);
         let old = |at: Time| now.since(at) >= limits.retain_age;
-        let retained = retain.latest_point_before(end, retain_bytes, old);
+        let retained = self.latest_point_before(end, retain_bytes, old);
         // A peer that is behind the compacted prefix or the size limit gets a full sync instead.
-        let catching_up =
-            self.raft.active_match_indexes(now).filter(|index| *index >= base.max(excess));
+        let catching_up = raft.active_match_indexes(now).filter(|index| *index >= base.max(excess));
         let cut = catching_up.fold(retained.max(excess), Index::min);
-        retain.holds.values().fold(cut.max(excess), |cut, hold| cut.min(hold.index))
+        self.holds.values().fold(cut.max(excess), |cut, hold| cut.min(hold.index))
     }
+}
+
+fn fraction(total: u64, step: u64, steps: u64) -> u64 {
+    u64::try_from(u128::from(total) * u128::from(step) / u128::from(steps)).unwrap_or(total)
 }

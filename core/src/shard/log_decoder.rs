@@ -16,7 +16,6 @@ use thiserror::Error;
 
 use super::entry::{self, EntryContent, RunSummary};
 use super::types::{SessionRecords, StageId, VerifyMark};
-use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::raft::Payload;
 use crate::sql::Position;
@@ -114,9 +113,6 @@ impl LogDecoder {
             }
             Some(EntryContent::Commit(named, records)) => match self.run.take() {
                 Some((_, run)) if run == named => LogAction::CommitRun(records),
-                None if faults::active(Fault::RunNotReplayed) => {
-                    LogAction::Apply(records, Bytes::new())
-                }
                 _ => return Err(UndecodableEntry::RunMismatch),
             },
         };

@@ -14,151 +14,135 @@
 //! * A transaction that exceeds one entry is sent as a run of chunks. Its commit entry counts as
 //!   the batch's entry.
 //! * Any engine call may fail. The copy is then reopened and resumes from its stored position.
+//!
+//! [`Shard`] routes inputs to its components, and passes on what one of them returns for another.
+//! Each component keeps its state private, and borrows only the parts named in its signatures.
+//!
+//! | Component | State |
+//! |---|---|
+//! | [`LocalCopy`] | The file: engine calls, applied entries and sessions, failures, repair |
+//! | `Writer` | The owner's writes, from the queue to the reply |
+//! | `Transactions` | Interactive transactions |
+//! | `Reads` | Reads, and the confirmation of leadership |
+//! | `Handover` | Leadership transfers and write pauses |
+//! | `LogRetention` | Compaction points and holds |
+//! | `Progress` | Probes of long-running requests |
 
-mod admission;
 mod api;
-mod apply;
-mod backoff;
-mod backup;
-mod catch_up;
-mod commit_delay;
+mod batch;
 mod compaction;
+mod copy;
+mod disks;
 mod entry;
-mod full_sync;
+mod environment;
+mod handover;
 mod identity;
-mod idle;
-mod interactive;
-mod log_clock;
 mod log_decoder;
 mod owner_poll;
 mod progress;
 mod reads;
-mod reclaim;
-mod recovery;
-mod replies;
-mod restore;
-mod runs;
-mod schema_gate;
-mod seal;
 mod session;
-mod stall_detector;
 #[cfg(test)]
 mod tests;
 mod transactions;
-mod trust;
 mod types;
-mod verify;
-mod write_wait;
 mod writer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::backup::Stamp;
+use crate::engine::{Fault, Pace};
+use crate::ids::{Generation, Index, NodeId, Term};
+use crate::marks::sometimes;
+use crate::raft::{
+    Body, ChangeError, Entry, HeartbeatResponder, LogRead, Membership, MembershipChange, Message,
+    ProposeError, Raft, ReadId, Snapshot, Ticket, UnreadableEntry,
+};
+use crate::space::{Disks, Urgency};
+use crate::sql::{
+    Failover, Home, Loss, Op, Position, Reply, RequestError, Response, ShardId, TransactionId,
+    TransactionKey,
+};
+use crate::storage::{CopyTrust, StorageOp};
+use crate::time::Time;
+use api::WriteOutcome;
+use batch::{WriteBatch, WriteLock};
+use compaction::LogRetention;
+use copy::{ApplyGroup, ApplyStep, CopyContext, PendingEngineCall};
+use environment::{Environment, not_owner};
+use handover::Handover;
+use progress::{Progress, ProgressContext};
+use reads::{Read, ReadAction, ReadContext, Reads};
+use transactions::{Action, TransactionContext, Transactions};
+use writer::{Writer, WriterAction, WriterContext};
 
 pub use api::{
     CopyHash, EngineCall, EngineCallKind, EngineResponse, RequestId, ShardLimits, ShardPolicy,
     ShardRequest, StaticOwner, Supervision,
 };
+pub use copy::{LocalCopy, RestoreInstall};
 pub use entry::{
     commit_time, effects, effects_entry, is_chunk, is_mark, records, restore_entry, restored_stage,
 };
 pub use identity::CopyIdentity;
 pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
-pub use restore::{RestoreInstall, RestoreState};
 pub use session::{CachedResponse, Session};
 pub(crate) use transactions::too_many_snapshots;
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
     SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,
 };
-pub use write_wait::WriteWait;
-
-use crate::engine::Fault;
-use crate::ids::{Generation, Index, NodeId, Term};
-use crate::raft::{
-    Body, ChangeError, Entry, LogRead, MembershipChange, Message, Raft, ReadId, Ticket,
-    UnreadableEntry,
-};
-use crate::sql::{Failover, Op, Position, RequestError, Response};
-use crate::storage::{CopyTrust, StorageOp};
-use crate::time::Time;
+pub use writer::{RestoreState, WriteWait};
 
 /// How often pending requests are checked for expired deadlines.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum time between leadership transfer attempts, and between write pauses.
-const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The state of the copy's engine, as known to the shard.
-#[derive(Clone, PartialEq, Debug)]
-enum CopyState {
-    /// Will be opened at `until`.
-    Closed { until: Time },
-    /// The open call is in flight.
-    Opening,
-    /// Accepts calls.
-    Open,
-    /// Must be replaced; reopening would not help.
-    Broken(Fault),
-    /// Being replaced. The new copy is opened once the log record that names it is durable.
-    Swapping(full_sync::PendingSwap),
-    /// A restore entry was reached, and its staged file is being installed.
-    Restoring(restore::RestoreInstall),
+/// Borrows a [`TransactionContext`] from the other fields of a shard.
+macro_rules! transaction_context {
+    ($shard:expr) => {
+        &TransactionContext {
+            now: $shard.env.now,
+            raft: &$shard.raft,
+            limits: &$shard.env.limits,
+            position: $shard.copy.position(),
+            rights: $shard.env.policy.rights(),
+            is_copy_open: $shard.copy.is_open(),
+            is_sealed: $shard.env.sealed,
+            can_call_engine: $shard.copy.accepts_call(&$shard.env),
+            queue: $shard.writer.queue(),
+            has_other_waiters: $shard.handover.is_transfer_pending()
+                || $shard.writer.is_restore_waiting(),
+        }
+    };
+}
+
+/// The state that an idle shard keeps in order to notice a change.
+#[derive(Clone, Copy, Debug)]
+struct IdleState {
+    /// [`crate::raft::Raft::active_members`] when the shard became idle.
+    active_members: usize,
 }
 
 /// One node's copy of one shard.
 #[derive(Debug)]
 pub struct Shard {
     raft: Raft,
-    limits: ShardLimits,
-    policy: ShardPolicy,
-    now: Time,
-    copy: CopyState,
-    /// No further writes are run. See [`Shard::seal`].
-    sealed: bool,
-    /// Appended entries are ignored until a full sync completes.
-    awaits_full_sync: bool,
-    /// The live copy's generation. `None` until the first copy is created.
-    generation: Option<Generation>,
-    /// The identity that the copy must have. `None` disables the check.
-    identity: Option<CopyIdentity>,
-    writer: writer::Writer,
-    apply_state: apply::ApplyState,
-    catch_up: catch_up::CatchUp,
-    retention: compaction::LogRetention,
-    admission: admission::Admission,
-    reclaim: reclaim::Reclaim,
-    backup: backup::BackupInputs,
-    reads: reads::Reads,
-    progress: progress::Progress,
-    restore: restore::Restore,
-    recovery: recovery::Recovery,
-    runs: runs::Runs,
-    sessions: session::SessionTable,
-    transactions: transactions::Transactions,
-    trust: trust::Trust,
-    verify: verify::Verification,
-    calls: VecDeque<EngineCall>,
+    env: Environment,
+    copy: LocalCopy,
+    writer: Writer,
+    transactions: Transactions,
+    reads: Reads,
+    handover: Handover,
+    retention: LogRetention,
+    progress: Progress,
     replies: VecDeque<(RequestId, Response)>,
-    /// The term in which this replica leads, as of the last check.
-    leader_term: Option<Term>,
-    /// When this replica last gained or lost leadership.
-    role_since: Time,
-    /// Since when this replica has been leading without a writable copy.
-    unwritable_since: Option<Time>,
-    /// Since when writes have been failing although the copy opens, and the latest fault.
-    write_fault: Option<(Time, Fault)>,
-    /// Set while engine calls are failing.
-    backoff: backoff::FailureBackoff,
-    /// When the copy was last opened.
-    open_since: Time,
-    /// The earliest time for the next leadership transfer.
-    next_transfer: Time,
-    /// Writes are paused until this time, so that another copy can catch up.
-    writes_paused_until: Time,
-    /// The earliest time for the next write pause.
-    next_write_pause: Time,
     next_expiry_check: Option<Time>,
-    idle: Option<idle::IdleState>,
+    idle: Option<IdleState>,
 }
 
 impl Shard {
@@ -172,47 +156,20 @@ impl Shard {
         limits: ShardLimits,
         now: Time,
     ) -> Self {
-        let retention = compaction::LogRetention::new(&raft, now);
-        let (generation, trust) = copy.unzip();
+        let env = Environment::new(limits, now);
         let mut shard = Self {
-            raft,
-            limits,
-            policy: ShardPolicy::default(),
-            now,
-            copy: CopyState::Closed { until: now },
-            sealed: false,
-            awaits_full_sync: false,
-            generation,
-            identity,
-            writer: writer::Writer::default(),
-            apply_state: apply::ApplyState::default(),
-            catch_up: catch_up::CatchUp::default(),
-            retention,
-            admission: admission::Admission::default(),
-            reclaim: reclaim::Reclaim::default(),
-            backup: backup::BackupInputs::default(),
-            reads: reads::Reads::default(),
-            progress: progress::Progress::default(),
-            restore: restore::Restore::default(),
-            recovery: recovery::Recovery::default(),
-            runs: runs::Runs::default(),
-            sessions: session::SessionTable::default(),
-            transactions: transactions::Transactions::default(),
-            trust: trust::Trust::new(trust, now, limits.scrub_interval),
-            verify: verify::Verification::default(),
-            calls: VecDeque::new(),
+            copy: LocalCopy::new(&env, copy, identity),
+            writer: Writer::default(),
+            transactions: Transactions::default(),
+            reads: Reads::default(),
+            handover: Handover::new(now),
+            retention: LogRetention::new(&raft, now),
+            progress: Progress::default(),
             replies: VecDeque::new(),
-            leader_term: None,
-            role_since: now,
-            unwritable_since: None,
-            write_fault: None,
-            backoff: backoff::FailureBackoff::default(),
-            open_since: now,
-            next_transfer: now,
-            writes_paused_until: now,
-            next_write_pause: now,
             next_expiry_check: None,
             idle: None,
+            raft,
+            env,
         };
         shard.drive();
         shard
@@ -224,78 +181,112 @@ impl Shard {
         &self.raft
     }
 
+    /// The state of the shard's SQLite file.
+    #[must_use]
+    pub fn copy(&self) -> &LocalCopy {
+        &self.copy
+    }
+
+    /// Whether the copy is open.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.copy.is_open()
+    }
+
+    /// The generation of the live copy, or `None` before the first copy is created.
+    #[must_use]
+    pub fn generation(&self) -> Option<Generation> {
+        self.copy.generation()
+    }
+
     /// The last entry with content that the engine has committed in the copy.
     #[must_use]
     pub fn position(&self) -> Position {
-        self.apply_state.position
-    }
-
-    /// The last position that is durable in the copy. The log may be compacted up to it.
-    #[must_use]
-    pub fn synced(&self) -> Position {
-        self.apply_state.synced
+        self.copy.position()
     }
 
     /// The index up to which every entry is applied.
     #[must_use]
     pub fn applied(&self) -> Index {
-        self.apply_state.applied
-    }
-
-    /// Whether the copy has applied everything that was committed while it had no leader.
-    #[must_use]
-    pub fn has_caught_up(&self) -> bool {
-        self.catch_up.is_reached(self.applied())
-    }
-
-    /// Whether the configuration marks the copy as `ONLINE`.
-    #[must_use]
-    pub fn is_online(&self) -> bool {
-        self.policy.online
+        self.copy.applied()
     }
 
     /// The fault that makes the copy unusable until it is replaced, if any.
     #[must_use]
     pub fn broken(&self) -> Option<&Fault> {
-        let CopyState::Broken(fault) = &self.copy else { return None };
-        Some(fault)
+        self.copy.broken()
     }
 
     /// The fault with which writes have been failing for at least the grace period, although the
     /// copy can be opened. A full disk is the typical cause.
     #[must_use]
     pub fn write_fault(&self) -> Option<&Fault> {
-        let (since, fault) = self.write_fault.as_ref()?;
-        (self.now.since(*since) >= self.limits.grace_period).then_some(fault)
+        self.copy.write_fault(&self.env)
     }
 
-    /// Whether this replica currently runs write transactions.
+    /// Describes why the copy cannot make progress, or returns `None` if it can.
     #[must_use]
-    pub fn is_owner(&self) -> bool {
-        self.raft.is_established_leader()
-            && !self.raft.is_transferring()
-            && self.copy == CopyState::Open
+    pub fn blocked_reason(&self) -> Option<String> {
+        self.copy.blocked_reason(&self.raft, &self.env)
+    }
+
+    /// Whether the configuration marks the copy as `ONLINE`.
+    #[must_use]
+    pub fn is_online(&self) -> bool {
+        self.env.policy.online
     }
 
     /// Updates the shard's policy after a configuration change.
     pub fn set_policy(&mut self, now: Time, policy: ShardPolicy) {
-        self.now = now;
-        self.policy = policy;
-        self.raft.set_local_log_count(self.policy.local_shard_count);
+        self.env.now = now;
+        self.env.policy = policy;
+        self.raft.set_local_log_count(self.env.policy.local_shard_count);
         self.drive();
     }
+
+    /// Handles an expired timer.
+    pub fn tick(&mut self, now: Time) {
+        self.env.now = now;
+        if now >= self.raft.next_timeout() {
+            self.raft.tick(now);
+        }
+        self.drive();
+    }
+
+    /// When [`Shard::tick`] must be called next.
+    #[must_use]
+    pub fn next_timeout(&self) -> Time {
+        let deadlines = [self.copy.reopens_at(), self.next_deadline()];
+        deadlines.into_iter().flatten().fold(self.raft.next_timeout(), Time::min)
+    }
+
+    /// The earliest deadline of a request or transaction.
+    fn next_deadline(&self) -> Option<Time> {
+        let deadlines = [
+            self.next_expiry_check,
+            self.copy.delay_deadline(),
+            self.writer.delay_deadline(&self.env),
+            self.transaction_deadline(),
+            self.progress.next_probe(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    // Requests
 
     /// Runs a request. [`Shard::next_response`] returns its response by its deadline, unless it is
     /// making progress. A read-only transaction begins with [`Shard::begin_read_only`] instead.
     pub fn request(&mut self, now: Time, request: ShardRequest) {
-        self.now = now;
+        self.env.now = now;
         match request.op {
             Op::Read(consistency) => {
                 let ShardRequest { id, transaction, deadline, .. } = request;
-                let read = reads::Read { id, transaction, consistency, snapshot: None, deadline };
-                self.queue_read(read);
+                let read = Read { id, transaction, consistency, snapshot: None, deadline };
+                self.with_reads(|reads, cx| reads.queue_read(cx, read));
             }
-            Op::Write | Op::IdempotentWrite(_) | Op::OpenSession => self.enqueue_write(request),
+            Op::Write | Op::IdempotentWrite(_) | Op::OpenSession => {
+                self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
+            }
             Op::Step(id, _) | Op::Commit(id, ..) | Op::Rollback(id) => {
                 self.continue_transaction(id, request);
             }
@@ -308,17 +299,122 @@ impl Shard {
         self.drive();
     }
 
+    /// Begins or resumes a read-only transaction. Its id gets the random `number`.
+    pub fn begin_read_only(
+        &mut self,
+        now: Time,
+        request: ShardRequest,
+        (shard, number): (ShardId, u64),
+    ) {
+        self.env.now = now;
+        let id = TransactionId { shard, home: Home::Holder(self.raft.node()), number };
+        self.with_transactions(|table, cx| table.begin_read_only(cx, id, request));
+        self.drive();
+    }
+
+    /// Rolls back a transaction whose [`Reply::Began`] could not be delivered.
+    pub fn discard_unclaimed(&mut self, now: Time, id: TransactionId) {
+        self.env.now = now;
+        self.with_transactions(|table, cx| table.discard_unclaimed(cx, id));
+        self.drive();
+    }
+
+    /// Interrupts a running request whose client is gone. Commits are never interrupted.
+    pub fn cancel(&mut self, now: Time, id: RequestId) {
+        self.env.now = now;
+        if self.reads.running().any(|running| running == id) {
+            self.copy.call(EngineCallKind::Supervise(Supervision::InterruptQuery(id)));
+        } else if self.transactions.locked_request() == Some(id) {
+            self.abort_locked(Loss::aborted("its client stopped waiting for a statement"));
+        } else {
+            self.with_writer(|writer, cx| writer.cancel(cx, id));
+        }
+        self.drive();
+    }
+
+    /// The next response to a request.
+    pub fn next_response(&mut self) -> Option<(RequestId, Response)> {
+        self.replies.pop_front()
+    }
+
+    /// The next request that has made progress. Its requester extends its deadline by
+    /// [`PROGRESS_GRACE`], or calls [`Shard::cancel`].
+    pub fn next_progress(&mut self) -> Option<RequestId> {
+        self.progress.next_progress()
+    }
+
+    /// Whether the engine is currently running this read, as opposed to an earlier one.
+    #[must_use]
+    pub fn is_reading(&self, id: RequestId) -> bool {
+        self.reads.is_reading(id)
+    }
+
+    /// If this replica leads, an index that covers every write acknowledged so far.
+    #[must_use]
+    pub fn acknowledged_index(&self) -> Option<Index> {
+        self.reads.acknowledged_index(&self.raft, &self.copy)
+    }
+
+    /// The next query for the owner's [`Shard::acknowledged_index`]: its recipient and its number.
+    pub fn next_owner_query(&mut self) -> Option<(NodeId, u64)> {
+        self.reads.next_owner_query()
+    }
+
+    /// Handles the owner's answer to the query with this `number`.
+    pub fn on_owner_answer(&mut self, now: Time, number: u64, index: Index) {
+        self.env.now = now;
+        self.reads.on_owner_answer(number, index);
+        self.drive();
+    }
+
+    /// The error with which this replica would reject a write right now, or `None` if it accepts
+    /// writes. For a caretaker, this is the error for an insert.
+    #[must_use]
+    pub fn write_rejection(&self) -> Option<RequestError> {
+        self.writer.write_rejection(&self.raft, &self.env, &self.copy)
+    }
+
+    /// If writes are pending: the cause and the duration of the longest wait.
+    #[must_use]
+    pub fn write_wait(&self, now: Time) -> Option<(WriteWait, Duration)> {
+        self.writer.write_wait(&self.raft, &self.copy, &self.transactions, now)
+    }
+
+    /// The number of open read snapshots.
+    #[must_use]
+    pub fn snapshot_count(&self) -> usize {
+        self.transactions.snapshot_count()
+    }
+
+    /// Whether the transaction's term has ended, in which case no node can still commit it.
+    #[must_use]
+    pub fn is_term_over(&self, id: TransactionId) -> bool {
+        id.term().is_some_and(|term| term < self.raft.term())
+    }
+
+    /// The error for `op` in a transaction that is not open.
+    #[must_use]
+    pub fn ended_transaction_error(&self, id: TransactionId, op: &Op) -> RequestError {
+        self.transactions.ended_error(&self.raft, id, op)
+    }
+
+    // The log
+
     /// Handles a Raft message from a peer.
     pub fn receive(&mut self, now: Time, from: NodeId, mut message: Message) {
         let has_entries = matches!(&message.body, Body::Append { entries: has_entries, .. } if !has_entries.is_empty());
-        if has_entries && self.awaits_full_sync {
+        if has_entries && self.copy.awaits_full_sync() {
             return;
         }
-        self.now = now;
-        if !self.keep_fitting_entries(&mut message) {
+        self.env.now = now;
+
+        let backlog =
+            (self.copy.applied(), || self.retention.unapplied_bytes(&self.raft, &self.copy));
+        if !self.env.disks.keep_fitting_entries(&self.raft, &self.env.policy, backlog, &mut message)
+        {
             return;
         }
-        self.catch_up.receive(&self.raft, &message);
+        self.copy.observe_message(&self.raft, &message);
         self.raft.receive(now, from, message);
         self.drive();
     }
@@ -326,47 +422,16 @@ impl Shard {
     /// Campaigns without waiting for an election timeout, if the log has just been initialized and
     /// this node is meant to lead it.
     pub(crate) fn start_first_election(&mut self, now: Time) {
-        self.now = now;
+        self.env.now = now;
         self.raft.campaign_if_first(now);
         self.drive();
     }
 
-    /// Handles an expired timer.
-    pub fn tick(&mut self, now: Time) {
-        self.now = now;
-        if now >= self.raft.next_timeout() {
-            self.raft.tick(now);
-        }
-        self.drive();
-    }
-
-    /// When [`Shard::tick`] must be called next.
-    #[must_use]
-    pub fn next_timeout(&self) -> Time {
-        let mut due = self.raft.next_timeout();
-        if let CopyState::Closed { until } = self.copy {
-            due = due.min(until);
-        }
-        self.next_deadline().map_or(due, |deadline| deadline.min(due))
-    }
-
-    /// The earliest deadline of a request or transaction.
-    fn next_deadline(&self) -> Option<Time> {
-        let deadlines = [
-            self.next_expiry_check,
-            self.apply_state.delay_deadline(),
-            self.writer.commit_delay.deadline(self.now).filter(|_| !self.writer.queue.is_empty()),
-            self.transaction_deadline(),
-            self.progress.next_probe,
-        ];
-        deadlines.into_iter().flatten().min()
-    }
-
     /// Reports that a storage batch of the log is durable.
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
-        self.now = now;
+        self.env.now = now;
         self.raft.persisted(now, ticket);
-        self.on_swap_persisted(ticket.sequence);
+        self.copy.on_swap_persisted(&self.env, ticket.sequence);
         self.drive();
     }
 
@@ -375,52 +440,15 @@ impl Shard {
     /// # Errors
     /// [`ChangeError`]: nothing was appended.
     pub fn change(&mut self, now: Time, change: MembershipChange) -> Result<Index, ChangeError> {
-        self.now = now;
+        self.env.now = now;
         let result = self.raft.change(now, change);
         self.drive();
         result
     }
 
-    /// Whether a leadership transfer would abort an interactive transaction or a long statement.
-    #[must_use]
-    pub fn has_open_transaction(&self) -> bool {
-        self.transactions.needs_owner() || self.apply_state.blocks_transfer()
-    }
-
-    /// Transfers leadership to `to` because this node is shutting down.
-    pub fn transfer_ownership(&mut self, now: Time, to: NodeId) {
-        self.now = now;
-        self.abort_locked(Failover::OwnerTransferring);
-        // Fails if the target is not a voter. The peers then elect a leader after this node stops.
-        let _ = self.raft.transfer(now, to);
-        self.drive();
-    }
-
-    /// Pauses writes until `until` or [`Shard::resume_writes`], so that a nearly current copy can
-    /// catch up and come online. Rate-limited, because clients wait during the pause.
-    pub fn pause_writes(&mut self, now: Time, until: Time) {
-        if now >= self.next_write_pause {
-            (self.writes_paused_until, self.next_write_pause) =
-                (until, now + TRANSFER_RETRY_INTERVAL);
-        }
-    }
-
-    /// Whether writes are paused so that another copy can catch up.
-    #[must_use]
-    pub fn are_writes_paused(&self, now: Time) -> bool {
-        now < self.writes_paused_until
-    }
-
-    /// Ends the write pause because the other copy has caught up.
-    pub fn resume_writes(&mut self, now: Time) {
-        self.now = now;
-        self.writes_paused_until = now;
-        self.drive();
-    }
-
     /// Reports that the last link to `peer` has closed.
     pub fn link_lost(&mut self, now: Time, peer: NodeId) {
-        self.now = now;
+        self.env.now = now;
         self.raft.link_lost(now, peer);
         self.drive();
     }
@@ -432,56 +460,15 @@ impl Shard {
 
     /// Reports that a link to `peer` has opened.
     pub fn link_open(&mut self, now: Time, peer: NodeId) {
-        self.now = now;
+        self.env.now = now;
         self.raft.link_open(now, peer);
         self.drive();
     }
 
     /// Reports that this process was suspended.
     pub fn paused(&mut self, now: Time) {
-        self.now = now;
+        self.env.now = now;
         self.raft.paused(now);
-        self.drive();
-    }
-
-    /// Handles an engine response. Calls are answered once each and in order until one fails.
-    /// Queries (answered exactly once) and hashes (at most once) may arrive out of order.
-    pub fn on_engine_response(&mut self, now: Time, epoch: u64, response: EngineResponse) {
-        self.now = now;
-        if epoch == self.apply_state.epoch
-            && !matches!(
-                response,
-                EngineResponse::Queried(..)
-                    | EngineResponse::Hashed(..)
-                    | EngineResponse::Active { .. }
-            )
-        {
-            self.reset_stall_timer();
-        }
-        match response {
-            EngineResponse::Queried(id, result) => {
-                if let Err(fault @ Fault::Corrupt(_)) = &result
-                    && epoch == self.apply_state.epoch
-                {
-                    self.record_corruption(fault.clone());
-                }
-                self.on_queried(id, result);
-            }
-            EngineResponse::Hashed(mark, result) => self.on_hashed(epoch, mark, result),
-            _ if epoch != self.apply_state.epoch => {}
-            EngineResponse::Active { writer, queries } => self.on_active(writer, queries),
-            EngineResponse::Opened(position, metadata) => self.on_opened(position, &metadata),
-            EngineResponse::Executed(executed) => self.on_executed(executed),
-            EngineResponse::SpoolRead(bytes) => self.on_spool_read(bytes),
-            EngineResponse::Begun => self.on_begun(),
-            EngineResponse::Stepped(stepped) => self.on_stepped(stepped),
-            EngineResponse::Committed | EngineResponse::Applied | EngineResponse::RolledBack => {
-                self.on_call_completed()
-            }
-            EngineResponse::Synced(position) => self.on_synced(position),
-            EngineResponse::Trimmed(trimmed) => self.on_trimmed(trimmed),
-            EngineResponse::Failed(fault) => self.on_failed(fault),
-        }
         self.drive();
     }
 
@@ -493,7 +480,7 @@ impl Shard {
     /// The next storage batch to persist.
     pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
         let batch = self.raft.take_batch(now)?;
-        self.on_swap_issued(batch.0.sequence);
+        self.copy.on_swap_issued(batch.0.sequence);
         Some(batch)
     }
 
@@ -509,7 +496,7 @@ impl Shard {
 
     /// Reports the result of a log read.
     pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, UnreadableEntry>) {
-        self.now = now;
+        self.env.now = now;
         self.raft.log_read(now, id, result);
         self.drive();
     }
@@ -519,69 +506,818 @@ impl Shard {
         self.raft.take_unreadable()
     }
 
-    /// The next call to the engine.
-    pub fn next_call(&mut self) -> Option<EngineCall> {
-        self.calls.pop_front()
+    /// Retains the entries after `index` until `until` for a snapshot transfer to `peer`, replacing
+    /// its previous hold. Returns false if they are already compacted or there are too many holds.
+    pub fn hold_log(&mut self, now: Time, peer: NodeId, index: Index, until: Time) -> bool {
+        self.retention.hold_log(&self.raft, &self.env, now, peer, index, until)
     }
 
-    /// The next response to a request.
-    pub fn next_response(&mut self) -> Option<(RequestId, Response)> {
-        self.replies.pop_front()
+    /// Releases the hold for `peer`.
+    pub fn release_log_hold(&mut self, peer: NodeId) {
+        self.retention.release_log_hold(peer);
     }
+
+    // The engine
+
+    /// Handles an engine response. Calls are answered once each and in order until one fails.
+    /// Queries (answered exactly once) and hashes (at most once) may arrive out of order.
+    pub fn on_engine_response(&mut self, now: Time, epoch: u64, response: EngineResponse) {
+        self.env.now = now;
+        let is_current = self.copy.observe_response(&self.env, epoch, &response);
+        match response {
+            EngineResponse::Queried(id, result) => {
+                let in_transaction = self.transactions.awaits_query(id);
+                self.with_reads(|reads, _| reads.on_queried(id, in_transaction, result));
+            }
+            EngineResponse::Hashed(mark, result) => self.copy.on_hashed(epoch, mark, result),
+            _ if !is_current => {}
+            EngineResponse::Active { writer, queries } => {
+                self.with_progress(|progress, cx| progress.on_active(cx, writer, queries))
+            }
+            EngineResponse::Opened(position, metadata) => {
+                self.with_copy(|copy, cx| copy.on_opened(cx, position, &metadata))
+            }
+            EngineResponse::Executed(executed) => {
+                let is_deposed = !self.raft.is_leader();
+                self.with_writer(|writer, cx| writer.on_executed(cx, executed));
+                if is_deposed {
+                    self.fail_waiting_requests();
+                }
+            }
+            EngineResponse::SpoolRead(bytes) => {
+                self.with_writer(|writer, cx| writer.on_spool_read(cx, bytes))
+            }
+            EngineResponse::Begun => {
+                let PendingEngineCall::Begin(id) = self.copy.complete_call() else {
+                    unreachable!("engine responses arrive in call order");
+                };
+                self.with_transactions(|table, cx| table.on_begun(cx, id));
+            }
+            EngineResponse::Stepped(mut result) => {
+                let id = self.with_writer(|writer, cx| writer.on_stepped(cx, &mut result));
+                self.with_transactions(|table, cx| table.on_stepped(cx, id, result));
+            }
+            EngineResponse::Committed | EngineResponse::Applied | EngineResponse::RolledBack => {
+                self.copy.on_call_completed();
+            }
+            EngineResponse::Synced(position) => self.copy.on_synced(position),
+            EngineResponse::Trimmed(trimmed) => {
+                self.copy.on_trimmed(trimmed.is_complete);
+                self.writer.set_free_pages(trimmed.free_page_bytes);
+            }
+            EngineResponse::Failed(fault) => self.with_copy(|copy, cx| copy.on_failed(cx, fault)),
+        }
+        self.drive();
+    }
+
+    /// The next call to the engine.
+    pub fn next_call(&mut self) -> Option<EngineCall> {
+        self.copy.next_call()
+    }
+
+    // Ownership
+
+    /// Whether this replica currently runs write transactions.
+    #[must_use]
+    pub fn is_owner(&self) -> bool {
+        self.raft.is_established_leader() && !self.raft.is_transferring() && self.copy.is_open()
+    }
+
+    /// Whether a leadership transfer would abort an interactive transaction or a long statement.
+    #[must_use]
+    pub fn has_open_transaction(&self) -> bool {
+        self.transactions.needs_owner() || self.writer.blocks_transfer()
+    }
+
+    /// Transfers leadership to `to` because this node is shutting down.
+    pub fn transfer_ownership(&mut self, now: Time, to: NodeId) {
+        self.env.now = now;
+        self.abort_locked(Failover::OwnerTransferring);
+        // Fails if the target is not a voter. The peers then elect a leader after this node stops.
+        let _ = self.raft.transfer(now, to);
+        self.drive();
+    }
+
+    /// Keeps a leader with a broken copy in office while it runs a restore. Broken copies otherwise
+    /// pass leadership around, and each new term restarts the file transfer.
+    pub fn defer_handover(&mut self, now: Time) {
+        self.handover.defer_handover(&self.copy, now);
+    }
+
+    /// Pauses writes until `until` or [`Shard::resume_writes`], so that a nearly current copy can
+    /// catch up and come online. Rate-limited, because clients wait during the pause.
+    pub fn pause_writes(&mut self, now: Time, until: Time) {
+        self.handover.pause_writes(now, until);
+    }
+
+    /// Whether writes are paused so that another copy can catch up.
+    #[must_use]
+    pub fn are_writes_paused(&self, now: Time) -> bool {
+        self.handover.are_writes_paused(now)
+    }
+
+    /// Ends the write pause because the other copy has caught up.
+    pub fn resume_writes(&mut self, now: Time) {
+        self.env.now = now;
+        self.handover.resume_writes(now);
+        self.drive();
+    }
+
+    // Full sync
+
+    /// If the copy cannot continue from the log, or has been failing for too long, returns the
+    /// minimum index that a replacement must contain.
+    #[must_use]
+    pub fn needs_full_sync(&self) -> Option<Index> {
+        self.copy.needs_full_sync(&self.raft, &self.env)
+    }
+
+    /// The minimum index of a replacement for this copy while it is healthy: everything its file is
+    /// known to contain, as of opening or the last sync, including a sync in flight.
+    #[must_use]
+    pub fn min_replacement_index(&self) -> Index {
+        self.copy.min_replacement_index(&self.raft)
+    }
+
+    /// Whether both the log and the copy are empty.
+    #[must_use]
+    pub fn is_empty_copy(&self) -> bool {
+        self.copy.is_empty_copy(&self.raft)
+    }
+
+    /// Makes an empty copy ignore appended entries while a full sync may be faster. Ignored entries
+    /// are not acknowledged, as if they had been lost.
+    pub fn set_awaits_full_sync(&mut self, awaits: bool) {
+        self.with_copy(|copy, cx| copy.set_awaits_full_sync(cx, awaits));
+    }
+
+    /// The copy's index, if it can be served to peers. `None` if the copy is not open or is
+    /// disputed, or the log does not yet know that the copy's last entry is committed.
+    #[must_use]
+    pub fn servable_index(&self) -> Option<Index> {
+        self.copy.servable_index(&self.raft)
+    }
+
+    /// The term of the last applied entry. `None` if the copy is not open or the log lacks that
+    /// entry.
+    #[must_use]
+    pub fn applied_term(&self) -> Option<Term> {
+        self.copy.applied_term(&self.raft)
+    }
+
+    /// Advances the copy's position to at least `index` by proposing an empty batch, if necessary.
+    ///
+    /// A peer that cannot get the entries up to `index` from any log needs a copy at that position.
+    /// If the last of those entries have no content (membership changes, for example), no copy
+    /// reaches the position until something else is written.
+    pub fn advance_copy_position(&mut self, now: Time, index: Index) {
+        self.env.now = now;
+        self.with_writer(|writer, cx| writer.advance_copy_position(cx, index));
+        self.drive();
+    }
+
+    /// The Raft snapshot metadata for a copy at `at`. `None` if `at` is compacted or uncommitted,
+    /// or the log has a different entry there.
+    #[must_use]
+    pub fn snapshot_at(&self, at: Position) -> Option<Snapshot> {
+        let base = self.raft.snapshot().index;
+        if at.index < base || at.index > self.raft.commit() {
+            return None;
+        }
+        let term = self.raft.term_at(at.index).filter(|term| *term == at.term)?;
+        let membership = self.raft.membership_at(at.index).clone();
+        Some(Snapshot { index: at.index, term, membership, data: Bytes::new() })
+    }
+
+    /// Installs the complete, durable copy in `generation`, whose content is at `base` and comes
+    /// from `donor`. It becomes live once the log record that names it is durable.
+    ///
+    /// Returns false and changes nothing if this node could not replay the log from `base`, or has
+    /// committed a different entry there.
+    pub fn install(
+        &mut self,
+        now: Time,
+        generation: Generation,
+        base: Snapshot,
+        donor: NodeId,
+    ) -> bool {
+        self.env.now = now;
+        // A restore is already installing its file as the same generation.
+        !self.copy.is_restoring() && self.begin_swap(generation, base, Some(donor))
+    }
+
+    // Restore
+
+    /// Records that the file for a restore is now durable on this server.
+    pub fn expect_restore(&mut self, stage: StageId) {
+        self.with_copy(|copy, cx| copy.expect_restore(cx, stage));
+    }
+
+    /// Whether the database file contains entries that the log has lost. A restore entry would
+    /// reuse one of their positions.
+    #[must_use]
+    pub fn is_ahead_of_log(&self) -> bool {
+        self.copy.is_ahead_of_log(&self.raft)
+    }
+
+    /// The number of committed entries with writes from the failed entry onwards. `None` if no
+    /// entry has failed or the count is incomplete.
+    #[must_use]
+    pub fn unapplied_write_entries(&self) -> Option<u64> {
+        self.copy.unapplied_write_entries(&self.raft)
+    }
+
+    /// Requests a restore entry for `stage`, which is durable on `holders`. Poll
+    /// [`Shard::restore_state`] for the result.
+    pub fn request_restore(&mut self, now: Time, stage: StageId, holders: BTreeSet<NodeId>) {
+        self.env.now = now;
+        self.writer.request_restore(stage, holders);
+        self.drive();
+    }
+
+    /// The state of the restore entry for `stage`, or `None` if none was requested.
+    #[must_use]
+    pub fn restore_state(&self, stage: StageId) -> Option<&RestoreState> {
+        self.writer.restore_state(stage)
+    }
+
+    /// Cancels a requested restore. Returns false if its entry has already been proposed.
+    pub fn cancel_restore(&mut self, stage: StageId) -> bool {
+        self.writer.cancel_restore(stage)
+    }
+
+    /// Whether `holders` satisfies both the Raft quorum and the write quorum.
+    #[must_use]
+    pub fn is_restore_quorum(&self, holders: &BTreeSet<NodeId>) -> bool {
+        self.is_restore_quorum_of(self.raft.membership(), holders)
+    }
+
+    /// Like [`Shard::is_restore_quorum`], for both the current membership and the one that governed
+    /// the entry at `index`.
+    #[must_use]
+    pub fn is_restore_quorum_at(&self, index: Index, holders: &BTreeSet<NodeId>) -> bool {
+        self.is_restore_quorum(holders)
+            && self.is_restore_quorum_of(self.raft.membership_at(index), holders)
+    }
+
+    fn is_restore_quorum_of(&self, membership: &Membership, holders: &BTreeSet<NodeId>) -> bool {
+        self.env.policy.can_acknowledge(membership, |node| holders.contains(&node))
+    }
+
+    /// The next staged file to install. Report the result with [`Shard::on_restore_installed`].
+    pub fn next_restore_install(&mut self) -> Option<RestoreInstall> {
+        self.copy.next_restore_install()
+    }
+
+    /// Reports that the staged file is durably installed, or that installing it failed.
+    pub fn on_restore_installed(&mut self, now: Time, stage: StageId, result: Result<(), Fault>) {
+        self.env.now = now;
+        let Some(install) = self.copy.restore_install(stage) else { return };
+        let result = result.and_then(|()| {
+            let base = self.snapshot_at(install.at);
+            match base.is_some_and(|base| self.begin_swap(install.generation, base, None)) {
+                true => Ok(()),
+                false => Err(Fault::Missing("the log position of the restore entry".to_owned())),
+            }
+        });
+        self.with_copy(|copy, cx| copy.finish_restore_install(cx, install, result));
+        self.drive();
+    }
+
+    /// A staged file that is no longer needed and can be deleted.
+    pub fn take_used_stage(&mut self) -> Option<StageId> {
+        self.copy.take_used_stage()
+    }
+
+    // Verification
+
+    /// This copy's integrity state, as reported to peers.
+    #[must_use]
+    pub fn trust_report(&self, now: Time) -> TrustReport {
+        self.copy.trust_report(&self.raft, &self.env, now)
+    }
+
+    /// Records that corruption was found in the live copy.
+    pub fn record_corruption(&mut self, fault: Fault) {
+        self.copy.record_corruption(&self.env, fault);
+    }
+
+    /// Marks the copy as broken because it diverged or is corrupt. It stays unusable until a full
+    /// sync replaces it. Ignored during a replacement, since the finding concerns the old copy.
+    pub fn mark_untrusted(&mut self, fault: Fault) {
+        self.with_copy(|copy, cx| copy.mark_untrusted(cx, fault));
+    }
+
+    /// Asks the leader for a comparison that begins at `since` or later.
+    pub fn request_comparison(&mut self, since: Time) {
+        self.copy.request_comparison(since);
+    }
+
+    /// Whether this owner starts no write until a comparison has decided which copies are right.
+    #[must_use]
+    pub fn holds_writes(&self) -> bool {
+        self.copy.holds_writes(&self.raft)
+    }
+
+    /// Makes this owner stop or resume starting writes. See [`Shard::holds_writes`].
+    pub fn hold_writes(&mut self, now: Time, hold: bool) {
+        self.env.now = now;
+        self.copy.hold_writes(hold);
+        self.drive();
+    }
+
+    /// Joins the comparison at `mark`, which ends at `until`. [`Shard::next_ballot`] returns this
+    /// copy's answer, at most once.
+    pub fn expect_mark(&mut self, now: Time, mark: VerifyMark, pace: Pace, until: Time) {
+        self.env.now = now;
+        if self.with_copy(|copy, cx| copy.expect_mark(cx, mark, pace, until)) {
+            self.drive();
+        }
+    }
+
+    /// Proposes a verification mark.
+    ///
+    /// # Errors
+    /// [`RequestError::NotOwner`] or [`RequestError::Busy`]: nothing was appended.
+    pub fn propose_mark(&mut self, now: Time, mark: VerifyMark) -> Result<(), RequestError> {
+        self.env.now = now;
+        let proposed = match self.raft.is_established_leader() {
+            true => self.raft.propose(entry::mark(mark)),
+            false => Err(ProposeError::NotLeader),
+        };
+        self.drive();
+        match proposed {
+            Ok(_) => Ok(()),
+            Err(ProposeError::NotLeader | ProposeError::Transferring) => Err(not_owner(&self.raft)),
+            Err(ProposeError::Busy | ProposeError::TooLarge) => Err(RequestError::Busy),
+        }
+    }
+
+    /// The next answer to a comparison.
+    pub fn next_ballot(&mut self) -> Option<(VerifyMark, Ballot)> {
+        self.copy.next_ballot()
+    }
+
+    /// Ends the comparison at `mark` with the leader's verdict on this copy.
+    pub fn on_verdict(&mut self, now: Time, mark: VerifyMark, verdict: Verdict) {
+        self.env.now = now;
+        let Some(is_disputed) = self.with_copy(|copy, cx| copy.on_verdict(cx, mark, verdict))
+        else {
+            return;
+        };
+        if is_disputed {
+            self.abort_locked(Failover::CopyFailed);
+        }
+        self.drive();
+    }
+
+    /// Reports that the link on which the verdict for `mark` was to arrive has closed.
+    pub fn on_verdict_lost(&mut self, now: Time, mark: VerifyMark) {
+        self.env.now = now;
+        self.copy.on_verdict_lost(&self.env, mark);
+    }
+
+    // Disk space
+
+    /// Sets what the node knows about the disks.
+    pub(crate) fn set_disks(&mut self, disks: &Arc<Disks>) {
+        self.env.disks.set(disks);
+    }
+
+    /// Sets the size of the entries that the node is writing, for all shards.
+    pub(crate) fn set_unwritten_bytes(&mut self, bytes: u64) {
+        self.env.disks.set_unwritten_bytes(bytes);
+    }
+
+    /// The servers that must now be sent the request to reclaim space with this `number`.
+    pub(crate) fn take_reclaim_request(&mut self, number: u64) -> Option<Vec<NodeId>> {
+        self.writer.take_reclaim_request(number)
+    }
+
+    /// Whether the shard must be driven when a server has reclaimed space.
+    pub(crate) fn awaits_reclaimed_space(&self) -> bool {
+        self.writer.awaits_reclaimed_space()
+    }
+
+    /// The servers whose full disks make this owner refuse ordinary writes, if any.
+    #[must_use]
+    pub fn servers_without_room(&self) -> Vec<NodeId> {
+        self.writer.servers_without_room(&self.raft, &self.env)
+    }
+
+    /// The name of the static owner, if this replica is a caretaker because that has no room.
+    pub(crate) fn static_owner_without_room(&self) -> Option<&str> {
+        self.env.static_owner_without_room()
+    }
+
+    /// Whether [`Shard::reclaim_space`] could free anything.
+    pub(crate) fn has_reclaimable_space(&self, now: Time, urgency: Urgency) -> bool {
+        let Self { raft, env, copy, retention, .. } = self;
+        copy.needs_trim() || retention.shortened_log_start(raft, env, copy, now, urgency).is_some()
+    }
+
+    /// Starts to free the disk space that the shard can do without.
+    pub(crate) fn reclaim_space(&mut self, now: Time, urgency: Urgency) {
+        self.env.now = now;
+        self.retention.request_reclaim(urgency);
+        self.copy.request_trim();
+        self.drive();
+    }
+
+    /// Whether [`Shard::reclaim_space`] has yet to compact the log.
+    pub(crate) fn is_reclaiming_space(&self) -> bool {
+        self.retention.is_reclaiming_space()
+    }
+
+    /// Compacts the log as far as is possible now.
+    pub(crate) fn finish_reclaiming_space(&mut self) {
+        self.retention.finish_reclaiming_space(&mut self.raft, &self.env, &self.copy);
+    }
+
+    // Continuous backup
+
+    /// Sets the wall-clock time of the current input, or `None` if this node does not back up.
+    pub(crate) fn set_wall_clock(&mut self, wall: Option<Stamp>) {
+        self.env.wall = wall;
+    }
+
+    /// Retains the entries after `archived`, up to a size limit. Followers do so too, because any
+    /// of them may have to continue the backup. Returns whether the index has changed.
+    pub(crate) fn set_archived(&mut self, archived: Index) -> bool {
+        self.retention.set_archived(archived)
+    }
+
+    /// See [`crate::raft::Raft::fetch_for_backup`].
+    pub(crate) fn fetch_for_backup(&mut self, from: Index, bytes_max: usize) {
+        self.raft.fetch_for_backup(from, bytes_max);
+    }
+
+    /// Takes the result of [`Shard::fetch_for_backup`].
+    pub(crate) fn take_backup_entries(&mut self) -> Option<Result<Vec<Entry>, UnreadableEntry>> {
+        self.raft.take_backup_entries()
+    }
+
+    // Sealing
+
+    /// Seals or unseals the shard. Sealing ends its log, so that the copy can be moved to another
+    /// cluster as a file. Writes then fail with "not owner" without being run. Reads continue.
+    pub fn seal(&mut self, now: Time, sealed: bool) {
+        self.env.now = now;
+        if self.env.sealed != sealed {
+            self.env.sealed = sealed;
+            self.drive();
+        }
+    }
+
+    /// Whether sealing has been requested. It may not be complete yet.
+    #[must_use]
+    pub fn is_seal_requested(&self) -> bool {
+        self.env.sealed
+    }
+
+    /// Whether sealing is complete: nothing is running, and every acknowledged write is durable in
+    /// the copy's file.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        let last = self.raft.last_index();
+        self.env.sealed
+            && !self.writer.has_started()
+            && !self.writer.has_run(&self.copy)
+            && !self.writer.is_restore_waiting()
+            && !self.transactions.is_locked()
+            && self.raft.is_established_leader()
+            && self.raft.commit() == last
+            && self.copy.is_durable_through(last)
+    }
+
+    // The idle state
+
+    /// Whether the copy is healthy and current, and has no work that time alone would make due.
+    /// Compaction by age does not count, because it may be late.
+    pub(crate) fn is_quiescent(&self, now: Time) -> bool {
+        let is_successor =
+            |node: NodeId| node != self.raft.node() && self.raft.is_active(now, node);
+        self.raft.is_quiescent(now)
+            && self.next_deadline().is_none()
+            && self.copy.is_quiescent(&self.raft)
+            && self.replies.is_empty()
+            && !self.env.sealed
+            && !self.writer.has_run(&self.copy)
+            && !self.writer.is_restore_waiting()
+            && !self.are_writes_paused(now)
+            && !self.retention.is_compaction_deferred(&self.raft, &self.env, &self.copy)
+            && !self.is_reclaiming_space()
+            && !self.awaits_reclaimed_space()
+            && !self.env.policy.preferred.is_some_and(is_successor)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.idle.is_some()
+    }
+
+    /// Enters the idle state, in which a shard does nothing but exchange heartbeats. The shard must
+    /// be quiescent. A follower returns its responder.
+    ///
+    /// The caller must then pass heartbeats to that responder or to the methods for an idle leader,
+    /// and call [`Shard::wake`] before any other method that changes the shard.
+    pub(crate) fn become_idle(&mut self, now: Time) -> Option<HeartbeatResponder> {
+        self.idle = Some(IdleState { active_members: self.raft.active_members(now) });
+        self.raft.heartbeat_responder()
+    }
+
+    /// Leaves the idle state. `responder` is the result of [`Shard::become_idle`].
+    pub(crate) fn wake(&mut self, now: Time, responder: Option<HeartbeatResponder>) {
+        (self.idle, self.env.now) = (None, now);
+        if let Some(responder) = responder {
+            self.raft.resume(&responder);
+        }
+        self.drive();
+    }
+
+    /// Handles a heartbeat reply that leaves an idle leader idle. Returns any other message.
+    pub(crate) fn receive_if_idle_leader(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        message: Message,
+    ) -> Option<Message> {
+        if !self.is_idle() || !self.raft.is_routine_reply(now, from, &message) {
+            return Some(message);
+        }
+        self.raft.receive(now, from, message);
+        None
+    }
+
+    /// Sends an idle leader's heartbeats, which are due again at `next`. Returns false instead if
+    /// a member has become inactive, so that the shard must wake.
+    pub(crate) fn tick_idle_leader(&mut self, now: Time, next: Time) -> bool {
+        let active = self.raft.active_members(now);
+        let is_unchanged = self.idle.is_some_and(|idle| idle.active_members == active);
+        if is_unchanged {
+            self.raft.tick_quiescent_leader(next);
+        }
+        is_unchanged
+    }
+
+    /// Evicts the log entries of an idle shard from memory, unless the backup still needs them.
+    pub(crate) fn release_memory_if_idle(&mut self) {
+        let hold = self.retention.backup_hold(&self.env);
+        if self.is_idle() && hold.is_none_or(|hold| hold >= self.raft.commit()) {
+            self.raft.evict_entries();
+        }
+    }
+
+    // Steps that involve several components
 
     /// Lets each component make whatever progress it can.
     fn drive(&mut self) {
-        self.open_if_due();
-        self.detect_engine_stall();
-        self.clear_stale_faults();
+        self.with_copy(LocalCopy::open_if_due);
+        self.with_copy(LocalCopy::detect_engine_stall);
+        self.with_copy(LocalCopy::clear_stale_faults);
         self.handle_role_change();
-        self.catch_up.observe(&self.raft);
+        self.copy.observe_log(&self.raft);
         self.apply_committed();
-        self.seek_restore();
-        self.resolve_batches();
-        self.check_reclaim_wait();
-        self.drive_runs();
-        self.propose_requested_restore();
+        if let Some((at, stage)) = self.with_copy(LocalCopy::seek_restore) {
+            self.on_restore_entry(at, stage);
+        }
+        self.with_writer(Writer::resolve_batches);
+        self.with_writer(Writer::check_reclaim_wait);
+        self.with_writer(Writer::drive_runs);
+        self.with_writer(Writer::propose_requested_restore);
         self.drive_transactions();
-        self.start_batch();
-        self.serve_reads();
+        self.start_writes();
+        self.with_reads(Reads::serve_reads);
         self.expire_requests();
         self.transfer_ownership_if_needed();
-        self.compact_log();
-        self.drive_reclaim();
+        self.retention.compact_log(&mut self.raft, &self.env, &self.copy);
+        let has_long_transaction = self.transactions.is_locked() || self.writer.has_run(&self.copy);
+        self.retention.drive_reclaim(&mut self.raft, &self.env, &self.copy, has_long_transaction);
         self.fail_requests_if_broken();
-        self.watch_progress();
+        self.with_progress(Progress::watch_progress);
     }
 
-    /// Clears the write fault once the copy has stayed open for the grace period. Without this, an
-    /// idle copy would never recover, since it has no write that could succeed.
-    fn clear_stale_faults(&mut self) {
-        let failing = self.write_fault.is_some() || self.backoff.is_active();
-        if !failing || self.copy != CopyState::Open || self.apply_state.stalled {
-            return;
-        }
-        if self.now.since(self.open_since) >= self.limits.grace_period {
-            self.write_fault = None;
-            if self.is_engine_idle() {
-                self.backoff.reset();
+    /// Handles a change of leadership or term: rolls back the open transaction and, if this replica
+    /// no longer leads, fails the requests that it has not appended.
+    fn handle_role_change(&mut self) {
+        if self.handover.observe_role(&self.raft) {
+            self.env.role_since = self.env.now;
+            self.rollback_open();
+            if !self.raft.is_leader() {
+                self.fail_waiting_requests();
             }
         }
     }
 
-    fn call(&mut self, kind: EngineCallKind) {
-        self.calls.push_back(EngineCall { epoch: self.apply_state.epoch, kind });
+    /// Submits newly committed entries to the engine.
+    fn apply_committed(&mut self) {
+        let has_reads = self.reads.has_pending();
+        self.with_copy(|copy, cx| copy.begin_applying(cx, has_reads));
+        while self.copy.can_apply(&self.raft, &self.env) && self.submit_next() {}
+        let lock = self.writer.lock(&self.transactions);
+        self.with_copy(|copy, cx| copy.finish_applying(cx, lock));
     }
 
-    /// Issues a call to the engine's writer, and records what its response will complete.
-    fn submit(&mut self, pending: apply::PendingEngineCall, kind: EngineCallKind) {
-        self.apply_state.pending_calls.push_back(pending);
-        self.call(kind);
+    /// Submits the next entry or group of entries. Returns false if the caller must stop, because
+    /// an entry is being read from disk or a restore entry was reached.
+    fn submit_next(&mut self) -> bool {
+        let mut group = ApplyGroup::default();
+        loop {
+            let (lock, open) = (self.writer.lock(&self.transactions), self.writer.open_entry());
+            match self.with_copy(|copy, cx| copy.next_step(cx, &group, lock, open)) {
+                ApplyStep::Own => {
+                    self.with_writer(Writer::commit_open);
+                    return true;
+                }
+                ApplyStep::Effects(effect, records) => {
+                    self.rollback_open();
+                    self.copy.add_to_group(&mut group, effect, &records);
+                }
+                ApplyStep::Chunk(effect) => {
+                    self.rollback_open();
+                    self.copy.submit_chunk(effect);
+                    return true;
+                }
+                ApplyStep::Restore(at, stage) => {
+                    self.on_restore_entry(at, stage);
+                    return false;
+                }
+                step @ (ApplyStep::End | ApplyStep::Fetching) => {
+                    self.copy.submit_group(&self.env, group);
+                    return matches!(step, ApplyStep::End);
+                }
+            }
+        }
     }
 
-    /// Fails all writes that have not been executed yet.
-    fn fail_queued(&mut self, error: &RequestError) {
-        for write in std::mem::take(&mut self.writer.queue) {
-            self.fail(write.id, error.clone());
+    fn on_restore_entry(&mut self, at: Position, stage: StageId) {
+        self.rollback_open();
+        self.copy.on_restore_entry(at, stage);
+    }
+
+    /// Replaces the copy with `generation`. Returns false if the log does not continue from `base`.
+    fn begin_swap(
+        &mut self,
+        generation: Generation,
+        base: Snapshot,
+        donor: Option<NodeId>,
+    ) -> bool {
+        let at = Position { index: base.index, term: base.term };
+        let Some(record) = self.with_copy(|copy, cx| copy.begin_swap(cx, generation, at, donor))
+        else {
+            return false;
+        };
+        self.raft.install_copy(record, base);
+        self.drive();
+        true
+    }
+
+    /// Rolls back whatever holds the write lock, because its term is over or other content has been
+    /// committed.
+    fn rollback_open(&mut self) {
+        sometimes!(self.transactions.is_locked(), InteractiveAbortedByTerm);
+        self.abort_locked(Failover::OwnerChanged);
+        self.with_writer(Writer::rollback_open);
+    }
+
+    /// Gives the write lock to the batch or the transaction at the head of the queue.
+    fn start_writes(&mut self) {
+        let Some(time) = self.with_writer(Writer::start_batch) else { return };
+        while let Some(shard) = self.env.policy.shard
+            && let Some(request) = self.with_writer(|writer, cx| writer.next_lock_request(cx, time))
+        {
+            self.with_transactions(|table, cx| table.lock(cx, shard, request));
+        }
+        if self.transactions.is_locked() {
+            self.with_writer(Writer::on_lock_taken);
+        }
+    }
+
+    /// Fails requests whose deadline has passed, with an error that reflects how far they got.
+    fn expire_requests(&mut self) {
+        let (now, is_comparing) = (self.env.now, self.copy.is_being_compared());
+        let waiting = self.writer.has_pending() || self.reads.has_pending() || is_comparing;
+        if !waiting && !self.handover.is_unwritable() {
+            self.next_expiry_check = None;
+        } else if self.next_expiry_check.is_none_or(|at| now >= at) {
+            self.next_expiry_check = Some(now + EXPIRY_INTERVAL);
+            let is_locked = self.progress.is_write_locked(&self.env, &self.transactions);
+            self.with_writer(|writer, cx| writer.expire(cx.env, is_locked));
+            self.with_reads(|reads, cx| reads.expire_reads(cx.env));
+            self.with_copy(LocalCopy::expire_marks);
+        }
+    }
+
+    fn transfer_ownership_if_needed(&mut self) {
+        let Some(successor) = self.handover.choose_successor(&self.raft, &self.env, &self.copy)
+        else {
+            return;
+        };
+        let is_busy = match self.writer.lock(&self.transactions) {
+            WriteLock::Transaction | WriteLock::Run => true,
+            WriteLock::Free | WriteLock::Batch => {
+                self.writer.is_space_unsettled(&self.raft, &self.env)
+                    || self.writer.blocks_transfer()
+            }
+        };
+        self.handover.transfer(&mut self.raft, &self.env, successor, is_busy);
+    }
+
+    /// Fails waiting requests if this leader's copy is unusable and no peer could take over.
+    fn fail_requests_if_broken(&mut self) {
+        let Some(error) = self.handover.unusable_error(&self.raft, &self.env, &self.copy) else {
+            return;
+        };
+        self.with_writer(|writer, _| writer.fail_queued(&error));
+        self.with_reads(|reads, _| reads.fail_waiting(&error));
+        if self.copy.is_stalled() {
+            self.with_writer(|writer, cx| writer.fail_executing(cx, &error));
+        }
+    }
+
+    /// Fails queued, executing and unconfirmed requests after a loss of leadership, so that clients
+    /// retry at the new owner.
+    fn fail_waiting_requests(&mut self) {
+        let error = not_owner(&self.raft);
+        self.with_writer(|writer, _| writer.fail_queued(&error));
+        self.with_writer(|writer, cx| writer.fail_executing(cx, &error));
+        self.with_reads(|reads, _| reads.fail_unconfirmed(&error));
+    }
+
+    /// Whether requests for the transaction must go to another node. A transaction from a later
+    /// term implies a newer leader, even if this replica still considers itself the leader.
+    fn belongs_to_other_leader(&self, id: TransactionId) -> bool {
+        let current = self.raft.term();
+        id.term().is_some_and(|term| term > current || term == current && !self.raft.is_leader())
+    }
+
+    /// Handles a step, commit or rollback.
+    fn continue_transaction(&mut self, id: TransactionId, request: ShardRequest) {
+        let commits = request.op.may_commit();
+        if self.belongs_to_other_leader(id) || commits && !self.raft.is_leader() {
+            return self.fail(request.id, not_owner(&self.raft));
+        }
+        if !commits && !matches!(request.op, Op::Step(..)) {
+            self.with_transactions(|table, cx| table.roll_back(cx, id));
+            return self.respond(request.id, Reply::EMPTY.into());
+        }
+        let Some(request) = self.with_transactions(|table, cx| table.offer(cx, id, request)) else {
+            return;
+        };
+        if commits {
+            self.with_writer(|writer, cx| writer.queue_ended_commit(cx, id, request));
+        } else {
+            self.fail(request.id, self.ended_transaction_error(id, &request.op));
+        }
+    }
+
+    /// Queues a `Begin` or `Resume` for the write lock.
+    fn queue_begin(&mut self, key: TransactionKey, request: ShardRequest) {
+        let is_outdated = matches!(&request.op, Op::Resume(resume) if self.belongs_to_other_leader(resume.replaces));
+        if !self.raft.is_leader() || is_outdated {
+            return self.fail(request.id, not_owner(&self.raft));
+        }
+        if let Some(request) = self.with_transactions(|table, cx| table.offer_begin(cx, request)) {
+            self.with_writer(|writer, cx| writer.queue_begin(cx, key, request));
+        }
+    }
+
+    /// Handles an [`Op::Abandon`].
+    fn abandon_transaction(&mut self, id: RequestId, key: TransactionKey) {
+        if !self.raft.is_leader() {
+            return self.fail(id, not_owner(&self.raft));
+        }
+        self.with_transactions(|table, cx| table.abandon(cx, key));
+        self.with_writer(|writer, _| writer.abandon_begin(key));
+        self.respond(id, Reply::EMPTY.into());
+    }
+
+    /// Rolls back the locked transaction, if any, and fails its requests.
+    fn abort_locked(&mut self, loss: impl Into<Loss>) {
+        self.with_transactions(|table, cx| table.abort_locked(cx, loss.into()));
+    }
+
+    fn drive_transactions(&mut self) {
+        while !self.transactions.is_empty() {
+            self.transactions.drive(transaction_context!(self));
+            if !self.run_transaction_actions() {
+                break;
+            }
+        }
+    }
+
+    fn transaction_deadline(&self) -> Option<Time> {
+        if self.transactions.is_empty() {
+            None
+        } else {
+            self.transactions.next_deadline(transaction_context!(self))
+        }
+    }
+
+    /// Replies to each request in a batch with its outcome.
+    fn acknowledge(&mut self, batch: WriteBatch) {
+        self.reads.record_acknowledged(batch.at.index);
+        for write in batch.results {
+            self.respond(write.id, write.into_response(batch.at));
         }
     }
 
@@ -593,80 +1329,98 @@ impl Shard {
         self.respond(id, error.into());
     }
 
-    fn not_owner(&self) -> RequestError {
-        let me = self.raft.node();
-        RequestError::NotOwner { owner: self.raft.leader().filter(|leader| *leader != me) }
+    // Calls to components
+
+    /// Calls the copy. If that drops the engine's calls, tells those who made them.
+    fn with_copy<T>(&mut self, call: impl FnOnce(&mut LocalCopy, &mut CopyContext) -> T) -> T {
+        let Self { raft, env, copy, .. } = self;
+        let result = call(copy, &mut CopyContext { raft, env });
+        if self.copy.take_abandoned() {
+            self.with_transactions(|table, cx| {
+                table.forget_locked(cx, Failover::CopyFailed.into())
+            });
+            self.with_writer(Writer::on_calls_abandoned);
+        }
+        result
     }
 
-    /// Handles a change of leadership or term: rolls back the open transaction and, if this replica
-    /// no longer leads, fails the requests that it has not appended.
-    fn handle_role_change(&mut self) {
-        let term = self.raft.is_leader().then(|| self.raft.term());
-        if term == self.leader_term {
-            return;
+    /// Calls the writer, and then carries out its actions.
+    fn with_writer<T>(&mut self, call: impl FnOnce(&mut Writer, &mut WriterContext) -> T) -> T {
+        let Self { raft, env, copy, writer, transactions, handover, .. } = self;
+        let result = call(writer, &mut WriterContext { raft, env, copy, transactions, handover });
+        while let Some(action) = self.writer.next_action() {
+            match action {
+                WriterAction::Fail(id, error) => self.fail(id, error),
+                WriterAction::Acknowledge(batch) => self.acknowledge(batch),
+                WriterAction::Confirm(batch) => self.reads.confirm_leadership_for(batch),
+            }
         }
-        self.leader_term = term;
-        self.role_since = self.now;
-        self.unwritable_since = None;
-        self.rollback_open();
-        if term.is_none() {
-            self.fail_waiting_requests();
+        result
+    }
+
+    /// Calls the reads, and then carries out their actions.
+    fn with_reads(&mut self, call: impl FnOnce(&mut Reads, &mut ReadContext)) {
+        let Self { raft, env, copy, reads, .. } = self;
+        call(reads, &mut ReadContext { raft, env, copy });
+        while let Some(action) = self.reads.next_action() {
+            match action {
+                ReadAction::Call(call) => self.copy.call(call),
+                ReadAction::Answer(id, end, response) if self.transactions.awaits_query(id) => {
+                    self.with_transactions(|table, cx| table.on_query(cx, id, (end, response)));
+                }
+                ReadAction::Answer(id, _, response) => self.respond(id, response),
+                ReadAction::Acknowledge(batch) => self.acknowledge(batch),
+            }
         }
     }
 
-    /// Transfers leadership to the preferred owner, or to any peer if this copy cannot be written.
-    ///
-    /// The second case waits an extra grace period so that the fault is reported first. Until the
-    /// configuration prefers another owner, the successor would transfer leadership straight back.
-    /// A transfer to the preferred owner lets an open interactive transaction finish and blocks new
-    /// ones.
-    fn transfer_ownership_if_needed(&mut self) {
-        self.writer.transfer_pending = false;
-        let now = self.now;
-        // A broken copy may be the reason why no entry of this term commits: a follower may need
-        // entries that only another leader can read.
-        let may_transfer =
-            self.raft.is_established_leader() || self.raft.is_leader() && self.broken().is_some();
-        if !may_transfer || self.raft.is_transferring() {
-            return;
+    fn with_progress(&mut self, call: impl FnOnce(&mut Progress, &mut ProgressContext)) {
+        let Self { raft, env, copy, writer, transactions, reads, progress, .. } = self;
+        call(progress, &mut ProgressContext { raft, env, copy, writer, transactions, reads });
+    }
+
+    /// Calls the table, and then carries out its actions.
+    fn with_transactions<T>(
+        &mut self,
+        call: impl FnOnce(&mut Transactions, &TransactionContext) -> T,
+    ) -> T {
+        let result = call(&mut self.transactions, transaction_context!(self));
+        self.run_transaction_actions();
+        result
+    }
+
+    /// Returns whether there were any.
+    fn run_transaction_actions(&mut self) -> bool {
+        let mut any = false;
+        while let Some(action) = self.transactions.next_action() {
+            any = true;
+            match action {
+                Action::Respond(id, response) => self.respond(id, response),
+                Action::Begin(id) => self.with_writer(|writer, cx| writer.submit_begin(cx, id)),
+                Action::Step(id, request, step) => {
+                    self.with_writer(|writer, cx| writer.submit_step(cx, id, request, step))
+                }
+                Action::Rollback => self.copy.rollback_if(true),
+                Action::Commit(request) => {
+                    if self.with_writer(|writer, cx| writer.start_commit(cx, request)) {
+                        self.transactions.start_commit(transaction_context!(self));
+                    }
+                }
+                Action::Confirm(request) => {
+                    let outcome = WriteOutcome::Executed(Ok(Vec::new()).into());
+                    let at = self.copy.position();
+                    self.reads.confirm_leadership_for(WriteBatch::single(at, &request, outcome));
+                }
+                Action::Enqueue(request) => {
+                    self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
+                }
+                Action::Requeue(request) => {
+                    self.with_writer(|writer, cx| writer.retry_first(cx, request))
+                }
+                Action::Query(read) => self.with_reads(|reads, cx| reads.queue_read(cx, read)),
+                Action::CloseSnapshot(key) => self.copy.call(EngineCallKind::CloseSnapshot(key)),
+            }
         }
-        if self.copy == CopyState::Open && self.write_fault.is_none() {
-            self.unwritable_since = None;
-        } else if self.unwritable_since.is_none() {
-            self.unwritable_since = Some(now);
-        }
-        if now < self.next_transfer {
-            return;
-        }
-        let me = self.raft.node();
-        let unwritable_for = |grace_period| {
-            self.unwritable_since.is_some_and(|since| now.since(since) >= grace_period)
-        };
-        let grace_period = self.limits.grace_period;
-        // A learner cannot take over yet, and trying would delay the next attempt.
-        let is_voter = |node: &NodeId| self.raft.membership().incoming.voters.contains(node);
-        let successor = match self.policy.preferred.filter(is_voter) {
-            Some(node) if node != me && self.raft.is_caught_up(now, node) => Some(node),
-            _ if self.recovery.defers_handover(now) => None,
-            _ if unwritable_for(grace_period * 2) => self.raft.best_successor(now, |_| true),
-            _ => None,
-        };
-        let Some(successor) = successor else { return };
-        if !unwritable_for(grace_period)
-            && (self.transactions.is_locked()
-                || self.runs.is_sending()
-                || self.is_space_unsettled()
-                || self.apply_state.blocks_transfer())
-        {
-            self.writer.transfer_pending = true;
-            return;
-        }
-        // A successor with an outdated configuration hands the shard back. A caretaker soon tries
-        // again, because it refuses inserts.
-        let is_caretaker = self.policy.static_owner.is_some();
-        self.next_transfer =
-            now + if is_caretaker { grace_period * 2 } else { TRANSFER_RETRY_INTERVAL };
-        // If this fails, the replica keeps leading.
-        let _ = self.raft.transfer(now, successor);
+        any
     }
 }

@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::api::{EngineCallKind, RequestId};
+use super::batch::WriteBatch;
+use super::copy::LocalCopy;
+use super::environment::{Environment, committed_term, not_owner};
 use super::owner_poll::{OwnerPoll, WAIT_MAX};
-use super::writer::WriteBatch;
-use super::{CopyState, EngineCallKind, RequestId, Shard};
-use crate::engine::{Fault as EngineFault, SnapshotKey};
-use crate::faults::{self, Fault};
+use crate::engine::Fault as EngineFault;
+use crate::engine::SnapshotKey;
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
+use crate::raft::Raft;
 use crate::sql::{
     Consistency, Loss, Outcome, Position, Reply, RequestError, Response, SqlError, SqlErrorKind,
     Transaction,
@@ -76,6 +79,24 @@ enum UnconfirmedRequest {
     Batch(WriteBatch),
 }
 
+/// What reads borrow from their shard.
+pub(super) struct ReadContext<'a> {
+    pub raft: &'a mut Raft,
+    pub env: &'a Environment,
+    pub copy: &'a LocalCopy,
+}
+
+/// What the shard must do for its reads, in order.
+#[derive(Debug)]
+pub(super) enum ReadAction {
+    /// Submit a query to the engine.
+    Call(EngineCallKind),
+    /// Answer a request. The response to a query on a snapshot goes to the transaction table.
+    Answer(RequestId, QueryEnd, Response),
+    /// Reply to each request in the batch with its outcome.
+    Acknowledge(WriteBatch),
+}
+
 /// Reads in progress.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
@@ -91,9 +112,10 @@ pub(super) struct Reads {
     poll: OwnerPoll,
     /// Queries submitted to the engine, in execution order, with the minimum index each must see.
     running: VecDeque<(RequestId, Index)>,
-    /// The first corruption that a read found in the live copy, and when. Writes may never touch
-    /// the affected pages.
-    corruption: Option<(Time, EngineFault)>,
+    /// The last entry that this node acknowledged to a client. It may not be applied yet, so local
+    /// reads wait for it.
+    last_acknowledged: Index,
+    actions: VecDeque<ReadAction>,
 }
 
 impl Reads {
@@ -101,10 +123,8 @@ impl Reads {
         self.confirming.is_some() || self.count() > 0
     }
 
-    /// Removes and returns the reads that wait for the copy.
-    pub(super) fn take_waiting(&mut self) -> Vec<RequestId> {
-        let fresh = std::mem::take(&mut self.fresh).into_iter().map(|fresh| fresh.read.id);
-        std::mem::take(&mut self.waiting).into_keys().map(|(_, id)| id).chain(fresh).collect()
+    pub(super) fn next_action(&mut self) -> Option<ReadAction> {
+        self.actions.pop_front()
     }
 
     /// The queries that have been submitted to the engine.
@@ -116,38 +136,34 @@ impl Reads {
         let confirming = self.confirming.as_ref().map_or(0, |(_, list)| list.len());
         self.unconfirmed.len() + confirming + self.waiting.len() + self.fresh.len()
     }
-}
 
-impl Shard {
-    pub(super) fn queue_read(&mut self, read: Read) {
+    pub(super) fn queue_read(&mut self, cx: &mut ReadContext, read: Read) {
         let linearizable = !read.consistency.can_use_any_copy();
         let has_snapshot = matches!(read.snapshot, Some(SnapshotAccess::Existing(_)));
-        if linearizable && !self.raft.is_leader() {
-            self.fail_read(read.id, self.not_owner());
-        } else if !linearizable && !has_snapshot && !self.policy.online {
+        if linearizable && !cx.raft.is_leader() {
+            self.fail_read(read.id, not_owner(cx.raft));
+        } else if !linearizable && !has_snapshot && !cx.env.policy.online {
             let reason = "the local copy is not online yet".to_owned();
             self.fail_read(read.id, RequestError::Unavailable(reason));
-        } else if self.reads.count() >= self.limits.queue_max {
+        } else if self.count() >= cx.env.limits.queue_max {
             self.fail_read(read.id, RequestError::Busy);
         } else if has_snapshot {
             self.wait_for(Index::ZERO, read);
         } else if linearizable {
-            self.reads.unconfirmed.push(UnconfirmedRequest::Read(read));
-        } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_))
-            || faults::active(Fault::OwnerPositionIgnored)
-        {
+            self.unconfirmed.push(UnconfirmedRequest::Read(read));
+        } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_)) {
             self.wait_for_required(Index::ZERO, read);
         } else {
-            let (wait, until) = match self.acknowledged_index() {
-                Some(index) => (FreshWait::Applied(index), self.now + WAIT_MAX),
+            let (wait, until) = match self.acknowledged_index(cx.raft, cx.copy) {
+                Some(index) => (FreshWait::Applied(index), cx.env.now + WAIT_MAX),
                 None => {
-                    let (query, until) = self.reads.poll.register(self.now);
+                    let (query, until) = self.poll.register(cx.env.now);
                     (FreshWait::Answer(query), until)
                 }
             };
             // Leave time to run the read.
-            let until = until.min(self.now + read.deadline.since(self.now) / 2);
-            self.reads.fresh.push(FreshRead { read, wait, until });
+            let until = until.min(cx.env.now + read.deadline.since(cx.env.now) / 2);
+            self.fresh.push(FreshRead { read, wait, until });
         }
     }
 
@@ -155,52 +171,53 @@ impl Shard {
     /// acknowledged.
     fn wait_for_required(&mut self, index: Index, read: Read) {
         let token = read.consistency.at_least().map_or(Index::ZERO, |at| at.index);
-        self.wait_for(index.max(token).max(self.apply_state.last_acknowledged), read);
+        self.wait_for(index.max(token).max(self.last_acknowledged), read);
+    }
+
+    /// Records that this node has acknowledged the write at `index` to a client.
+    pub(super) fn record_acknowledged(&mut self, index: Index) {
+        self.last_acknowledged = self.last_acknowledged.max(index);
     }
 
     /// If this replica leads, an index that covers every write acknowledged so far.
-    #[must_use]
-    pub fn acknowledged_index(&self) -> Option<Index> {
-        let state = &self.apply_state;
+    pub(super) fn acknowledged_index(&self, raft: &Raft, copy: &LocalCopy) -> Option<Index> {
         // A new leader knows only that earlier owners acknowledged nothing beyond its log.
-        self.raft.is_leader().then(|| match self.raft.term_at(state.applied) {
-            Some(term) if term == self.raft.term() => {
-                state.position.index.max(state.last_acknowledged)
-            }
-            _ => self.raft.last_index(),
+        raft.is_leader().then(|| match raft.term_at(copy.applied()) {
+            Some(term) if term == raft.term() => copy.position().index.max(self.last_acknowledged),
+            _ => raft.last_index(),
         })
     }
 
-    /// The next query for the owner's [`Shard::acknowledged_index`]: its recipient and its number.
-    pub fn next_owner_query(&mut self) -> Option<(NodeId, u64)> {
-        self.reads.poll.take_query()
+    /// The next query for the owner's [`Self::acknowledged_index`]: its recipient and its number.
+    pub(super) fn next_owner_query(&mut self) -> Option<(NodeId, u64)> {
+        self.poll.take_query()
     }
 
     /// Handles the owner's answer to the query with this `number`.
-    pub fn on_owner_answer(&mut self, now: Time, number: u64, index: Index) {
-        self.now = now;
-        if self.reads.poll.on_answer(number) {
-            for fresh in &mut self.reads.fresh {
+    pub(super) fn on_owner_answer(&mut self, number: u64, index: Index) {
+        if self.poll.on_answer(number) {
+            for fresh in &mut self.fresh {
                 if matches!(fresh.wait, FreshWait::Answer(needed) if needed <= number) {
                     fresh.wait = FreshWait::Applied(index);
                 }
             }
         }
-        self.drive();
     }
 
     /// Releases the default reads that have caught up or waited long enough, and asks the owner on
     /// behalf of the others.
-    fn serve_fresh_reads(&mut self) {
-        let (now, leader) = (self.now, self.raft.leader());
-        self.reads.poll.observe(now, leader, self.raft.commit());
+    fn serve_fresh_reads(&mut self, cx: &mut ReadContext) {
+        let (now, leader) = (cx.env.now, cx.raft.leader());
+        self.poll.observe(now, leader, cx.raft.commit());
         let mut has_waiters = false;
-        for mut fresh in std::mem::take(&mut self.reads.fresh) {
+        for mut fresh in std::mem::take(&mut self.fresh) {
             if let FreshWait::Answer(_) = fresh.wait {
-                fresh.wait = self.acknowledged_index().map_or(fresh.wait, FreshWait::Applied);
+                fresh.wait = self
+                    .acknowledged_index(cx.raft, cx.copy)
+                    .map_or(fresh.wait, FreshWait::Applied);
             }
             let reached = match fresh.wait {
-                FreshWait::Applied(index) if index <= self.apply_state.applied => Some(index),
+                FreshWait::Applied(index) if index <= cx.copy.applied() => Some(index),
                 _ => None,
             };
             if reached.is_some() || now >= fresh.until {
@@ -209,80 +226,59 @@ impl Shard {
                 self.wait_for_required(reached.unwrap_or(Index::ZERO), fresh.read);
             } else {
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
-                self.reads.fresh.push(fresh);
+                self.fresh.push(fresh);
             }
         }
-        if let Some(owner) = leader.filter(|_| !self.raft.is_leader()) {
-            self.reads.poll.poll(now, owner, has_waiters);
+        if let Some(owner) = leader.filter(|_| !cx.raft.is_leader()) {
+            self.poll.poll(now, owner, has_waiters);
         }
     }
 
-    /// Answers a read. The response to a query on a snapshot goes to the transaction table.
     fn answer_read(&mut self, id: RequestId, end: QueryEnd, response: Response) {
-        if self.transactions.awaits_query(id) {
-            self.with_transactions(|table, cx| table.on_query(cx, id, (end, response)));
-        } else {
-            self.respond(id, response);
-        }
+        self.actions.push_back(ReadAction::Answer(id, end, response));
     }
 
     /// Fails a request that waits in [`Reads`] and has not reached the engine.
-    pub(super) fn fail_read(&mut self, id: RequestId, error: RequestError) {
+    fn fail_read(&mut self, id: RequestId, error: RequestError) {
         self.answer_read(id, QueryEnd::NotRun, error.into());
     }
 
     /// Whether the engine is currently running this read, as opposed to an earlier one.
-    #[must_use]
-    pub fn is_reading(&self, id: RequestId) -> bool {
-        self.reads.running.front().is_some_and(|(first, _)| *first == id)
+    pub(super) fn is_reading(&self, id: RequestId) -> bool {
+        self.running.front().is_some_and(|(first, _)| *first == id)
     }
 
     fn wait_for(&mut self, index: Index, read: Read) {
-        self.reads.waiting.insert((index, read.id), read);
+        self.waiting.insert((index, read.id), read);
     }
 
     /// Queues a batch without changes. It is answered once a quorum confirms that this replica was
     /// still the leader when the batch ran.
     pub(super) fn confirm_leadership_for(&mut self, batch: WriteBatch) {
-        self.reads.unconfirmed.push(UnconfirmedRequest::Batch(batch));
+        self.unconfirmed.push(UnconfirmedRequest::Batch(batch));
     }
 
-    pub(super) fn serve_reads(&mut self) {
-        self.serve_fresh_reads();
-        self.take_confirmed();
-        if self.reads.confirming.is_none() && !self.reads.unconfirmed.is_empty() {
-            self.reads.last_token += 1;
-            let token = self.reads.last_token;
-            if faults::active(Fault::ReadIndexSkipped) {
-                return self.serve_without_read_index();
-            }
+    pub(super) fn serve_reads(&mut self, cx: &mut ReadContext) {
+        self.serve_fresh_reads(cx);
+        self.take_confirmed(cx);
+        if self.confirming.is_none() && !self.unconfirmed.is_empty() {
+            self.last_token += 1;
+            let token = self.last_token;
             // Fails until the leader has committed an entry in its term; retried on the next call.
-            if self.raft.read(token).is_ok() {
-                self.reads.confirming = Some((token, std::mem::take(&mut self.reads.unconfirmed)));
+            if cx.raft.read(token).is_ok() {
+                self.confirming = Some((token, std::mem::take(&mut self.unconfirmed)));
                 // A single voter confirms its own leadership immediately.
-                self.take_confirmed();
+                self.take_confirmed(cx);
             }
         }
-        self.run_reads();
-    }
-
-    /// Injected fault: serves reads without confirming leadership.
-    fn serve_without_read_index(&mut self) {
-        let commit = self.raft.commit();
-        for request in std::mem::take(&mut self.reads.unconfirmed) {
-            match request {
-                UnconfirmedRequest::Read(read) => self.wait_for(commit, read),
-                UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.results),
-            }
-        }
-        self.run_reads();
+        self.run_reads(cx);
     }
 
     /// Advances the requests whose ReadIndex round has completed.
-    fn take_confirmed(&mut self) {
-        while let Some((token, index)) = self.raft.take_read() {
+    fn take_confirmed(&mut self, cx: &mut ReadContext) {
+        while let Some((token, index)) = cx.raft.take_read() {
             let Some((_, confirmed)) =
-                self.reads.confirming.take_if(|(confirming, _)| *confirming == token)
+                self.confirming.take_if(|(confirming, _)| *confirming == token)
             else {
                 continue;
             };
@@ -290,7 +286,9 @@ impl Shard {
                 match request {
                     // Leadership is confirmed, so this log contains every committed entry.
                     UnconfirmedRequest::Read(read) => match read.consistency {
-                        Consistency::LinearizableAtLeast(at) if !self.log_may_contain(at) => {
+                        Consistency::LinearizableAtLeast(at)
+                            if !self.log_may_contain(cx.raft, at) =>
+                        {
                             self.fail_stale(&read, at)
                         }
                         // The token's entry may be uncommitted: it came from an owner that does not
@@ -301,30 +299,32 @@ impl Shard {
                         }
                         _ => self.wait_for(index, read),
                     },
-                    UnconfirmedRequest::Batch(batch) => self.acknowledge(batch.at, batch.results),
+                    UnconfirmedRequest::Batch(batch) => {
+                        self.actions.push_back(ReadAction::Acknowledge(batch))
+                    }
                 }
             }
         }
     }
 
-    fn run_reads(&mut self) {
-        while self.copy == CopyState::Open && self.reads.running.len() < self.limits.queries_max {
-            let applied = self.apply_state.applied;
-            let first = self.reads.waiting.first_entry().filter(|e| e.key().0 <= applied);
+    fn run_reads(&mut self, cx: &mut ReadContext) {
+        while cx.copy.is_open() && self.running.len() < cx.env.limits.queries_max {
+            let applied = cx.copy.applied();
+            let first = self.waiting.first_entry().filter(|e| e.key().0 <= applied);
             let Some(read) = first.map(|entry| entry.remove()) else { return };
             // The copy may be ahead of the log, so only a conflicting entry proves the token stale.
             if let Some(at) = read.consistency.at_least()
-                && self.committed_term(at.index).is_some_and(|term| term != at.term)
+                && committed_term(cx.raft, at.index).is_some_and(|term| term != at.term)
             {
                 self.fail_stale(&read, at);
                 continue;
             }
-            self.start_query(read);
+            self.start_query(cx, read);
         }
     }
 
-    fn start_query(&mut self, Read { id, transaction, snapshot, .. }: Read) {
-        if let Some(error) = self.dispute_error() {
+    fn start_query(&mut self, cx: &mut ReadContext, Read { id, transaction, snapshot, .. }: Read) {
+        if let Some(error) = cx.copy.dispute_error() {
             return self.fail_read(id, error);
         }
         let call = match snapshot {
@@ -333,46 +333,30 @@ impl Shard {
         };
         let at_least = match snapshot {
             Some(SnapshotAccess::Existing(_)) => Index::ZERO,
-            Some(SnapshotAccess::Open(_)) | None => self.apply_state.position.index,
+            Some(SnapshotAccess::Open(_)) | None => cx.copy.position().index,
         };
-        self.reads.running.push_back((id, at_least));
-        self.call(call);
+        self.running.push_back((id, at_least));
+        self.actions.push_back(ReadAction::Call(call));
     }
 
     /// Whether the leader's log may contain the entry. Compacted entries are assumed to match.
-    fn log_may_contain(&self, at: Position) -> bool {
-        at.index < self.raft.snapshot().index || self.raft.term_at(at.index) == Some(at.term)
+    fn log_may_contain(&self, raft: &Raft, at: Position) -> bool {
+        at.index < raft.snapshot().index || raft.term_at(at.index) == Some(at.term)
     }
 
     fn fail_stale(&mut self, read: &Read, at: Position) {
         self.fail_read(read.id, RequestError::TokenOfAnotherHistory { at });
     }
 
-    /// Records that corruption was found in the live copy.
-    pub fn record_corruption(&mut self, fault: EngineFault) {
-        self.reads.corruption.get_or_insert((self.now, fault));
-    }
-
-    /// Forgets recorded corruption because the copy is being replaced.
-    pub(super) fn clear_corruption(&mut self) {
-        self.reads.corruption = None;
-    }
-
-    /// When corruption was first found in the copy, and the fault. The copy keeps serving its
-    /// intact data. Call [`Shard::mark_untrusted`] once another server is known to have a healthy
-    /// copy.
-    #[must_use]
-    pub fn corruption(&self) -> Option<&(Time, EngineFault)> {
-        self.reads.corruption.as_ref().filter(|_| self.broken().is_none())
-    }
-
+    /// Handles the result of a query. `in_transaction` says whether it ran for a transaction.
     pub(super) fn on_queried(
         &mut self,
         id: RequestId,
+        in_transaction: bool,
         result: Result<(Position, Outcome), EngineFault>,
     ) {
-        let slot = self.reads.running.iter().position(|(running, _)| *running == id);
-        let Some((_, index)) = slot.and_then(|at| self.reads.running.remove(at)) else { return };
+        let slot = self.running.iter().position(|(running, _)| *running == id);
+        let Some((_, index)) = slot.and_then(|at| self.running.remove(at)) else { return };
         let end = result.as_ref().map_or(QueryEnd::Failed, |(at, _)| QueryEnd::At(*at));
         let error = match result {
             // The copy was replaced before the query ran, and the new one has not caught up yet.
@@ -387,7 +371,7 @@ impl Shard {
             Err(fault @ EngineFault::ReaderEnded { .. }) => {
                 let message =
                     format!("{fault}. Read in shorter steps, or when there are fewer writes");
-                if self.transactions.awaits_query(id) {
+                if in_transaction {
                     RequestError::lost(Loss::Aborted(message))
                 } else {
                     let kind = SqlErrorKind::Timeout;
@@ -399,20 +383,30 @@ impl Shard {
         self.answer_read(id, end, error.into());
     }
 
+    /// Fails the reads that wait for the copy.
+    pub(super) fn fail_waiting(&mut self, error: &RequestError) {
+        let fresh = std::mem::take(&mut self.fresh).into_iter().map(|fresh| fresh.read.id);
+        for id in std::mem::take(&mut self.waiting).into_keys().map(|(_, id)| id).chain(fresh) {
+            self.fail_read(id, error.clone());
+        }
+    }
+
     /// Fails all requests that wait for leadership confirmation.
     pub(super) fn fail_unconfirmed(&mut self, error: &RequestError) {
-        let confirming = self.reads.confirming.take().map(|(_, list)| list).unwrap_or_default();
-        let request = std::mem::take(&mut self.reads.unconfirmed);
+        let confirming = self.confirming.take().map(|(_, list)| list).unwrap_or_default();
+        let request = std::mem::take(&mut self.unconfirmed);
         for request in confirming.into_iter().chain(request) {
             match request {
                 UnconfirmedRequest::Read(read) => self.fail_read(read.id, error.clone()),
-                UnconfirmedRequest::Batch(batch) => self.fail_all(&batch.results, error),
+                UnconfirmedRequest::Batch(batch) => {
+                    batch.results.iter().for_each(|write| self.fail_read(write.id, error.clone()));
+                }
             }
         }
     }
 
-    pub(super) fn expire_reads(&mut self) {
-        let now = self.now;
+    pub(super) fn expire_reads(&mut self, env: &Environment) {
+        let now = env.now;
         let mut expired = Vec::new();
         let mut keep = |id, deadline| {
             if now >= deadline {
@@ -427,11 +421,11 @@ impl Shard {
                 !batch.results.is_empty()
             }
         };
-        self.reads.unconfirmed.retain_mut(&mut keep_request);
-        if let Some((_, confirming)) = &mut self.reads.confirming {
+        self.unconfirmed.retain_mut(&mut keep_request);
+        if let Some((_, confirming)) = &mut self.confirming {
             confirming.retain_mut(&mut keep_request);
         }
-        self.reads.waiting.retain(|_, read| keep(read.id, read.deadline));
+        self.waiting.retain(|_, read| keep(read.id, read.deadline));
         expired.into_iter().for_each(|id| self.fail_read(id, RequestError::TimedOut));
     }
 }

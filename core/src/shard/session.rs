@@ -34,7 +34,6 @@ use super::api::WriteOutcome;
 use super::types::{ExecutedRequest, SessionRecords, decode, key};
 use super::{CopyIdentity, ShardLimits, ShardRequest};
 use crate::engine::MetadataRecord;
-use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
 use crate::sql::Op;
@@ -175,10 +174,7 @@ impl SessionTable {
         limits: &ShardLimits,
     ) -> DedupResult {
         let Some(session) = self.get(key.session, time) else {
-            return match faults::active(Fault::ExpiredSessionExecuted) {
-                true => DedupResult::New,
-                false => DedupResult::Expired,
-            };
+            return DedupResult::Expired;
         };
         if let Some(cached) = session.responses.get(&key.sequence) {
             return DedupResult::Duplicate(cached.at, cached_outcome(cached));

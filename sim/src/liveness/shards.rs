@@ -96,7 +96,7 @@ impl ShardCheck<'_> {
 
     fn is_served(&self) -> bool {
         let mut copies = self.members.iter().filter_map(|member| self.local(member));
-        copies.any(|copy| copy.log().is_leader() && copy.is_open() && !copy.is_disputed())
+        copies.any(|copy| copy.log().is_leader() && copy.is_open() && !copy.copy().is_disputed())
     }
 
     fn check(&self, assessment: &mut Assessment) {
@@ -346,7 +346,9 @@ impl ShardCheck<'_> {
             return;
         }
         // The other copies missed the verdict, and the one that differed has not returned.
-        if self.local(member).is_some_and(|local| local.is_disputed()) && self.is_undecidable() {
+        if self.local(member).is_some_and(|local| local.copy().is_disputed())
+            && self.is_undecidable()
+        {
             assessment.excuse("copy-disputed");
             return;
         }

@@ -248,11 +248,13 @@ impl World {
         let nodes = hosts.filter_map(|host| host.node.as_ref());
         for node in nodes.clone() {
             let Some(cluster) = node.cluster() else { continue };
-            for (log, shard) in node.shards().filter(|(_, s)| s.is_owner() && !s.is_disputed()) {
+            for (log, shard) in
+                node.shards().filter(|(_, s)| s.is_owner() && !s.copy().is_disputed())
+            {
                 let members = nodes.clone().filter(|member| member.cluster() == Some(cluster));
                 let mut copies = members.flat_map(Node::shards).filter(|(id, _)| *id == log);
-                if shard.corruption().is_some()
-                    && !copies.any(|(_, copy)| copy.is_open() && copy.corruption().is_none())
+                if shard.copy().corruption().is_some()
+                    && !copies.any(|(_, copy)| copy.is_open() && copy.copy().corruption().is_none())
                 {
                     continue;
                 }

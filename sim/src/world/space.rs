@@ -66,7 +66,7 @@ impl World {
         let node = self.hosts[host].node.as_ref();
         for (log, stored) in directory.durable.logs.range(LogId(LogId::CONFIGURATION.0 + 1)..) {
             let shard = node.and_then(|node| node.shard(*log));
-            let synced = shard.map_or(Index::ZERO, |shard| shard.synced().index);
+            let synced = shard.map_or(Index::ZERO, |shard| shard.copy().synced().index);
             for entry in &stored.entries {
                 let bytes = match entry.payload {
                     Payload::Data(_) => size_of_entry(entry) as u64,

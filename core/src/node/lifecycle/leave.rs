@@ -229,7 +229,7 @@ impl Node {
             return false;
         };
         let complete =
-            local.is_open() && local.blocked_reason().is_none() && !local.awaits_full_sync();
+            local.is_open() && local.blocked_reason().is_none() && !local.copy().awaits_full_sync();
         complete
             && shard.holders().all(|node| node == self.id())
             && shard.shard.copies.keys().any(|node| self.is_staying_peer(*node))

@@ -434,7 +434,11 @@ impl Node {
     fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
         let log = shard.shard.log;
         if node == self.id() {
-            return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.now));
+            return self
+                .shards
+                .all
+                .get(&log)
+                .is_some_and(|local| local.copy().is_apply_slow(self.now));
         }
         let report = self.copies.reports.report(log, node);
         report.is_some_and(|report| report.state == CopyState::Opening)
@@ -588,7 +592,7 @@ impl Node {
             }
             let install = shard.next_restore_install();
             let used_stage = shard.take_used_stage();
-            let restored = shard.last_restored();
+            let restored = shard.copy().last_restored();
             // Collect all replies first, because handling one may make the shard produce more.
             let replies: Vec<_> = iter::from_fn(|| shard.next_response()).collect();
             let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();

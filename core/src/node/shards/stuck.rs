@@ -123,7 +123,7 @@ pub(super) fn stuck_shard(
     log: LogId,
 ) -> Option<StuckShard> {
     // Runs for every request, so rule out healthy shards before searching the configuration.
-    let is_stopped = |local: &Shard| local.broken().is_some() || local.is_disputed();
+    let is_stopped = |local: &Shard| local.broken().is_some() || local.copy().is_disputed();
     let suspect = match shards.shard(log).filter(|local| is_stopped(local) || local.is_online()) {
         Some(local) => is_stopped(local),
         None => copies.reports.reports_for(log).any(|(_, report)| report.trust.obstacle.is_some()),

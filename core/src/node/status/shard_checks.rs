@@ -90,7 +90,7 @@ impl ShardCheck<'_> {
         for node in shard.shard.copies.keys().filter(|node| self.reachable.contains(node)) {
             found.extend(self.incomplete_copy(*node).map(|cause| on(*node, cause)));
         }
-        if let Some(fault) = self.local().and_then(Shard::damage) {
+        if let Some(fault) = self.local().and_then(|local| local.copy().damage()) {
             found.push(on(self.node.id(), Cause::CopyDamaged { fault: fault.to_string() }));
         }
         if self.is_catching_up() {
@@ -230,7 +230,9 @@ impl ShardCheck<'_> {
             (RequestError::OwnerAway { owner }, _) => Cause::StaticOwnerAway { owner },
             // A caretaker is about to hand the shard to its static owner.
             (RequestError::NotOwner { .. }, _) => return None,
-            _ if local.holds_writes() || local.is_disputed() => Cause::CopiesInDoubt { owner },
+            _ if local.holds_writes() || local.copy().is_disputed() => {
+                Cause::CopiesInDoubt { owner }
+            }
             (_, Some(fault)) => Cause::OwnerCopyFailing { owner, fault: fault.to_string() },
             (RequestError::Sql(error), None) if error.is_disk_full() => {
                 let servers = local.servers_without_room();
@@ -290,7 +292,9 @@ impl ShardCheck<'_> {
             Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => return false,
             Some(_) => {}
         }
-        if self.has_usable_copy(me) && self.local().is_some_and(Shard::has_caught_up) {
+        if self.has_usable_copy(me)
+            && self.local().is_some_and(|local| local.copy().has_caught_up())
+        {
             return false;
         }
         // Judge by the configuration: right after a start, some links may still be missing.

@@ -152,7 +152,7 @@ impl Node {
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let mut owned = Vec::new();
         for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
-            let scrubbed_seconds = shard.last_scrub().map(|at| now.since(at).as_secs());
+            let scrubbed_seconds = shard.copy().last_scrub().map(|at| now.since(at).as_secs());
             owned.push(OwnedShard { log, term: shard.log().term(), scrubbed_seconds });
             for (node, latency) in shard.log().followers(now) {
                 let total = followers.entry(node).or_default();

@@ -169,7 +169,9 @@ impl Receiver {
                 let reason = reason + files.as_deref().unwrap_or_default();
                 CopyState::NeedsSnapshot(reason.chars().take(200).collect())
             }
-            (None, None) if local.is_open() && !local.is_apply_slow(now) => CopyState::Healthy,
+            (None, None) if local.is_open() && !local.copy().is_apply_slow(now) => {
+                CopyState::Healthy
+            }
             (None, None) => CopyState::Opening,
         };
         Some(CopyReport { applied: local.applied(), state, trust: local.trust_report(now) })
@@ -300,7 +302,8 @@ impl Receiver {
     fn check_corrupt_copy(&mut self, cx: &mut Context, reports: &Reports, shard: ShardRef<'_>) {
         let (log, me) = (shard.shard.log, cx.id());
         let local = cx.shards.all.get(&log);
-        let Some((since, fault)) = local.and_then(|local| local.corruption()).cloned() else {
+        let Some((since, fault)) = local.and_then(|local| local.copy().corruption()).cloned()
+        else {
             return;
         };
         let donors = self.donors(cx, reports, shard);
@@ -331,7 +334,7 @@ impl Receiver {
             }
             None => cx.now.since(*since) < REPORT_WAIT,
         };
-        if !(fetching || keep_waiting) || !local.awaits_full_sync() {
+        if !(fetching || keep_waiting) || !local.copy().awaits_full_sync() {
             sometimes!(!fetching, EmptyCopyReplaysLog);
             self.empty_copies.remove(&log);
             if let Some(local) = cx.shards.touch(log) {
@@ -368,8 +371,8 @@ impl Receiver {
         let pending = self.resyncs.requested_at(log).zip(cx.shards.shard(log));
         pending.is_some_and(|(since, local)| {
             let may_end = local.log().leader().is_some()
-                && (local.is_being_compared() || cx.now.since(since) < COMPARISON_WAIT);
-            let is_compared = local.confirmed_since(since).is_some();
+                && (local.copy().is_being_compared() || cx.now.since(since) < COMPARISON_WAIT);
+            let is_compared = local.copy().confirmed_since(since).is_some();
             may_end && !is_compared && local.is_open() && !self.incoming.contains_key(&log)
         })
     }
@@ -395,7 +398,7 @@ impl Receiver {
                 }
             };
         // A resync does not wait for a copy that fails to open.
-        let ready = (local.is_open() || local.is_failing())
+        let ready = (local.is_open() || local.copy().is_failing())
             && local.trust_report(cx.now).obstacle.is_none();
         let log = shard.shard.log;
         let forced =
@@ -403,7 +406,7 @@ impl Receiver {
         // A healthy copy is never replaced by one that is behind its durable state: this log may be
         // the last to hold the entries in between, and they may have become unreadable unnoticed.
         let forced = forced.then(|| local.min_replacement_index());
-        let empty = (local.awaits_full_sync() && local.is_open()).then_some(Index(1));
+        let empty = (local.copy().awaits_full_sync() && local.is_open()).then_some(Index(1));
         local.needs_full_sync().or(forced).or(empty).filter(|_| wanted && !local.log().abstains())
     }
 
@@ -421,13 +424,13 @@ impl Receiver {
         let Some(local) = cx.shards.all.get(&log) else { return };
         let commit = local.log().commit();
         let need = SyncNeed { applied: local.applied(), commit, full: Some(min_index) };
-        let generation = local.next_generation();
-        let reason = local.blocked_reason().unwrap_or_else(|| match local.awaits_full_sync() {
-            true => {
-                "the local copy is empty and a snapshot is faster than replaying the log".to_owned()
-            }
-            false => "an operator requested a full sync".to_owned(),
-        });
+        let generation = local.copy().next_generation();
+        let reason =
+            local.blocked_reason().unwrap_or_else(|| match local.copy().awaits_full_sync() {
+                true => "the local copy is empty and a snapshot is faster than replaying the log"
+                    .to_owned(),
+                false => "an operator requested a full sync".to_owned(),
+            });
         let SyncPlan::Full { donor, at_least } = plan_sync(need, &self.donors(cx, reports, shard))
         else {
             return;

@@ -81,10 +81,10 @@ fn a_follower_that_rejects_an_entry_is_outvoted_and_replaced() {
 fn a_scrub_of_an_idle_shard_outvotes_even_the_owner() {
     let (mut world, log, servers) = filled(3);
     damage(&mut world, servers[0], log);
-    assert_eq!(world.shard(servers[2], log).last_scrub(), None);
+    assert_eq!(world.shard(servers[2], log).copy().last_scrub(), None);
     // A copy is scrubbed soon after its node has restarted.
     world.restart(servers[1]);
-    world.wait(SECOND * 60, |w| w.shard(servers[2], log).last_scrub().is_some());
+    world.wait(SECOND * 60, |w| w.shard(servers[2], log).copy().last_scrub().is_some());
     assert_repaired(&mut world, log, &servers[..1]);
 }
 
@@ -113,7 +113,7 @@ fn an_entry_that_the_majority_rejects_stops_the_shard_until_the_operator_chooses
         servers.iter().for_each(|at| world.kill(*at));
         world.start(servers[0]);
         world.run(SECOND);
-        assert!(world.shard(servers[0], log).is_disputed());
+        assert!(world.shard(servers[0], log).copy().is_disputed());
         servers[1..].iter().for_each(|at| world.start(*at));
 
         let stuck = assert_stuck(&mut world, servers[1], log);
@@ -201,5 +201,5 @@ fn the_only_copy_reports_its_damage_and_is_kept() {
     assert!(matches!(reply, Reply::Failed(RequestError::Unavailable(_))), "{reply:?}");
     assert_eq!(compare(&mut world, 0), [Verdict::Unconfirmed]);
     world.run(SECOND * 5);
-    assert!(world.shard(0, log).is_open() && world.shard(0, log).damage().is_some());
+    assert!(world.shard(0, log).is_open() && world.shard(0, log).copy().damage().is_some());
 }

@@ -137,7 +137,7 @@ fn log_is_never_compacted_past_the_sync_point() {
     for key in 0..60 {
         world.write_and_settle(owner, insert(key));
         for node in [A, B, C] {
-            assert!(base(&world, node) <= world.shard(node).synced().index);
+            assert!(base(&world, node) <= world.shard(node).copy().synced().index);
         }
     }
     assert!(base(&world, owner) > Index(30), "the log is still compacted");
@@ -287,7 +287,7 @@ fn copy_syncs_after_enough_bytes() {
     world.run(30);
     for node in [A, B, C] {
         let (applied, durable) =
-            (world.shard(node).position().index.0, world.shard(node).synced().index.0);
+            (world.shard(node).position().index.0, world.shard(node).copy().synced().index.0);
         assert!(durable > 0 && applied - durable < 30, "{node:?}: {durable} of {applied}");
     }
 }
@@ -325,7 +325,7 @@ fn replacement_behind_the_compacted_log_is_rejected() {
 
 /// Installs a replacement copy at `base`. Returns whether it was accepted.
 fn install_replacement(world: &mut World, node: NodeId, base: Snapshot) -> bool {
-    let generation = world.shard(node).next_generation();
+    let generation = world.shard(node).copy().next_generation();
     world.with(node, |shard, now| shard.install(now, generation, base, A))
 }
 
@@ -337,7 +337,7 @@ fn log_is_retained_for_an_older_replacement_copy() {
     let (peer, until) = (NodeId(9), world.now + Duration::from_secs(60));
     assert!(world.with(owner, |shard, now| shard.hold_log(now, peer, fetched.index, until)));
     write(&mut world, owner, 10..30);
-    assert!(world.shard(owner).synced().index > fetched.index);
+    assert!(world.shard(owner).copy().synced().index > fetched.index);
     world.host(owner).engine = engine;
     assert!(install_replacement(&mut world, owner, fetched.clone()));
     // No peer needs the entries now, and compaction runs before the new copy is opened.
@@ -358,10 +358,7 @@ fn replacement_from_before_a_restore_is_rejected() {
     write(&mut world, owner, 0..5);
     let (fetched, _) = snapshot_of(&world.hosts[&owner]);
     let restored = Index(fetched.index.0 + 1);
-    world.with(owner, |shard, _| {
-        shard.restore.installing = Some((StageId::default(), restored));
-        shard.on_replacement_recorded();
-    });
+    world.with(owner, |shard, _| shard.copy.assume_restored(restored));
     assert!(!install_replacement(&mut world, owner, fetched), "the restore's staged file is gone");
     assert!(world.shard(owner).is_open(), "the live copy stays open");
     write(&mut world, owner, 5..8);
@@ -377,7 +374,7 @@ fn replacement_of_a_healthy_copy_must_reach_its_sync_point() {
     let (mut world, owner) = with_eager_compaction(|limits| limits.sync_after = 10);
     write(&mut world, owner, 0..35);
     let (synced, applied) =
-        (world.shard(owner).synced().index, world.shard(owner).position().index);
+        (world.shard(owner).copy().synced().index, world.shard(owner).position().index);
     assert!(synced < applied);
     assert_eq!(world.shard(owner).min_replacement_index(), synced);
     // After a restart the copy does not know how much of its content was synced.
@@ -395,7 +392,7 @@ fn replacement_must_reach_a_sync_whose_response_is_pending() {
     let id = world.write(owner, insert(1));
     world.run_but(100, &[other]);
     let written = world.done_at(id).index;
-    assert!(world.shard(other).synced().index < written);
+    assert!(world.shard(other).copy().synced().index < written);
     assert_eq!(world.shard(other).min_replacement_index(), written);
 }
 

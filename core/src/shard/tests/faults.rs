@@ -52,14 +52,14 @@ fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
 fn failing_engine_is_retried_with_backoff() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
-    let epoch = world.shard(other).apply_state.epoch;
+    let epoch = world.shard(other).copy.epoch();
     world.host(other).engine.fail = io_fault();
     world.write_and_settle(owner, insert(1));
     for _ in 0..200 {
         world.host(other).engine.fail = io_fault();
         world.run(10);
     }
-    let tries = world.shard(other).apply_state.epoch - epoch;
+    let tries = world.shard(other).copy.epoch() - epoch;
     assert!((3..12).contains(&tries), "{tries} tries in two seconds");
     world.host(other).engine.fail = None;
     world.run(4000);
@@ -100,7 +100,7 @@ fn copy_that_applies_but_cannot_sync_is_replaced() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
     world.host(other).sync_fails = true;
-    world.with(other, |shard, _| shard.limits.sync_after = 4);
+    world.with(other, |shard, _| shard.env.limits.sync_after = 4);
     for key in 0..320 {
         world.write(owner, insert(key));
         world.run(100);
@@ -117,11 +117,11 @@ fn copy_that_applies_but_cannot_sync_is_replaced() {
 fn backoff_grows_across_reopens_and_resets_on_progress() {
     let (mut world, owner) = World::caught_up(&[A, B, C]);
     let other = world.other_than(owner);
-    let epoch = world.shard(other).apply_state.epoch;
+    let epoch = world.shard(other).copy.epoch();
     world.host(other).disk_full = true;
     world.write(owner, insert(1));
     world.run(2000);
-    let tries = world.shard(other).apply_state.epoch - epoch;
+    let tries = world.shard(other).copy.epoch() - epoch;
     assert!((3..12).contains(&tries), "{tries} tries in two seconds");
     world.host(other).disk_full = false;
     world.run(4000);

@@ -126,7 +126,7 @@ fn waiters_are_served_in_order() {
 #[test]
 fn idle_transaction_that_blocks_nothing_lasts_until_it_is_abandoned() {
     let (mut world, owner, txn) = with_transaction();
-    world.with(owner, |shard, _| shard.limits.abandoned_timeout = Duration::from_secs(30));
+    world.with(owner, |shard, _| shard.env.limits.abandoned_timeout = Duration::from_secs(30));
     world.run(29_000);
     step_ok(&mut world, owner, txn, insert(1));
     world.run(31_000);
@@ -159,7 +159,7 @@ fn rollback_discards_changes_and_is_idempotent() {
 fn transaction_is_aborted_at_the_time_limit() {
     let (mut world, owner, txn) = with_transaction();
     let (begun, limit) = (world.now, Duration::from_secs(5));
-    world.with(owner, |shard, _| shard.limits.interactive_timeout = limit);
+    world.with(owner, |shard, _| shard.env.limits.interactive_timeout = limit);
     step_ok(&mut world, owner, txn, insert(1));
     let queued = world.write(owner, insert(2));
     for _ in 0..4 {

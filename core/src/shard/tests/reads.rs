@@ -216,7 +216,7 @@ fn query_on_an_older_replacement_copy_is_rejected() {
     let id = world.read(owner, Consistency::AtLeast(at));
     let query = world.host(owner).calls.pop_front().expect("the query was submitted");
     assert!(matches!(query.kind, EngineCallKind::Query(..)));
-    let generation = world.shard(owner).next_generation();
+    let generation = world.shard(owner).copy().next_generation();
     assert!(world.with(owner, |shard, now| shard.install(now, generation, base, B)));
     world.settle_but(&[owner]);
     let host = world.host(owner);

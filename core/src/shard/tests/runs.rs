@@ -52,7 +52,7 @@ fn run_until(world: &mut World, condition: impl Fn(&World) -> bool) {
 fn start_run(world: &mut World, owner: NodeId, op: Op) -> RequestId {
     let id = world.send(owner, large(), op);
     run_until(world, |world| world.hosts.values().all(|host| host.engine.is_open()));
-    assert!(world.shard(owner).runs.is_sending());
+    assert!(world.shard(owner).writer.is_sending());
     id
 }
 
@@ -113,7 +113,7 @@ fn run_of_a_crashed_owner_is_rolled_back_and_compacted() {
     let successor = world.await_successor(owner);
     world.start(owner);
     assert_rows(&mut world, 0);
-    assert!(world.shard(successor).synced().index > last_chunk);
+    assert!(world.shard(successor).copy().synced().index > last_chunk);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn new_owner_commits_an_inherited_run_exactly_once() {
     let (mut world, owner) = with_small_entries();
     let session = world.session(owner);
     let id = start_run(&mut world, owner, idempotent(session, 1, 0));
-    run_until(&mut world, |world| !world.shard(owner).runs.is_sending());
+    run_until(&mut world, |world| !world.shard(owner).writer.is_sending());
     // The commit entry reaches the followers, but their acknowledgements are lost.
     for to in [A, B, C] {
         while world.deliver(owner, to) {}
@@ -163,7 +163,7 @@ fn request_that_times_out_inside_a_run_is_answered_once() {
     let (mut world, owner) = with_small_entries();
     let id = world.send_within(owner, large(), Op::Write, Duration::from_millis(10));
     run_until(&mut world, |world| world.replies.contains_key(&id));
-    assert!(world.shard(owner).runs.is_sending());
+    assert!(world.shard(owner).writer.is_sending());
     assert_eq!(world.error(id), RequestError::OutcomeUnknown);
     assert_rows(&mut world, ROWS);
 }
@@ -171,7 +171,7 @@ fn request_that_times_out_inside_a_run_is_answered_once() {
 #[test]
 fn slow_run_outlives_the_timeout_of_its_request() {
     let (mut world, owner) = with_small_entries();
-    world.with(owner, |shard, _| shard.limits.run_chunk_bytes = 1);
+    world.with(owner, |shard, _| shard.env.limits.run_chunk_bytes = 1);
     let id = start_run(&mut world, owner, Op::Write);
     let start = world.now;
     while !world.replies.contains_key(&id) {

@@ -40,7 +40,7 @@ fn slow_apply_on_a_new_owner_is_not_a_fault() {
     let now = world.now;
     for other in others {
         assert_eq!(world.shard(other).blocked_reason(), None);
-        let is_slow = world.shard(other).is_apply_slow(now);
+        let is_slow = world.shard(other).copy().is_apply_slow(now);
         assert!(is_slow, "another server should own the shard if possible");
     }
 }

@@ -452,11 +452,9 @@ impl World {
         }
         self.hosts.get_mut(&node).expect("a host").engine = engine;
         self.with(node, |shard, now| {
-            let generation = Generation(shard.generation.map_or(1, |g| g.0 + 1));
+            let generation = Generation(shard.generation().map_or(1, |g| g.0 + 1));
             shard.raft.install_copy((generation, Default::default()), base);
-            shard.generation = Some(generation);
-            shard.mark_broken(Fault::Missing("the copy is being replaced".to_owned()));
-            shard.copy = CopyState::Closed { until: now };
+            shard.with_copy(|copy, cx| copy.replace_at_once(cx, generation, now));
             shard.drive();
         });
         true

@@ -114,7 +114,7 @@ fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
 fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
     let (mut world, owner) = World::with_owner(&[A, B, C]);
     world.sql.effect_bytes = 40;
-    world.with(owner, |shard, _| shard.limits.transaction_bytes_max = 100);
+    world.with(owner, |shard, _| shard.env.limits.transaction_bytes_max = 100);
     world.write(owner, insert(0));
     let ids: Vec<RequestId> = (1..20).map(|key| world.write(owner, insert(key))).collect();
     let mut large = insert(20);
@@ -173,7 +173,7 @@ fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
     write(&mut world, owner, 0..30);
     world.run(200);
     let shard = world.shard(other);
-    let (held, durable) = (shard.position().index.0, shard.synced().index.0);
+    let (held, durable) = (shard.position().index.0, shard.copy().synced().index.0);
     assert!(durable > 0 && held - durable < 8, "{durable} of {held}");
     world.kill(other, usize::MAX, true);
     assert!(world.keys(other).len() < 30);

@@ -11,7 +11,6 @@ use std::time::Duration;
 use super::history::End;
 use super::snapshots::snapshot_expired;
 use super::table::{Open, Snapshot, TransactionContext, Transactions};
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::sql::{Failover, Loss, RequestError, TransactionId};
 use crate::time::Time;
@@ -43,9 +42,7 @@ impl Transactions {
         open: &Open,
     ) -> Option<(Time, Limit)> {
         let (limits, is_locked) = (cx.limits, self.holds_lock(id));
-        let age = (!is_locked || !faults::active(Fault::InteractiveWithoutLimit)).then(|| {
-            (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout))
-        });
+        let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
         let idle_max = match is_locked && cx.has_waiters() && self.demotion_due(cx).is_none() {
             true => limits.interactive_idle_timeout.min(limits.abandoned_timeout),
             false => limits.abandoned_timeout,
@@ -57,7 +54,7 @@ impl Transactions {
         let running = open.running.iter().filter(|_| is_locked).map(|running| &running.request);
         let requests =
             running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
-        age.into_iter().chain(idle).chain(requests).min()
+        requests.chain([age]).chain(idle).min()
     }
 
     /// Ends the transaction if it cannot continue.

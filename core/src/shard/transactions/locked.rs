@@ -5,7 +5,6 @@ use super::table::{
     Action, Lock, Open, ReadRecord, Running, Stage, TransactionContext, Transactions,
 };
 use crate::engine::StepResult;
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::shard::api::ShardRequest;
 use crate::sql::{
@@ -94,8 +93,7 @@ impl Transactions {
             (Op::Resume(resume), _) => (resume.journal.steps(), false),
             (Op::Step(..), Some(reads)) => {
                 let is_unchanged = reads.at == cx.position;
-                let is_unknown = reads.is_incomplete && !is_unchanged;
-                if is_unknown && !faults::active(Fault::UnrecordedReadsValidated) {
+                if reads.is_incomplete && !is_unchanged {
                     return self.fail_validation(cx, id);
                 }
                 (reads.journal.steps(), is_unchanged)
@@ -197,14 +195,11 @@ impl Transactions {
         let is_same =
             |steps: &[JournalStep]| steps[index].digest == Digest::of_outcome(&result.outcome);
         if let Op::Resume(resume) = &running.request.op {
-            let is_same =
-                is_same(resume.journal.steps()) || faults::active(Fault::ReplayNotCompared);
-            if !is_same || result.lost {
+            if !is_same(resume.journal.steps()) || result.lost {
                 return self.end(cx, id, End::Lost(different_results()));
             }
         } else {
-            let is_same = reads.as_ref().is_some_and(|reads| is_same(reads.journal.steps()))
-                || faults::active(Fault::DemotedReadsNotValidated);
+            let is_same = reads.as_ref().is_some_and(|reads| is_same(reads.journal.steps()));
             if !is_same || result.lost || result.changed {
                 return self.fail_validation(cx, id);
             }

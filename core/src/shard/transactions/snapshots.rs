@@ -9,7 +9,6 @@ use super::history::End;
 use super::locked::{different_results, is_query};
 use super::table::{Action, Open, Running, Snapshot, Stage, TransactionContext, Transactions};
 use crate::engine::SnapshotKey;
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::reads::{QueryEnd, Read, SnapshotAccess};
@@ -161,8 +160,7 @@ impl Transactions {
         };
         if let (Snapshot::Opening(..), Reply::Done { at, .. }) = (open.snapshot, &response.reply) {
             // A snapshot that was opened only after a demotion may contain another writer's changes.
-            let is_right = open.reads.as_ref().is_none_or(|reads| reads.at == *at);
-            if is_right || faults::active(Fault::DemotedToLaterSnapshot) {
+            if open.reads.as_ref().is_none_or(|reads| reads.at == *at) {
                 open.snapshot = Snapshot::Open(key, *at);
             }
         }
@@ -216,9 +214,7 @@ impl Transactions {
         };
         if let (Op::Resume(resume), Stage::Repeating(index)) = (&request.op, stage) {
             let steps = resume.journal.steps();
-            if Digest::of_response(&response) != Some(steps[index].digest)
-                && !faults::active(Fault::ReplayNotCompared)
-            {
+            if Digest::of_response(&response) != Some(steps[index].digest) {
                 self.end(cx, id, End::RolledBack);
                 return self.respond(request.id, RequestError::lost(different_results()));
             }

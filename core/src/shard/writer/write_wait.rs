@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Shard;
+use super::Writer;
+use crate::raft::Raft;
+use crate::shard::copy::LocalCopy;
+use crate::shard::transactions::Transactions;
 use crate::time::Time;
 
 /// The reason why pending writes do not finish.
@@ -18,33 +21,45 @@ pub enum WriteWait {
     Replication,
 }
 
-impl Shard {
+impl Writer {
     /// If writes are pending: the cause and the duration of the longest wait.
-    #[must_use]
-    pub fn write_wait(&self, now: Time) -> Option<(WriteWait, Duration)> {
-        let committed = self.writer.awaiting_quorum.values();
+    pub(in crate::shard) fn write_wait(
+        &self,
+        raft: &Raft,
+        copy: &LocalCopy,
+        transactions: &Transactions,
+        now: Time,
+    ) -> Option<(WriteWait, Duration)> {
+        let committed = self.awaiting_quorum.values();
         let committed = committed.map(|wait| (WriteWait::Replication, now.since(wait.since)));
-        committed.chain(self.wait_before_commit(now)).max_by_key(|(_, waited)| *waited)
+        committed
+            .chain(self.wait_before_commit(raft, copy, transactions, now))
+            .max_by_key(|(_, waited)| *waited)
     }
 
-    fn wait_before_commit(&self, now: Time) -> Option<(WriteWait, Duration)> {
-        let writer = &self.writer;
-        if writer.queue.is_empty() && writer.open.is_none() && !self.apply_state.is_executing() {
+    fn wait_before_commit(
+        &self,
+        raft: &Raft,
+        copy: &LocalCopy,
+        transactions: &Transactions,
+        now: Time,
+    ) -> Option<(WriteWait, Duration)> {
+        if self.queue.is_empty() && self.open.is_none() && !self.is_executing() {
             return None;
         }
-        let unserved = writer.unserved_for(now);
-        let is_engine_idle = self.apply_state.pending_calls.is_empty();
-        match self.transactions.locked_since().map(|begun| now.since(begun)) {
+        let unserved = now.since(self.served);
+        let is_engine_idle = copy.pending_calls().is_empty();
+        match transactions.locked_since().map(|begun| now.since(begun)) {
             Some(open_for) if is_engine_idle || open_for >= unserved => {
                 Some((WriteWait::Transaction, open_for.max(unserved)))
             }
             None if is_engine_idle => {
-                let is_replicating = self.raft.commit() < self.raft.last_index();
+                let is_replicating = raft.commit() < raft.last_index();
                 is_replicating.then_some((WriteWait::Replication, unserved))
             }
             _ => {
                 // A slow engine keeps answering other calls, and still starts no write.
-                let silent = now.since(self.apply_state.last_response);
+                let silent = now.since(copy.last_response());
                 Some((WriteWait::Engine, silent.max(unserved)))
             }
         }

@@ -11,12 +11,12 @@
 
 use std::collections::VecDeque;
 
-use super::apply::PendingEngineCall;
-use super::types::{Ballot, HashResult, HashUnavailable, Verdict, VerifyMark};
-use super::{EngineCallKind, Shard, entry};
+use super::{CopyContext, LocalCopy, PendingEngineCall};
 use crate::engine::{ContentHash, Fault, Pace};
-use crate::raft::ProposeError;
-use crate::sql::RequestError;
+use crate::raft::Raft;
+use crate::shard::api::EngineCallKind;
+use crate::shard::environment::Environment;
+use crate::shard::types::{Ballot, HashResult, HashUnavailable, Verdict, VerifyMark};
 use crate::time::Time;
 
 /// The comparison in which this copy takes part.
@@ -115,41 +115,29 @@ impl Verification {
     }
 }
 
-impl Shard {
-    /// Joins the comparison at `mark`, which ends at `until`. [`Shard::next_ballot`] returns this
-    /// copy's answer, at most once.
-    pub fn expect_mark(&mut self, now: Time, mark: VerifyMark, pace: Pace, until: Time) {
-        self.now = now;
+impl LocalCopy {
+    /// Joins the comparison at `mark`, which ends at `until`. Returns false if the copy has joined
+    /// that comparison or a later one before.
+    pub(in crate::shard) fn expect_mark(
+        &mut self,
+        cx: &mut CopyContext,
+        mark: VerifyMark,
+        pace: Pace,
+        until: Time,
+    ) -> bool {
         if self.verify.current.is_some_and(|current| current.mark >= mark) {
-            return self.verify.done.push_back((mark, Err(HashUnavailable::Busy)));
+            self.verify.done.push_back((mark, Err(HashUnavailable::Busy)));
+            return false;
         }
-        self.abandon_comparison();
+        self.abandon_comparison(cx.env);
         let stage = Stage::Waiting;
-        self.verify.current = Some(Participation { mark, pace, since: now, until, stage });
-        self.expire_marks();
-        self.drive();
-    }
-
-    /// Proposes a verification mark.
-    ///
-    /// # Errors
-    /// [`RequestError::NotOwner`] or [`RequestError::Busy`]: nothing was appended.
-    pub fn propose_mark(&mut self, now: Time, mark: VerifyMark) -> Result<(), RequestError> {
-        self.now = now;
-        let proposed = match self.raft.is_established_leader() {
-            true => self.raft.propose(entry::mark(mark)),
-            false => Err(ProposeError::NotLeader),
-        };
-        self.drive();
-        match proposed {
-            Ok(_) => Ok(()),
-            Err(ProposeError::NotLeader | ProposeError::Transferring) => Err(self.not_owner()),
-            Err(ProposeError::Busy | ProposeError::TooLarge) => Err(RequestError::Busy),
-        }
+        self.verify.current = Some(Participation { mark, pace, since: cx.env.now, until, stage });
+        self.expire_marks(cx);
+        true
     }
 
     /// The next answer to a comparison.
-    pub fn next_ballot(&mut self) -> Option<(VerifyMark, Ballot)> {
+    pub(in crate::shard) fn next_ballot(&mut self) -> Option<(VerifyMark, Ballot)> {
         let (mark, hashed) = self.verify.done.pop_front()?;
         Some((mark, Ballot { hashed, donor: self.trust.record().donor }))
     }
@@ -160,40 +148,41 @@ impl Shard {
         self.verify.has_pending()
     }
 
-    /// Ends the comparison at `mark` with the leader's verdict on this copy.
-    pub fn on_verdict(&mut self, now: Time, mark: VerifyMark, verdict: Verdict) {
-        self.now = now;
-        let Some(ended) = self.verify.current.take_if(|current| current.mark == mark) else {
-            return;
-        };
+    /// Ends the comparison at `mark` with the leader's verdict. Returns whether that has made the
+    /// copy disputed, or `None` if the copy is not taking part.
+    pub(in crate::shard) fn on_verdict(
+        &mut self,
+        cx: &mut CopyContext,
+        mark: VerifyMark,
+        verdict: Verdict,
+    ) -> Option<bool> {
+        let ended = self.verify.current.take_if(|current| current.mark == mark)?;
         let checked = ended.stage == Stage::Answered { checked: true };
-        self.apply_verdict(ended.since, checked.then_some(verdict));
-        self.drive();
+        Some(self.apply_verdict(cx, ended.since, checked.then_some(verdict)))
     }
 
     /// Reports that the link on which the verdict for `mark` was to arrive has closed.
-    pub fn on_verdict_lost(&mut self, now: Time, mark: VerifyMark) {
-        self.now = now;
+    pub(in crate::shard) fn on_verdict_lost(&mut self, env: &Environment, mark: VerifyMark) {
         if self.verify.stage_at(mark).is_some() {
-            self.abandon_comparison();
+            self.abandon_comparison(env);
         }
     }
 
     /// Leaves a comparison whose verdict will not arrive. It may have gone against this copy, so the
     /// copy asks for another.
-    fn abandon_comparison(&mut self) {
+    fn abandon_comparison(&mut self, env: &Environment) {
         self.verify.answer(Err(HashUnavailable::TimedOut));
         if self.verify.current.take().is_some_and(|c| c.stage == Stage::Answered { checked: true })
         {
-            self.trust.scrub_at(self.now);
+            self.trust.scrub_at(env.now);
         }
     }
 
     /// Starts hashing if `mark` is expected. All earlier entries, and no later ones, have been
     /// submitted to the engine.
-    pub(super) fn on_mark_entry(&mut self, mark: VerifyMark) {
+    pub(super) fn on_mark_entry(&mut self, env: &Environment, mark: VerifyMark) {
         if let Some(pace) =
-            self.verify.begin_hash(mark, self.apply_state.epoch, self.limits.hash_calls_max)
+            self.verify.begin_hash(mark, self.apply_state.epoch, env.limits.hash_calls_max)
         {
             self.call(EngineCallKind::Hash(mark, pace));
         }
@@ -201,7 +190,7 @@ impl Shard {
 
     /// Hashes a copy that has rejected an entry, if `mark` is expected. The rejection has closed
     /// the engine, so it is opened for this purpose.
-    pub(super) fn on_mark_after_rejection(&mut self, mark: VerifyMark) {
+    pub(super) fn on_mark_after_rejection(&mut self, env: &Environment, mark: VerifyMark) {
         let is_expected = self.verify.stage_at(mark) == Some(Stage::Waiting);
         let Some(generation) = self.generation.filter(|_| is_expected) else { return };
         if !self.apply_state.pending_calls.is_empty() {
@@ -209,10 +198,10 @@ impl Shard {
         }
         self.apply_state.epoch += 1;
         self.submit(PendingEngineCall::Inspect, EngineCallKind::Open { generation, create: false });
-        self.on_mark_entry(mark);
+        self.on_mark_entry(env, mark);
     }
 
-    pub(super) fn on_hashed(
+    pub(in crate::shard) fn on_hashed(
         &mut self,
         epoch: u64,
         mark: VerifyMark,
@@ -230,27 +219,28 @@ impl Shard {
     }
 
     /// Answers for a copy that cannot be hashed, and leaves a comparison that cannot end.
-    pub(super) fn expire_marks(&mut self) {
+    pub(in crate::shard) fn expire_marks(&mut self, cx: &mut CopyContext) {
         let Some(current) = self.verify.current else { return };
-        if let Some(reason) = self.abstention() {
+        if let Some(reason) = self.abstention(cx.raft, cx.env) {
             self.verify.answer(Err(reason));
         } else if current.stage != Stage::Hashing(self.apply_state.epoch) {
             self.verify.on_calls_abandoned();
         }
-        if self.now >= current.until || current.mark.term < self.raft.term() {
-            self.abandon_comparison();
+        if cx.env.now >= current.until || current.mark.term < cx.raft.term() {
+            self.abandon_comparison(cx.env);
         }
     }
 
     /// Why this copy has no vote, if it has none.
-    fn abstention(&self) -> Option<HashUnavailable> {
+    fn abstention(&self, raft: &Raft, env: &Environment) -> Option<HashUnavailable> {
         let known_fault = self.broken().or(self.corruption().map(|(_, fault)| fault));
         if let Some(fault @ Fault::Corrupt(_)) = known_fault {
             return Some(HashUnavailable::Damaged(fault.to_string()));
         }
         let is_obsolete =
-            self.needs_full_sync().is_some() || self.awaits_full_sync || self.raft.abstains();
-        let reason = || self.blocked_reason().unwrap_or_else(|| "the copy is empty".to_owned());
+            self.needs_full_sync(raft, env).is_some() || self.awaits_full_sync || raft.abstains();
+        let reason =
+            || self.blocked_reason(raft, env).unwrap_or_else(|| "the copy is empty".to_owned());
         is_obsolete.then(|| HashUnavailable::NoContent(reason()))
     }
 }

@@ -7,11 +7,10 @@
 
 use std::time::Duration;
 
-use super::apply::PendingEngineCall;
-use super::{CopyState, Shard};
+use super::{CopyContext, CopyState, LocalCopy, PendingEngineCall};
 use crate::engine::Fault;
 use crate::marks::sometimes;
-use crate::sql::RequestError;
+use crate::shard::environment::Environment;
 use crate::time::Time;
 
 /// A call that does no work for this long is considered stalled.
@@ -23,23 +22,23 @@ const SLOW_APPLY_THRESHOLD: Duration = Duration::from_secs(2);
 /// or synced.
 const SLOW_DISK_RATE: u64 = 5_000_000;
 
-impl Shard {
+impl LocalCopy {
     /// Checks whether the engine is slow or stalled.
-    pub(super) fn detect_engine_stall(&mut self) {
-        let now = self.now;
+    pub(in crate::shard) fn detect_engine_stall(&mut self, cx: &mut CopyContext) {
+        let now = cx.env.now;
         if self.apply_state.pending_calls.is_empty() {
-            self.reset_stall_timer();
+            self.reset_stall_timer(cx.env);
         }
         self.apply_state.slow_until =
             self.apply_state.slow_until.filter(|index| self.apply_state.applied < *index);
         if self.apply_state.slow_until.is_none() && self.has_slow_apply_call(now) {
-            self.apply_state.slow_until = Some(self.raft.commit());
+            self.apply_state.slow_until = Some(cx.raft.commit());
         }
         let active = self.apply_state.last_response.max(self.apply_state.last_activity);
         let waited = now.since(active.max(self.may_flush_until()));
         let stalled =
-            self.copy == CopyState::Open && waited >= STALL_TIMEOUT && !self.is_applying();
-        if !stalled || self.apply_state.stalled || !self.raft.is_leader() {
+            self.state == CopyState::Open && waited >= STALL_TIMEOUT && !self.is_applying();
+        if !stalled || self.apply_state.stalled || !cx.raft.is_leader() {
             return;
         }
         sometimes!(EngineStalled);
@@ -47,6 +46,16 @@ impl Shard {
         let waited = now.since(self.apply_state.last_response).as_secs();
         let reason = format!("the SQL engine has not responded for {waited} s");
         self.write_fault.get_or_insert((now, Fault::Io(reason)));
+    }
+
+    /// Whether the engine of this owner has not responded for too long.
+    pub(in crate::shard) fn is_stalled(&self) -> bool {
+        self.apply_state.stalled
+    }
+
+    /// When the engine last completed a call or was idle.
+    pub(in crate::shard) fn last_response(&self) -> Time {
+        self.apply_state.last_response
     }
 
     /// Whether the copy is busy with slow apply calls, so that another server should own the shard
@@ -66,7 +75,7 @@ impl Shard {
     fn has_slow_apply_call(&self, now: Time) -> bool {
         // A failing copy is reopened and reported through its write fault instead.
         let applying =
-            self.is_applying() && self.copy == CopyState::Open && self.write_fault.is_none();
+            self.is_applying() && self.state == CopyState::Open && self.write_fault.is_none();
         applying && now.since(self.apply_state.last_response) >= SLOW_APPLY_THRESHOLD
     }
 
@@ -84,24 +93,7 @@ impl Shard {
     }
 
     /// Records that the engine has completed a call or is idle.
-    pub(super) fn reset_stall_timer(&mut self) {
-        (self.apply_state.last_response, self.apply_state.stalled) = (self.now, false);
-    }
-
-    /// Fails the requests that the engine is executing. They are not in the log, and are rolled
-    /// back when the engine responds.
-    pub(super) fn fail_executing(&mut self, error: &RequestError) {
-        let aborted = self.abort_outgoing_run();
-        self.rollback_if(aborted.is_some());
-        let mut running = aborted.unwrap_or_default();
-        for call in &mut self.apply_state.pending_calls {
-            if let PendingEngineCall::Execute { writes, .. } = call {
-                running.append(writes);
-            }
-        }
-        for write in running {
-            self.record_rolled_back(&write);
-            self.fail(write.id, error.clone());
-        }
+    pub(super) fn reset_stall_timer(&mut self, env: &Environment) {
+        (self.apply_state.last_response, self.apply_state.stalled) = (env.now, false);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{RequestId, ShardRequest};
+use crate::shard::api::{RequestId, ShardRequest};
 use crate::sql::{Outcome, SqlError, SqlErrorKind, StatementKind, Transaction};
 
 /// The refusals that belong to the engine call in flight.

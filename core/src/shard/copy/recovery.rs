@@ -10,19 +10,15 @@
 //! live copy. A restore entry is therefore eligible only if it follows an entry that failed to
 //! apply, or if this process staged its file and has not installed it yet.
 
-use std::time::Duration;
-
-use super::apply::PendingEngineCall;
-use super::entry::EntryContent;
-use super::{Shard, StageId, entry};
+use super::{CopyContext, LocalCopy, PendingEngineCall};
 use crate::engine::Fault;
 use crate::ids::Index;
-use crate::raft::Payload;
+use crate::raft::{Payload, Raft};
+use crate::shard::entry;
+use crate::shard::entry::EntryContent;
+use crate::shard::environment::committed_term;
+use crate::shard::types::StageId;
 use crate::sql::Position;
-use crate::time::Time;
-
-/// How long one call of [`Shard::defer_handover`] lasts.
-const HANDOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// Progress of the search for a restore entry. Rebuilt by replay after a restart.
 #[derive(Default, Debug)]
@@ -37,17 +33,11 @@ pub(super) struct Recovery {
     scanned: Index,
     /// The number of examined entries that contain writes.
     write_entries: u64,
-    /// A leader with a broken copy keeps its leadership until this time.
-    lead_until: Time,
 }
 
 impl Recovery {
     pub(super) fn starts_batch(&self, index: Index) -> bool {
         self.batch_boundary == Some(index)
-    }
-
-    pub(super) fn defers_handover(&self, now: Time) -> bool {
-        now < self.lead_until
     }
 
     /// Continues the search after an entry that cannot be read from disk.
@@ -57,7 +47,7 @@ impl Recovery {
 
     /// Forgets the failure because the copy is being replaced.
     pub(super) fn reset(&mut self) {
-        *self = Self { staged: self.staged, lead_until: self.lead_until, ..Self::default() };
+        *self = Self { staged: self.staged, ..Self::default() };
     }
 
     /// The index after which the search continues, or `None` if no entry can be eligible.
@@ -71,25 +61,16 @@ impl Recovery {
     }
 }
 
-impl Shard {
+impl LocalCopy {
     /// Records that the file for a restore is now durable on this server.
-    pub fn expect_restore(&mut self, stage: StageId) {
-        self.recovery.staged = Some((stage, self.raft.commit()));
-    }
-
-    /// Keeps a leader with a broken copy in office while it runs a restore. Broken copies otherwise
-    /// pass leadership around, and each new term restarts the file transfer.
-    pub fn defer_handover(&mut self, now: Time) {
-        if self.broken().is_some() {
-            self.recovery.lead_until = now + HANDOVER_DELAY;
-        }
+    pub(in crate::shard) fn expect_restore(&mut self, cx: &mut CopyContext, stage: StageId) {
+        self.recovery.staged = Some((stage, cx.raft.commit()));
     }
 
     /// Whether the database file contains entries that the log has lost. A restore entry would
     /// reuse one of their positions.
-    #[must_use]
-    pub fn is_ahead_of_log(&self) -> bool {
-        self.restore.min_replacement_index > self.raft.last_index()
+    pub(in crate::shard) fn is_ahead_of_log(&self, raft: &Raft) -> bool {
+        self.restore.min_replacement_index > raft.last_index()
     }
 
     /// The committed entry that the engine has refused to apply, until the copy is outvoted.
@@ -102,10 +83,9 @@ impl Shard {
 
     /// The number of committed entries with writes from the failed entry onwards. `None` if no
     /// entry has failed or the count is incomplete.
-    #[must_use]
-    pub fn unapplied_write_entries(&self) -> Option<u64> {
+    pub(in crate::shard) fn unapplied_write_entries(&self, raft: &Raft) -> Option<u64> {
         self.recovery.failed_entry?;
-        (self.recovery.cursor()? >= self.raft.commit()).then_some(self.recovery.write_entries)
+        (self.recovery.cursor()? >= raft.commit()).then_some(self.recovery.write_entries)
     }
 
     /// Records an entry that the engine rejected. Returns true if earlier entries were rolled back
@@ -135,38 +115,45 @@ impl Shard {
         false
     }
 
-    /// Moves a broken copy to the next eligible restore entry, if one is committed.
-    pub(super) fn seek_restore(&mut self) {
-        if self.broken().is_none() || self.raft.abstains() {
-            return;
+    /// The next eligible restore entry for a broken copy, if one is committed.
+    pub(in crate::shard) fn seek_restore(
+        &mut self,
+        cx: &mut CopyContext,
+    ) -> Option<(Position, StageId)> {
+        if self.broken().is_none() || cx.raft.abstains() {
+            return None;
         }
-        let Some(cursor) = self.recovery.cursor() else { return };
-        let floor = self.applied().max(self.earliest_replay_index());
+        let cursor = self.recovery.cursor()?;
+        let floor = self.applied().max(self.earliest_replay_index(cx.raft));
         let floor = floor.max(self.restore.min_replacement_index);
         let mut index = cursor.max(floor).next();
-        while let Some(term) = self.committed_term(index) {
-            let content = match self.payload(index) {
+        while let Some(term) = committed_term(cx.raft, index) {
+            let content = match self.payload(cx, index) {
                 Some(Payload::Data(data)) => entry::decode(&data),
                 Some(_) => None,
-                None => return self.raft.fetch(index, self.limits.apply_bytes_max),
+                None => {
+                    cx.raft.fetch(index, cx.env.limits.apply_bytes_max);
+                    break;
+                }
             };
             match content {
                 Some(EntryContent::Restore(stage)) if self.recovery.is_eligible(stage) => {
                     // The write fault belongs to the file that is being replaced.
                     self.write_fault = None;
-                    return self.on_restore_entry(Position { index, term }, stage);
+                    return Some((Position { index, term }, stage));
                 }
                 Some(EntryContent::Effects(_, effects)) if !effects.is_empty() => {
                     self.recovery.write_entries += 1;
                 }
                 Some(EntryContent::Commit(..)) => self.recovery.write_entries += 1,
                 Some(EntryContent::Mark(mark)) if self.rejected_entry().is_some() => {
-                    self.on_mark_after_rejection(mark);
+                    self.on_mark_after_rejection(cx.env, mark);
                 }
                 _ => {}
             }
             self.recovery.scanned = index;
             index = index.next();
         }
+        None
     }
 }

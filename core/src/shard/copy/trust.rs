@@ -10,12 +10,13 @@
 
 use std::time::Duration;
 
-use super::Shard;
-use super::types::{ComparisonCause, Obstacle, TrustReport, Verdict};
+use super::{CopyContext, LocalCopy};
 use crate::engine::{ContentHash, Fault};
 use crate::ids::NodeId;
 use crate::marks::sometimes;
-use crate::sql::Failover;
+use crate::raft::Raft;
+use crate::shard::environment::Environment;
+use crate::shard::types::{ComparisonCause, Obstacle, TrustReport, Verdict};
 use crate::sql::RequestError;
 use crate::storage::{CopyTrust, Standing};
 use crate::time::Time;
@@ -24,7 +25,7 @@ use crate::time::Time;
 /// file may have been changed while the node was stopped.
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(30);
 
-pub(super) const DISPUTED_MESSAGE: &str =
+pub(in crate::shard) const DISPUTED_MESSAGE: &str =
     "the copies of this shard differ, and no majority has applied the log";
 
 /// The integrity of the live copy.
@@ -71,10 +72,6 @@ impl Trust {
         self.record.standing == Standing::Outvoted
     }
 
-    pub(super) fn holds_writes(&self) -> bool {
-        self.holds_writes
-    }
-
     /// Makes a scrub due at `at` or earlier.
     pub(super) fn scrub_at(&mut self, at: Time) {
         self.next_scrub = self.next_scrub.min(at);
@@ -108,11 +105,15 @@ impl Trust {
     }
 }
 
-impl Shard {
+impl LocalCopy {
     /// This copy's integrity state, as reported to peers.
-    #[must_use]
-    pub fn trust_report(&self, now: Time) -> TrustReport {
-        let rejected = self.rejected_entry().filter(|_| self.needs_full_sync().is_none());
+    pub(in crate::shard) fn trust_report(
+        &self,
+        raft: &Raft,
+        env: &Environment,
+        now: Time,
+    ) -> TrustReport {
+        let rejected = self.rejected_entry().filter(|_| self.needs_full_sync(raft, env).is_none());
         let obstacle = match (rejected, self.broken()) {
             (Some(entry), _) => Some(Obstacle::Rejected(entry)),
             (None, Some(Fault::Conflict { .. } | Fault::Unreadable { .. })) => Some(Obstacle::Log),
@@ -121,9 +122,9 @@ impl Shard {
             (None, _) => None,
         };
         let has_content = self.generation.is_some()
-            && self.needs_full_sync().is_none()
+            && self.needs_full_sync(raft, env).is_none()
             && !self.awaits_full_sync
-            && !self.raft.abstains();
+            && !raft.abstains();
         let wants = self.trust.wanted_comparison(now, rejected.is_some()).filter(|_| has_content);
         TrustReport { donor: self.trust.record.donor, obstacle, wants }
     }
@@ -132,6 +133,19 @@ impl Shard {
     #[must_use]
     pub fn is_disputed(&self) -> bool {
         self.trust.is_disputed()
+    }
+
+    /// Records that corruption was found in the live copy.
+    pub(in crate::shard) fn record_corruption(&mut self, env: &Environment, fault: Fault) {
+        self.corruption.get_or_insert((env.now, fault));
+    }
+
+    /// When corruption was first found in the copy, and the fault. The copy keeps serving its
+    /// intact data. Call [`crate::shard::Shard::mark_untrusted`] once another server is known to
+    /// have a healthy copy.
+    #[must_use]
+    pub fn corruption(&self) -> Option<&(Time, Fault)> {
+        self.corruption.as_ref().filter(|_| self.broken().is_none())
     }
 
     /// The damage that a read or a scrub has found in a copy that is still in use.
@@ -155,39 +169,41 @@ impl Shard {
     }
 
     /// Asks the leader for a comparison that begins at `since` or later.
-    pub fn request_comparison(&mut self, since: Time) {
+    pub(in crate::shard) fn request_comparison(&mut self, since: Time) {
         if self.confirmed_since(since).is_none() {
             self.trust.requested = self.trust.requested.max(Some(since));
         }
     }
 
     /// Whether this owner starts no write until a comparison has decided which copies are right.
-    #[must_use]
-    pub fn holds_writes(&self) -> bool {
-        self.trust.holds_writes && self.raft.is_leader()
+    pub(in crate::shard) fn holds_writes(&self, raft: &Raft) -> bool {
+        self.trust.holds_writes && raft.is_leader()
     }
 
-    /// Makes this owner stop or resume starting writes. See [`Shard::holds_writes`].
-    pub fn hold_writes(&mut self, now: Time, hold: bool) {
-        (self.now, self.trust.holds_writes) = (now, hold);
-        self.drive();
+    pub(in crate::shard) fn hold_writes(&mut self, hold: bool) {
+        self.trust.holds_writes = hold;
     }
 
     /// The error for a request that this copy must not run, because its content may be wrong.
-    pub(super) fn dispute_error(&self) -> Option<RequestError> {
+    pub(in crate::shard) fn dispute_error(&self) -> Option<RequestError> {
         self.is_disputed().then(|| RequestError::CopyUnusable(DISPUTED_MESSAGE.to_owned()))
     }
 
     /// Acts on the end of the comparison that began at `since`. `verdict` is `None` if this copy
-    /// was not checked.
-    pub(super) fn apply_verdict(&mut self, since: Time, verdict: Option<Verdict>) {
+    /// was not checked. Returns true if the copy has become disputed.
+    pub(super) fn apply_verdict(
+        &mut self,
+        cx: &mut CopyContext,
+        since: Time,
+        verdict: Option<Verdict>,
+    ) -> bool {
         let trust = &mut self.trust;
         trust.requested = trust.requested.filter(|requested| *requested > since);
         let confirmed = matches!(verdict, Some(Verdict::Majority | Verdict::Confirmed));
         trust.compared = Some((since, confirmed));
-        let Some(verdict) = verdict else { return };
+        let Some(verdict) = verdict else { return false };
         (trust.scrubbed, trust.next_scrub) =
-            (Some(self.now), self.now + self.limits.scrub_interval);
+            (Some(cx.env.now), cx.env.now + cx.env.limits.scrub_interval);
         let before = trust.record;
         trust.record = match verdict {
             // The other copies may have changed since, but this file has not.
@@ -199,26 +215,26 @@ impl Shard {
             Verdict::Outvoted => CopyTrust { standing: Standing::Outvoted, ..before },
         };
         let record = trust.record;
-        let Some(generation) = self.generation.filter(|_| record != before) else { return };
-        self.raft.record_copy(generation, record);
+        let Some(generation) = self.generation.filter(|_| record != before) else { return false };
+        cx.raft.record_copy(generation, record);
         match record.standing {
             Standing::Sound => {}
             Standing::Disputed => {
                 sometimes!(CopyDisputed);
-                self.abort_locked(Failover::CopyFailed);
             }
             Standing::Outvoted => {
                 sometimes!(CopyOutvoted);
-                self.yield_to_majority();
+                self.yield_to_majority(cx);
             }
         }
+        self.is_disputed()
     }
 
     /// Takes an outvoted copy out of use, so that a full sync replaces it.
-    pub(super) fn yield_to_majority(&mut self) {
+    pub(super) fn yield_to_majority(&mut self, cx: &mut CopyContext) {
         let needed = self.rejected_entry().unwrap_or(self.apply_state.position.index);
         self.restore.min_replacement_index = self.restore.min_replacement_index.max(needed);
         let damage = self.damage().cloned();
-        self.mark_untrusted(damage.unwrap_or(Fault::Outvoted));
+        self.mark_untrusted(cx, damage.unwrap_or(Fault::Outvoted));
     }
 }

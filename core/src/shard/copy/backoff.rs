@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
-use super::{CopyState, Shard};
+use super::{CopyContext, CopyState, LocalCopy};
 use crate::engine::Fault;
+use crate::raft::Raft;
 use crate::time::Time;
 
 /// A copy that makes no progress for this long because of I/O errors is replaced.
@@ -98,17 +99,32 @@ impl FailureBackoff {
     }
 }
 
-impl Shard {
+impl LocalCopy {
+    /// Clears the write fault once the copy has stayed open for the grace period. Without this, an
+    /// idle copy would never recover, since it has no write that could succeed.
+    pub(in crate::shard) fn clear_stale_faults(&mut self, cx: &mut CopyContext) {
+        let failing = self.write_fault.is_some() || self.backoff.is_active();
+        if !failing || self.state != CopyState::Open || self.apply_state.stalled {
+            return;
+        }
+        if cx.env.now.since(self.open_since) >= cx.env.limits.grace_period {
+            self.write_fault = None;
+            if self.is_engine_idle(cx.raft) {
+                self.backoff.reset();
+            }
+        }
+    }
+
     /// Whether no engine call is in flight and every committed entry has been submitted.
-    pub(super) fn is_engine_idle(&self) -> bool {
-        self.apply_state.pending_calls.is_empty() && self.apply_state.next > self.raft.commit()
+    fn is_engine_idle(&self, raft: &Raft) -> bool {
+        self.apply_state.pending_calls.is_empty() && self.apply_state.next > raft.commit()
     }
 
     /// Whether the copy's engine calls are failing, so that it may be closed at any moment.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.backoff.is_active()
-            && !matches!(self.copy, CopyState::Swapping(_) | CopyState::Restoring(_))
+            && !matches!(self.state, CopyState::Swapping(_) | CopyState::Restoring(_))
     }
 }
 

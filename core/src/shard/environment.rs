@@ -1,0 +1,55 @@
+//! What every component of a shard may read: the node's inputs, and facts about the log.
+
+use super::api::{ShardLimits, ShardPolicy};
+use super::disks::DiskSpace;
+use crate::backup::Stamp;
+use crate::ids::{Index, Term};
+use crate::raft::Raft;
+use crate::space::SpaceLevel;
+use crate::sql::RequestError;
+use crate::time::Time;
+
+/// The conditions under which a shard runs. Components borrow it and cannot change it.
+#[derive(Debug)]
+pub(super) struct Environment {
+    /// The time of the current input.
+    pub now: Time,
+    /// Its wall-clock time, which is the commit time of the entries that it proposes. `None` if
+    /// this node does not back up.
+    pub wall: Option<Stamp>,
+    pub limits: ShardLimits,
+    pub policy: ShardPolicy,
+    pub disks: DiskSpace,
+    /// No further writes are run. See [`super::Shard::seal`].
+    pub sealed: bool,
+    /// When this replica last gained or lost leadership.
+    pub role_since: Time,
+}
+
+impl Environment {
+    pub(super) fn new(limits: ShardLimits, now: Time) -> Self {
+        let (policy, disks) = (ShardPolicy::default(), DiskSpace::default());
+        Self { now, wall: None, limits, policy, disks, sealed: false, role_since: now }
+    }
+
+    /// A new leader does not know its followers' progress yet.
+    pub(super) fn is_new_leader(&self, raft: &Raft) -> bool {
+        raft.is_leader() && self.now.since(self.role_since) < self.limits.grace_period
+    }
+
+    /// The name of the static owner, if this replica is a caretaker because that has no room.
+    pub(super) fn static_owner_without_room(&self) -> Option<&str> {
+        let owner = self.policy.static_owner.as_ref()?;
+        (self.disks.level(owner.node?) == SpaceLevel::Exhausted).then_some(&owner.name)
+    }
+}
+
+/// The error that sends a request to the owner.
+pub(super) fn not_owner(raft: &Raft) -> RequestError {
+    RequestError::NotOwner { owner: raft.leader().filter(|leader| *leader != raft.node()) }
+}
+
+/// The term of a *committed* entry, or of the log's snapshot index.
+pub(super) fn committed_term(raft: &Raft, index: Index) -> Option<Term> {
+    raft.term_at(index).filter(|_| index <= raft.commit())
+}

@@ -1,0 +1,390 @@
+//! Takes batches from the queue, executes them and proposes their effects.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{ExecutedBatch, ExecutingBatch, Writer, WriterAction, WriterContext};
+use crate::backup::Stamp;
+use crate::engine::{ExecuteResult, SqlLimits};
+use crate::ids::{Index, NodeId};
+use crate::marks::sometimes;
+use crate::raft::{ProposeError, Raft};
+use crate::shard::api::{EngineCallKind, ShardRequest, WriteOutcome};
+use crate::shard::batch::{ExecutedWrite, WriteBatch, WriteLock};
+use crate::shard::copy::PendingEngineCall;
+use crate::shard::entry;
+use crate::shard::environment::{Environment, not_owner};
+use crate::shard::session::DedupResult;
+use crate::shard::types::SessionRecords;
+use crate::sql::{Op, Outcome, Position, RequestError, SqlErrorKind};
+
+/// A transaction that runs for longer than this in a batch with others is interrupted and run again
+/// alone, so that it does not keep them waiting past their deadlines.
+const SHARED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Writer {
+    /// Executes queued writes, provided that the engine has been given every entry in the log,
+    /// including one from this term. If no batch is at the head of the queue, returns the log time
+    /// at which an interactive transaction may take the lock instead.
+    pub(in crate::shard) fn start_batch(&mut self, cx: &mut WriterContext) -> Option<u64> {
+        if !self.prepare_start(cx) {
+            return None;
+        }
+        let time = self.log_time(cx);
+        let writes = self.take_next_writes(cx, time);
+        if writes.is_empty() {
+            return Some(time);
+        }
+        self.on_lock_taken(cx);
+        self.served = cx.env.now;
+        let batch = self.schema_gate.filter_batch(&writes, cx.env.policy.ddl_refusal.as_deref());
+        let call = EngineCallKind::Execute(batch, self.sql_limits(cx.env, &writes));
+        self.execute(cx, writes, time, call);
+        None
+    }
+
+    /// Submits `call`, which executes or finishes `writes` at log time `time`.
+    pub(super) fn execute(
+        &mut self,
+        cx: &mut WriterContext,
+        writes: Vec<ShardRequest>,
+        time: u64,
+        call: EngineCallKind,
+    ) {
+        assert!(!self.is_executing() && !self.is_replicating(), "one batch runs at a time");
+        self.executing = Some(ExecutingBatch { writes, term: cx.raft.term(), time });
+        cx.copy.submit(PendingEngineCall::Execute, call);
+    }
+
+    /// Records that a batch or an interactive transaction has taken the write lock.
+    pub(in crate::shard) fn on_lock_taken(&mut self, cx: &mut WriterContext) {
+        self.begin_attempt(cx);
+        self.clock.lock_taken(cx.env.now, cx.env.limits.session_time_to_live / 10);
+    }
+
+    /// Fails the queued writes that cannot be run. Returns true if the others may start now.
+    fn prepare_start(&mut self, cx: &mut WriterContext) -> bool {
+        if cx.env.sealed {
+            self.fail_queued(&not_owner(cx.raft));
+            return false;
+        }
+        if let Some(error) = cx.copy.dispute_error() {
+            self.fail_queued(&error);
+            return false;
+        }
+        if self.lock(cx.transactions) != WriteLock::Free {
+            return false;
+        }
+        self.clock.lock_released(cx.env.now);
+        if self.queue.is_empty() {
+            return false;
+        }
+        let idle = cx.copy.is_open()
+            && !cx.handover.are_writes_paused(cx.env.now)
+            && !cx.copy.holds_writes(cx.raft)
+            && !self.is_restore_waiting()
+            && !self.defers_writes_for_space(cx.raft, cx.env)
+            && !self.is_running_abandoned_call(cx.copy, cx.transactions)
+            && !self.has_run(cx.copy)
+            && cx.copy.accepts_call(cx.env);
+        let complete =
+            cx.raft.is_established_leader() && cx.copy.has_submitted(cx.raft.last_index());
+        if !idle || !complete || cx.raft.is_transferring() {
+            return false;
+        }
+        if let Some(error) = self.write_quorum_error(cx.raft, cx.env) {
+            // A new leader may not have heard from all reachable voters yet.
+            if !cx.env.is_new_leader(cx.raft) {
+                self.fail_queued(&error);
+            }
+            return false;
+        }
+        self.refuse_unrecordable_writes(cx);
+        // Only writes that can share a batch gain from waiting.
+        let shares = |write: &ShardRequest| matches!(write.op, Op::Write | Op::IdempotentWrite(_));
+        self.queue.front().is_some_and(|first| {
+            !shares(first) || self.commit_delay.is_over(cx.env.now, self.queue.len())
+        })
+    }
+
+    /// The limits for a batch.
+    fn sql_limits(&self, env: &Environment, writes: &[ShardRequest]) -> SqlLimits {
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let defaults = self.base_sql_limits(env);
+        let time_ms = ms(match writes {
+            [_] => env.limits.statement_timeout,
+            _ => env.limits.statement_timeout.min(SHARED_BATCH_TIMEOUT),
+        });
+        let batch_ms = ms(env.limits.batch_time);
+        SqlLimits { time_ms, batch_ms, ..defaults }
+    }
+
+    /// The rights and size limits of every transaction.
+    pub(super) fn base_sql_limits(&self, env: &Environment) -> SqlLimits {
+        let (defaults, cap) = (SqlLimits::default(), env.limits.transaction_bytes_max);
+        let entry_bytes = env.limits.entry_bytes_max;
+        let effect_bytes = usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes));
+        SqlLimits {
+            rights: env.policy.rights(),
+            effect_bytes,
+            spool_bytes: cap,
+            measures_footprint: env.disks.needs_footprints(),
+            ..defaults
+        }
+    }
+
+    /// The leader's log time in milliseconds.
+    pub(super) fn log_time(&mut self, cx: &mut WriterContext) -> u64 {
+        self.clock.read(cx.env.now, cx.raft.term(), cx.copy.sessions().time())
+    }
+
+    /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
+    /// an indivisible transaction runs alone because it may be slow. Requests that have already run
+    /// are answered from their session. A duplicate within the batch stays queued.
+    fn take_next_writes(&mut self, cx: &mut WriterContext, time: u64) -> Vec<ShardRequest> {
+        let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
+        let (mut claimed, mut opens) = (BTreeSet::new(), 0);
+        let slow = self.slow;
+        let alone =
+            |write: &ShardRequest| write.transaction.is_indivisible() || slow == Some(write.id);
+        let batch_max = if self.admission.runs_singly() { 1 } else { cx.env.limits.batch_max };
+        while picked.len() < batch_max
+            && !picked.last().is_some_and(alone)
+            && let Some(write) = self.queue.pop_front_if(|write| picked.is_empty() || !alone(write))
+        {
+            match write.op {
+                Op::Write => picked.push(write),
+                Op::OpenSession if opens > usize::from(u8::MAX) => deferred.push_back(write),
+                Op::OpenSession => {
+                    opens += 1;
+                    picked.push(write);
+                }
+                Op::IdempotentWrite(key) => {
+                    if self.is_new_request(cx, &write, time) {
+                        if claimed.insert((key.session, key.sequence)) {
+                            picked.push(write);
+                        } else {
+                            sometimes!(DuplicateInBatch);
+                            deferred.push_back(write);
+                        }
+                    }
+                }
+                Op::Commit(txn, ..) => self.commit_ended(cx, &write, txn, time),
+                // The others take the lock for an interactive transaction.
+                _ => {
+                    self.queue.push_front(write);
+                    break;
+                }
+            }
+        }
+        deferred.append(&mut self.queue);
+        self.queue = deferred;
+        picked
+    }
+
+    /// Returns true if the request has not run yet according to its session. Otherwise answers it.
+    pub(super) fn is_new_request(
+        &mut self,
+        cx: &mut WriterContext,
+        write: &ShardRequest,
+        time: u64,
+    ) -> bool {
+        let Some(key) = write.op.idempotency_key() else { return true };
+        match cx.copy.sessions().deduplicate(key, time, &cx.env.limits) {
+            DedupResult::New => return true,
+            DedupResult::Duplicate(at, outcome) => {
+                sometimes!(SessionReplayed);
+                self.on_batch_committed(cx, WriteBatch::single(at, write, outcome));
+            }
+            DedupResult::Refused(error) => self.fail(write.id, error),
+            DedupResult::Expired => {
+                sometimes!(SessionExpired);
+                let outcome = WriteOutcome::Refused(RequestError::SessionExpired);
+                let batch = WriteBatch::single(cx.copy.position(), write, outcome);
+                self.actions.push_back(WriterAction::Confirm(batch));
+            }
+        }
+        false
+    }
+
+    /// Returns an error if too few voters are reachable for the write quorum. Writes that could not
+    /// be acknowledged are not run.
+    pub(super) fn write_quorum_error(
+        &self,
+        raft: &Raft,
+        env: &Environment,
+    ) -> Option<RequestError> {
+        let membership = raft.membership();
+        let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
+        let active = |node: &NodeId| raft.is_active(env.now, *node);
+        for voter_set in voter_sets {
+            let voters = voter_set.voters.len();
+            let needed = env.policy.write_quorum.copies(voters);
+            if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
+                let missing = voter_set.voters.iter().filter(|v| !active(v)).copied().collect();
+                return Some(RequestError::NoQuorum { missing, needed, voters });
+            }
+        }
+        None
+    }
+
+    /// Proposes the effects of an executed batch, or rolls it back.
+    pub(in crate::shard) fn on_executed(
+        &mut self,
+        cx: &mut WriterContext,
+        executed: ExecuteResult,
+    ) {
+        cx.copy.complete(PendingEngineCall::Execute);
+        let Some(ExecutingBatch { mut writes, term, time }) = self.executing.take() else {
+            unreachable!("an execute call belongs to a batch");
+        };
+        let cancelled = writes.is_empty();
+        let ExecuteResult { mut outcomes, effects, spooled, footprint } = executed;
+        self.schema_gate.merge_errors(&writes, &mut outcomes);
+        let timed_out = |outcome: &mut Outcome| {
+            outcome.error().is_some_and(|error| error.kind == SqlErrorKind::Timeout)
+        };
+        if writes.len() > 1 && outcomes.pop_if(timed_out).is_some() {
+            self.slow = writes.get(outcomes.len()).map(|write| write.id);
+        }
+        let taken = outcomes.len().min(writes.len());
+        self.requeue(cx, writes.split_off(taken));
+        let deposed = term != cx.raft.term() || !cx.raft.is_leader();
+        sometimes!(deposed, DeposedWhileRunning);
+        if deposed || cancelled {
+            // Nothing was appended, so the current leader can safely run the writes again.
+            cx.copy.rollback_if(!effects.is_empty());
+            self.requeue(cx, writes);
+            return;
+        }
+        let bytes = effects.len() as u64 + spooled;
+        let batch = ExecutedBatch { writes, outcomes, time, bytes, answered: BTreeSet::new() };
+        self.admit(cx, batch, effects, footprint);
+    }
+
+    /// Proposes the entry that `encode` builds for an executed batch, or rolls the batch back.
+    pub(super) fn propose_batch(
+        &mut self,
+        cx: &mut WriterContext,
+        batch: ExecutedBatch,
+        encode: impl FnOnce(Option<Stamp>, &SessionRecords) -> Bytes,
+    ) {
+        assert_eq!(
+            self.lock(cx.transactions),
+            WriteLock::Free,
+            "nothing runs between a batch and its entry"
+        );
+        let bytes = batch.bytes;
+        let ran: Vec<(&ShardRequest, &Outcome)> =
+            batch.writes.iter().zip(&batch.outcomes).collect();
+        let mut records = cx.copy.sessions().records(batch.time, &cx.env.limits, &ran);
+        records.evicted = cx.copy.sessions().evictions(&records, cx.env.limits.sessions_max);
+        sometimes!(!records.evicted.is_empty(), SessionEvicted);
+        let has_changes = bytes > 0 || !records.is_empty();
+        let proposed = has_changes.then(|| cx.raft.propose(encode(cx.env.wall, &records)));
+        let at = match proposed {
+            None => cx.copy.position(),
+            Some(Ok((index, term))) => Position { index, term },
+            Some(Err(ProposeError::NotLeader | ProposeError::Transferring)) => {
+                cx.copy.rollback_if(bytes > 0);
+                let writes = self.unanswered_writes(cx, batch);
+                self.requeue(cx, writes);
+                return;
+            }
+            Some(Err(ProposeError::Busy | ProposeError::TooLarge)) => {
+                cx.copy.rollback_if(bytes > 0);
+                for write in self.unanswered_writes(cx, batch) {
+                    self.record_rolled_back(cx, &write);
+                    let error = match write.op {
+                        Op::Commit(txn, ..) => cx.transactions.ended_error(cx.raft, txn, &write.op),
+                        _ => RequestError::Busy,
+                    };
+                    self.fail(write.id, error);
+                }
+                return;
+            }
+        };
+        let ExecutedBatch { writes, outcomes, answered, .. } = batch;
+        for (write, outcome) in writes.iter().zip(&outcomes) {
+            if let Op::Commit(id, ..) = write.op {
+                cx.transactions.record_commit(&cx.env.limits, id, (outcome, at));
+            }
+        }
+        let mut results = results(&writes, outcomes, || self.owner_only_error(cx.raft, cx.env));
+        results.retain(|result| !answered.contains(&result.id));
+        let batch = WriteBatch { at, results, bytes, records };
+        if !has_changes {
+            self.actions.push_back(WriterAction::Confirm(batch));
+            return;
+        }
+        self.commit_delay.on_proposed(cx.env.now);
+        self.open = Some(batch);
+    }
+
+    /// Commits the open batch in SQLite and acknowledges it. The Raft commit is what counts: if the
+    /// SQLite commit fails, the copy is reopened and applies the entry from the log.
+    pub(in crate::shard) fn commit_open(&mut self, cx: &mut WriterContext) {
+        let Some(batch) = self.open.take() else { unreachable!("only an open batch commits") };
+        assert!(batch.at.index <= cx.raft.commit(), "the log commits before the copy does");
+        self.served = cx.env.now;
+        cx.copy.commit_own(&batch);
+        let expected = (batch.results.len() + self.queue.len()).min(cx.env.limits.batch_max);
+        self.commit_delay.on_committed(cx.env.now, expected);
+        self.on_batch_committed(cx, batch);
+    }
+
+    /// The writes of a rolled-back batch that still need a reply.
+    pub(super) fn unanswered_writes(
+        &mut self,
+        cx: &mut WriterContext,
+        batch: ExecutedBatch,
+    ) -> Vec<ShardRequest> {
+        let (answered, unanswered): (Vec<ShardRequest>, Vec<ShardRequest>) =
+            batch.writes.into_iter().partition(|write| batch.answered.contains(&write.id));
+        answered.iter().for_each(|write| self.record_rolled_back(cx, write));
+        unanswered
+    }
+
+    /// Advances the copy's position to at least `index` by proposing an empty batch, if necessary.
+    ///
+    /// A peer that cannot get the entries up to `index` from any log needs a copy at that position.
+    /// If the last of those entries have no content (membership changes, for example), no copy
+    /// reaches the position until something else is written.
+    pub(in crate::shard) fn advance_copy_position(&mut self, cx: &mut WriterContext, index: Index) {
+        let (applied, copy_index) = (cx.copy.applied(), cx.copy.position().index);
+        let idle = self.open.is_none() && !cx.transactions.is_locked() && !self.is_sending();
+        let caught_up = applied == cx.raft.last_index() && cx.copy.is_open() && idle;
+        if caught_up && copy_index < index && index <= applied && cx.raft.is_established_leader() {
+            sometimes!(UnreadableEntrySkipped);
+            let empty_batch = entry::encode(cx.env.wall, &SessionRecords::default(), &[]);
+            // If the proposal fails, the peer will ask again.
+            let _proposed = cx.raft.propose(empty_batch);
+        }
+    }
+}
+
+/// Pairs each write with its outcome. Owner-only errors are replaced by `owner_only_error`, which
+/// is not final because the static owner may still run the request.
+fn results(
+    writes: &[ShardRequest],
+    outcomes: Vec<Outcome>,
+    owner_only_error: impl Fn() -> RequestError,
+) -> Vec<ExecutedWrite> {
+    let mut opened = 0..=u8::MAX;
+    let pair = |(write, outcome): (&ShardRequest, Outcome)| {
+        let result = match outcome.error() {
+            // `take_next_writes` admits at most 256 session openings per batch.
+            None if write.op == Op::OpenSession => {
+                WriteOutcome::Session(opened.next().unwrap_or_default())
+            }
+            Some(error) if error.kind == SqlErrorKind::OwnerOnly => {
+                WriteOutcome::Refused(owner_only_error())
+            }
+            _ => WriteOutcome::Executed(outcome),
+        };
+        ExecutedWrite { id: write.id, deadline: write.deadline, outcome: result }
+    };
+    writes.iter().zip(outcomes).map(pair).collect()
+}

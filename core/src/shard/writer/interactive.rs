@@ -1,0 +1,184 @@
+//! The writer's part in interactive transactions: their place in the queue, and their engine calls.
+//! The [transaction table](crate::shard::transactions) holds their state.
+
+use super::{Writer, WriterContext};
+use crate::engine::{SqlLimits, StepResult};
+use crate::shard::api::{EngineCallKind, RequestId, ShardRequest};
+use crate::shard::batch::WriteLock;
+use crate::shard::copy::PendingEngineCall;
+use crate::shard::environment::not_owner;
+use crate::shard::transactions::Transactions;
+use crate::sql::{
+    Failover, Loss, Op, Origin, RequestError, Transaction, TransactionId, TransactionKey,
+};
+
+impl Writer {
+    /// Queues a `Begin` or `Resume` for the write lock.
+    pub(in crate::shard) fn queue_begin(
+        &mut self,
+        cx: &mut WriterContext,
+        key: TransactionKey,
+        request: ShardRequest,
+    ) {
+        // A retry takes the place of the earlier attempt, whose sender tries again if it still waits.
+        match self.queue.iter_mut().find(|queued| queued.op.begins() == Some(key)) {
+            Some(queued) => {
+                let earlier = std::mem::replace(queued, request);
+                self.fail(earlier.id, not_owner(cx.raft));
+            }
+            None => self.enqueue_write(cx, request),
+        }
+    }
+
+    /// Fails the queued request that begins a transaction with `key`, if there is one.
+    pub(in crate::shard) fn abandon_begin(&mut self, key: TransactionKey) {
+        let queued = self.queue.iter().position(|queued| queued.op.begins() == Some(key));
+        if let Some(begin) = queued.and_then(|index| self.queue.remove(index)) {
+            self.fail(begin.id, Transactions::abandoned_error());
+        }
+    }
+
+    /// Returns a request of a transaction that has ended to the head of the queue.
+    pub(in crate::shard) fn retry_first(&mut self, cx: &mut WriterContext, request: ShardRequest) {
+        if cx.raft.is_leader() {
+            self.queue.push_front(request);
+        } else {
+            self.fail(request.id, not_owner(cx.raft));
+        }
+    }
+
+    /// Takes the request at the head of the queue if it may have the write lock at log time `time`.
+    pub(in crate::shard) fn next_lock_request(
+        &mut self,
+        cx: &mut WriterContext,
+        time: u64,
+    ) -> Option<ShardRequest> {
+        let locks = |request: &mut ShardRequest| {
+            matches!(request.op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
+        };
+        while !cx.handover.is_transfer_pending()
+            && self.lock(cx.transactions) == WriteLock::Free
+            && let Some(request) = self.queue.pop_front_if(locks)
+        {
+            if let Op::Resume(resume) = &request.op
+                && !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains(session, time))
+            {
+                let reason = "its database was restored or dropped, or its session expired";
+                self.fail(request.id, RequestError::lost(Loss::aborted(reason)));
+            } else {
+                return Some(request);
+            }
+        }
+        None
+    }
+
+    /// Begins the locked transaction in the engine.
+    pub(in crate::shard) fn submit_begin(&mut self, cx: &mut WriterContext, id: TransactionId) {
+        assert_eq!(
+            self.lock(cx.transactions),
+            WriteLock::Transaction,
+            "a transaction begins under the lock"
+        );
+        let time_ms =
+            u64::try_from(cx.env.limits.statement_timeout.as_millis()).unwrap_or(u64::MAX);
+        let limits = SqlLimits { time_ms, ..self.base_sql_limits(cx.env) };
+        cx.copy.submit(PendingEngineCall::Begin(id), EngineCallKind::Begin(limits));
+    }
+
+    /// Runs statements of the locked transaction in the engine.
+    pub(in crate::shard) fn submit_step(
+        &mut self,
+        cx: &mut WriterContext,
+        id: TransactionId,
+        request: RequestId,
+        step: Transaction,
+    ) {
+        let step =
+            self.schema_gate.filter_step(request, step, cx.env.policy.ddl_refusal.as_deref());
+        cx.copy.submit(PendingEngineCall::Step(id, request), EngineCallKind::Step(step));
+    }
+
+    /// Completes the engine's result of a step, and returns the transaction that it belongs to.
+    pub(in crate::shard) fn on_stepped(
+        &mut self,
+        cx: &mut WriterContext,
+        result: &mut StepResult,
+    ) -> TransactionId {
+        let PendingEngineCall::Step(id, request) = cx.copy.complete_call() else {
+            unreachable!("engine responses arrive in call order");
+        };
+        match (&mut result.outcome.result, self.schema_gate.take_error(request)) {
+            (Err(error), _) => self.on_step_error(cx, error),
+            (rows, Some(refusal)) => *rows = Err(refusal),
+            (Ok(_), None) => {}
+        }
+        id
+    }
+
+    /// Asks the engine for the locked transaction's effects. Returns false if the request has been
+    /// answered instead, for example for lack of a write quorum. The transaction then stays open.
+    pub(in crate::shard) fn start_commit(
+        &mut self,
+        cx: &mut WriterContext,
+        request: ShardRequest,
+    ) -> bool {
+        let time = self.log_time(cx);
+        if !self.is_new_request(cx, &request, time) {
+            return false;
+        }
+        if let Some(error) = self.write_quorum_error(cx.raft, cx.env) {
+            self.fail(request.id, error);
+            return false;
+        }
+        self.execute(cx, vec![request], time, EngineCallKind::Finish);
+        true
+    }
+
+    /// Handles a commit of a transaction that is not open.
+    pub(in crate::shard) fn queue_ended_commit(
+        &mut self,
+        cx: &mut WriterContext,
+        id: TransactionId,
+        request: ShardRequest,
+    ) {
+        if cx.transactions.is_locked() {
+            // The session table is up to date, or no transaction could have begun.
+            let time = self.log_time(cx);
+            self.commit_ended(cx, &request, id, time);
+        } else if self.queue.len() >= cx.env.limits.queue_max {
+            self.fail(request.id, RequestError::Busy);
+        } else {
+            // It runs no statements, so answer it before another transaction begins.
+            self.queue.push_front(request);
+        }
+    }
+
+    /// Answers a commit of a transaction that is not open, from its session if possible.
+    ///
+    /// This is safe even on a deposed owner that has not noticed yet. It holds an entry of its own
+    /// term, so earlier entries missing from its log can never be committed after that entry.
+    pub(super) fn commit_ended(
+        &mut self,
+        cx: &mut WriterContext,
+        request: &ShardRequest,
+        id: TransactionId,
+        time: u64,
+    ) {
+        if self.is_new_request(cx, request, time) {
+            self.fail(request.id, cx.transactions.ended_error(cx.raft, id, &request.op));
+        }
+    }
+
+    /// Records that a committing transaction was rolled back before it was appended to the log.
+    pub(super) fn record_rolled_back(&mut self, cx: &mut WriterContext, request: &ShardRequest) {
+        if let Op::Commit(id, ..) = request.op {
+            let is_deposed =
+                !cx.raft.is_leader() || id.term().is_some_and(|term| term < cx.raft.term());
+            let loss = match is_deposed || cx.raft.is_transferring() {
+                true => Failover::OwnerChangedAtCommit.into(),
+                false => Loss::aborted("it could not be appended to the shard's log"),
+            };
+            cx.transactions.record_loss(&cx.env.limits, id, loss);
+        }
+    }
+}
