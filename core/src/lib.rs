@@ -61,6 +61,7 @@ pub mod connection;
 pub mod engine;
 mod faults;
 mod ids;
+mod layout;
 mod log_types;
 pub mod marks;
 pub mod node;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::layout::Layout;
 use super::limits::ClientLimits;
 use crate::ids::{LogId, NodeId};
+use crate::layout::Layout;
 use crate::sql::{Request, Response};
 use crate::transfer::CopyReport;
 

@@ -23,7 +23,6 @@
 mod api;
 mod in_flight;
 mod journal;
-mod layout;
 mod limits;
 mod pending;
 mod replay;
@@ -46,10 +45,10 @@ use crate::sql::TransactionId;
 use crate::time::Time;
 use crate::transfer::CopyReport;
 
+pub use crate::layout::{Layout, LayoutServer, LayoutShard};
 pub use api::{
     ClientConfig, ConnectionId, Event, Input, Output, Strategy, TicketId, ToClient, ToServer,
 };
-pub use layout::{Layout, LayoutServer, LayoutShard};
 pub use limits::{ClientLimits, ServiceLimits};
 pub use serve::{AccessLevel, DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
 

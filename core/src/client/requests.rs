@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::api::{ConnectionId, Output, TicketId, ToServer};
-use super::layout::Layout;
 use super::pending::{InFlightKind, NO_QUORUM_GRACE, NoQuorumReports, PendingRequest, ShardKey};
 use super::replay::Continuation;
 use super::session::{SeenPosition, SessionKey};
@@ -12,6 +11,7 @@ use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
 use crate::faults::{self, Fault};
 use crate::ids::LogId;
+use crate::layout::Layout;
 use crate::marks::sometimes;
 use crate::sql::{
     Consistency, ConsistencyToken, Failover, IdempotencyKey, Loss, Op, Reply, Request,

@@ -15,11 +15,9 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::api::{ToClient, ToServer};
-use super::layout::{Layout, LayoutServer, LayoutShard};
 use super::limits::ServiceLimits;
 use crate::budget::TINY_BYTES_MAX;
-use crate::configuration::{Configuration, ServerStatus, ShardRef};
-use crate::ids::{LogId, NodeId, Term};
+use crate::ids::NodeId;
 use crate::sql::{Op, Request, RequestError, Response};
 
 /// Upper bound on the timeout that a client can request.
@@ -148,39 +146,4 @@ fn denial_reason(op: &Op, rights: AccessLevel) -> Option<&'static str> {
             "this request requires a user or the node's admin token"
         }
     })
-}
-
-impl Layout {
-    /// Builds the layout from the node's applied cluster configuration and the known owners, each
-    /// with the term in which it leads.
-    #[must_use]
-    pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Self {
-        let server = |node: NodeId| {
-            let server = &config.servers[&node];
-            LayoutServer {
-                node,
-                name: server.name.clone(),
-                address: server.addresses.client,
-                data_centers: config.data_centers_of(&server.name),
-                is_online: server.status == ServerStatus::Online,
-            }
-        };
-        let mut servers: Vec<LayoutServer> = config.servers.keys().copied().map(server).collect();
-        servers.sort_by(|a, b| a.name.cmp(&b.name));
-        let shard = |shard: ShardRef<'_>| {
-            let owner = owners.get(&shard.shard.log);
-            LayoutShard {
-                database: shard.database_name.to_owned(),
-                id: shard.database.id,
-                name: shard.name.to_owned(),
-                log: shard.shard.log,
-                owner: owner.map(|(node, _)| *node),
-                term: owner.map(|(_, term)| *term).unwrap_or_default(),
-                is_linearizable: shard.reads_are_linearizable(),
-                copies: shard.shard.copies.iter().map(|(node, status)| (*node, *status)).collect(),
-            }
-        };
-        let shards = config.shards().map(shard).collect();
-        Self { cluster: Some(config.cluster), version: config.version, servers, shards }
-    }
 }

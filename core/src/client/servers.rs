@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::api::{ConnectionId, Event, Output, Strategy, ToServer};
-use super::layout::Layout;
 use super::{Client, backoff};
 use crate::ids::{LogId, NodeId};
+use crate::layout::Layout;
 use crate::marks::sometimes;
 use crate::sql::ShardId;
 use crate::time::Time;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::configuration::CopyStatus;
+use crate::configuration::{Configuration, CopyStatus, ServerStatus, ShardRef};
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 use crate::marks::sometimes;
@@ -60,6 +60,39 @@ pub struct LayoutShard {
 }
 
 impl Layout {
+    /// Builds the layout from the node's applied cluster configuration and the known owners, each
+    /// with the term in which it leads.
+    #[must_use]
+    pub fn from_config(config: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Self {
+        let server = |node: NodeId| {
+            let server = &config.servers[&node];
+            LayoutServer {
+                node,
+                name: server.name.clone(),
+                address: server.addresses.client,
+                data_centers: config.data_centers_of(&server.name),
+                is_online: server.status == ServerStatus::Online,
+            }
+        };
+        let mut servers: Vec<LayoutServer> = config.servers.keys().copied().map(server).collect();
+        servers.sort_by(|a, b| a.name.cmp(&b.name));
+        let shard = |shard: ShardRef<'_>| {
+            let owner = owners.get(&shard.shard.log);
+            LayoutShard {
+                database: shard.database_name.to_owned(),
+                id: shard.database.id,
+                name: shard.name.to_owned(),
+                log: shard.shard.log,
+                owner: owner.map(|(node, _)| *node),
+                term: owner.map(|(_, term)| *term).unwrap_or_default(),
+                is_linearizable: shard.reads_are_linearizable(),
+                copies: shard.shard.copies.iter().map(|(node, status)| (*node, *status)).collect(),
+            }
+        };
+        let shards = config.shards().map(shard).collect();
+        Self { cluster: Some(config.cluster), version: config.version, servers, shards }
+    }
+
     /// Merges a layout received from a server, and returns whether anything changed.
     ///
     /// The higher configuration version wins, and for each shard the owner with the higher term. A
@@ -99,7 +132,7 @@ impl Layout {
     }
 
     /// The names of all databases.
-    pub(super) fn databases(&self) -> BTreeSet<&str> {
+    pub(crate) fn databases(&self) -> BTreeSet<&str> {
         self.shards.iter().map(|shard| shard.database.as_str()).collect()
     }
 
