@@ -62,6 +62,7 @@ pub mod engine;
 mod faults;
 mod ids;
 mod layout;
+mod local_peers;
 mod log_types;
 pub mod marks;
 pub mod node;

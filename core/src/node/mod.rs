@@ -45,7 +45,6 @@ use crate::wire::{self, Packet, PeerInfo};
 pub use self::api::*;
 pub use self::control::config_log::decode_command;
 pub use self::lifecycle::conflict::MergeError;
-pub use self::peers::local_peers::{LocalAccess, LocalPeers};
 pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use self::shards::stuck::{StuckCopy, StuckShard};
 pub use self::status::advice::RecoveryAdvice;
@@ -55,6 +54,7 @@ pub use self::status::condition::{
 };
 pub use self::status::readiness::{NotReady, ReadyFor};
 pub use self::sync::resync::{LocalCopyStatus, ResyncStatus};
+pub use crate::local_peers::{LocalAccess, LocalPeers};
 
 /// One node of a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]

@@ -22,7 +22,8 @@ use crate::configuration::{
     Rejection,
 };
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
-use crate::node::{Condition, LocalPeers};
+use crate::local_peers::LocalPeers;
+use crate::node::Condition;
 use crate::protocol::SqliteVersion;
 use crate::raft::{AckWatermark, Body, Message, size_of_entry};
 use crate::shard::{Ballot, VerifyMark, VerifyStep};
