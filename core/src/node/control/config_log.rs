@@ -113,7 +113,7 @@ impl Node {
     }
 
     /// Applies a command to the configuration, and emits an event if it changed.
-    pub(crate) fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
+    fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
         let (applied, config) = self.dry_run(command)?;
         if applied == Applied::Changed {
             self.set_config(config);
@@ -127,8 +127,6 @@ impl Node {
         self.relayed_config.take_if(|relayed| relayed.version <= config.version);
         self.schedule.dial_at(self.now);
         self.recheck_incarnations();
-        #[cfg(quorate_faults)]
-        self.suggest_tie_breaker(&config);
         if config.dissolved_into.is_some() {
             self.on_dissolved();
             return;
@@ -139,19 +137,6 @@ impl Node {
             && self.identity.cluster == Some(config.cluster)
         {
             self.set_state(State::Member);
-        }
-    }
-
-    /// Injected fault: derives the tie-breaker from the cluster configuration instead of the log's
-    /// membership.
-    #[cfg(quorate_faults)]
-    fn suggest_tie_breaker(&mut self, config: &Configuration) {
-        let online = config
-            .masters()
-            .filter(|(_, s)| s.status == crate::configuration::ServerStatus::Online);
-        let oldest = online.map(|(id, s)| (s.joined, id)).min().map(|(_, id)| id);
-        if let Some(raft) = &mut self.raft {
-            raft.set_config_tie_breaker(oldest);
         }
     }
 

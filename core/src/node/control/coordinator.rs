@@ -11,8 +11,6 @@ use crate::configuration::{
     AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
     ServerStatus, plan,
 };
-use crate::faults;
-use crate::faults::Fault;
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
 use crate::node::context::{View, view};
 use crate::node::peers::failure_detector::FailureDetector;
@@ -193,28 +191,8 @@ impl Node {
         changed || self.schedule.is_due(self.coordinator.next)
     }
 
-    /// Injected fault: a node without a quorum removes the other servers locally.
-    fn remove_without_quorum(&mut self) {
-        let (limit, me) = (self.config.timings.max_no_heartbeat, self.id());
-        let Some(config) = self.cluster_config.clone() else { return };
-        if self.reported.quorum_lost_for(self.now) < limit {
-            return;
-        }
-        for (node, server) in &config.servers {
-            let heard = self.detector.last_heard(*node).unwrap_or(Time::ZERO);
-            let silent = self.now.since(heard) > limit;
-            if silent && *node != me && server.registration == Registration::Dynamic {
-                let reason = RemoveReason::Unreachable;
-                let _ = self.apply_command(&ConfigCommand::Remove { node: *node, reason });
-            }
-        }
-    }
-
     /// Runs the coordinator's tasks. Cheap when none is due.
     pub(crate) fn coordinate(&mut self) {
-        if faults::active(Fault::RemovalWithoutQuorum) {
-            self.remove_without_quorum();
-        }
         if !self.is_coordinator() || !self.coordinator_is_due() {
             return;
         }

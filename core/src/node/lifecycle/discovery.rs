@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::configuration::{ConfigCommand, Role};
-use crate::faults::Fault;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, LogId, NodeId};
 use crate::node::context::{Context, View, view};
 use crate::node::control::config_log::encode_command;
@@ -17,8 +16,8 @@ use crate::node::{BootstrapBlocker, Node, Output, State};
 use crate::raft::Raft;
 use crate::storage::{RecoveredLog, StorageOp};
 use crate::time::Time;
+use crate::wire;
 use crate::wire::Announce;
-use crate::{faults, wire};
 
 /// How long an announcement is remembered.
 const SIGHTING_TTL: Duration = Duration::from_secs(3);
@@ -240,9 +239,6 @@ impl Node {
         self.persist.push(self.identity.storage_op(), Some(AfterPersist::Bootstrapped));
         let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
         self.discovery.bootstrap_log = Some(recovered);
-        if faults::active(Fault::BootstrapNotPersisted) {
-            self.on_bootstrapped();
-        }
     }
 
     /// Completes the bootstrap once it is durable. From here on the cluster exists.

@@ -17,7 +17,6 @@ use crate::configuration::{
     Absorption, ConfigCommand, Configuration, ImportAttempt, ImportOrigin, ImportReservation,
     ImportedDatabase, Rejection, ShardRef,
 };
-use crate::faults::Fault;
 use crate::ids::{ClusterId, DatabaseId, Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::node::context::{context, view};
 use crate::node::control::barrier::membership_is_committed;
@@ -30,7 +29,7 @@ use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::transfer::CopyCall;
 use crate::wire::{Packet, Request, Response};
-use crate::{configuration, engine, faults};
+use crate::{configuration, engine};
 
 /// If sealing takes longer than this, the shards are unsealed and the import is retried later.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -404,9 +403,6 @@ impl Node {
         }
         let mut sealed = true;
         for log in config.shards().map(|shard| shard.shard.log) {
-            if faults::active(Fault::ImportUnsealed) {
-                break;
-            }
             if let Some(shard) = self.shards.touch(log) {
                 shard.seal(now, true);
                 sealed &= shard.is_sealed();
@@ -598,11 +594,10 @@ impl Node {
 
 /// Whether storage holds nothing of a log except what an import writes before the snapshot.
 pub(crate) fn is_uninitialized(recovered: &RecoveredLog) -> bool {
-    faults::active(Fault::ImportRepeated)
-        || !recovered.damaged
-            && recovered.snapshot.index == Index::ZERO
-            && recovered.entries.is_empty()
-            && recovered.on_disk.runs.is_empty()
+    !recovered.damaged
+        && recovered.snapshot.index == Index::ZERO
+        && recovered.entries.is_empty()
+        && recovered.on_disk.runs.is_empty()
 }
 
 fn unusable(shard: ShardRef<'_>) -> Rejection {

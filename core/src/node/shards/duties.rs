@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use super::registry::ShardRegistry;
 use crate::configuration::{ConfigCommand, CopyStatus, ServerStatus, ShardRef};
-use crate::faults;
-use crate::faults::Fault;
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::node::context::{Context, View};
 use crate::node::sync::Copies;
@@ -82,8 +80,7 @@ impl ShardDuties {
             let online = online.is_some_and(|s| s.status == ServerStatus::Online);
             let local = cx.shards.all.get(&log)?;
             let caught_up = local.log().is_caught_up(now, *node);
-            let has_committed = local.log().has_all_committed(now, *node)
-                || faults::active(Fault::OnlineBeforeCaughtUp);
+            let has_committed = local.log().has_all_committed(now, *node);
             let (copy, committed) = ((log, *node), (local.log().term(), local.log().commit()));
             let report = copies.report_of(cx, cx.shards, log, *node);
             let downgrade =
@@ -91,7 +88,6 @@ impl ShardDuties {
             let rounds_max = cx.config.node_limits.catch_up_rounds_max;
             let finished = caught_up
                 && copies.rounds.has_finished(cx.now, copy, committed, report, rounds_max);
-            let finished = finished || faults::active(Fault::OnlineBeforeCaughtUp);
             copies.rounds.start(cx.now, copy, committed, *status);
             if let Some(downgrade) = downgrade {
                 wanted.push((*node, downgrade));

@@ -12,8 +12,6 @@ use crate::backup::Stamp;
 use crate::configuration::{
     Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
 };
-use crate::faults;
-use crate::faults::Fault;
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{context, view};
@@ -307,9 +305,6 @@ impl Node {
         }
         let origin = shard.shard.bootstrap.as_ref().and_then(|bootstrap| bootstrap.origin);
         match (self.shards.recovered.remove(&log), first) {
-            (_, Some(first)) if faults::active(Fault::ShardBootstrappedTwice) => {
-                self.init_shard_log(log, first);
-            }
             // The first writes of an interrupted import do not count as an initialized log.
             (recovered, Some(first))
                 if origin.is_some()

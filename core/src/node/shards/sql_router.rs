@@ -15,7 +15,6 @@ use super::{availability, stuck};
 use crate::budget::{Reservation, TINY_BYTES_MAX};
 use crate::configuration::{MAIN, ShardRef};
 use crate::engine::SqlLimits;
-use crate::faults::Fault;
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::context::{Context, View};
@@ -27,8 +26,8 @@ use crate::sql::{
 };
 use crate::time::Time;
 use crate::transfer::CopyState;
+use crate::wire;
 use crate::wire::{MESSAGE_BYTES_MAX, PACKET_BYTES_MAX, Packet};
-use crate::{faults, wire};
 
 /// The retry interval for a request that found no server to run it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -686,7 +685,7 @@ fn is_online(shard: ShardRef<'_>, node: NodeId) -> bool {
 }
 
 fn is_other_cluster(cx: &View, cluster: ClusterId) -> bool {
-    !serves_cluster(cx, cluster) && !faults::active(Fault::SessionOfAnotherCluster)
+    !serves_cluster(cx, cluster)
 }
 
 /// Whether this node serves `cluster`, which it may do before its membership is durable.

@@ -11,7 +11,6 @@ use bytes::Bytes;
 
 use super::cause::Cause;
 use super::condition::{Condition, Subject};
-use crate::faults::{self, Fault};
 use crate::ids::{LinkId, NodeId};
 use crate::node::context::{Context, View, context, view};
 use crate::node::peers::links::Link;
@@ -65,9 +64,6 @@ impl Monitor {
             *found == now || *code == NO_OWNER && now.since(*found) < delay
         });
         own.retain(|condition| condition.kind().is_shared && self.is_listed(cx, condition));
-        if faults::active(Fault::ConditionsNotShared) {
-            own.clear();
-        }
         keep_most_urgent(&mut own, CONDITIONS_BYTES_MAX);
         if own != self.shared {
             self.shared = own;

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::engine::ContentHash;
-use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};
 use crate::shard::{Ballot, HashUnavailable, Verdict};
 
@@ -66,10 +65,6 @@ pub(super) fn tally(ballots: &BTreeMap<NodeId, Ballot>) -> BTreeMap<NodeId, Verd
         groups.iter().filter(|group| group.lineages.len() * 2 > lineages.len()).collect();
     if leading.len() > 1 {
         leading.retain(|group| group.copies * 2 > voters);
-    }
-    if faults::active(Fault::AppliedCopyAlwaysWins) {
-        leading =
-            groups.iter().filter(|g| matches!(g.choice, Choice::Applied(_))).take(1).collect();
     }
     // An entry that the majority rejects is committed, so it can be neither skipped nor forced.
     let winner = leading.pop().filter(|group| matches!(group.choice, Choice::Applied(_)));
