@@ -8,8 +8,10 @@
 
 use std::time::Duration;
 
-use super::context::context;
+use super::context::{context, view};
+use super::lifecycle::{self, lifecycle_context};
 use super::persist::LogBatch;
+use super::shards::imports;
 use super::shards::sql_router::sql_context;
 use super::{Node, Output, State, StopReason};
 use crate::ids::LogId;
@@ -29,7 +31,7 @@ impl Node {
         if !self.stopped {
             self.run_shards();
             self.space.drive(context!(self), &self.persist);
-            self.run_imports();
+            imports::run_imports(context!(self));
             self.copies.dropped.retry_archiving(context!(self));
             self.run_copies();
             self.run_owner_tasks();
@@ -63,9 +65,9 @@ impl Node {
             && self.identity.incarnation_durable()
             && self.identity.known_cluster().is_some();
         let has_leader = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
-        let stays = self.merge.stop_deadline.is_none()
+        let stays = !self.lifecycle.has_dissolved()
             && !self.coordinator_inputs_changed()
-            && !self.was_expelled();
+            && !self.lifecycle.joining().was_expelled(view!(self));
         let idle = is_member && has_leader && self.reported.has_quorum() && stays;
         self.schedule.set_cluster_due(self.cluster_due(), idle);
     }
@@ -100,27 +102,27 @@ impl Node {
             self.detector.send_keepalives(context!(self));
             self.close_timed_out_links();
             self.duplicates.close_old(context!(self));
-            self.watch_split();
-            self.apply_join_options();
-            self.vouch_for_logs();
-            self.rejoin_if_damaged();
-            self.follow_dissolutions();
+            let actions = self.lifecycle.on_keepalive(lifecycle_context!(self));
+            self.carry_out(actions);
             self.watch_conditions();
         }
-        if self.schedule.is_due(self.discovery.next()) {
-            self.discovery.announce(context!(self));
+        if self.schedule.is_due(self.lifecycle.discovery().next()) {
+            self.lifecycle.announce(context!(self));
         }
         if self.schedule.dial_is_due() {
-            let missing = self.dialer.dial_missing(context!(self), &self.discovery);
+            let missing = self.dialer.dial_missing(context!(self), self.lifecycle.discovery());
             // A fully connected member can poll slowly, because any disconnect triggers a dial
             // immediately.
             let fully_connected = self.state == State::Member && !missing;
             self.schedule
                 .dial_at(now + self.config.timings.redial * if fully_connected { 10 } else { 1 });
         }
-        self.check_for_cluster();
-        self.maybe_bootstrap();
-        self.request_join();
+        let action = self.lifecycle.check_for_cluster(view!(self));
+        self.carry_out(action);
+        let action = self.lifecycle.maybe_bootstrap(context!(self), &self.dialer);
+        self.carry_out(action);
+        let action = self.lifecycle.request_join(lifecycle_context!(self));
+        self.carry_out(action);
     }
 
     /// Applies the configuration log and runs the tasks that depend on it.
@@ -130,16 +132,20 @@ impl Node {
             return;
         }
         self.track_leadership();
-        self.confirm_return();
+        self.carry_out(lifecycle::confirm_return(view!(self)));
         self.coordinate();
         self.drive_requests();
         // A single-server cluster commits what was just proposed as soon as it is durable.
-        self.drive_leave();
+        let action =
+            self.lifecycle.drive_leave(lifecycle_context!(self), &self.copies, self.sql.is_idle());
+        self.carry_out(action);
         if !self.stopped {
-            self.check_removal();
+            let action = self.lifecycle.check_removal(lifecycle_context!(self), &self.copies);
+            self.carry_out(action);
         }
         if !self.stopped {
-            self.stop_if_dissolved();
+            let action = self.lifecycle.stop_if_dissolved(lifecycle_context!(self));
+            self.carry_out(action);
         }
         if self.stopped {
             return;
@@ -199,25 +205,16 @@ impl Node {
     fn cluster_due(&self) -> Time {
         let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
         if self.identity.incarnation_durable() {
-            due = due.min(self.schedule.next_periodic()).min(self.discovery.next());
-            match self.state {
-                State::Discovering => {
-                    let decision =
-                        self.discovery.bootstrap_deadline(self.config.timings.bootstrap_wait);
-                    due = if decision > self.now { due.min(decision) } else { due };
-                }
-                State::Joining => due = due.min(self.joining.next()),
-                State::Leaving => due = due.min(self.leaving.deadline()),
-                _ => {}
-            }
+            due = due.min(self.schedule.next_periodic());
         }
-        let deadlines = [self.coordinator.next(), self.requests.next(), self.merge.stop_deadline];
+        let deadlines =
+            [self.coordinator.next(), self.requests.next(), self.lifecycle.next(view!(self))];
         deadlines.into_iter().flatten().fold(due, Time::min)
     }
 
     fn next_deadline(&self) -> Time {
         let deadlines = [
-            self.next_import(),
+            imports::next_import(view!(self), &self.shards),
             self.copies.dropped.next_archive_retry(),
             self.shards.next(),
             self.sql.next(),

@@ -4,6 +4,7 @@
 //! and emits outputs through a [`Context`]. Any other dependency is an explicit parameter.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::shards::index::ShardIndex;
 use super::shards::registry::ShardRegistry;
 use super::{Counters, Event, NodeConfig, Output, Reply, State};
 use crate::configuration::{Configuration, ShardRef};
-use crate::ids::{CommandId, ConfigVersion, LinkId, LogId, NodeId};
+use crate::ids::{CommandId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Raft;
 use crate::shard::CopyIdentity;
 use crate::time::Time;
@@ -91,6 +92,30 @@ impl<'a> View<'a> {
         matches!(self.state, State::Member | State::Returning) && self.cluster_config.is_some()
     }
 
+    /// Whether this node leads the configuration log and has applied everything committed in it.
+    pub(super) fn is_coordinator(&self) -> bool {
+        self.raft.is_some_and(|raft| {
+            raft.is_established_leader()
+                && !raft.is_transferring()
+                && raft.applied() == raft.commit()
+        }) && self.cluster_config.is_some()
+    }
+
+    pub(super) fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
+        let node = self.raft?.leader()?;
+        if node == self.id() {
+            return Some((node, self.config.addresses.node));
+        }
+        let advertised = self.links.address(node);
+        let listed = self.cluster_config.and_then(|c| c.servers.get(&node));
+        Some((node, advertised.or(listed.map(|s| s.addresses.node))?))
+    }
+
+    /// Whether an entry that this node proposed in the current term is still unapplied.
+    pub(super) fn is_entry_pending(&self, (index, term): (Index, Term)) -> bool {
+        self.raft.is_some_and(|r| r.term() == term && r.applied() < index)
+    }
+
     pub(super) fn is_seeking(&self) -> bool {
         matches!(self.state, State::Discovering | State::Joining | State::Returning)
     }
@@ -158,6 +183,10 @@ impl Context<'_> {
             return;
         };
         self.send_packet(link, &Packet::Copy { cluster, log, message });
+    }
+
+    pub(super) fn random_id(&mut self) -> u128 {
+        u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64())
     }
 
     /// A random duration between zero and `max`.

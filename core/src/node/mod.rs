@@ -2,8 +2,9 @@
 //!
 //! A component owns private state and never sees the `Node`: it borrows what it needs through
 //! `context`, and returns whatever another component must act on. The `impl Node` blocks connect
-//! the components, and hold the logic that spans the node's lifecycle (joining, leaving, merging).
+//! the components, and hold the logic that spans several of them, such as the link handshake.
 
+mod actions;
 mod advance;
 mod api;
 mod context;
@@ -29,6 +30,7 @@ use rand_core::{Rng as _, SeedableRng as _};
 
 use self::context::{context, view};
 use self::identity::LocalIdentity;
+use self::lifecycle::{Lifecycle, lifecycle_context};
 use self::persist::AfterPersist;
 use self::shards::owner_commands::{Assignment, Requester};
 use self::shards::sql_router::sql_context;
@@ -44,7 +46,7 @@ use crate::wire::{self, Packet, PeerInfo};
 
 pub use self::api::*;
 pub use self::control::config_log::decode_command;
-pub use self::lifecycle::conflict::MergeError;
+pub use self::lifecycle::MergeError;
 pub use self::peers::seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 pub use self::shards::stuck::{StuckCopy, StuckShard};
 pub use self::status::advice::RecoveryAdvice;
@@ -86,14 +88,9 @@ pub struct Node {
     sqlite_versions: peers::sqlite_versions::SqliteVersions,
     dialer: peers::dialer::Dialer,
     detector: peers::failure_detector::FailureDetector,
-    discovery: lifecycle::discovery::Discovery,
-    joining: lifecycle::join::JoinState,
-    leaving: lifecycle::leave::LeaveState,
-    vouchers: lifecycle::damage::Vouchers,
+    lifecycle: Lifecycle,
     coordinator: control::coordinator::CoordinatorState,
     requests: control::requests::Requests,
-    merge: lifecycle::merge::MergeState,
-    import: lifecycle::import::ImportSource,
     shards: shards::registry::ShardRegistry,
     duties: shards::duties::ShardDuties,
     sql: shards::sql_router::SqlRouter,
@@ -142,14 +139,9 @@ impl Node {
             sqlite_versions: peers::sqlite_versions::SqliteVersions::default(),
             dialer: peers::dialer::Dialer::default(),
             detector: peers::failure_detector::FailureDetector::default(),
-            discovery: lifecycle::discovery::Discovery::default(),
-            joining: lifecycle::join::JoinState::default(),
-            leaving: lifecycle::leave::LeaveState::default(),
-            vouchers: lifecycle::damage::Vouchers::default(),
+            lifecycle: Lifecycle::new(now, logs.keys().copied().collect()),
             coordinator: control::coordinator::CoordinatorState::default(),
             requests: control::requests::Requests::default(),
-            merge: lifecycle::merge::MergeState::new(now, logs.keys().copied().collect()),
-            import: lifecycle::import::ImportSource::default(),
             shards: shards::registry::ShardRegistry::default(),
             duties: shards::duties::ShardDuties::default(),
             sql: shards::sql_router::SqlRouter::default(),
@@ -297,7 +289,7 @@ impl Node {
         match input {
             Input::Timer => {}
             Input::Datagram { from, bytes } => {
-                if self.discovery.on_datagram(context!(self), &self.dialer, from, &bytes) {
+                if self.lifecycle.on_datagram(context!(self), &self.dialer, from, &bytes) {
                     self.schedule.dial_at(self.now);
                 }
             }
@@ -444,7 +436,9 @@ impl Node {
             Packet::ReclaimSpace { number } => self.space.on_request(peer, number),
             Packet::Conditions(conditions) => self.monitor.on_conditions(link, conditions),
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
-            Packet::Merge(message) => self.on_merge_message(link, peer, message),
+            Packet::Merge(message) => {
+                self.lifecycle.on_merge_message(lifecycle_context!(self), link, peer, message)
+            }
             Packet::RelayedConfig(config) => self.on_relayed_config(*config),
             Packet::Raft { cluster, log, message } => match &mut self.raft {
                 Some(raft) if Some(cluster) == own_cluster => match log {
@@ -525,10 +519,12 @@ impl Node {
         }
         self.schedule.dial_at(self.now);
         peers::admission::report_untrusted(context!(self), link);
-        self.merge.resolver.on_contact(self.now, info.cluster);
-        self.update_join_state(info);
+        let action = self.lifecycle.on_peer_info(view!(self), info);
+        self.carry_out(action);
         if !self.stopped {
-            self.follow_dissolution(peer);
+            let cx = lifecycle_context!(self);
+            let action = lifecycle::follow_dissolution(cx, peer);
+            self.carry_out(action);
             self.send_info(link);
             // Compare clocks before this node can come to own a shard.
             self.backups.read_clock(context!(self), link);
@@ -572,7 +568,7 @@ impl Node {
             match action {
                 AfterPersist::IncarnationDurable => {
                     self.identity.mark_incarnation_durable();
-                    self.discovery.begin(self.now);
+                    self.lifecycle.begin_discovery(self.now);
                     self.schedule.dial_at(self.now);
                     self.send_hellos();
                 }
@@ -607,7 +603,7 @@ impl Node {
         }
         self.shards.each_shard(self.now, |shard, now| shard.paused(now));
         if self.state == State::Discovering {
-            self.discovery.begin(now);
+            self.lifecycle.begin_discovery(now);
         }
     }
 
@@ -650,9 +646,5 @@ impl Node {
         self.set_state(State::Left);
         self.stopped = true;
         self.stopping = Some(reason);
-    }
-
-    fn random_id(&mut self) -> u128 {
-        u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64())
     }
 }

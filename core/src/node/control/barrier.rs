@@ -136,7 +136,7 @@ impl Node {
         match scope {
             BarrierScope::Configuration => true,
             BarrierScope::Membership => {
-                let settled = !self.is_coordinator()
+                let settled = !view!(self).is_coordinator()
                     || (self.raft.as_ref().is_some_and(membership_is_committed)
                         && self.planned_change().is_none());
                 settled && config.shards().all(|shard| self.roles_are_settled(shard))

@@ -2,10 +2,10 @@
 //! and reconciling the configuration log's membership with the cluster configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::config_log::dry_run;
 use super::requests::Requests;
 use crate::configuration::{
     AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
@@ -13,6 +13,7 @@ use crate::configuration::{
 };
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
 use crate::node::context::{View, view};
+use crate::node::lifecycle::lifecycle_context;
 use crate::node::peers::failure_detector::FailureDetector;
 use crate::node::{Event, Node, Output, State};
 use crate::raft::{MembershipChange, Raft};
@@ -129,25 +130,6 @@ impl CoordinatorState {
 }
 
 impl Node {
-    /// Whether this node leads the configuration log and has applied everything committed in it.
-    pub(crate) fn is_coordinator(&self) -> bool {
-        self.raft.as_ref().is_some_and(|raft| {
-            raft.is_established_leader()
-                && !raft.is_transferring()
-                && raft.applied() == raft.commit()
-        }) && self.cluster_config.is_some()
-    }
-
-    pub(crate) fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
-        let node = self.raft.as_ref()?.leader()?;
-        if node == self.id() {
-            return Some((node, self.config.addresses.node));
-        }
-        let advertised = self.links.address(node);
-        let listed = self.cluster_config.as_ref().and_then(|c| c.servers.get(&node));
-        Some((node, advertised.or(listed.map(|s| s.addresses.node))?))
-    }
-
     /// Reports a change of coordinator, and resets the state when this node gains or loses
     /// leadership.
     pub(crate) fn track_leadership(&mut self) {
@@ -181,7 +163,7 @@ impl Node {
     /// Whether the inputs of the coordinator's tasks changed since their last run, possibly as a
     /// result of that run.
     pub(crate) fn coordinator_inputs_changed(&self) -> bool {
-        self.is_coordinator()
+        view!(self).is_coordinator()
             && coordinator_inputs(view!(self)) != Some(self.coordinator.last_inputs)
     }
 
@@ -193,7 +175,7 @@ impl Node {
 
     /// Runs the coordinator's tasks. Cheap when none is due.
     pub(crate) fn coordinate(&mut self) {
-        if !self.is_coordinator() || !self.coordinator_is_due() {
+        if !view!(self).is_coordinator() || !self.coordinator_is_due() {
             return;
         }
         self.coordinator.next = self.now + self.config.timings.heartbeat;
@@ -208,7 +190,7 @@ impl Node {
             let Self { coordinator, detector, requests, .. } = self;
             if let Some(command) =
                 coordinator.reconcile_server(view!(self), detector, requests, (*node, server))
-                && self.dry_run(&command).is_ok()
+                && dry_run(view!(self), &command).is_ok()
                 && let Some((index, _)) = self.propose(&command)
             {
                 self.coordinator.proposed.insert(*node, index);
@@ -221,8 +203,7 @@ impl Node {
             let _ = raft.change(self.now, change);
         }
         self.release_leavers();
-        self.drive_merge();
-        self.drive_import_source();
+        self.lifecycle.coordinate(lifecycle_context!(self));
     }
 
     pub(crate) fn planned_change(&self) -> Option<MembershipChange> {

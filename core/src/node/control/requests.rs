@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::barrier::{Barriers, membership_is_committed};
-use super::config_log::encode_command;
+use super::config_log::{self, dry_run, encode_command};
 use super::coordinator::mark_away;
 use super::request_checks::{
     is_authorized, reject_below_expected, reject_last_copy, reject_name_in_use, reject_quorum_loss,
@@ -18,6 +18,7 @@ use crate::configuration::{
 };
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::node::context::{Context, View, context, view};
+use crate::node::lifecycle::{self, lifecycle_context};
 use crate::node::peers::admission;
 use crate::node::{Command, CommandError, Node, Output, Reply, State};
 use crate::shard::Upload;
@@ -101,6 +102,12 @@ impl Requests {
         next.into_iter().chain(awaiting_apply).min()
     }
 
+    /// A new id for a request to another node.
+    pub(crate) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
     /// Retries pending requests immediately, because the coordinator may have changed.
     pub(crate) fn retry(&mut self, now: Time) {
         self.next = Some(now);
@@ -134,11 +141,6 @@ impl Requests {
 }
 
 impl Node {
-    pub(crate) fn next_request_id(&mut self) -> u64 {
-        self.requests.last_id += 1;
-        self.requests.last_id
-    }
-
     pub(crate) fn on_command(&mut self, id: CommandId, command: Command) {
         if let Err(error) = self.start_command(id, command) {
             self.reply(id, Reply::Failed(error));
@@ -154,8 +156,11 @@ impl Node {
                 self.requests.barriers.start(view!(self), id, version, scope, timeout)
             }
             Command::Merge { into } => {
-                let version = self.request_merge(into)?;
-                self.reply(id, Reply::Done { version });
+                let action = self.lifecycle.accept_merge(view!(self), into, self.no_quorum())?;
+                self.carry_out(action);
+                let action = self.lifecycle.request_merge(lifecycle_context!(self), into)?;
+                self.carry_out([action]);
+                self.reply(id, Reply::Done { version: view!(self).config_version() });
             }
             // Like SQL requests, these do not need the configuration log.
             Command::Compare { database, shard, timeout } => {
@@ -166,7 +171,10 @@ impl Node {
                 self.start_owner_command(id, (database, shard), task, timeout)?;
             }
             _ if self.state == State::Leaving => return Err(CommandError::Stopping),
-            Command::Stop => self.leave(id),
+            Command::Stop => {
+                let actions = self.lifecycle.leave(view!(self), id);
+                self.carry_out(actions);
+            }
             _ if self.cluster_config.is_none() || self.state != State::Member => {
                 let no_quorum = self.no_quorum().filter(|_| self.state == State::Returning);
                 let not_member = CommandError::NotMember { state: self.state };
@@ -214,7 +222,7 @@ impl Node {
     }
 
     fn submit_request(&mut self, request: Request, purpose: Purpose) {
-        let id = self.next_request_id();
+        let id = self.requests.next_id();
         let timings = &self.config.timings;
         let wait = if purpose == Purpose::Leave { timings.leave } else { timings.retry * 10 };
         let deadline = self.now + wait;
@@ -276,17 +284,20 @@ impl Node {
     fn send_pending(&mut self, id: u64) {
         let Some(pending) = self.requests.pending.get(&id) else { return };
         let request = pending.request.clone();
-        if pending.purpose == Purpose::Leave && self.must_leave_last() {
+        if pending.purpose == Purpose::Leave
+            && lifecycle::must_leave_last(view!(self), &self.requests)
+        {
             return;
         }
-        if self.is_coordinator() {
+        if view!(self).is_coordinator() {
             self.requests.mark_sent(self.now, id, None);
             self.on_request(self.id(), Waiter::Local(id), request);
             return;
         }
         // A removed node hears from no leader, so it uses the coordinator that peers report.
         let reported = || {
-            let removed = |info: &&PeerInfo| self.joining.peer_reports_removal(view!(self), info);
+            let removed =
+                |info: &&PeerInfo| self.lifecycle.joining().peer_reports_removal(view!(self), info);
             self.links.infos().filter(removed).find_map(|info| Some(info.coordinator?.0))
         };
         let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(reported);
@@ -313,9 +324,6 @@ impl Node {
 
     /// Handles a closed link: retries the requests sent on it and drops the waiters behind it.
     pub(crate) fn requests_link_down(&mut self, link: LinkId) {
-        self.joining.link_down(self.now, link);
-        self.merge.link_down(link);
-        self.import.link_down(link);
         for pending in self.requests.pending.values_mut() {
             if pending.sent.is_some_and(|(via, _)| via == Some(link)) {
                 pending.mark_unresolved();
@@ -339,8 +347,8 @@ impl Node {
         request: Request,
     ) {
         let waiter = Waiter::Peer { link, id };
-        if !self.is_coordinator() {
-            let coordinator = self.known_coordinator();
+        if !view!(self).is_coordinator() {
+            let coordinator = view!(self).known_coordinator();
             return self.respond(waiter, Response::NotCoordinator { coordinator });
         }
         if !admission::admits(view!(self), link, &request) {
@@ -394,7 +402,13 @@ impl Node {
             Request::Change(command) => command,
             Request::ReserveImport { cluster, reservation }
             | Request::Yield { cluster, reservation } => {
-                self.check_import_request(from, cluster, &reservation, gives_way)?;
+                self.lifecycle.check_import_request(
+                    view!(self),
+                    from,
+                    cluster,
+                    &reservation,
+                    gives_way,
+                )?;
                 ConfigCommand::Reserve { cluster, reservation }
             }
             Request::CancelImport { cluster, .. }
@@ -408,7 +422,7 @@ impl Node {
                 ConfigCommand::Release { cluster, attempt }
             }
             Request::Dissolve { into, addresses } => {
-                self.check_dissolve_request(into)?;
+                self.lifecycle.check_dissolve_request(lifecycle_context!(self), into)?;
                 ConfigCommand::Dissolve { into, addresses }
             }
         };
@@ -423,7 +437,7 @@ impl Node {
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
         let waiter = pending_reply.to;
-        let (applied, after) = self.dry_run(command)?;
+        let (applied, after) = dry_run(view!(self), command)?;
         // Joins and reservations are retried faster than a slow disk commits them. The
         // configuration holds only committed state, so a repeat needs no new entry.
         let retried = matches!(command, ConfigCommand::Join { .. } | ConfigCommand::Reserve { .. });
@@ -458,8 +472,7 @@ impl Node {
     /// or retries.
     fn reject_join_during_merge(&self, command: &ConfigCommand) -> Option<Rejection> {
         let joins = matches!(command, ConfigCommand::Join { .. });
-        (joins && (self.import.is_joining_target() || self.merge.resolver.is_shrinking()))
-            .then_some(Rejection::MergeInProgress)
+        (joins && self.lifecycle.is_giving_way()).then_some(Rejection::MergeInProgress)
     }
 
     /// Appends a command to the configuration log if this node leads it.
@@ -468,11 +481,7 @@ impl Node {
     }
 
     fn propose_encoded(&mut self, command: Bytes) -> Option<(Index, Term)> {
-        let proposed = self.raft.as_mut()?.propose(command).ok();
-        if proposed.is_some() {
-            self.schedule.mark_dirty();
-        }
-        proposed
+        config_log::propose(self.raft.as_mut(), &mut self.schedule, command)
     }
 
     /// Proposes a command, unless it is a shard leader's and an identical one is still unapplied.
@@ -497,7 +506,7 @@ impl Node {
             _ => return self.propose_encoded(encoded),
         };
         let mut unapplied = std::mem::take(&mut self.requests.proposed);
-        unapplied.retain(|_, entry| self.is_entry_pending(*entry));
+        unapplied.retain(|_, entry| view!(self).is_entry_pending(*entry));
         let entry = match unapplied.get(&key) {
             Some(entry) => Some(*entry),
             None => self.propose_encoded(encoded),
@@ -537,7 +546,7 @@ impl Node {
     /// Responds to leave requests once the resulting membership changes are committed.
     pub(crate) fn release_leavers(&mut self) {
         if !self.requests.leaving.is_empty()
-            && self.is_coordinator()
+            && view!(self).is_coordinator()
             && self.raft.as_ref().is_some_and(membership_is_committed)
             && self.planned_change().is_none()
         {
@@ -566,12 +575,9 @@ impl Node {
     }
 
     pub(crate) fn on_response(&mut self, link: LinkId, from: NodeId, id: u64, response: Response) {
-        if self.on_join_response(from, id, &response)
-            || self.on_merge_response(id, &response)
-            || self.on_reservation_response(id, &response)
-        {
-            return;
-        }
+        // Request ids are unique, so at most one of the two knows this one.
+        let action = self.lifecycle.on_response(lifecycle_context!(self), from, id, &response);
+        self.carry_out(action);
         self.on_local_response(Some(link), id, response);
     }
 
@@ -603,7 +609,7 @@ impl Node {
                 other => self.reply(command, other),
             },
             Purpose::ShardLeaderTask => {}
-            Purpose::Leave => self.on_left(&reply),
+            Purpose::Leave => self.lifecycle.on_left(view!(self), &reply),
         }
     }
 }

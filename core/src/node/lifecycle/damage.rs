@@ -10,12 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::action::Action;
 use crate::ids::{Index, LinkId, LogId, Term};
 use crate::marks::sometimes;
-use crate::node::context::{View, view};
+use crate::node::context::View;
 use crate::node::control::barrier::membership_is_committed;
 use crate::node::shards::registry::ShardRegistry;
-use crate::node::{Node, State, StopReason};
+use crate::node::{State, StopReason};
 use crate::raft::Raft;
 use crate::wire::{PeerInfo, Voucher};
 
@@ -68,18 +69,18 @@ impl Evidence {
 /// This node's vouchers for its damaged peers. They are kept by link, so that none outlives the
 /// process that it was established for.
 #[derive(Default, Debug)]
-pub(crate) struct Vouchers {
+pub(super) struct Vouchers {
     by_link: BTreeMap<LinkId, Evidence>,
 }
 
 impl Vouchers {
     /// The voucher to send on `link`, which is empty unless the peer is damaged.
-    pub(crate) fn get(&self, link: LinkId) -> Voucher {
+    pub(super) fn get(&self, link: LinkId) -> Voucher {
         self.by_link.get(&link).map(|evidence| evidence.voucher.clone()).unwrap_or_default()
     }
 
     /// Brings the vouchers up to date, and returns the links to damaged peers.
-    fn update(&mut self, cx: &View, shards: &ShardRegistry) -> Vec<LinkId> {
+    pub(super) fn update(&mut self, cx: &View, shards: &ShardRegistry) -> Vec<LinkId> {
         let is_damaged = |info: &PeerInfo| info.damaged && is_in_cluster(cx, info);
         let links = cx.links.matching(|link| link.info.as_ref().is_some_and(is_damaged));
         self.by_link.retain(|link, _| links.contains(link));
@@ -96,7 +97,7 @@ fn is_in_cluster(cx: &View, info: &PeerInfo) -> bool {
 
 /// The shards that no connected peer vouches for. `None` if no coordinator vouches for the
 /// configuration log.
-pub(crate) fn unvouched_shards(cx: &View) -> Option<BTreeSet<LogId>> {
+fn unvouched_shards(cx: &View) -> Option<BTreeSet<LogId>> {
     let vouchers = || cx.links.infos().filter(|info| is_in_cluster(cx, info)).map(|i| &i.voucher);
     let mut lists = vouchers().filter_map(|voucher| voucher.required.as_ref()).peekable();
     lists.peek()?;
@@ -104,25 +105,17 @@ pub(crate) fn unvouched_shards(cx: &View) -> Option<BTreeSet<LogId>> {
     Some(lists.flatten().copied().filter(|log| !is_held(log)).collect())
 }
 
-impl Node {
-    /// Tells each damaged peer which logs can do without it.
-    pub(crate) fn vouch_for_logs(&mut self) {
-        for link in self.vouchers.update(view!(self), &self.shards) {
-            self.send_info(link);
-        }
+/// Stops a damaged node once every log is vouched for.
+pub(super) fn rejoin_if_damaged(cx: &View) -> Option<Action> {
+    if cx.raft.is_some_and(Raft::abstains)
+        && cx.state != State::Leaving
+        && unvouched_shards(cx).is_some_and(|shards| shards.is_empty())
+    {
+        sometimes!(DamagedNodeRejoins);
+        let peers = cx.links.peers();
+        let members = peers.iter().filter(|(_, (_, info))| is_in_cluster(cx, info));
+        let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).collect();
+        return Some(Action::Stop(StopReason::Rejoining { addresses }));
     }
-
-    /// Stops a damaged node once every log is vouched for.
-    pub(crate) fn rejoin_if_damaged(&mut self) {
-        if self.raft.as_ref().is_some_and(Raft::abstains)
-            && self.state != State::Leaving
-            && unvouched_shards(view!(self)).is_some_and(|shards| shards.is_empty())
-        {
-            sometimes!(DamagedNodeRejoins);
-            let peers = self.links.peers();
-            let members = peers.iter().filter(|(_, (_, info))| is_in_cluster(view!(self), info));
-            let addresses = members.filter_map(|(node, _)| self.links.address(*node)).collect();
-            self.stop(StopReason::Rejoining { addresses });
-        }
-    }
+    None
 }

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::action::Action;
 use crate::configuration::{ConfigCommand, Role};
-use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, LogId, NodeId};
-use crate::node::context::{Context, View, view};
+use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, NodeId};
+use crate::node::context::{Context, View};
 use crate::node::control::config_log::encode_command;
 use crate::node::peers::dialer::Dialer;
-use crate::node::persist::AfterPersist;
-use crate::node::{BootstrapBlocker, Node, Output, State};
+use crate::node::{BootstrapBlocker, Output, State};
 use crate::raft::Raft;
-use crate::storage::{RecoveredLog, StorageOp};
+use crate::storage::RecoveredLog;
 use crate::time::Time;
 use crate::wire;
 use crate::wire::Announce;
@@ -41,7 +41,7 @@ pub(crate) struct Discovery {
     next_announce: Time,
     last_answer: Option<Time>,
     /// The address in the last announcement that carried this node's own id.
-    pub(crate) duplicate_address: Option<SocketAddr>,
+    duplicate_address: Option<SocketAddr>,
     /// The first entries of a new cluster, until they are durable.
     bootstrap_log: Option<RecoveredLog>,
 }
@@ -57,7 +57,18 @@ impl Discovery {
         self.sightings.iter().filter(move |(_, s)| wanted(s)).map(|(id, s)| (*id, s.address))
     }
 
-    pub(crate) fn begin(&mut self, now: Time) {
+    pub(crate) fn duplicate_address(&self) -> Option<SocketAddr> {
+        self.duplicate_address
+    }
+
+    /// Takes the first entries of the new cluster, now that they are durable.
+    pub(super) fn finish_bootstrap(&mut self, now: Time) -> Option<RecoveredLog> {
+        let log = self.bootstrap_log.take()?;
+        self.announce_soon(now);
+        Some(log)
+    }
+
+    pub(super) fn begin(&mut self, now: Time) {
         self.since = now;
         self.deferred.clear();
         self.next_announce = now;
@@ -67,11 +78,11 @@ impl Discovery {
         self.next_announce
     }
 
-    pub(crate) fn bootstrap_deadline(&self, bootstrap_wait: Duration) -> Time {
+    pub(super) fn bootstrap_deadline(&self, bootstrap_wait: Duration) -> Time {
         self.since + bootstrap_wait
     }
 
-    pub(crate) fn announce_soon(&mut self, now: Time) {
+    pub(super) fn announce_soon(&mut self, now: Time) {
         self.next_announce = now;
     }
 
@@ -94,7 +105,7 @@ impl Discovery {
         (seen.address, seen.cluster, seen.last_seen) = (address, cluster, now);
     }
 
-    pub(crate) fn announce(&mut self, cx: &mut Context) {
+    pub(super) fn announce(&mut self, cx: &mut Context) {
         let seeking = cx.is_seeking();
         let timings = &cx.config.timings;
         let interval = if seeking { timings.announce_seeking } else { timings.announce_member };
@@ -104,7 +115,7 @@ impl Discovery {
     }
 
     /// Handles an announcement. Returns whether there is a new address to dial.
-    pub(crate) fn on_datagram(
+    pub(super) fn on_datagram(
         &mut self,
         cx: &mut Context,
         dialer: &Dialer,
@@ -204,50 +215,29 @@ impl Discovery {
         }
         !waits
     }
-}
 
-impl Node {
     /// Bootstraps a cluster if there is none to join and no peer with a smaller id is about to
     /// bootstrap one.
-    pub(crate) fn maybe_bootstrap(&mut self) {
-        if !self.discovery.should_bootstrap(view!(self), &self.dialer) {
-            return;
+    pub(super) fn maybe_bootstrap(&mut self, cx: &mut Context, dialer: &Dialer) -> Option<Action> {
+        if !self.should_bootstrap(cx, dialer) {
+            return None;
         }
-        let cluster = ClusterId(self.random_id());
-        let name = view!(self).name();
+        let cluster = ClusterId(cx.random_id());
         let command = ConfigCommand::Bootstrap {
             cluster,
-            secret: ClusterSecret(self.random_id()),
-            group: self.config.group.clone(),
-            node: self.id(),
-            name: name.clone(),
-            addresses: self.config.addresses,
-            incarnation: self.identity.incarnation(),
-            defaults: Box::new(self.config.defaults.clone()),
+            secret: ClusterSecret(cx.random_id()),
+            group: cx.config.group.clone(),
+            node: cx.id(),
+            name: cx.name(),
+            addresses: cx.config.addresses,
+            incarnation: cx.identity.incarnation(),
+            defaults: Box::new(cx.config.defaults.clone()),
         };
         let data = encode_command(&command);
-        let (state, entries) = Raft::bootstrap_log(self.id(), data, ConfigVersion(1));
-        self.set_state(State::Founding);
-        self.identity.enter_cluster(cluster, name);
-        let log = LogId::CONFIGURATION;
-        // Discard entries left by an earlier bootstrap that crashed.
-        self.persist.push(StorageOp::DropLog { log }, None);
-        self.persist.push(StorageOp::Append { log, entries: entries.clone() }, None);
-        self.persist.push(StorageOp::HardState { log, state }, None);
-        // Write the identity last, so that a directory with a cluster id always has the first
-        // entries.
-        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Bootstrapped));
-        let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
-        self.discovery.bootstrap_log = Some(recovered);
-    }
-
-    /// Completes the bootstrap once it is durable. From here on the cluster exists.
-    pub(crate) fn on_bootstrapped(&mut self) {
-        let Some(recovered) = self.discovery.bootstrap_log.take() else { return };
-        self.identity.mark_cluster_durable();
-        self.open_log(recovered);
-        self.set_state(State::Member);
-        self.discovery.announce_soon(self.now);
+        let (hard_state, entries) = Raft::bootstrap_log(cx.id(), data, ConfigVersion(1));
+        let log = RecoveredLog { hard_state, entries: entries.clone(), ..RecoveredLog::default() };
+        self.bootstrap_log = Some(log);
+        Some(Action::Bootstrap { cluster, hard_state, entries })
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The invariants of the protocol are described with the import commands in
 //! [`crate::configuration`]. This module decides when to request a reservation, when to seal and
-//! when to give up, and installs the imported files after the node has joined.
+//! when to give up. After the node has joined, `shards::imports` installs the files.
 //!
 //! A *sealed* shard executes nothing more, and its copy durably holds its entire log. The
 //! dissolution is proposed only after all shards are sealed, and they stay sealed unless it is
@@ -11,21 +11,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::conflict::MergePlan;
-use super::merge::RemoteCluster;
+use super::action::Action;
+use super::conflict::{Conflicts, MergePlan, Resolver};
+use super::context::LifecycleContext;
+use super::dissolution::is_sole_member;
+use super::remote::{RemoteCluster, remote_clusters, survives};
 use crate::configuration::{
-    Absorption, ConfigCommand, Configuration, ImportAttempt, ImportOrigin, ImportReservation,
-    ImportedDatabase, Rejection, ShardRef,
+    Absorption, ConfigCommand, Configuration, ImportAttempt, ImportReservation, ImportedDatabase,
+    Rejection, ShardRef,
 };
-use crate::ids::{ClusterId, DatabaseId, Generation, Index, LinkId, LogId, NodeId, Term};
-use crate::node::context::{context, view};
-use crate::node::control::barrier::membership_is_committed;
-use crate::node::persist::AfterPersist;
-use crate::node::{Event, Node, Output, State};
-use crate::raft::{Entry, Payload, Snapshot};
-use crate::shard::CopyIdentity;
-use crate::sql::Position;
-use crate::storage::{HardState, RecoveredLog, StorageOp};
+use crate::ids::{ClusterId, DatabaseId, Index, LinkId, LogId, NodeId, Term};
+use crate::node::context::{Context, View, context, view};
+use crate::node::control::config_log::unapplied_commands;
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::{Event, Output, State};
 use crate::time::Time;
 use crate::transfer::CopyCall;
 use crate::wire::{Packet, Request, Response};
@@ -37,7 +36,6 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 const RESERVATION_BACKOFF: Duration = Duration::from_secs(3);
 /// A target that is busy with other merges for this long counts as having rejected the import.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
-const IMPORT_BACKOFF: Duration = Duration::from_secs(3);
 
 /// How long a disk space check is awaited, and how long its result stays valid.
 const SPACE_CHECK_TTL: Duration = Duration::from_secs(30);
@@ -55,7 +53,7 @@ enum DiskSpaceCheck {
 
 /// The state of this single-server cluster's attempt to import its databases into another cluster.
 #[derive(Default, Debug)]
-pub(crate) struct ImportSource {
+pub(super) struct ImportSource {
     target: Option<ClusterId>,
     /// The reservation request in flight: its id, link and send time.
     in_flight: Option<(u64, LinkId, Time)>,
@@ -84,25 +82,30 @@ impl ImportSource {
         self.plan.as_ref().map(MergePlan::archived).unwrap_or_default()
     }
 
-    pub(crate) fn link_down(&mut self, link: LinkId) {
+    pub(super) fn link_down(&mut self, link: LinkId) {
         if self.in_flight.is_some_and(|(_, via, _)| via == link) {
             self.in_flight = None;
         }
     }
 
-    pub(crate) fn rejection_from(&self, cluster: ClusterId) -> Option<&Rejection> {
+    /// Whether `id` is the reservation request in flight.
+    pub(super) fn awaits(&self, id: u64) -> bool {
+        self.in_flight.is_some_and(|(request, ..)| request == id)
+    }
+
+    pub(super) fn rejection_from(&self, cluster: ClusterId) -> Option<&Rejection> {
         self.rejections.get(&cluster).map(|(reason, _)| reason)
     }
 
     /// The last rejection by each cluster. Almost always empty.
-    pub(crate) fn conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
+    pub(super) fn conflicts(&self) -> BTreeMap<ClusterId, Rejection> {
         self.rejections.iter().map(|(cluster, (reason, _))| (*cluster, reason.clone())).collect()
     }
 
     /// Whether this cluster intends to dissolve into a target that has not rejected it. It must
     /// admit no server meanwhile, because two clusters with several servers never merge
     /// automatically.
-    pub(crate) fn is_joining_target(&self) -> bool {
+    pub(super) fn is_joining_target(&self) -> bool {
         self.target.is_some_and(|to| !self.rejections.contains_key(&to))
     }
 
@@ -113,265 +116,218 @@ impl ImportSource {
         self.target == Some(cluster)
             && (self.is_joining_target() || self.in_flight.is_some() || self.reserved_at.is_some())
     }
-}
 
-/// A shard that this node must import from its former data directory.
-#[derive(Debug)]
-pub(crate) struct PendingImport {
-    first_entry: Entry,
-    origin: ImportOrigin,
-    /// When to start the file import; `None` while it is in flight.
-    due: Option<Time>,
-}
-
-impl PendingImport {
-    pub(crate) fn new(first_entry: Entry, origin: ImportOrigin, now: Time) -> Self {
-        Self { first_entry, origin, due: Some(now) }
-    }
-}
-
-const IMPORTED_GENERATION: Generation = Generation(1);
-
-impl Node {
     /// Advances the import into another cluster. Runs on the coordinator.
-    pub(crate) fn drive_import_source(&mut self) {
-        let Some(config) = self.cluster_config.clone() else { return };
-        if self.merge.stop_deadline.is_some() {
-            return;
-        }
-        if let Some(entry) = self.import.dissolve_entry {
-            if self.is_entry_pending(entry) {
+    pub(super) fn drive(&mut self, cx: &mut LifecycleContext, conflicts: &mut Conflicts) {
+        let Some(config) = cx.cluster_config.clone() else { return };
+        if let Some(entry) = self.dissolve_entry {
+            if view!(cx).is_entry_pending(entry) {
                 return;
             }
             // The dissolution was rejected because the configuration changed after it was proposed.
-            self.cancel_import();
+            self.cancel(cx);
         }
-        let others = self.remote_clusters();
-        let prepared = self.resolve_conflicts(&config, &others);
-        let plan = self.merge.resolver.plan().cloned();
+        let others = remote_clusters(view!(cx));
+        let prepared = conflicts.resolve(cx, &config, &others);
+        let plan = conflicts.resolver().plan().cloned();
         let target = match &plan {
             Some(plan) => others.get(&plan.into).copied().filter(|_| prepared),
-            None => self.import_target(&config, &others),
+            None => self.import_target(view!(cx), &config, &others),
         };
-        if target.map(|other| other.cluster) != self.import.target || plan != self.import.plan {
-            self.cancel_import();
-            if plan != self.import.plan {
-                self.import.plan = plan;
-                self.import.disk_space = DiskSpaceCheck::Unknown;
-                self.import.next_attempt = self.now;
+        if target.map(|other| other.cluster) != self.target || plan != self.plan {
+            self.cancel(cx);
+            if plan != self.plan {
+                self.plan = plan;
+                self.disk_space = DiskSpaceCheck::Unknown;
+                self.next_attempt = cx.now;
             }
-            self.import.target = target.map(|other| other.cluster);
+            self.target = target.map(|other| other.cluster);
         }
-        self.import.rejections.retain(|cluster, _| others.contains_key(cluster));
-        self.release_unused_reservations(&config, &others);
+        self.rejections.retain(|cluster, _| others.contains_key(cluster));
+        self.release_unused_reservations(cx, &config, &others);
         match target {
-            Some(other) if self.import.reserved_at.is_some() => {
-                self.seal_and_dissolve(other, &config)
+            Some(other) if self.reserved_at.is_some() => {
+                self.seal_and_dissolve(cx, conflicts.resolver_mut(), other, &config)
             }
-            Some(other) => self.request_reservation(other, &config),
+            Some(other) => self.request_reservation(cx, conflicts.resolver_mut(), other, &config),
             None => {
-                self.import.busy_since = None;
-                self.unseal();
+                self.busy_since = None;
+                unseal(cx);
             }
         }
-    }
-
-    /// Whether an entry that this node proposed in the current term is still unapplied.
-    pub(crate) fn is_entry_pending(&self, (index, term): (Index, Term)) -> bool {
-        self.raft.as_ref().is_some_and(|r| r.term() == term && r.applied() < index)
     }
 
     /// Chooses the cluster to import into. Prefers one that has not rejected the import, then the
     /// oldest rejection (its cause may be gone), then the current target, then the smallest id.
     fn import_target(
         &self,
+        cx: &View,
         config: &Configuration,
         others: &BTreeMap<ClusterId, RemoteCluster>,
     ) -> Option<RemoteCluster> {
-        if config.database_count_with_reserved() == 0 || self.state != State::Member {
+        if config.database_count_with_reserved() == 0 || cx.state != State::Member {
             return None;
         }
         let eligible = |other: &&RemoteCluster| {
             other.databases > 0
                 && other.coordinator.is_some()
-                && self.survives(other) == Some(false)
+                && survives(cx, other) == Some(false)
                 && !config.reservations.contains_key(&other.cluster)
         };
         let rank = |other: &&RemoteCluster| {
-            let refused_at = self.import.rejections.get(&other.cluster).map(|(_, at)| *at);
-            (refused_at, Some(other.cluster) != self.import.target)
+            let refused_at = self.rejections.get(&other.cluster).map(|(_, at)| *at);
+            (refused_at, Some(other.cluster) != self.target)
         };
         others.values().filter(eligible).min_by_key(rank).copied()
     }
 
-    /// Whether this node is the only member of every log and holds a copy of every shard.
-    pub(crate) fn is_sole_member(&self, config: &Configuration) -> bool {
-        let me = BTreeSet::from([self.id()]);
-        let alone = |raft: &crate::raft::Raft| {
-            membership_is_committed(raft) && raft.membership().members() == me
-        };
-        let mut logs = config.shards().map(|shard| self.shards.all.get(&shard.shard.log));
-        config.sole_server().is_some_and(|(id, _)| id == self.id())
-            && self.raft.as_ref().is_some_and(alone)
-            && logs.all(|local| local.is_some_and(|local| alone(local.log())))
-    }
-
-    /// Finds a shard that could never be sealed, because its local copy is unusable or its log is
-    /// corrupt.
-    fn first_unusable(&self, config: &Configuration) -> Option<Rejection> {
-        let is_usable = |log| {
-            let local = self.shards.all.get(&log);
-            local.is_some_and(|local| local.is_open() && local.blocked_reason().is_none())
-        };
-        config.shards().find(|shard| !is_usable(shard.shard.log)).map(unusable)
-    }
-
-    /// Why this cluster could not dissolve into `into` even with a reservation. Checking this first
-    /// avoids repeatedly sealing all shards in vain.
-    fn import_obstacle(&self, into: ClusterId, config: &Configuration) -> Option<Rejection> {
-        if !self.is_sole_member(config) {
-            return Some(Rejection::NotAlone);
-        }
-        if let Some((cluster, reserved)) = config.reservations.iter().next() {
-            let (server, cluster) = (reserved.name.clone(), *cluster);
-            return Some(Rejection::ImportPending { server, cluster });
-        }
-        let (addresses, databases) = (Vec::new(), config.databases_for_import());
-        let command = ConfigCommand::DissolveImporting { into, addresses, databases };
-        let refused = configuration::apply(&mut Some(config.clone()), &command).err();
-        refused.or_else(|| self.first_unusable(config))
-    }
-
-    fn request_reservation(&mut self, other: RemoteCluster, config: &Configuration) {
-        self.unseal();
-        let (now, retry) = (self.now, self.config.timings.retry);
-        let pending = self.import.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
-        if pending
-            || now < self.import.next_attempt
-            || self.merge.resolver.is_comparing(now, other.cluster)
-        {
+    fn request_reservation(
+        &mut self,
+        cx: &mut LifecycleContext,
+        resolver: &mut Resolver,
+        other: RemoteCluster,
+        config: &Configuration,
+    ) {
+        unseal(cx);
+        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let pending = self.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
+        if pending || now < self.next_attempt || resolver.is_comparing(now, other.cluster) {
             return;
         }
-        if let Some(import_obstacle) = self.import_obstacle(other.cluster, config) {
+        if let Some(import_obstacle) = import_obstacle(view!(cx), cx.shards, other.cluster, config)
+        {
             // `MergeInProgress` is transient: the blocking offer will be withdrawn.
             if import_obstacle != Rejection::MergeInProgress {
-                self.note_obstacle(other.cluster, import_obstacle);
+                self.note_obstacle(view!(cx), resolver, other.cluster, import_obstacle);
             }
-            self.import.next_attempt = now + retry;
+            self.next_attempt = now + retry;
             return;
         }
-        let config = &config.without(&self.import.archived());
-        match self.check_disk_space(config) {
+        let config = &config.without(&self.archived());
+        match self.check_disk_space(cx, config) {
             Some(true) => {}
             Some(false) => {
                 if let Some(shard) = config.shards().next() {
-                    self.note_obstacle(other.cluster, unusable(shard));
+                    self.note_obstacle(view!(cx), resolver, other.cluster, unusable(shard));
                 }
-                self.import.next_attempt = now + RESERVATION_BACKOFF;
+                self.next_attempt = now + RESERVATION_BACKOFF;
                 return;
             }
             None => {
-                self.import.next_attempt = now + retry / 4;
+                self.next_attempt = now + retry / 4;
                 return;
             }
         }
-        let Some(link) = other.coordinator.and_then(|c| self.link_or_dial(c)) else { return };
+        let Some(link) = other.coordinator.and_then(|c| cx.link_or_dial(c)) else { return };
         // Repeat the same request: on a slow disk, the response to it may still be in flight.
-        let source = &self.import;
-        let repeat = source.in_flight.filter(|_| config.matches_import(&source.databases));
+        let repeat = self.in_flight.filter(|_| config.matches_import(&self.databases));
         let (id, databases) = match repeat {
-            Some((id, ..)) => (id, self.import.databases.clone()),
+            Some((id, ..)) => (id, self.databases.clone()),
             None => {
                 let mut databases = config.databases_for_import();
                 for database in &mut databases {
-                    database.id = DatabaseId(self.random_id());
+                    database.id = DatabaseId(context!(cx).random_id());
                 }
-                (self.next_request_id(), databases)
+                (cx.requests.next_id(), databases)
             }
         };
-        let (importer, name, attempt) = (self.id(), view!(self).name(), self.attempt(id));
-        self.import.databases.clone_from(&databases);
+        let (importer, name, attempt) = (cx.id(), view!(cx).name(), attempt(view!(cx), id));
+        self.databases.clone_from(&databases);
         let reservation = Box::new(ImportReservation { importer, name, attempt, databases });
-        self.import.in_flight = Some((id, link, now));
-        self.import.next_attempt = now + retry;
-        let request = match self.import.plan {
+        self.in_flight = Some((id, link, now));
+        self.next_attempt = now + retry;
+        let request = match self.plan {
             Some(_) => Request::Yield { cluster: config.cluster, reservation },
             None => Request::ReserveImport { cluster: config.cluster, reservation },
         };
-        self.send_packet(link, &Packet::Request { id, request });
+        cx.send_packet(link, &Packet::Request { id, request });
     }
 
-    fn note_obstacle(&mut self, cluster: ClusterId, obstacle: Rejection) {
-        if self.import.plan.is_some() {
-            self.merge.resolver.fail(obstacle.clone().into());
+    fn note_obstacle(
+        &mut self,
+        cx: &View,
+        resolver: &mut Resolver,
+        cluster: ClusterId,
+        obstacle: Rejection,
+    ) {
+        if self.plan.is_some() {
+            resolver.fail(obstacle.clone().into());
         }
-        self.import.rejections.insert(cluster, (obstacle, self.now));
+        self.rejections.insert(cluster, (obstacle, cx.now));
     }
 
     /// Whether there is disk space for the import; `None` while the check is in flight. Dissolving
     /// without enough space would leave the databases unavailable until space is freed.
-    fn check_disk_space(&mut self, config: &Configuration) -> Option<bool> {
+    fn check_disk_space(
+        &mut self,
+        cx: &mut LifecycleContext,
+        config: &Configuration,
+    ) -> Option<bool> {
         if config.databases.is_empty() {
             return Some(true);
         }
-        let fresh = |at: Time| self.now.since(at) < SPACE_CHECK_TTL;
-        match self.import.disk_space {
+        let fresh = |at: Time| cx.now.since(at) < SPACE_CHECK_TTL;
+        match self.disk_space {
             DiskSpaceCheck::Sufficient(at) if fresh(at) => return Some(true),
             DiskSpaceCheck::Insufficient(at) if fresh(at) => return Some(false),
             DiskSpaceCheck::Pending(at) if fresh(at) => return None,
             _ => {}
         }
-        let live = |log: LogId| Some((log, self.shards.all.get(&log)?.generation()?));
+        let live = |log: LogId| Some((log, cx.shards.all.get(&log)?.generation()?));
         let copies: Vec<_> = config.shards().filter_map(|shard| live(shard.shard.log)).collect();
         let (log, _) = *copies.first()?;
-        self.import.disk_space = DiskSpaceCheck::Pending(self.now);
-        self.out.push_back(Output::Copy { log, call: CopyCall::CheckSpace { copies } });
+        self.disk_space = DiskSpaceCheck::Pending(cx.now);
+        cx.out.push_back(Output::Copy { log, call: CopyCall::CheckSpace { copies } });
         None
     }
 
-    pub(crate) fn on_disk_space_checked(&mut self, log: LogId, result: Result<(), engine::Fault>) {
+    pub(super) fn on_disk_space_checked(
+        &mut self,
+        cx: &mut Context,
+        log: LogId,
+        result: Result<(), engine::Fault>,
+    ) {
         let Err(fault) = result else {
-            self.import.disk_space = DiskSpaceCheck::Sufficient(self.now);
+            self.disk_space = DiskSpaceCheck::Sufficient(cx.now);
             return;
         };
-        self.import.disk_space = DiskSpaceCheck::Insufficient(self.now);
-        let ((database, shard), reason) = (self.shards.name_of(log), fault.to_string());
-        self.out.push_back(Output::Event(Event::ImportFailed { database, shard, reason }));
+        self.disk_space = DiskSpaceCheck::Insufficient(cx.now);
+        let ((database, shard), reason) = (cx.shards.name_of(log), fault.to_string());
+        cx.emit(Event::ImportFailed { database, shard, reason });
     }
 
-    /// Orders reservation requests. The term orders those of different coordinators.
-    fn attempt(&self, id: u64) -> ImportAttempt {
-        (self.raft.as_ref().map_or(0, |raft| raft.term().0), id)
-    }
-
-    /// Handles the response to a reservation request. Returns false if `id` is not that request.
-    pub(crate) fn on_reservation_response(&mut self, id: u64, response: &Response) -> bool {
-        if self.import.in_flight.take_if(|(req, ..)| *req == id).is_none() {
-            return false;
-        }
-        let (now, retry) = (self.now, self.config.timings.retry);
-        let Some(to) = self.import.target else { return true };
+    /// Handles the response to the reservation request in flight.
+    pub(super) fn on_response(
+        &mut self,
+        cx: &mut LifecycleContext,
+        resolver: &mut Resolver,
+        response: &Response,
+    ) -> Option<Action> {
+        assert!(self.in_flight.is_some(), "no reservation request is in flight");
+        self.in_flight = None;
+        let (now, retry) = (cx.now, cx.config.timings.retry);
+        let to = self.target?;
         match response {
             Response::Done { cluster, .. } if *cluster == to => {
-                self.import.rejections.remove(&to);
-                self.import.busy_since = None;
-                self.import.reserved_at = Some(now);
-                self.coordinator.schedule_now();
+                self.rejections.remove(&to);
+                self.busy_since = None;
+                self.reserved_at = Some(now);
+                return Some(Action::RunCoordinator);
             }
             Response::Done { .. } => {}
             Response::Refused(
                 rejection @ (Rejection::MergeInProgress | Rejection::StaleAttempt),
-            ) => self.on_transient_rejection(to, rejection),
+            ) => self.on_transient_rejection(cx, resolver, to, rejection),
             Response::Refused(rejection) => {
-                self.import.busy_since = None;
-                self.note_obstacle(to, rejection.clone());
-                self.import.next_attempt = now + RESERVATION_BACKOFF;
+                self.busy_since = None;
+                self.note_obstacle(view!(cx), resolver, to, rejection.clone());
+                self.next_attempt = now + RESERVATION_BACKOFF;
             }
             Response::NotCoordinator { .. } | Response::Unknown => {
-                self.import.next_attempt = now + retry / 4
+                self.next_attempt = now + retry / 4
             }
         }
-        true
+        None
     }
 
     /// Retries because the target is busy with another merge or has an outdated view of this cluster.
@@ -379,31 +335,46 @@ impl Node {
     /// A cluster that is joining another rejects all reservations, so three or more can wait for
     /// each other in a cycle. A lasting rejection therefore becomes an obstacle: this cluster reports
     /// the split, and grants reservations and admits servers again.
-    fn on_transient_rejection(&mut self, target: ClusterId, rejection: &Rejection) {
-        let (now, retry) = (self.now, self.config.timings.retry);
-        self.import.next_attempt = now + retry;
-        if now.since(*self.import.busy_since.get_or_insert(now)) >= BUSY_TIMEOUT {
-            self.note_obstacle(target, rejection.clone());
+    fn on_transient_rejection(
+        &mut self,
+        cx: &mut LifecycleContext,
+        resolver: &mut Resolver,
+        target: ClusterId,
+        rejection: &Rejection,
+    ) {
+        let (now, retry) = (cx.now, cx.config.timings.retry);
+        self.next_attempt = now + retry;
+        if now.since(*self.busy_since.get_or_insert(now)) >= BUSY_TIMEOUT {
+            self.note_obstacle(view!(cx), resolver, target, rejection.clone());
             // Without jitter, all clusters in a cycle could grant each other reservations at once.
-            let jitter = context!(self).random_duration(RESERVATION_BACKOFF);
-            self.import.next_attempt = now + retry + jitter;
+            let jitter = context!(cx).random_duration(RESERVATION_BACKOFF);
+            self.next_attempt = now + retry + jitter;
         }
     }
 
     /// With the reservation granted, seals all shards and proposes the dissolution once they are
     /// durable.
-    fn seal_and_dissolve(&mut self, other: RemoteCluster, config: &Configuration) {
-        let (now, since) = (self.now, self.import.reserved_at.unwrap_or(self.now));
-        let archived = self.import.archived();
-        let unchanged = config.without(&archived).matches_import(&self.import.databases);
-        if !unchanged || !self.is_sole_member(config) || now.since(since) > SEAL_TIMEOUT {
-            self.cancel_import();
-            self.import.next_attempt = now + RESERVATION_BACKOFF;
+    fn seal_and_dissolve(
+        &mut self,
+        cx: &mut LifecycleContext,
+        resolver: &mut Resolver,
+        other: RemoteCluster,
+        config: &Configuration,
+    ) {
+        let (now, since) = (cx.now, self.reserved_at.unwrap_or(cx.now));
+        let archived = self.archived();
+        let unchanged = config.without(&archived).matches_import(&self.databases);
+        if !unchanged
+            || !is_sole_member(view!(cx), cx.shards, config)
+            || now.since(since) > SEAL_TIMEOUT
+        {
+            self.cancel(cx);
+            self.next_attempt = now + RESERVATION_BACKOFF;
             return;
         }
         let mut sealed = true;
         for log in config.shards().map(|shard| shard.shard.log) {
-            if let Some(shard) = self.shards.touch(log) {
+            if let Some(shard) = cx.shards.touch(log) {
                 shard.seal(now, true);
                 sealed &= shard.is_sealed();
             }
@@ -411,193 +382,136 @@ impl Node {
         if !sealed {
             return;
         }
-        if self.import.plan.is_some() {
-            let next = self.next_request_id();
-            let seal_id = *self.import.seal_request_id.get_or_insert(next);
+        if self.plan.is_some() {
+            let next = cx.requests.next_id();
+            let seal_id = *self.seal_request_id.get_or_insert(next);
             // `DissolveArchiving` names databases, not shards. It would also archive a shard that an
             // earlier, unapplied command adds, although that shard is not sealed and has no file.
-            let may_change = self.unapplied_commands().next().is_some();
-            if may_change || !self.merge.resolver.is_confirmed(now, seal_id) {
+            let may_change = unapplied_commands(view!(cx)).next().is_some();
+            if may_change || !resolver.is_confirmed(now, seal_id) {
                 return;
             }
         }
-        let peers = self.links.peers();
+        let peers = cx.links.peers();
         let members = peers.iter().filter(|(_, (_, info))| info.cluster == Some(other.cluster));
-        let addresses =
-            members.filter_map(|(node, _)| self.links.address(*node)).take(16).collect();
-        let databases = self.import.databases.clone();
+        let addresses = members.filter_map(|(node, _)| cx.links.address(*node)).take(16).collect();
+        let databases = self.databases.clone();
         let (into, imports) = (other.cluster, !databases.is_empty());
-        let command = match self.import.plan {
+        let command = match self.plan {
             Some(_) => ConfigCommand::DissolveArchiving { into, addresses, databases, archived },
             None => ConfigCommand::DissolveImporting { into, addresses, databases },
         };
-        self.import.dissolve_entry = self.propose(&command);
-        if self.import.dissolve_entry.is_some() && imports {
-            self.out.push_back(Output::Event(Event::ImportStarted { into: other.cluster }));
+        self.dissolve_entry = cx.propose(&command);
+        if self.dissolve_entry.is_some() && imports {
+            cx.emit(Event::ImportStarted { into: other.cluster });
         }
     }
 
-    fn cancel_import(&mut self) {
-        self.unseal();
-        self.import.target = None;
-        self.import.in_flight = None;
-        self.import.reserved_at = None;
-        self.import.dissolve_entry = None;
-        self.import.seal_request_id = None;
-    }
-
-    fn unseal(&mut self) {
-        for log in self.shards.matching(|local| local.is_seal_requested()) {
-            if let Some(shard) = self.shards.touch(log) {
-                shard.seal(self.now, false);
-            }
-        }
-    }
-
-    /// Whether the configuration log contains an unapplied dissolution. After a restart, shards are
-    /// opened sealed until its outcome is known.
-    pub(crate) fn has_pending_dissolution(&self) -> bool {
-        use ConfigCommand::{DissolveArchiving, DissolveImporting};
-        let mut commands = self.unapplied_commands().flatten();
-        commands
-            .any(|command| matches!(command, DissolveImporting { .. } | DissolveArchiving { .. }))
-    }
-
-    /// Whether this node should wait for its own log, which may say that it must import its
-    /// databases. A sole voter soon elects itself and applies the whole log.
-    pub(crate) fn may_discover_own_import(&self) -> bool {
-        let Some(raft) = &self.raft else { return false };
-        let alone = raft.membership().voters() == BTreeSet::from([self.id()]);
-        alone && !raft.abstains() && !self.is_coordinator()
+    fn cancel(&mut self, cx: &mut LifecycleContext) {
+        unseal(cx);
+        self.target = None;
+        self.in_flight = None;
+        self.reserved_at = None;
+        self.dissolve_entry = None;
+        self.seal_request_id = None;
     }
 
     /// Asks every cluster other than the current target to release its reservation for this one.
     fn release_unused_reservations(
         &mut self,
+        cx: &mut LifecycleContext,
         config: &Configuration,
         others: &BTreeMap<ClusterId, RemoteCluster>,
     ) {
         if config.database_count_with_reserved() == 0 {
             return; // Without databases, the offer is a plain absorption.
         }
-        let (now, retry) = (self.now, self.config.timings.retry);
+        let (now, retry) = (cx.now, cx.config.timings.retry);
         for other in others.values().filter(|other| other.our_status == Some(Absorption::Offered)) {
-            let last = self.import.last_release.get(&other.cluster);
+            let last = self.last_release.get(&other.cluster);
             let throttled = last.is_some_and(|at| now.since(*at) < retry * 2);
-            if self.import.needs_reservation(other.cluster) || throttled {
+            if self.needs_reservation(other.cluster) || throttled {
                 continue;
             }
-            let Some(link) = other.coordinator.and_then(|c| self.link_or_dial(c)) else { continue };
-            self.import.last_release.insert(other.cluster, now);
-            let id = self.next_request_id();
+            let Some(link) = other.coordinator.and_then(|c| cx.link_or_dial(c)) else { continue };
+            self.last_release.insert(other.cluster, now);
+            let id = cx.requests.next_id();
             let request =
-                Request::CancelImport { cluster: config.cluster, attempt: self.attempt(id) };
-            self.send_packet(link, &Packet::Request { id, request });
+                Request::CancelImport { cluster: config.cluster, attempt: attempt(view!(cx), id) };
+            cx.send_packet(link, &Packet::Request { id, request });
         }
     }
 
     /// Decides whether to grant a reservation that `from` requests for its single-server cluster.
-    pub(crate) fn check_import_request(
+    pub(super) fn check_import_request(
         &self,
+        cx: &View,
+        resolver: &Resolver,
         from: NodeId,
         cluster: ClusterId,
         reservation: &ImportReservation,
         gives_way: bool,
     ) -> Result<(), Rejection> {
-        let others = self.remote_clusters();
-        let survives = others.get(&cluster).and_then(|other| self.survives(other));
+        let others = remote_clusters(cx);
+        let survives = others.get(&cluster).and_then(|other| survives(cx, other));
         let accepts = match gives_way {
             // Each wants to join the other: a plan wins over a plain import, then the larger id.
-            true if self.import.target == Some(cluster) => {
-                self.import.reserved_at.is_none()
-                    && (self.import.plan.is_none() || self.identity.cluster < Some(cluster))
+            true if self.target == Some(cluster) => {
+                self.reserved_at.is_none()
+                    && (self.plan.is_none() || cx.identity.cluster < Some(cluster))
             }
-            true => !self.import.is_joining_target(),
-            false => !self.import.is_joining_target() && survives == Some(true),
+            true => !self.is_joining_target(),
+            false => !self.is_joining_target() && survives == Some(true),
         };
-        if !accepts || self.merge.resolver.is_shrinking() || reservation.importer != from {
+        if !accepts || resolver.is_shrinking() || reservation.importer != from {
             return Err(Rejection::MergeInProgress);
         }
         Ok(())
     }
-
-    /// Why this cluster and `cluster` cannot merge, as reported by either side.
-    pub(crate) fn merge_conflict_with(&self, cluster: ClusterId) -> Option<Rejection> {
-        let members = || self.links.infos().filter(|info| info.cluster == Some(cluster));
-        let own = self.import.rejection_from(cluster).cloned();
-        own.or_else(|| members().find_map(|info| info.import_conflict.clone()))
-    }
-
-    /// Starts the file imports that are due.
-    ///
-    /// Imports wait until the cluster has confirmed this incarnation. A data directory restored
-    /// from a backup may not know that the import already happened and was followed by more writes.
-    /// The shard's own log would not detect that, because this node is its only initial voter.
-    pub(crate) fn run_imports(&mut self) {
-        if self.shards.importing.is_empty() || self.state != State::Member {
-            return;
-        }
-        let now = self.now;
-        let origin = self.cluster_config.as_ref().map(|config| config.origin);
-        let due = self.shards.importing.iter_mut().filter(|(_, i)| i.due.is_some_and(|d| d <= now));
-        for (log, import) in due {
-            import.due = None;
-            let at = Position { index: import.first_entry.index, term: import.first_entry.term };
-            let identity = origin.map(|origin| CopyIdentity::new(origin, *log).to_record());
-            let metadata = identity.into_iter().collect();
-            let (origin, generation) = (import.origin, IMPORTED_GENERATION);
-            let call = CopyCall::Import { origin, at, metadata, generation };
-            self.out.push_back(Output::Copy { log: *log, call });
-        }
-    }
-
-    pub(crate) fn next_import(&self) -> Option<Time> {
-        let due = self.shards.importing.values().filter_map(|import| import.due).min();
-        due.filter(|_| self.state == State::Member)
-    }
-
-    /// Handles the result of a file import. On success the copy is complete and durable.
-    pub(crate) fn on_imported(&mut self, log: LogId, result: Result<(), engine::Fault>) {
-        let (database, shard) = self.shards.name_of(log);
-        let Some(import) = self.shards.importing.get_mut(&log) else { return };
-        if let Err(fault) = result {
-            import.due = Some(self.now + IMPORT_BACKOFF);
-            let reason = fault.to_string();
-            self.out.push_back(Output::Event(Event::ImportFailed { database, shard, reason }));
-            return;
-        }
-        let Some(PendingImport { first_entry, .. }) = self.shards.importing.remove(&log) else {
-            return;
-        };
-        self.init_log_from_import(log, first_entry);
-        self.out.push_back(Output::Event(Event::ShardImported { database, shard }));
-    }
-
-    /// Initializes the log with a snapshot at its first entry, backed by the imported copy. The
-    /// snapshot is written last: a restart that finds only the hard state and the copy imports
-    /// again.
-    fn init_log_from_import(&mut self, log: LogId, first: Entry) {
-        let Payload::Membership(membership) = first.payload else { return };
-        let (index, term) = (first.index, first.term);
-        let snapshot = Snapshot { index, term, membership, data: bytes::Bytes::new() };
-        let hard_state = HardState { term, vote: None, commit: Index::ZERO };
-        self.persist.push(StorageOp::HardState { log, state: hard_state }, None);
-        let (generation, trust) = (IMPORTED_GENERATION, crate::CopyTrust::default());
-        self.persist.push(StorageOp::Copy { log, generation, trust }, None);
-        let op = StorageOp::Snapshot { log, snapshot: snapshot.clone(), reset: true };
-        self.persist.push(op, Some(AfterPersist::ShardLogInitialized(log)));
-        let copy = Some(IMPORTED_GENERATION);
-        let recovered = RecoveredLog { hard_state, snapshot, copy, ..RecoveredLog::default() };
-        self.shards.initializing.insert(log, recovered);
-    }
 }
 
-/// Whether storage holds nothing of a log except what an import writes before the snapshot.
-pub(crate) fn is_uninitialized(recovered: &RecoveredLog) -> bool {
-    !recovered.damaged
-        && recovered.snapshot.index == Index::ZERO
-        && recovered.entries.is_empty()
-        && recovered.on_disk.runs.is_empty()
+/// Finds a shard that could never be sealed, because its local copy is unusable or its log is
+/// corrupt.
+fn first_unusable(shards: &ShardRegistry, config: &Configuration) -> Option<Rejection> {
+    let is_usable = |log| {
+        let local = shards.all.get(&log);
+        local.is_some_and(|local| local.is_open() && local.blocked_reason().is_none())
+    };
+    config.shards().find(|shard| !is_usable(shard.shard.log)).map(unusable)
+}
+
+/// Why this cluster could not dissolve into `into` even with a reservation. Checking this first
+/// avoids repeatedly sealing all shards in vain.
+fn import_obstacle(
+    cx: &View,
+    shards: &ShardRegistry,
+    into: ClusterId,
+    config: &Configuration,
+) -> Option<Rejection> {
+    if !is_sole_member(cx, shards, config) {
+        return Some(Rejection::NotAlone);
+    }
+    if let Some((cluster, reserved)) = config.reservations.iter().next() {
+        let (server, cluster) = (reserved.name.clone(), *cluster);
+        return Some(Rejection::ImportPending { server, cluster });
+    }
+    let (addresses, databases) = (Vec::new(), config.databases_for_import());
+    let command = ConfigCommand::DissolveImporting { into, addresses, databases };
+    let refused = configuration::apply(&mut Some(config.clone()), &command).err();
+    refused.or_else(|| first_unusable(shards, config))
+}
+
+/// Orders reservation requests. The term orders those of different coordinators.
+fn attempt(cx: &View, id: u64) -> ImportAttempt {
+    (cx.raft.map_or(0, |raft| raft.term().0), id)
+}
+
+fn unseal(cx: &mut LifecycleContext) {
+    for log in cx.shards.matching(|local| local.is_seal_requested()) {
+        if let Some(shard) = cx.shards.touch(log) {
+            shard.seal(cx.now, false);
+        }
+    }
 }
 
 fn unusable(shard: ShardRef<'_>) -> Rejection {

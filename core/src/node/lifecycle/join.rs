@@ -2,16 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use crate::configuration::{ConfigCommand, OperatorChange, Rejection, Server};
+use super::action::Action;
+use super::context::LifecycleContext;
+use super::discovery::Discovery;
+use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Server};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
 use crate::node::context::{Context, View, context, view};
+use crate::node::control::config_log::dry_run;
 use crate::node::control::coordinator::join_command;
-use crate::node::persist::AfterPersist;
-use crate::node::{Event, Node, State};
-use crate::storage::{RecoveredLog, StorageOp};
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::{Event, State};
+use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{Packet, PeerInfo, Request, Response};
 
+/// The join request in flight, and what this node knows about its own membership.
 #[derive(Default, Debug)]
 pub(crate) struct JoinState {
     /// The join request in flight: its id, link and send time.
@@ -24,13 +29,13 @@ pub(crate) struct JoinState {
     next: Time,
     /// The number of consecutive `NotCoordinator` responses.
     leaderless_responses: u32,
-    pub refused: Option<Rejection>,
+    refused: Option<Rejection>,
     /// The configuration version that admitted this node. Its absence from older versions means
     /// nothing.
-    pub joined_version: ConfigVersion,
+    joined_version: ConfigVersion,
     /// The latest configuration version known to exclude this node. Its presence in older versions
     /// means nothing.
-    pub removed_version: ConfigVersion,
+    removed_version: ConfigVersion,
     /// The `joined` version of the membership for which the join options have taken effect.
     options_applied: Option<ConfigVersion>,
     /// When the join options may be requested again.
@@ -43,11 +48,30 @@ impl JoinState {
         self.leaderless_responses > 6
     }
 
-    pub(crate) fn next(&self) -> Time {
+    pub(super) fn next(&self) -> Time {
         self.next
     }
 
-    pub(crate) fn link_down(&mut self, now: Time, link: LinkId) {
+    /// The last rejection of a join request, until one is accepted.
+    pub(crate) fn refused(&self) -> Option<&Rejection> {
+        self.refused.as_ref()
+    }
+
+    /// Whether `id` is the join request in flight.
+    pub(super) fn awaits(&self, id: u64) -> bool {
+        self.in_flight.is_some_and(|(request, ..)| request == id)
+    }
+
+    /// Becomes a member once the applied configuration lists this node again.
+    pub(super) fn on_config_changed(&self, cx: &View, config: &Configuration) -> Option<Action> {
+        let admitted = config.servers.contains_key(&cx.id())
+            && cx.state == State::Joining
+            && config.version > self.removed_version
+            && cx.identity.cluster == Some(config.cluster);
+        admitted.then_some(Action::SetState(State::Member))
+    }
+
+    pub(super) fn link_down(&mut self, now: Time, link: LinkId) {
         if self.in_flight.is_some_and(|(_, via, _)| via == link) {
             self.in_flight = None;
             self.next = now;
@@ -115,177 +139,238 @@ impl JoinState {
             cx.emit(Event::JoinRefused(rejection.clone()));
         }
     }
-}
 
-impl Node {
     /// Requests the configured role and registration until they have taken effect. An operator's
     /// later changes are left alone.
-    pub(crate) fn apply_join_options(&mut self) {
-        let (node, options) = (self.id(), &self.config.join);
-        let Some(config) = self.cluster_config.as_ref().filter(|_| self.state == State::Member)
-        else {
-            return;
+    pub(super) fn apply_options(&mut self, cx: &View) -> Vec<Action> {
+        let (node, options) = (cx.id(), &cx.config.join);
+        let Some(config) = cx.cluster_config.filter(|_| cx.state == State::Member) else {
+            return Vec::new();
         };
         // An entry that lacks the current incarnation is out of date.
-        let is_current = |server: &&Server| server.incarnation == Some(self.identity.incarnation());
-        let Some(server) = config.servers.get(&node).filter(is_current) else { return };
-        if self.joining.options_applied == Some(server.joined) {
-            return;
+        let is_current = |server: &&Server| server.incarnation == Some(cx.identity.incarnation());
+        let Some(server) = config.servers.get(&node).filter(is_current) else { return Vec::new() };
+        if self.options_applied == Some(server.joined) {
+            return Vec::new();
         }
-        let is_new = self.joining.joined_version > ConfigVersion::ZERO
+        let is_new = self.joined_version > ConfigVersion::ZERO
             && !config.defaults.roles.contains_key(&server.name);
         let role = options.role.filter(|role| *role != server.role).map(OperatorChange::Role);
         let registration = options.registration.filter(|r| is_new && *r != server.registration);
         if role.is_none() && registration.is_none() {
-            self.joining.options_applied = Some(server.joined);
-        } else if self.now >= self.joining.options_retry {
-            self.joining.options_retry = self.now + self.config.timings.retry;
-            for change in role.into_iter().chain(registration.map(OperatorChange::Registration)) {
-                let command = ConfigCommand::Operator { node, name: None, change };
-                self.submit_shard_request(Request::Change(command));
-            }
+            self.options_applied = Some(server.joined);
+        } else if cx.now >= self.options_retry {
+            self.options_retry = cx.now + cx.config.timings.retry;
+            let changes = role.into_iter().chain(registration.map(OperatorChange::Registration));
+            let commands =
+                changes.map(|change| ConfigCommand::Operator { node, name: None, change });
+            return commands.map(Action::RequestChange).collect();
         }
+        Vec::new()
     }
 
-    pub(crate) fn update_join_state(&mut self, info: &PeerInfo) {
-        match self.state {
-            State::Joining if info.coordinator.is_some() && self.joining.in_flight.is_none() => {
-                self.joining.next = self.now;
+    pub(super) fn on_peer_info(&mut self, cx: &View, info: &PeerInfo) -> Option<Action> {
+        match cx.state {
+            State::Joining if info.coordinator.is_some() && self.in_flight.is_none() => {
+                self.next = cx.now;
             }
-            State::Returning | State::Member if info.cluster == self.identity.cluster => {
+            State::Returning | State::Member if info.cluster == cx.identity.cluster => {
                 // A node that an operator removed while it was running stops: see `check_removal`.
-                let by_operator = info.you_were_removed && self.state == State::Member;
-                if self.joining.peer_reports_removal(view!(self), info) && !by_operator {
-                    self.rejoin(info.version);
+                let by_operator = info.you_were_removed && cx.state == State::Member;
+                if self.peer_reports_removal(cx, info) && !by_operator {
+                    return Some(self.rejoin(cx.now, info.version));
                 }
             }
             _ => {}
         }
+        None
     }
 
     /// Starts joining if any peer reports a cluster. This is polled because, with two links to a
     /// peer, the one about to be closed may hide the `PeerInfo` received on the other.
-    pub(crate) fn check_for_cluster(&mut self) {
-        let joinable = |info: &PeerInfo| wants_to_join(view!(self), info.cluster) && !info.damaged;
-        if self.state == State::Discovering && self.links.infos().any(joinable) {
-            self.set_state(State::Joining);
-            self.joining.next = self.now;
+    pub(super) fn check_for_cluster(&mut self, cx: &View) -> Option<Action> {
+        let joinable = |info: &PeerInfo| wants_to_join(cx, info.cluster) && !info.damaged;
+        if cx.state == State::Discovering && cx.links.infos().any(joinable) {
+            self.next = cx.now;
+            return Some(Action::SetState(State::Joining));
         }
+        None
     }
 
     /// Requests to join again, because configuration `version` excludes this node.
-    pub(crate) fn rejoin(&mut self, version: ConfigVersion) {
-        self.joining.removed_version = self.joining.removed_version.max(version);
-        self.joining.next = self.now;
-        self.set_state(State::Joining);
-    }
-
-    /// Becomes a member again once the leader confirms it. Followers may not know yet that this
-    /// node was removed while it was down.
-    pub(crate) fn confirm_return(&mut self) {
-        if self.state != State::Returning {
-            return;
-        }
-        let leader = self.raft.as_ref().and_then(|raft| raft.leader());
-        let info = leader.and_then(|leader| self.links.info(leader));
-        if info.is_some_and(|i| i.you_are_member && i.cluster == self.identity.cluster) {
-            self.set_state(State::Member);
-        }
+    fn rejoin(&mut self, now: Time, version: ConfigVersion) -> Action {
+        self.removed_version = self.removed_version.max(version);
+        self.next = now;
+        Action::SetState(State::Joining)
     }
 
     /// Sends a join request to the coordinator, or to a member that can name it.
-    pub(crate) fn request_join(&mut self) {
-        let (now, retry) = (self.now, self.config.timings.retry);
-        if self.state != State::Joining || now < self.joining.next {
-            return;
+    pub(super) fn request_join(
+        &mut self,
+        cx: &mut LifecycleContext,
+        discovery: &mut Discovery,
+    ) -> Option<Action> {
+        let (now, retry) = (cx.now, cx.config.timings.retry);
+        if cx.state != State::Joining || now < self.next {
+            return None;
         }
-        self.joining.next = now + retry;
-        if self.is_coordinator() {
+        self.next = now + retry;
+        if view!(cx).is_coordinator() {
             // A voter that was removed from the configuration can still be elected coordinator.
-            let command = join_command(self.id(), &view!(self).hello());
-            match self.dry_run(&command) {
-                Ok(_) => _ = self.propose(&command),
-                Err(rejection) => self.joining.report_join_rejection(context!(self), &rejection),
+            let command = join_command(cx.id(), &view!(cx).hello());
+            match dry_run(view!(cx), &command) {
+                Ok(_) => _ = cx.propose(&command),
+                Err(rejection) => self.report_join_rejection(context!(cx), &rejection),
             }
-            return;
+            return None;
         }
-        if self.joining.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4) {
-            return;
+        if self.in_flight.is_some_and(|(_, _, at)| now.since(at) < retry * 4) {
+            return None;
         }
-        let Some((link, cluster)) = self.joining.join_target(view!(self)) else {
-            let joinable = |info: &PeerInfo| wants_to_join(view!(self), info.cluster);
-            if self.identity.cluster.is_none() && !self.links.infos().any(joinable) {
-                self.set_state(State::Discovering);
-                self.discovery.begin(now);
+        let Some((link, cluster)) = self.join_target(view!(cx)) else {
+            let joinable = |info: &PeerInfo| wants_to_join(view!(cx), info.cluster);
+            if cx.identity.cluster.is_none() && !cx.links.infos().any(joinable) {
+                discovery.begin(now);
+                return Some(Action::SetState(State::Discovering));
             }
-            return;
+            return None;
         };
-        let id = self.next_request_id();
+        let id = cx.requests.next_id();
         let request = Request::Join {
-            name: view!(self).name(),
-            addresses: self.config.addresses,
-            dissolved_from: self.identity.dissolved_from,
-            imports_from: self.identity.imports_from,
+            name: view!(cx).name(),
+            addresses: cx.config.addresses,
+            dissolved_from: cx.identity.dissolved_from,
+            imports_from: cx.identity.imports_from,
         };
-        self.joining.in_flight = Some((id, link, now));
-        self.joining.last_cluster = Some(cluster);
-        self.send_packet(link, &Packet::Request { id, request });
+        self.in_flight = Some((id, link, now));
+        self.last_cluster = Some(cluster);
+        cx.send_packet(link, &Packet::Request { id, request });
+        None
     }
 
-    /// Handles the response to a join request. Returns false if `id` is not that request.
-    pub(crate) fn on_join_response(&mut self, from: NodeId, id: u64, response: &Response) -> bool {
-        if self.joining.in_flight.is_none_or(|(req, _, _)| req != id) {
-            return false;
-        }
-        self.joining.in_flight = None;
-        let retry = self.config.timings.retry;
-        self.joining.next = self.now + retry;
-        let leaderless_responses = std::mem::take(&mut self.joining.leaderless_responses);
+    /// Handles the response to the join request in flight.
+    pub(super) fn on_response(
+        &mut self,
+        cx: &mut LifecycleContext,
+        from: NodeId,
+        response: &Response,
+    ) -> Option<Action> {
+        assert!(self.in_flight.is_some(), "no join request is in flight");
+        self.in_flight = None;
+        let retry = cx.config.timings.retry;
+        self.next = cx.now + retry;
+        let leaderless_responses = std::mem::take(&mut self.leaderless_responses);
         match response {
-            Response::Done { cluster, version } if self.state == State::Joining => {
-                self.on_join_accepted(*cluster, *version);
+            Response::Done { cluster, version } if cx.state == State::Joining => {
+                return self.on_accepted(view!(cx), *cluster, *version);
             }
             Response::Done { .. } => {}
             Response::NotCoordinator { coordinator } => {
                 // A new leader is ready within a few disk writes, so retry soon and then back off.
                 let backoff = retry / 10 * (1 << leaderless_responses.min(4));
-                self.joining.next = self.now + backoff.min(retry);
-                self.joining.leaderless_responses = leaderless_responses.saturating_add(1);
+                self.next = cx.now + backoff.min(retry);
+                self.leaderless_responses = leaderless_responses.saturating_add(1);
                 let hint = coordinator.filter(|(node, _)| *node != from);
-                if hint.and_then(|hint| self.link_or_dial(hint)).is_some() {
-                    self.joining.next = self.now;
+                if hint.and_then(|hint| cx.link_or_dial(hint)).is_some() {
+                    self.next = cx.now;
                 }
             }
             Response::Refused(rejection) => {
-                self.joining.record_join_rejection(view!(self));
-                self.joining.report_join_rejection(context!(self), rejection);
+                self.record_join_rejection(view!(cx));
+                self.report_join_rejection(context!(cx), rejection);
             }
-            Response::Unknown => self.joining.next = self.now,
+            Response::Unknown => self.next = cx.now,
         }
-        true
+        None
     }
 
-    fn on_join_accepted(&mut self, cluster: ClusterId, version: ConfigVersion) {
-        self.joining.refused = None;
-        self.joining.refused_by.clear();
-        self.joining.joined_version = version;
-        if self.identity.cluster == Some(cluster) {
-            self.set_state(State::Member);
-            return;
+    fn on_accepted(
+        &mut self,
+        cx: &View,
+        cluster: ClusterId,
+        version: ConfigVersion,
+    ) -> Option<Action> {
+        self.refused = None;
+        self.refused_by.clear();
+        self.joined_version = version;
+        match cx.identity.cluster {
+            None => Some(Action::Join(cluster)),
+            Some(own) if own == cluster => Some(Action::SetState(State::Member)),
+            Some(_) => None, // The node already belongs to a different cluster.
         }
-        if self.identity.cluster.is_some() {
-            return; // The node already belongs to a different cluster.
-        }
-        self.identity.enter_cluster(cluster, view!(self).name());
-        // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
-        // identity, they would let the node elect itself.
-        self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);
-        self.persist.push(self.identity.storage_op(), Some(AfterPersist::Joined));
-        // Open the log now, so that no message from the coordinator is missed. Outgoing messages
-        // wait until the identity is durable.
-        self.open_log(RecoveredLog::default());
-        self.set_state(State::Member);
     }
+
+    /// Requests to join again if the applied configuration excludes this node.
+    pub(super) fn rejoin_if_removed(&mut self, cx: &View) -> Option<Action> {
+        let (config, raft) = cx.cluster_config.zip(cx.raft)?;
+        let me = cx.identity.node;
+        let is_current = config.version >= self.joined_version;
+        let running = matches!(cx.state, State::Member | State::Returning);
+        if !running || !is_current || config.servers.contains_key(&me) {
+            return None;
+        }
+        if raft.is_leader() && (cx.state == State::Member || !cx.is_coordinator()) {
+            // A removed leader completes its own removal and then steps down. A node that was
+            // removed before this start, and leads because no other node can, rejoins.
+            return None;
+        }
+        Some(self.rejoin(cx.now, config.version))
+    }
+
+    /// Whether an operator removed this node while it was running, according to its own
+    /// configuration or to a peer that is at least as current. Replication may stop before the node
+    /// receives the removal.
+    pub(crate) fn was_expelled(&self, cx: &View) -> bool {
+        if cx.state != State::Member {
+            return false;
+        }
+        let me = cx.id();
+        // A node that was removed right after joining may have no configuration yet.
+        let expelled_here = cx.cluster_config.is_some_and(|config| {
+            config.version >= self.joined_version
+                && !config.servers.contains_key(&me)
+                && config.expelled.contains_key(&me)
+        });
+        let infos = cx.links.all.values().filter(|link| link.usable());
+        let mut infos = infos.filter_map(|link| link.info.as_ref());
+        expelled_here
+            || infos.any(|info| info.you_were_removed && self.peer_reports_removal(cx, info))
+    }
+
+    /// After an operator removed this node: the logs that still need its vote.
+    pub(crate) fn needed_by(&self, cx: &View, shards: &ShardRegistry) -> Vec<LogId> {
+        if !self.was_expelled(cx) {
+            return Vec::new();
+        }
+        let needs_vote = |log, raft: &Raft| {
+            raft.membership().is_voter(cx.id())
+                && !cx.is_dropped(log)
+                && !self.is_released_from(cx, log)
+        };
+        shards
+            .logs(cx.raft)
+            .filter(|(log, raft)| needs_vote(*log, raft))
+            .map(|(log, _)| log)
+            .collect()
+    }
+
+    pub(crate) fn is_released_from(&self, cx: &View, log: LogId) -> bool {
+        cx.links
+            .infos()
+            .any(|info| info.released.contains(&log) && self.peer_reports_removal(cx, info))
+    }
+}
+
+/// Becomes a member again once the leader confirms it. Followers may not know yet that this
+/// node was removed while it was down.
+pub(crate) fn confirm_return(cx: &View) -> Option<Action> {
+    if cx.state != State::Returning {
+        return None;
+    }
+    let leader = cx.raft.and_then(|raft| raft.leader());
+    let info = leader.and_then(|leader| cx.links.info(leader));
+    let confirmed = info.is_some_and(|i| i.you_are_member && i.cluster == cx.identity.cluster);
+    confirmed.then_some(Action::SetState(State::Member))
 }
 
 fn wants_to_join(cx: &View, cluster: Option<ClusterId>) -> bool {

@@ -3,17 +3,24 @@
 
 use std::sync::Arc;
 
+use super::action::Action;
+use super::context::LifecycleContext;
+use super::join::JoinState;
 use crate::configuration::{Configuration, Registration, Rejection, Server};
 use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
-use crate::node::context::view;
+use crate::node::context::{View, context, view};
 use crate::node::control::barrier::membership_is_committed;
+use crate::node::control::requests::Requests;
 use crate::node::peers::links::Link;
-use crate::node::{CommandError, Node, Reply, State, StopReason};
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::sync::Copies;
+use crate::node::{CommandError, Reply, State, StopReason};
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 
+/// The progress of a graceful shutdown.
 #[derive(Default, Debug)]
-pub(crate) struct LeaveState {
+pub(super) struct LeaveState {
     command: Option<CommandId>,
     deadline: Time,
     /// Open transactions may continue until this time.
@@ -39,217 +46,214 @@ enum VoteNeed {
 }
 
 impl LeaveState {
-    pub(crate) fn deadline(&self) -> Time {
+    pub(super) fn deadline(&self) -> Time {
         self.deadline
     }
 
     /// Whether the shutdown is waiting for open transactions.
-    pub(crate) fn is_draining(&self, now: Time) -> bool {
+    fn is_draining(&self, now: Time) -> bool {
         now < self.drain_until
     }
-}
 
-impl Node {
-    pub(crate) fn leave(&mut self, command: CommandId) {
-        self.leaving.command = Some(command);
-        let in_cluster = matches!(self.state, State::Member | State::Returning);
-        self.leaving.deadline = self.now + self.config.timings.leave;
-        self.leaving.drain_until = self.now + self.config.timings.drain();
-        self.set_state(State::Leaving);
-        self.on_peer_leaving();
-        let config = self.cluster_config.as_ref();
-        let alone =
-            config.is_none_or(|config| config.servers.keys().all(|node| *node == self.id()));
+    pub(super) fn begin(&mut self, cx: &View, command: CommandId) -> [Action; 2] {
+        self.command = Some(command);
+        let in_cluster = matches!(cx.state, State::Member | State::Returning);
+        self.deadline = cx.now + cx.config.timings.leave;
+        self.drain_until = cx.now + cx.config.timings.drain();
+        let config = cx.cluster_config;
+        let alone = config.is_none_or(|config| config.servers.keys().all(|node| *node == cx.id()));
         if !in_cluster || alone {
             // There is no coordinator to notify. Shards may still need this node's vote if it was
             // removed earlier.
-            self.leaving.outcome = Some(StopReason::Left);
+            self.outcome = Some(StopReason::Left);
         }
+        [Action::SetState(State::Leaving), Action::GiveUpShards]
     }
 
     /// Advances the shutdown. The node stops at the deadline at the latest.
-    pub(crate) fn drive_leave(&mut self) {
-        if self.state != State::Leaving {
-            return;
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut LifecycleContext,
+        joining: &JoinState,
+        copies: &Copies,
+        sql_is_idle: bool,
+    ) -> Option<Action> {
+        if cx.state != State::Leaving {
+            return None;
         }
-        if self.now >= self.leaving.deadline {
-            return self.finish_leaving(StopReason::LeftUnacknowledged);
+        if cx.now >= self.deadline {
+            return Some(self.finish(cx, StopReason::LeftUnacknowledged));
         }
-        if self.leaving.is_draining(self.now) {
-            if self.has_open_transactions() {
+        if self.is_draining(cx.now) {
+            // A response that is outstanding would be lost too.
+            if !sql_is_idle || has_open_transactions(cx.shards) {
                 // Shards without an open transaction need not wait.
-                self.hand_over_shards();
-                return;
+                self.hand_over_shards(cx, joining);
+                return None;
             }
-            self.leaving.drain_until = self.now;
+            self.drain_until = cx.now;
         }
-        if let Some(reason) = self.leaving.outcome.clone() {
+        if let Some(reason) = self.outcome.clone() {
             // A successor that is also shutting down may have handed a shard back.
-            if self.hand_over_shards() {
-                return;
+            if self.hand_over_shards(cx, joining) {
+                return None;
             }
             // Peers may have forwarded requests until they learned of the new owner.
-            if !self.sql.is_idle() && self.now + self.config.timings.drain() < self.leaving.deadline
-            {
-                return;
+            if !sql_is_idle && cx.now + cx.config.timings.drain() < self.deadline {
+                return None;
             }
-            match self.shard_vote_need() {
-                VoteNeed::NotNeeded => self.finish_leaving(reason),
-                VoteNeed::Needed => {}
-                VoteNeed::TimedOut => self.finish_leaving(StopReason::LeftUnacknowledged),
-            }
-            return;
+            return match self.shard_vote_need(cx, joining, copies) {
+                VoteNeed::NotNeeded => Some(self.finish(cx, reason)),
+                VoteNeed::Needed => None,
+                VoteNeed::TimedOut => Some(self.finish(cx, StopReason::LeftUnacknowledged)),
+            };
         }
-        let quorum_timed_out =
-            self.reported.quorum_lost_for(self.now) >= self.config.timings.election_max * 3;
+        let quorum_timed_out = cx.quorum_lost_for >= cx.config.timings.election_max * 3;
         if quorum_timed_out {
-            return self.finish_leaving(StopReason::LeftUnacknowledged);
+            return Some(self.finish(cx, StopReason::LeftUnacknowledged));
         }
-        if !self.leaving.requested && self.hand_over_shards() {
-            return;
+        if !self.requested && self.hand_over_shards(cx, joining) {
+            return None;
         }
-        let successor = self.successor();
-        let Some(raft) = &mut self.raft else {
-            return self.finish_leaving(StopReason::Left);
+        let successor = successor(cx);
+        let Some(raft) = cx.raft.as_mut() else {
+            return Some(self.finish(cx, StopReason::Left));
         };
         if let Some(successor) = successor.filter(|_| raft.is_leader()) {
             // The next leader processes this node's leave request.
             if !raft.is_transferring() {
-                let _ = raft.transfer(self.now, successor);
+                let _ = raft.transfer(cx.now, successor);
             }
-            return;
+            return None;
         }
-        if !self.leaving.requested {
-            self.leaving.requested = true;
-            self.submit_leave();
+        if !self.requested {
+            self.requested = true;
+            return Some(Action::RequestLeave);
         }
-    }
-
-    /// Whether a transaction that is open here, or a response, would be lost if this node stopped now.
-    fn has_open_transactions(&self) -> bool {
-        !self.sql.is_idle()
-            || self
-                .shards()
-                .any(|(_, shard)| shard.has_open_transaction() || shard.snapshot_count() > 0)
-    }
-
-    /// Whether this node is a dynamic coordinator while other voters are also shutting down. If it
-    /// removed itself first, it would leave the cluster to servers that are about to stop.
-    pub(crate) fn must_leave_last(&self) -> bool {
-        let (Some(raft), Some(config)) = (&self.raft, &self.cluster_config) else { return false };
-        let registered_as = config.servers.get(&self.id()).map(|server| server.registration);
-        let mut others = raft.membership().voters().into_iter().filter(|v| *v != self.id());
-        raft.is_leader()
-            && registered_as == Some(Registration::Dynamic)
-            && others.any(|v| self.peer_is_leaving(v) && raft.is_active(self.now, v))
-    }
-
-    /// The most up-to-date active voter that is not shutting down. Without one, the leader
-    /// processes its own leave request.
-    fn successor(&self) -> Option<NodeId> {
-        let raft = self.raft.as_ref()?;
-        raft.best_successor(self.now, |voter| !self.peer_is_leaving(voter))
+        None
     }
 
     /// Handles the coordinator's response to the leave request.
-    pub(crate) fn on_left(&mut self, reply: &Reply) {
+    pub(super) fn on_response(&mut self, cx: &View, reply: &Reply) {
         // The last master cannot be removed; the cluster stops with it.
-        let last_master = CommandError::Refused(Rejection::LastMaster { name: view!(self).name() });
+        let last_master = CommandError::Refused(Rejection::LastMaster { name: cx.name() });
         let reason = match reply {
             Reply::Done { version } => {
-                self.leaving.left_version = *version;
+                self.left_version = *version;
                 StopReason::Left
             }
             Reply::Failed(error) if *error == last_master => StopReason::Left,
             _ => StopReason::LeftUnacknowledged,
         };
-        self.leaving.outcome = Some(reason);
+        self.outcome = Some(reason);
     }
 
     /// After an operator removed this node: whether it can stop, because no log is waiting to
     /// exclude it.
-    pub(crate) fn is_released(&mut self) -> bool {
-        self.is_released_from(LogId::CONFIGURATION) && self.shard_vote_need() != VoteNeed::Needed
+    pub(super) fn is_released(
+        &mut self,
+        cx: &LifecycleContext,
+        joining: &JoinState,
+        copies: &Copies,
+    ) -> bool {
+        joining.is_released_from(view!(cx), LogId::CONFIGURATION)
+            && self.shard_vote_need(cx, joining, copies) != VoteNeed::Needed
     }
 
-    /// After an operator removed this node: the logs that still need its vote.
-    pub(crate) fn needed_by(&self) -> Vec<LogId> {
-        if !self.was_expelled() {
-            return Vec::new();
+    /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
+    /// outstanding.
+    pub(super) fn hand_over_shards(&self, cx: &mut LifecycleContext, joining: &JoinState) -> bool {
+        let mut pending = false;
+        for log in cx.shards.matching(|shard| shard.log().is_leader()) {
+            let Some(local) = cx.shards.all.get(&log) else { continue };
+            let Some(successor) = self.shard_successor(cx, joining, local.log()) else { continue };
+            pending = true;
+            let waits = self.is_draining(cx.now) && local.has_open_transaction();
+            if !waits
+                && !local.log().is_transferring()
+                && let Some(local) = cx.shards.touch(log)
+            {
+                local.transfer_ownership(cx.now, successor);
+            }
         }
-        let needs_vote = |log, raft: &Raft| {
-            raft.membership().is_voter(self.id())
-                && !view!(self).is_dropped(log)
-                && !self.is_released_from(log)
-        };
-        self.logs().filter(|(log, raft)| needs_vote(*log, raft)).map(|(log, _)| log).collect()
+        pending
     }
 
-    pub(crate) fn is_released_from(&self, log: LogId) -> bool {
-        self.links.infos().any(|info| {
-            info.released.contains(&log) && self.joining.peer_reports_removal(view!(self), info)
-        })
+    /// Chooses the next leader for a log before this node stops, preferring a server that is not
+    /// shutting down. A removed node picks only servers in the configuration, even one that is
+    /// shutting down, because another removed node would hand the log back.
+    fn shard_successor(
+        &self,
+        cx: &LifecycleContext,
+        joining: &JoinState,
+        raft: &Raft,
+    ) -> Option<NodeId> {
+        let removed = self.is_removed(view!(cx), joining);
+        let may_lead = |node: NodeId| !removed || view!(cx).is_server(node);
+        let stays = |node: NodeId| may_lead(node) && !cx.peer_is_leaving(node);
+        let shard_successor = raft.best_successor(cx.now, stays);
+        shard_successor.or_else(|| raft.best_successor(cx.now, may_lead).filter(|_| removed))
     }
 
     /// Whether any shard needs this node. The wait ends after the shutdown timeout if no such shard
     /// has another leader or is being transferred from here, because those shards lack other
     /// servers too.
-    fn shard_vote_need(&mut self) -> VoteNeed {
-        let me = self.id();
-        if !self.shards.initializing.is_empty() || self.awaits_relayed_config() {
-            self.leaving.leaderless_since = None;
+    fn shard_vote_need(
+        &mut self,
+        cx: &LifecycleContext,
+        joining: &JoinState,
+        copies: &Copies,
+    ) -> VoteNeed {
+        let me = cx.id();
+        if !cx.shards.initializing.is_empty() || self.awaits_relayed_config(view!(cx), joining) {
+            self.leaderless_since = None;
             return VoteNeed::Needed;
         }
-        let logs = self.shards().map(|(log, shard)| (log, shard.log()));
+        let logs = cx.shards.all.iter().map(|(log, shard)| (*log, shard.log()));
         let needing = logs.filter(|(log, raft)| {
-            !view!(self).is_dropped(*log)
-                && (self.is_vote_needed(*log, raft) || self.is_last_source(*log))
+            !view!(cx).is_dropped(*log)
+                && (self.is_vote_needed(cx, joining, *log, raft)
+                    || self.is_last_source(cx, joining, *log))
         });
         let progressing = |log, raft: &Raft| {
-            raft.leader().is_some_and(|leader| leader != me)
-                || self.copies.exports.is_donor_for(log)
+            raft.leader().is_some_and(|leader| leader != me) || copies.exports.is_donor_for(log)
         };
         let progressing: Vec<bool> = needing.map(|(log, raft)| progressing(log, raft)).collect();
         if progressing.is_empty() || progressing.contains(&true) {
-            self.leaving.leaderless_since = None;
+            self.leaderless_since = None;
             return if progressing.is_empty() { VoteNeed::NotNeeded } else { VoteNeed::Needed };
         }
-        let since = *self.leaving.leaderless_since.get_or_insert(self.now);
-        let in_time = self.now.since(since) < self.config.timings.leave;
+        let since = *self.leaderless_since.get_or_insert(cx.now);
+        let in_time = cx.now.since(since) < cx.config.timings.leave;
         if in_time { VoteNeed::Needed } else { VoteNeed::TimedOut }
     }
 
     /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
     /// due to receive it. This can hold even after the shard's log has excluded this node.
-    fn is_last_source(&self, log: LogId) -> bool {
-        let shard = self.latest_config().and_then(|config| config.shard_of(log));
+    fn is_last_source(&self, cx: &LifecycleContext, joining: &JoinState, log: LogId) -> bool {
+        let shard = view!(cx).latest_config().and_then(|config| config.shard_of(log));
         let (Some(shard), Some(local)) =
-            (shard.filter(|_| self.is_removed()), self.shards.all.get(&log))
+            (shard.filter(|_| self.is_removed(view!(cx), joining)), cx.shards.all.get(&log))
         else {
             return false;
         };
         let complete =
             local.is_open() && local.blocked_reason().is_none() && !local.awaits_full_sync();
         complete
-            && shard.holders().all(|node| node == self.id())
-            && shard.shard.copies.keys().any(|node| self.is_staying_peer(*node))
-    }
-
-    /// Whether `node` is a connected peer that is not shutting down.
-    fn is_staying_peer(&self, node: NodeId) -> bool {
-        node != self.id() && self.links.usable(node).is_some() && !self.peer_is_leaving(node)
+            && shard.holders().all(|node| node == cx.id())
+            && shard.shard.copies.keys().any(|node| is_staying_peer(cx, *node))
     }
 
     /// Whether this node is removed but has not received that configuration version yet. The
     /// version may name it as an initial voter of a new shard.
-    fn awaits_relayed_config(&self) -> bool {
+    fn awaits_relayed_config(&self, cx: &View, joining: &JoinState) -> bool {
         let can_relay = |link: &Link| {
             let cluster = link.info.as_ref().and_then(|info| info.cluster);
-            link.usable() && cluster == self.identity.cluster
+            link.usable() && cluster == cx.identity.cluster
         };
-        self.is_removed()
-            && view!(self).is_server(self.id())
-            && self.links.all.values().any(can_relay)
+        self.is_removed(cx, joining)
+            && cx.is_server(cx.id())
+            && cx.links.all.values().any(can_relay)
     }
 
     /// Whether a shard's log needs this node to keep running.
@@ -261,27 +265,33 @@ impl Node {
     /// A node that stays in the configuration keeps its vote. It stops once the remaining voters
     /// form a quorum, which may require moving the tie-breaker, and after any removed peer has been
     /// excluded.
-    fn is_vote_needed(&self, log: LogId, raft: &Raft) -> bool {
-        let (me, membership) = (self.id(), raft.membership());
-        let is_staying_peer = |node| self.is_staying_peer(node);
-        if raft.is_leader() && self.shard_successor(raft).is_some() {
+    fn is_vote_needed(
+        &self,
+        cx: &LifecycleContext,
+        joining: &JoinState,
+        log: LogId,
+        raft: &Raft,
+    ) -> bool {
+        let (me, membership) = (cx.id(), raft.membership());
+        let is_staying_peer = |node| is_staying_peer(cx, node);
+        if raft.is_leader() && self.shard_successor(cx, joining, raft).is_some() {
             return true; // Leadership transfer is still in progress.
         }
-        if self.is_removed() {
-            let is_other_server = |node: NodeId| node != me && view!(self).is_server(node);
+        if self.is_removed(view!(cx), joining) {
+            let is_other_server = |node: NodeId| node != me && view!(cx).is_server(node);
             // The servers on which the shard is now placed may not be members of the log yet.
-            let shard = self.latest_config().and_then(|config| config.shard_of(log));
+            let shard = view!(cx).latest_config().and_then(|config| config.shard_of(log));
             let placed = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
             let mut others = membership.members().into_iter().chain(placed);
             let has_successor = others.any(|node| is_staying_peer(node) || is_other_server(node));
-            return has_successor && raft.may_vote() && !self.is_released_from(log);
+            return has_successor && raft.may_vote() && !joining.is_released_from(view!(cx), log);
         }
         let committed = membership_is_committed(raft);
         let is_removed_peer =
-            |node: &NodeId| !view!(self).is_server(*node) && self.links.usable(*node).is_some();
-        let is_leaving = |node: &NodeId| is_removed_peer(node) && self.peer_is_leaving(*node);
+            |node: &NodeId| !view!(cx).is_server(*node) && cx.links.usable(*node).is_some();
+        let is_leaving = |node: &NodeId| is_removed_peer(node) && cx.peer_is_leaving(*node);
         if membership.voters().iter().any(is_removed_peer)
-            || self.links.peers().keys().any(is_leaving)
+            || cx.links.peers().keys().any(is_leaving)
         {
             return true;
         }
@@ -295,23 +305,51 @@ impl Node {
 
     /// Whether this node is no longer in the configuration, according to its own version, to peers'
     /// reports, or to the response to its leave request (after which it may receive neither).
-    pub(crate) fn is_removed(&self) -> bool {
-        let config = self.cluster_config.as_ref();
-        let entry = config.and_then(|config| Some((config, config.servers.get(&self.id())?)));
+    fn is_removed(&self, cx: &View, joining: &JoinState) -> bool {
+        let config = cx.cluster_config;
+        let entry = config.and_then(|config| Some((config, config.servers.get(&cx.id())?)));
         let removed_by_leave = |(config, entry): (&Arc<Configuration>, &Server)| {
-            entry.registration == Registration::Dynamic
-                && config.version < self.leaving.left_version
+            entry.registration == Registration::Dynamic && config.version < self.left_version
         };
-        let mut infos = self.links.all.values().filter_map(|link| link.info.as_ref());
+        let mut infos = cx.links.all.values().filter_map(|link| link.info.as_ref());
         entry.is_none_or(removed_by_leave)
-            || self.joining.is_known_removed(view!(self))
-            || infos.any(|info| self.joining.peer_reports_removal(view!(self), info))
+            || joining.is_known_removed(cx)
+            || infos.any(|info| joining.peer_reports_removal(cx, info))
     }
 
-    pub(crate) fn finish_leaving(&mut self, reason: StopReason) {
-        if let Some(id) = self.leaving.command.take() {
-            self.reply(id, Reply::Done { version: view!(self).config_version() });
+    pub(super) fn finish(&mut self, cx: &mut LifecycleContext, reason: StopReason) -> Action {
+        if let Some(id) = self.command.take() {
+            let version = view!(cx).config_version();
+            context!(cx).reply(id, Reply::Done { version });
         }
-        self.stop(reason);
+        Action::Stop(reason)
     }
+}
+
+/// Whether a transaction that is open here would be lost if this node stopped now.
+fn has_open_transactions(shards: &ShardRegistry) -> bool {
+    shards.all.values().any(|shard| shard.has_open_transaction() || shard.snapshot_count() > 0)
+}
+
+/// Whether this node is a dynamic coordinator while other voters are also shutting down. If it
+/// removed itself first, it would leave the cluster to servers that are about to stop.
+pub(in crate::node) fn must_leave_last(cx: &View, requests: &Requests) -> bool {
+    let (Some(raft), Some(config)) = (cx.raft, cx.cluster_config) else { return false };
+    let registered_as = config.servers.get(&cx.id()).map(|server| server.registration);
+    let mut others = raft.membership().voters().into_iter().filter(|v| *v != cx.id());
+    raft.is_leader()
+        && registered_as == Some(Registration::Dynamic)
+        && others.any(|v| requests.peer_is_leaving(cx, v) && raft.is_active(cx.now, v))
+}
+
+/// The most up-to-date active voter that is not shutting down. Without one, the leader
+/// processes its own leave request.
+fn successor(cx: &LifecycleContext) -> Option<NodeId> {
+    let raft = cx.raft.as_ref()?;
+    raft.best_successor(cx.now, |voter| !cx.peer_is_leaving(voter))
+}
+
+/// Whether `node` is a connected peer that is not shutting down.
+fn is_staying_peer(cx: &LifecycleContext, node: NodeId) -> bool {
+    node != cx.id() && cx.links.usable(node).is_some() && !cx.peer_is_leaving(node)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::ids::NodeId;
 use crate::node::context::{Context, View};
-use crate::node::lifecycle::discovery::Discovery;
+use crate::node::lifecycle::Discovery;
 use crate::node::{DialError, Event, NodeLimits, Output, State};
 use crate::time::Time;
 
@@ -291,7 +291,7 @@ fn dial_candidates(cx: &View, discovery: &Discovery) -> DialCandidates {
     if let Some(server) = listed {
         add(AddressSource::Member, server.addresses.node, None);
     }
-    if let Some(duplicate) = discovery.duplicate_address {
+    if let Some(duplicate) = discovery.duplicate_address() {
         add(AddressSource::Announcement, duplicate, None);
     }
     // Coordinators named by peers, which this node may not know otherwise.

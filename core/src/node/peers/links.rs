@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use super::dialer::AddressSource;
 use super::rollback_check;
 use crate::configuration::Addresses;
 use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
@@ -193,6 +192,7 @@ impl Node {
         let Some(closed) = self.links.all.remove(&link) else { return };
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
+        self.lifecycle.link_down(self.now, link);
         self.requests_link_down(link);
         self.verifications.link_down(context!(self), link);
         self.sql.link_down(sql_context!(self), link);
@@ -238,7 +238,7 @@ impl Node {
         self.config.addresses = addresses;
         self.schedule.dial_at(self.now);
         self.send_hellos();
-        self.discovery.announce_soon(self.now);
+        self.lifecycle.announce_soon(self.now);
         self.coordinator.schedule_now();
     }
 
@@ -418,15 +418,6 @@ impl Node {
         for link in self.links.matching(|link| now.since(link.last_heard) > limit) {
             self.close(link);
         }
-    }
-
-    /// The usable link to `node`. Without one, dials `addr` unless it is backing off.
-    pub(crate) fn link_or_dial(&mut self, (node, addr): (NodeId, SocketAddr)) -> Option<LinkId> {
-        let link = self.links.usable(node);
-        if link.is_none() {
-            self.dialer.dial_if_needed(context!(self), AddressSource::Member, addr, Some(node));
-        }
-        link
     }
 }
 

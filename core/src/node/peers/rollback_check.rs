@@ -26,8 +26,10 @@ impl Node {
 
     pub(crate) fn send_acknowledged_positions(&mut self, link: LinkId, peer: NodeId) {
         let Some(cluster) = self.identity.known_cluster() else { return };
-        let positions =
-            self.logs().filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
+        let positions = self
+            .shards
+            .logs(self.raft.as_ref())
+            .filter_map(|(log, raft)| Some((log, raft.ack_watermark(peer)?)));
         let positions: Vec<(LogId, AckWatermark)> = positions.collect();
         for logs in positions.chunks(self.config.node_limits.packet_logs_max) {
             self.send_packet(link, &Packet::AckWatermarks { cluster, logs: logs.to_vec() });

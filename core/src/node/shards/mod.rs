@@ -6,6 +6,7 @@ pub(crate) mod cleanup;
 pub(crate) mod duties;
 mod early_messages;
 mod idle;
+pub(crate) mod imports;
 pub(crate) mod index;
 pub(crate) mod owner_commands;
 mod owner_tasks;

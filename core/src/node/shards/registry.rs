@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::early_messages::EarlyMessages;
 use super::idle::IdleShards;
+use super::imports::{PendingImport, is_uninitialized};
 use super::sql_router::sql_context;
 use crate::backup::Stamp;
 use crate::configuration::{
@@ -15,7 +16,7 @@ use crate::configuration::{
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{context, view};
-use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
+use crate::node::lifecycle::has_pending_dissolution;
 use crate::node::peers::links::push_packet;
 use crate::node::persist::{AfterPersist, LogBatch};
 use crate::node::sync::restore;
@@ -123,6 +124,15 @@ impl ShardRegistry {
         self.all.get(&log).map(AsRef::as_ref)
     }
 
+    /// All local Raft logs: the `configuration` log first, then those of the shards.
+    pub(crate) fn logs<'a>(
+        &'a self,
+        configuration: Option<&'a Raft>,
+    ) -> impl Iterator<Item = (LogId, &'a Raft)> {
+        let configuration = configuration.map(|raft| (LogId::CONFIGURATION, raft));
+        configuration.into_iter().chain(self.all.iter().map(|(log, shard)| (*log, shard.log())))
+    }
+
     fn tick_due(&mut self, now: Time) {
         while let Some((at, log)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, log));
@@ -194,12 +204,6 @@ impl Node {
     /// The local shard copies, by log.
     pub fn shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
         self.shards.all.iter().map(|(log, shard)| (*log, &**shard))
-    }
-
-    /// All local Raft logs: the configuration log first, then those of the shards.
-    pub(crate) fn logs(&self) -> impl Iterator<Item = (LogId, &Raft)> {
-        let configuration = self.raft.iter().map(|raft| (LogId::CONFIGURATION, raft));
-        configuration.chain(self.shards().map(|(log, shard)| (log, shard.log())))
     }
 
     /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
@@ -447,7 +451,7 @@ impl Node {
         let copy = recovered.copy_record();
         let raft = self.new_raft(log, recovered);
         let mut shard = Shard::new(raft, (copy, view!(self).copy_identity(log)), limits, self.now);
-        if self.has_pending_dissolution() {
+        if has_pending_dissolution(view!(self)) {
             shard.seal(self.now, true);
         }
         self.shards.all.insert(log, Box::new(shard));
@@ -499,36 +503,6 @@ impl Node {
         let caught_up = |node: NodeId| raft.is_caught_up(now, node);
         let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
         plan_shard(shard, raft.membership(), &health)
-    }
-
-    /// Chooses the next leader for a log before this node stops, preferring a server that is not
-    /// shutting down. A removed node picks only servers in the configuration, even one that is
-    /// shutting down, because another removed node would hand the log back.
-    pub(crate) fn shard_successor(&self, raft: &Raft) -> Option<NodeId> {
-        let removed = self.is_removed();
-        let may_lead = |node: NodeId| !removed || view!(self).is_server(node);
-        let stays = |node: NodeId| may_lead(node) && !self.peer_is_leaving(node);
-        let shard_successor = raft.best_successor(self.now, stays);
-        shard_successor.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| removed))
-    }
-
-    /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
-    /// outstanding.
-    pub(crate) fn hand_over_shards(&mut self) -> bool {
-        let mut pending = false;
-        for log in self.shards.matching(|shard| shard.log().is_leader()) {
-            let Some(local) = self.shards.all.get(&log) else { continue };
-            let Some(successor) = self.shard_successor(local.log()) else { continue };
-            pending = true;
-            let waits = self.leaving.is_draining(self.now) && local.has_open_transaction();
-            if !waits
-                && !local.log().is_transferring()
-                && let Some(local) = self.shards.touch(log)
-            {
-                local.transfer_ownership(self.now, successor);
-            }
-        }
-        pending
     }
 
     /// Emits the messages, engine calls and replies of the affected shards.

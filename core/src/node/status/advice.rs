@@ -8,7 +8,7 @@ use crate::configuration::Absorption;
 use crate::ids::NodeId;
 use crate::node::State;
 use crate::node::context::View;
-use crate::node::lifecycle::join::JoinState;
+use crate::node::lifecycle::JoinState;
 use core::fmt;
 
 /// How to restore service if the missing voters cannot return.

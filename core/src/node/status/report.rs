@@ -9,7 +9,7 @@ use crate::configuration::Rejection;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::node::context::view;
 use crate::node::control::barrier::membership_is_committed;
-use crate::node::lifecycle::discovery;
+use crate::node::lifecycle::bootstrap_blocker;
 use crate::node::{Counters, Event, NoQuorum, Node, Output, State, Status};
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
@@ -59,10 +59,10 @@ impl Node {
             cluster: self.identity.known_cluster(),
             state: self.state,
             version: view!(self).config_version(),
-            coordinator: self.known_coordinator(),
+            coordinator: view!(self).known_coordinator(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
             membership: self.raft.as_ref().and_then(committed_membership_index),
-            conflicts: self.import.conflicts(),
+            conflicts: self.lifecycle.import_conflicts(),
         };
         let previous = self.reported.info_inputs.replace(inputs);
         previous != self.reported.info_inputs
@@ -79,7 +79,11 @@ impl Node {
         let excludes_peer = |raft: &Raft| {
             committed_membership_index(raft).is_some() && !raft.membership().contains(peer)
         };
-        self.logs().filter(|(_, raft)| excludes_peer(raft)).map(|(log, _)| log).collect()
+        self.shards
+            .logs(self.raft.as_ref())
+            .filter(|(_, raft)| excludes_peer(raft))
+            .map(|(log, _)| log)
+            .collect()
     }
 
     /// Tells removed servers which logs no longer need them.
@@ -100,15 +104,16 @@ impl Node {
             version: config.map(|c| c.version).unwrap_or_default(),
             servers: config.map_or(0, |c| count(c.servers.len())),
             databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
-            coordinator: self.known_coordinator(),
+            coordinator: view!(self).known_coordinator(),
             you_are_member: config.is_some_and(|c| c.servers.contains_key(&peer)),
             you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
             released: self.logs_excluding(peer, peer_info),
             leaving: self.state == State::Leaving,
             your_cluster: absorption.copied(),
             damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
-            import_conflict: other.and_then(|cluster| self.import.rejection_from(cluster).cloned()),
-            voucher: self.vouchers.get(link),
+            import_conflict: other
+                .and_then(|cluster| self.lifecycle.import_conflict_with(cluster).cloned()),
+            voucher: self.lifecycle.voucher(link),
         }
     }
 
@@ -141,7 +146,9 @@ impl Node {
         {
             return None;
         }
-        if self.was_expelled() && self.is_released_from(LogId::CONFIGURATION) {
+        if self.lifecycle.joining().was_expelled(view!(self))
+            && self.lifecycle.joining().is_released_from(view!(self), LogId::CONFIGURATION)
+        {
             return None; // The cluster continues without this node, which no longer hears from the leader.
         }
         let me = self.id();
@@ -159,7 +166,8 @@ impl Node {
         let enough = |tie: NodeId| {
             Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
         };
-        let advice = advice::recovery_advice(view!(self), &self.joining, &missing).map(Box::new);
+        let advice =
+            advice::recovery_advice(view!(self), self.lifecycle.joining(), &missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {
@@ -203,16 +211,16 @@ impl Node {
             joint: raft.is_some_and(|r| r.membership().is_joint()),
             conditions: self.conditions(),
             no_quorum: self.no_quorum(),
-            needed_by: self.needed_by(),
+            needed_by: self.lifecycle.joining().needed_by(view!(self), &self.shards),
             heard_ms: self.detector.all().iter().map(|(node, at)| (*node, age_ms(at))).collect(),
             unreachable: self.detector.unreachable_servers(view!(self)),
             refused: self.dialer.refused(now),
             seed_sources: self.config.seed_sources.clone(),
-            bootstrap_blocker: discovery::bootstrap_blocker(view!(self), &self.dialer),
-            join_refused: self.joining.refused.clone(),
-            join_advice: advice::join_advice(view!(self), &self.joining),
-            split_with: self.merge.split_with.keys().copied().collect(),
-            clashes: (self.merge.split_with.iter())
+            bootstrap_blocker: bootstrap_blocker(view!(self), &self.dialer),
+            join_refused: self.lifecycle.joining().refused().cloned(),
+            join_advice: advice::join_advice(view!(self), self.lifecycle.joining()),
+            split_with: self.lifecycle.splits().keys().copied().collect(),
+            clashes: (self.lifecycle.splits().iter())
                 .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))
                 .collect(),
             expect: self.expected_servers(),

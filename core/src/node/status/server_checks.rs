@@ -10,7 +10,7 @@ use crate::backup::WrongClock;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{LogId, NodeId};
 use crate::node::context::view;
-use crate::node::lifecycle::discovery;
+use crate::node::lifecycle::bootstrap_blocker;
 use crate::node::{BootstrapBlocker, Node, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
@@ -74,8 +74,8 @@ impl Node {
 
     fn check_membership(&self, own: &mut Vec<Cause>) {
         if self.state != State::Member {
-            let advice = advice::join_advice(view!(self), &self.joining);
-            let refusal = self.joining.refused.clone().filter(|_| advice.is_none());
+            let advice = advice::join_advice(view!(self), self.lifecycle.joining());
+            let refusal = self.lifecycle.joining().refused().cloned().filter(|_| advice.is_none());
             own.extend(advice.map(|advice| Cause::JoinWithoutQuorum { advice }));
             own.push(match refusal {
                 Some(reason) => Cause::JoinRefused { reason },
@@ -83,13 +83,19 @@ impl Node {
             });
             return;
         }
-        if self.was_expelled() {
+        if self.lifecycle.joining().was_expelled(view!(self)) {
             let name = |log: LogId| match view!(self).listed_shard(log) {
                 Some(shard) => ShardName::from(shard).to_string(),
                 None => "the configuration".to_owned(),
             };
             own.push(Cause::Removed {
-                needed_by: self.needed_by().into_iter().map(name).collect(),
+                needed_by: self
+                    .lifecycle
+                    .joining()
+                    .needed_by(view!(self), &self.shards)
+                    .into_iter()
+                    .map(name)
+                    .collect(),
             });
             return;
         }
@@ -116,11 +122,11 @@ impl Node {
         self.config.join.auto_archive
             && config.never_had_other_members()
             && !config.databases.is_empty()
-            && self.merge.resolver.may_merge_at_startup(self.now, has_join_target)
+            && self.lifecycle.may_merge_at_startup(self.now, has_join_target)
     }
 
     fn check_discovery(&self, own: &mut Vec<Cause>) {
-        let blocker = discovery::bootstrap_blocker(view!(self), &self.dialer);
+        let blocker = bootstrap_blocker(view!(self), &self.dialer);
         let failing = self.config.seed_sources.iter().filter_map(|source| match &source.state {
             SeedSourceState::Ok { .. } => None,
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
@@ -145,7 +151,7 @@ impl Node {
         if let Some(details) = self.no_quorum() {
             add(Cause::NoQuorum { details });
         }
-        for (other, obstacle) in &self.merge.split_with {
+        for (other, obstacle) in self.lifecycle.splits() {
             let (other, obstacle) = (*other, obstacle.clone());
             add(Cause::Split { other, obstacle, seen_by: self.server_name() });
         }

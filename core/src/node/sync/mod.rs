@@ -20,6 +20,7 @@ use self::reports::Reports;
 use self::scrubs::Scrubs;
 use super::context::{Context, View, context, view};
 use super::shards::cleanup::DroppedLogs;
+use super::shards::imports;
 use super::shards::registry::ShardRegistry;
 use super::{Node, SyncMethod};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
@@ -216,10 +217,15 @@ impl Node {
                 self.restores.staging_answer(context!(self), log, answer);
             }
             CopyResult::RowsChecked { link, result } => {
-                self.on_rows_checked(link, log, result.unwrap_or(Content::Unknown))
+                let content = result.unwrap_or(Content::Unknown);
+                self.lifecycle.on_rows_checked(context!(self), link, log, content)
             }
-            CopyResult::SpaceChecked { result } => self.on_disk_space_checked(log, result),
-            CopyResult::Imported { result } => self.on_imported(log, result),
+            CopyResult::SpaceChecked { result } => {
+                self.lifecycle.on_disk_space_checked(context!(self), log, result)
+            }
+            CopyResult::Imported { result } => {
+                imports::on_imported(context!(self), &mut self.persist, log, result)
+            }
             CopyResult::CleanedUp { live, result } => self.on_files_cleaned_up(log, live, result),
             CopyResult::Staged { stage, result } => {
                 let failed = result.err().map(|fault| fault.to_string());

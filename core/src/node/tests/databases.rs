@@ -1,6 +1,7 @@
 //! Databases on complete nodes: creation, routing, replication, failover and recovery.
 
 use super::*;
+use crate::node::context::view;
 use crate::sql::Reply;
 
 fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value>> {
@@ -338,7 +339,7 @@ fn read_executing_at_its_deadline_is_allowed_to_finish() {
 #[test]
 fn database_dropped_during_log_initialization_leaves_no_log() {
     let mut world = cluster(3, &Defaults::default());
-    let slow = (0..3).find(|at| !world.node(*at).is_coordinator()).unwrap();
+    let slow = (0..3).find(|at| !view!(world.node(*at)).is_coordinator()).unwrap();
     world[slow].sync_latency = SECOND;
     let has_db = |w: &World| w.config(slow).databases.contains_key("demo");
     world.command(slow, Command::Change(create_demo(DatabaseRules::default())));

@@ -22,19 +22,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-use super::merge::RemoteCluster;
+use super::action::Action;
+use super::context::LifecycleContext;
+use super::dissolution::{follow_into, is_sole_member};
+use super::remote::{RemoteCluster, remote_clusters};
 use crate::configuration;
 use crate::configuration::{
     Absorption, ConfigCommand, Configuration, CopyStatus, Rejection, RemoveReason, ServerStatus,
 };
-use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
-use crate::node::context::view;
+use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId};
+use crate::node::context::{Context, View, view};
 use crate::node::peers::admission;
-use crate::node::{ArchivedShard, CommandError, Node, Output, State};
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::{CommandError, NoQuorum, Output, State};
+use crate::time::Time;
 use crate::transfer::CopyCall;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode, Packet};
 
-pub(crate) use self::inspection::Inspections;
+use self::inspection::Inspections;
 pub(crate) use self::resolver::{MergePlan, Resolver};
 
 /// Why a merge that an operator requested did not happen. No database was archived.
@@ -67,80 +72,106 @@ fn has_ended(record: Option<Absorption>) -> bool {
     matches!(record, Some(Absorption::Done | Absorption::Abandoned))
 }
 
-impl Node {
-    /// Handles [`crate::node::Command::Merge`]. Once a request is accepted, renewals fail only if
-    /// the merge was cancelled, so an error always means that nothing will be archived.
-    pub(crate) fn request_merge(&mut self, into: ClusterId) -> Result<ConfigVersion, CommandError> {
-        if self.merge.resolver.requested(self.now) != Some(into) {
-            self.accept_merge(into)?;
-        }
-        self.merge.resolver.request(self.now, into)?;
-        self.coordinator.schedule_now();
-        if let Some((leader, _)) = self.known_coordinator() {
-            self.send_merge(leader, MergeMessage::RequestLeadership);
-        }
-        Ok(view!(self).config_version())
+/// This node's part in resolving conflicts, on either side of a merge.
+#[derive(Debug)]
+pub(super) struct Conflicts {
+    resolver: Resolver,
+    inspections: Inspections,
+}
+
+impl Conflicts {
+    pub(super) fn new(now: Time, logs_at_start: BTreeSet<LogId>) -> Self {
+        Self { resolver: Resolver::new(now, logs_at_start), inspections: Inspections::default() }
     }
 
-    fn accept_merge(&mut self, into: ClusterId) -> Result<(), CommandError> {
-        let not_member = CommandError::NotMember { state: self.state };
-        let config = self.cluster_config.clone().filter(|_| self.state != State::Leaving);
+    pub(super) fn resolver(&self) -> &Resolver {
+        &self.resolver
+    }
+
+    pub(super) fn resolver_mut(&mut self) -> &mut Resolver {
+        &mut self.resolver
+    }
+
+    /// Checks a [`crate::node::Command::Merge`]. Once a request is accepted, renewals fail only if
+    /// the merge was cancelled, so an error always means that nothing will be archived.
+    pub(super) fn accept_merge(
+        &self,
+        cx: &View,
+        into: ClusterId,
+        no_quorum: Option<NoQuorum>,
+    ) -> Result<Option<Action>, CommandError> {
+        if self.resolver.requested(cx.now) == Some(into) {
+            return Ok(None);
+        }
+        let not_member = CommandError::NotMember { state: cx.state };
+        let config = cx.cluster_config.cloned().filter(|_| cx.state != State::Leaving);
         let config = config.ok_or(not_member.clone())?;
-        let other = self.remote_clusters().remove(&into).ok_or(MergeError::Unreachable)?;
+        let other = remote_clusters(cx).remove(&into).ok_or(MergeError::Unreachable)?;
         let (_, address) = other.coordinator.ok_or(MergeError::Unreachable)?;
-        let no_quorum = self.no_quorum().filter(|quorum| !quorum.missing.is_empty());
+        let no_quorum = no_quorum.filter(|quorum| !quorum.missing.is_empty());
         let abandoned = no_quorum.is_some() && other.our_status == Some(Absorption::Abandoned);
         if abandoned {
             // The cluster was recovered without this node and can commit nothing. Its log may be
             // ahead of its copies, so the whole data directory is kept instead of single files.
-            self.follow_into(config.cluster, into, Some(address), false);
-            return Ok(());
+            return Ok(Some(follow_into(config.cluster, into, Some(address), false)));
         }
         if let Some(no_quorum) = no_quorum {
             return Err(CommandError::NoQuorum(no_quorum));
         }
-        if self.state != State::Member {
+        if cx.state != State::Member {
             return Err(not_member);
         }
         if other.databases == 0 {
             return Err(MergeError::EmptyTarget.into());
         }
-        if !self.raft.as_ref().is_some_and(|raft| raft.membership().is_voter(self.id())) {
+        if !cx.raft.is_some_and(|raft| raft.membership().is_voter(cx.id())) {
             return Err(MergeError::NotVoter.into());
         }
-
-        Ok(())
+        Ok(None)
     }
 
-    /// Returns whether the message was sent.
-    fn send_merge(&mut self, peer: NodeId, message: MergeMessage) -> bool {
-        let link = self.links.usable(peer);
-        if let Some(link) = link {
-            self.send_packet(link, &Packet::Merge(message));
+    /// Starts or renews a request that [`Conflicts::accept_merge`] has accepted.
+    pub(super) fn request_merge(
+        &mut self,
+        cx: &mut LifecycleContext,
+        into: ClusterId,
+    ) -> Result<Action, MergeError> {
+        self.resolver.request(cx.now, into)?;
+        if let Some((leader, _)) = view!(cx).known_coordinator() {
+            send_merge(cx, leader, MergeMessage::RequestLeadership);
         }
-        link.is_some()
+        Ok(Action::RunCoordinator)
     }
 
-    pub(crate) fn on_merge_message(&mut self, link: LinkId, from: NodeId, message: MergeMessage) {
+    pub(super) fn on_message(
+        &mut self,
+        cx: &mut LifecycleContext,
+        link: LinkId,
+        from: NodeId,
+        message: MergeMessage,
+    ) {
         let Some(config) =
-            self.cluster_config.clone().filter(|_| !admission::is_untrusted(view!(self), link))
+            cx.cluster_config.clone().filter(|_| !admission::is_untrusted(view!(cx), link))
         else {
             return;
         };
-        let Some(cluster) = self.links.info(from).and_then(|info| info.cluster) else { return };
+        let Some(cluster) = cx.links.info(from).and_then(|info| info.cluster) else { return };
         match message {
             MergeMessage::Inspect { id, names, check_rows } => {
                 let names: BTreeSet<_> =
                     names.iter().map(|name| name.to_ascii_lowercase()).collect();
-                let mut summary = self.summarize(&config, cluster);
+                let mut summary = self.summarize(cx, &config, cluster);
                 summary.databases.retain(|db| names.contains(&db.name.to_ascii_lowercase()));
-                self.inspect(link, id, summary, check_rows);
+                self.inspect(cx, link, id, summary, check_rows);
             }
             MergeMessage::Summary { id, summary } => {
-                self.merge.resolver.on_summary(self.now, from, id, summary);
+                self.resolver.on_summary(cx.now, from, id, summary);
             }
             MergeMessage::Readmit { version } => {
-                if version == config.version && cluster != config.cluster && self.is_coordinator() {
+                if version == config.version
+                    && cluster != config.cluster
+                    && view!(cx).is_coordinator()
+                {
                     let command = if config.servers.contains_key(&from) {
                         // The sender left by `recover --unsafe`, and its old entry blocks its name.
                         ConfigCommand::Remove { node: from, reason: RemoveReason::Left }
@@ -148,78 +179,81 @@ impl Node {
                         ConfigCommand::Readmit { cluster }
                     };
                     // The sender retries until its request expires.
-                    let _ = self.propose_step(&config, &command);
+                    let _ = self.propose_step(cx, &config, &command);
                 }
             }
             MergeMessage::RequestLeadership => {
-                if self.is_coordinator()
-                    && self.merge.resolver.requested(self.now).is_none()
-                    && let Some(raft) = &mut self.raft
+                if view!(cx).is_coordinator()
+                    && self.resolver.requested(cx.now).is_none()
+                    && let Some(raft) = cx.raft.as_mut()
                 {
                     // Refused unless the sender is a voter of this cluster.
-                    let _ = raft.transfer(self.now, from);
+                    let _ = raft.transfer(cx.now, from);
                 }
             }
         }
     }
 
     /// Responds with `summary`, after checking its databases for rows if `check_rows` is set.
-    fn inspect(&mut self, link: LinkId, id: u64, summary: ClusterSummary, check_rows: bool) {
-        let Some(config) = self.cluster_config.clone() else { return };
-        if self.known_coordinator().is_none() || self.merge.inspections.is_busy(link) {
+    fn inspect(
+        &mut self,
+        cx: &mut LifecycleContext,
+        link: LinkId,
+        id: u64,
+        summary: ClusterSummary,
+        check_rows: bool,
+    ) {
+        let Some(config) = cx.cluster_config.clone() else { return };
+        if view!(cx).known_coordinator().is_none() || self.inspections.is_busy(link) {
             return;
         }
         let mut pending = BTreeMap::new();
         for (index, database) in summary.databases.iter().enumerate().filter(|_| check_rows) {
             let database = config.databases.get(&database.name);
             for log in database.iter().flat_map(|db| db.shards.values()).map(|shard| shard.log) {
-                if self.content_of(log) == Content::Written
-                    && let Some(live) = self.shard(log).and_then(|shard| shard.generation())
+                if content_of(cx.shards, log) == Content::Written
+                    && let Some(live) = cx.shards.shard(log).and_then(|shard| shard.generation())
                 {
                     pending.insert(log, index);
                     let call = CopyCall::CheckRows { link, live };
-                    self.out.push_back(Output::Copy { log, call });
+                    cx.out.push_back(Output::Copy { log, call });
                 }
             }
         }
-        if let Some(response) = self.merge.inspections.begin(link, id, summary, pending) {
-            self.send_packet(link, &Packet::Merge(response));
+        if let Some(response) = self.inspections.begin(link, id, summary, pending) {
+            cx.send_packet(link, &Packet::Merge(response));
         }
     }
 
-    pub(crate) fn on_rows_checked(&mut self, link: LinkId, log: LogId, content: Content) {
-        if let Some(response) = self.merge.inspections.record(link, log, content)
-            && self.links.all.contains_key(&link)
+    pub(super) fn on_rows_checked(
+        &mut self,
+        cx: &mut Context,
+        link: LinkId,
+        log: LogId,
+        content: Content,
+    ) {
+        if let Some(response) = self.inspections.record(link, log, content)
+            && cx.links.all.contains_key(&link)
         {
-            self.send_packet(link, &Packet::Merge(response));
-        }
-    }
-
-    /// The content of the local copy of a shard, as far as its log position shows.
-    fn content_of(&self, log: LogId) -> Content {
-        let Some(shard) = self.shard(log).filter(|shard| shard.is_open() && shard.is_online())
-        else {
-            return Content::Unknown;
-        };
-        if shard.position().index > Index::ZERO {
-            Content::Written
-        } else if shard.log().leader().is_some() && shard.applied() == shard.log().last_index() {
-            Content::NeverWritten
-        } else {
-            Content::Unknown
+            cx.send_packet(link, &Packet::Merge(response));
         }
     }
 
     /// Describes this cluster for a comparison with `other`.
-    fn summarize(&self, config: &Configuration, other: ClusterId) -> ClusterSummary {
-        let resolver = &self.merge.resolver;
+    fn summarize(
+        &self,
+        cx: &LifecycleContext,
+        config: &Configuration,
+        other: ClusterId,
+    ) -> ClusterSummary {
+        let resolver = &self.resolver;
         let all_online = config.servers.values().all(|s| s.status == ServerStatus::Online);
-        let mode = if resolver.requested(self.now) == Some(other) {
+        let mode = if resolver.requested(cx.now) == Some(other) {
             MergeMode::Requested
-        } else if !self.config.join.auto_archive || (config.servers.len() > 1 && !all_online) {
+        } else if !cx.config.join.auto_archive || (config.servers.len() > 1 && !all_online) {
             MergeMode::Disabled
-        } else if config.never_had_other_members() && resolver.met_during_startup(self.now, other) {
-            MergeMode::Starting { targeted: self.is_join_target(other) }
+        } else if config.never_had_other_members() && resolver.met_during_startup(cx.now, other) {
+            MergeMode::Starting { targeted: self.is_join_target(cx, other) }
         } else {
             MergeMode::Established
         };
@@ -228,7 +262,10 @@ impl Node {
             DatabaseSummary {
                 name: name.clone(),
                 id: database.id,
-                content: logs().map(|log| self.content_of(log)).max().unwrap_or(Content::Unknown),
+                content: logs()
+                    .map(|log| content_of(cx.shards, log))
+                    .max()
+                    .unwrap_or(Content::Unknown),
                 predates_start: logs().any(|log| resolver.predates_start(log)),
             }
         });
@@ -243,32 +280,33 @@ impl Node {
     }
 
     /// Whether a `--join` address leads to a server of `cluster`.
-    fn is_join_target(&self, cluster: ClusterId) -> bool {
-        let peers = self.links.peers();
+    fn is_join_target(&self, cx: &LifecycleContext, cluster: ClusterId) -> bool {
+        let peers = cx.links.peers();
         let mut members = peers.iter().filter(|(_, (_, info))| info.cluster == Some(cluster));
-        let targets = &self.config.join.targets;
-        let listed = self.merge.resolver.summary(cluster).map(|summary| &summary.servers);
+        let targets = &cx.config.join.targets;
+        let listed = self.resolver.summary(cluster).map(|summary| &summary.servers);
         listed.into_iter().flatten().any(|(.., address)| targets.contains(address))
             || members.any(|(peer, _)| {
-                let advertised = self.links.address(*peer);
+                let advertised = cx.links.address(*peer);
                 let leads_to_peer =
-                    |addr| advertised == Some(addr) || self.dialer.node_at(addr) == Some(*peer);
+                    |addr| advertised == Some(addr) || cx.dialer.node_at(addr) == Some(*peer);
                 targets.iter().copied().any(leads_to_peer)
             })
     }
 
     /// The coordinator's part: keeps the plan up to date and prepares the cluster for it. Returns
     /// false while preparations are in progress.
-    pub(crate) fn resolve_conflicts(
+    pub(super) fn resolve(
         &mut self,
+        cx: &mut LifecycleContext,
         config: &Configuration,
         others: &BTreeMap<ClusterId, RemoteCluster>,
     ) -> bool {
-        let (now, requested) = (self.now, self.merge.resolver.requested(self.now));
+        let (now, requested) = (cx.now, self.resolver.requested(cx.now));
         let is_candidate = |other: &&RemoteCluster| {
             let ended = has_ended(other.our_status)
                 || has_ended(config.absorbed.get(&other.cluster).copied());
-            self.state == State::Member
+            cx.state == State::Member
                 && other.databases > 0
                 && other.coordinator.is_some()
                 && !config.reservations.contains_key(&other.cluster)
@@ -277,50 +315,55 @@ impl Node {
         };
         let candidates: Vec<RemoteCluster> =
             others.values().filter(is_candidate).copied().collect();
-        self.merge.resolver.expire(now, |cluster| candidates.iter().any(|c| c.cluster == cluster));
+        self.resolver.expire(now, |cluster| candidates.iter().any(|c| c.cluster == cluster));
         for other in &candidates {
-            let local = self.summarize(config, other.cluster);
+            let local = self.summarize(cx, config, other.cluster);
             let check_rows = matches!(local.mode, MergeMode::Starting { .. });
-            self.merge.resolver.compare(now, other.cluster, local);
-            self.request_summary(config, other, check_rows);
+            self.resolver.compare(now, other.cluster, local);
+            self.request_summary(cx, config, other, check_rows);
         }
-        let target = self.merge.resolver.plan().and_then(|plan| others.get(&plan.into));
-        let Some(target) =
-            target.filter(|_| requested.is_some() || self.merge.resolver.is_shrinking())
+        let target = self.resolver.plan().and_then(|plan| others.get(&plan.into));
+        let Some(target) = target.filter(|_| requested.is_some() || self.resolver.is_shrinking())
         else {
             return true;
         };
-        self.prepare_merge(config, target).unwrap_or_else(|error| {
-            self.merge.resolver.fail(error);
+        self.prepare_merge(cx, config, target).unwrap_or_else(|error| {
+            self.resolver.fail(error);
             true
         })
     }
 
-    fn request_summary(&mut self, config: &Configuration, other: &RemoteCluster, check_rows: bool) {
-        let (now, cluster) = (self.now, other.cluster);
-        let source =
-            other.coordinator.and_then(|c| self.merge.resolver.poll_source(now, cluster, c));
+    fn request_summary(
+        &mut self,
+        cx: &mut LifecycleContext,
+        config: &Configuration,
+        other: &RemoteCluster,
+        check_rows: bool,
+    ) {
+        let (now, cluster) = (cx.now, other.cluster);
+        let source = other.coordinator.and_then(|c| self.resolver.poll_source(now, cluster, c));
         let Some((node, address)) = source else { return };
-        let (id, names) = (self.next_request_id(), config.databases.keys().cloned().collect());
-        if self.send_merge(node, MergeMessage::Inspect { id, names, check_rows }) {
-            self.merge.resolver.on_sent(now, cluster, id, other.version);
+        let (id, names) = (cx.requests.next_id(), config.databases.keys().cloned().collect());
+        if send_merge(cx, node, MergeMessage::Inspect { id, names, check_rows }) {
+            self.resolver.on_sent(now, cluster, id, other.version);
         } else {
-            self.link_or_dial((node, address));
+            cx.link_or_dial((node, address));
         }
     }
 
     /// Takes the next step towards a single server that `other` can admit. Returns true when done.
     fn prepare_merge(
         &mut self,
+        cx: &mut LifecycleContext,
         config: &Configuration,
         other: &RemoteCluster,
     ) -> Result<bool, MergeError> {
-        let Some(remote) = self.merge.resolver.summary(other.cluster) else { return Ok(false) };
+        let Some(remote) = self.resolver.summary(other.cluster) else { return Ok(false) };
         check_compatible(config, remote)?;
-        let (me, cluster) = (self.id(), other.cluster);
+        let (me, cluster) = (cx.id(), other.cluster);
         if has_ended(other.our_status) || remote.servers.iter().any(|(id, ..)| *id == me) {
             if let Some((coordinator, _)) = other.coordinator {
-                self.send_merge(coordinator, MergeMessage::Readmit { version: other.version });
+                send_merge(cx, coordinator, MergeMessage::Readmit { version: other.version });
             }
             return Ok(false);
         }
@@ -348,36 +391,47 @@ impl Node {
                 }
             }
         } else {
-            return Ok(self.is_sole_member(config));
+            return Ok(is_sole_member(view!(cx), cx.shards, config));
         };
-        self.propose_step(config, &step)?;
+        self.propose_step(cx, config, &step)?;
         Ok(false)
     }
 
     /// Proposes `command` unless the previous step is still uncommitted.
     fn propose_step(
         &mut self,
+        cx: &mut LifecycleContext,
         config: &Configuration,
         command: &ConfigCommand,
     ) -> Result<(), Rejection> {
-        if self.merge.resolver.proposal.is_none_or(|entry| !self.is_entry_pending(entry)) {
+        if self.resolver.proposal.is_none_or(|entry| !view!(cx).is_entry_pending(entry)) {
             configuration::apply(&mut Some(config.clone()), command)?;
-            self.merge.resolver.proposal = self.propose(command);
+            self.resolver.proposal = cx.propose(command);
         }
         Ok(())
     }
+}
 
-    /// The local copies that the dissolved configuration says to archive.
-    pub(crate) fn archived_shards(&self, config: &Configuration) -> Vec<ArchivedShard> {
-        let archived = config.archived_shards().filter_map(|shard| {
-            Some(ArchivedShard {
-                database: shard.database_name.to_owned(),
-                shard: shard.name.to_owned(),
-                log: shard.shard.log,
-                generation: self.shard(shard.shard.log)?.generation()?,
-            })
-        });
-        archived.collect()
+/// Returns whether the message was sent.
+fn send_merge(cx: &mut LifecycleContext, peer: NodeId, message: MergeMessage) -> bool {
+    let link = cx.links.usable(peer);
+    if let Some(link) = link {
+        cx.send_packet(link, &Packet::Merge(message));
+    }
+    link.is_some()
+}
+
+/// The content of the local copy of a shard, as far as its log position shows.
+fn content_of(shards: &ShardRegistry, log: LogId) -> Content {
+    let Some(shard) = shards.shard(log).filter(|shard| shard.is_open() && shard.is_online()) else {
+        return Content::Unknown;
+    };
+    if shard.position().index > Index::ZERO {
+        Content::Written
+    } else if shard.log().leader().is_some() && shard.applied() == shard.log().last_index() {
+        Content::NeverWritten
+    } else {
+        Content::Unknown
     }
 }
 
