@@ -1,6 +1,7 @@
 //! Carries out the actions of the lifecycle, which change the node's state and identity.
 
 use super::context::view;
+use super::control::requests::Purpose;
 use super::lifecycle::Action;
 use super::persist::AfterPersist;
 use super::{Node, State};
@@ -20,7 +21,7 @@ impl Node {
                 }
                 Action::Join(cluster) => self.join(cluster),
                 Action::GiveUpShards => self.on_peer_leaving(),
-                Action::RequestLeave => self.submit_leave(),
+                Action::RequestLeave => self.submit_request(Request::Leave, Purpose::Leave),
                 Action::RequestChange(command) => {
                     self.submit_shard_request(Request::Change(command))
                 }

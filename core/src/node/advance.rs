@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use super::context::{context, view};
+use super::control::barrier::barrier_check;
 use super::lifecycle::{self, lifecycle_context};
 use super::persist::LogBatch;
 use super::shards::imports;
@@ -38,7 +39,7 @@ impl Node {
             self.sql.drive(sql_context!(self));
             self.backups.drive(context!(self));
             self.stats.drive(context!(self));
-            self.drive_barriers();
+            self.barriers.drive(barrier_check!(self), &mut self.out);
         }
         self.flush_logs(idle);
         self.find_idle_shards();
@@ -66,7 +67,7 @@ impl Node {
             && self.identity.known_cluster().is_some();
         let has_leader = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
         let stays = !self.lifecycle.has_dissolved()
-            && !self.coordinator_inputs_changed()
+            && !self.coordinator.inputs_changed(view!(self))
             && !self.lifecycle.joining().was_expelled(view!(self));
         let idle = is_member && has_leader && self.reported.has_quorum() && stays;
         self.schedule.set_cluster_due(self.cluster_due(), idle);
@@ -131,7 +132,7 @@ impl Node {
         if self.stopped {
             return;
         }
-        self.track_leadership();
+        self.coordinator.track_leadership(context!(self), &mut self.requests);
         self.carry_out(lifecycle::confirm_return(view!(self)));
         self.coordinate();
         self.drive_requests();
@@ -224,7 +225,7 @@ impl Node {
             self.stats.next(),
             self.space.next(),
             self.backups.next(),
-            self.requests.barriers.next(),
+            self.barriers.next(),
             (!self.shards.all.is_empty()).then(|| self.copies.next()).flatten(),
         ];
         let due = deadlines.into_iter().flatten().fold(self.schedule.cluster_due(), Time::min);

@@ -29,6 +29,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 use self::context::{context, view};
+use self::control::barrier::barrier_check;
 use self::identity::LocalIdentity;
 use self::lifecycle::{Lifecycle, lifecycle_context};
 use self::persist::AfterPersist;
@@ -91,6 +92,7 @@ pub struct Node {
     lifecycle: Lifecycle,
     coordinator: control::coordinator::CoordinatorState,
     requests: control::requests::Requests,
+    barriers: control::barrier::Barriers,
     shards: shards::registry::ShardRegistry,
     duties: shards::duties::ShardDuties,
     sql: shards::sql_router::SqlRouter,
@@ -142,6 +144,7 @@ impl Node {
             lifecycle: Lifecycle::new(now, logs.keys().copied().collect()),
             coordinator: control::coordinator::CoordinatorState::default(),
             requests: control::requests::Requests::default(),
+            barriers: control::barrier::Barriers::default(),
             shards: shards::registry::ShardRegistry::default(),
             duties: shards::duties::ShardDuties::default(),
             sql: shards::sql_router::SqlRouter::default(),
@@ -496,9 +499,13 @@ impl Node {
             Packet::Verified { log, mark, ballot } => {
                 self.verifications.on_ballot(self.now, (peer, Some(link)), (log, mark), ballot);
             }
-            Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
+            Packet::Barrier { id, version, scope } => {
+                if barrier_check!(self).holds(version, &scope) {
+                    self.send_packet(link, &Packet::BarrierReached { id });
+                }
+            }
             Packet::BarrierReached { id } => {
-                self.requests.barriers.confirm(self.now, CommandId(id), peer);
+                self.barriers.confirm(self.now, CommandId(id), peer);
             }
             Packet::StatsRequest { id } => self.stats.on_request(context!(self), link, peer, id),
             Packet::StatsResponse { id, stats } => {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::context::{Context, context};
 use super::persist::PersistQueue;
 use super::{Event, Node, Output};
-use crate::configuration::ShardRef;
 use crate::ids::{LinkId, NodeId, PersistId};
 use crate::shard::Shard;
 use crate::space::{Disk, DiskSpace, SpaceLevel, Urgency};
@@ -266,16 +265,6 @@ impl Node {
     /// How short of space this node or a connected peer is.
     #[must_use]
     pub fn space_level(&self, node: NodeId) -> SpaceLevel {
-        self.shards.disks.get(&node).map_or(SpaceLevel::Ample, |disk| disk.level)
-    }
-
-    /// Ranks `node` as the owner of `shard`; the lowest level is preferred. A static owner keeps a
-    /// shard for as long as it can write at all, because no other server may insert.
-    pub(super) fn ownership_level(&self, shard: ShardRef<'_>, node: NodeId) -> SpaceLevel {
-        let is_static_owner = shard.shard.owner.is_some() && shard.may_own(node);
-        match self.space_level(node) {
-            SpaceLevel::Low | SpaceLevel::Full if is_static_owner => SpaceLevel::Ample,
-            level => level,
-        }
+        self.shards.space_level(node)
     }
 }

@@ -4,14 +4,20 @@
 //! own state and answers only if it holds, so peers keep no state and lost packets need no
 //! handling. A barrier only delays a reply; it never affects what is committed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::coordinator::{is_membership_settled, membership_is_committed, planned_shard_change};
+use super::requests::Requests;
 use crate::configuration::{CopyStatus, ShardRef};
-use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId};
-use crate::node::context::{Context, View, context, view};
-use crate::node::{Node, Reply};
-use crate::raft::Raft;
+use crate::ids::{CommandId, ConfigVersion, Index, NodeId};
+use crate::node::context::View;
+use crate::node::peers::failure_detector::FailureDetector;
+use crate::node::peers::links::push_packet;
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::shards::stuck::stuck_shard;
+use crate::node::sync::Copies;
+use crate::node::{Output, Reply};
 use crate::shard::Shard;
 use crate::time::Time;
 use crate::transfer::CopyState;
@@ -64,11 +70,30 @@ impl Barriers {
         self.active.insert(id, barrier);
     }
 
+    /// Polls the servers of each barrier that is due, and replies to those that have finished.
+    pub(in crate::node) fn drive(&mut self, check: &BarrierCheck, out: &mut VecDeque<Output>) {
+        if self.active.is_empty() {
+            return;
+        }
+        let due = self.active.extract_if(.., |_, barrier| barrier.next_poll <= check.cx.now);
+        for (id, mut barrier) in due.collect::<Vec<_>>() {
+            let Barrier { pending, version, scope, .. } = &mut barrier;
+            pending.retain(|node| check.poll_server(out, *node, id, *version, scope));
+            self.finish_poll(check.cx.now, out, id, barrier);
+        }
+    }
+
     /// Replies if the barrier has finished, and otherwise schedules its next poll.
-    fn finish_poll(&mut self, cx: &mut Context, id: CommandId, mut barrier: Barrier) {
-        let now = cx.now;
+    fn finish_poll(
+        &mut self,
+        now: Time,
+        out: &mut VecDeque<Output>,
+        id: CommandId,
+        mut barrier: Barrier,
+    ) {
         if barrier.pending.is_empty() || now >= barrier.deadline {
-            cx.reply(id, Reply::Barrier { pending: barrier.pending.into_iter().collect() });
+            let reply = Reply::Barrier { pending: barrier.pending.into_iter().collect() };
+            out.push_back(Output::Reply { id, reply });
         } else {
             let interval = POLL_MIN.max(now.since(barrier.started) / 8);
             barrier.next_poll = barrier.deadline.min(now + interval);
@@ -77,68 +102,60 @@ impl Barriers {
     }
 }
 
-/// Whether the log's membership is committed and not joint.
-pub(crate) fn membership_is_committed(raft: &Raft) -> bool {
-    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
+/// The state against which a server evaluates the condition of a barrier.
+pub(in crate::node) struct BarrierCheck<'a> {
+    pub cx: &'a View<'a>,
+    pub shards: &'a ShardRegistry,
+    pub copies: &'a Copies,
+    pub detector: &'a FailureDetector,
+    pub requests: &'a Requests,
 }
 
-impl Node {
-    /// Polls the servers of each barrier that is due, and replies to those that have finished.
-    pub(crate) fn drive_barriers(&mut self) {
-        if self.requests.barriers.active.is_empty() {
-            return;
+/// Borrows a [`BarrierCheck`] from a node.
+macro_rules! barrier_check {
+    ($node:expr) => {
+        &$crate::node::control::barrier::BarrierCheck {
+            cx: $crate::node::context::view!($node),
+            shards: &$node.shards,
+            copies: &$node.copies,
+            detector: &$node.detector,
+            requests: &$node.requests,
         }
-        let due = self.requests.barriers.active.extract_if(.., |_, b| b.next_poll <= self.now);
-        for (id, mut barrier) in due.collect::<Vec<_>>() {
-            let Barrier { pending, version, scope, .. } = &mut barrier;
-            pending.retain(|node| self.poll_server(*node, id, *version, scope));
-            self.requests.barriers.finish_poll(context!(self), id, barrier);
-        }
-    }
+    };
+}
+pub(crate) use barrier_check;
 
+impl BarrierCheck<'_> {
     /// Returns whether the barrier still has to wait for `node`.
     fn poll_server(
-        &mut self,
+        &self,
+        out: &mut VecDeque<Output>,
         node: NodeId,
         id: CommandId,
         version: ConfigVersion,
         scope: &BarrierScope,
     ) -> bool {
-        if !view!(self).is_server(node) || !self.detector.is_responsive(view!(self), node) {
+        if !self.cx.is_server(node) || !self.detector.is_responsive(self.cx, node) {
             return false;
         }
-        if node == self.id() {
-            return !self.barrier_holds(version, scope);
+        if node == self.cx.id() {
+            return !self.holds(version, scope);
         }
-        let Some(link) = self.links.usable(node) else { return false };
-        self.send_packet(link, &Packet::Barrier { id: id.0, version, scope: scope.clone() });
+        let Some(link) = self.cx.links.usable(node) else { return false };
+        push_packet(out, link, &Packet::Barrier { id: id.0, version, scope: scope.clone() });
         true
     }
 
-    pub(crate) fn on_barrier(
-        &mut self,
-        link: LinkId,
-        id: u64,
-        version: ConfigVersion,
-        scope: &BarrierScope,
-    ) {
-        if self.barrier_holds(version, scope) {
-            self.send_packet(link, &Packet::BarrierReached { id });
-        }
-    }
-
-    fn barrier_holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
-        let Some(config) =
-            self.cluster_config.as_ref().filter(|applied| applied.version >= version)
+    pub(crate) fn holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
+        let Some(config) = self.cx.cluster_config.filter(|applied| applied.version >= version)
         else {
             return false;
         };
         match scope {
             BarrierScope::Configuration => true,
             BarrierScope::Membership => {
-                let settled = !view!(self).is_coordinator()
-                    || (self.raft.as_ref().is_some_and(membership_is_committed)
-                        && self.planned_change().is_none());
+                let settled =
+                    !self.cx.is_coordinator() || is_membership_settled(self.cx, self.requests);
                 settled && config.shards().all(|shard| self.roles_are_settled(shard))
             }
             BarrierScope::Database(name) => {
@@ -152,31 +169,31 @@ impl Node {
 
     /// On the shard's leader: whether no membership change or handover is outstanding.
     fn roles_are_settled(&self, shard: ShardRef<'_>) -> bool {
-        let raft = self.shard(shard.shard.log).map(|local| local.log());
+        let raft = self.shards.shard(shard.shard.log).map(|local| local.log());
         let Some(raft) = raft.filter(|raft| raft.is_leader()) else { return true };
         membership_is_committed(raft)
-            && self.planned_shard_change(shard).is_none()
-            && self.is_expected_leader(shard, self.id())
+            && planned_shard_change(self.cx, self.shards, self.requests, shard).is_none()
+            && self.is_expected_leader(shard, self.cx.id())
     }
 
     fn is_expected_leader(&self, shard: ShardRef<'_>, leader: NodeId) -> bool {
         shard
             .preferred_leader()
-            .is_none_or(|node| node == leader || !self.detector.is_responsive(view!(self), node))
+            .is_none_or(|node| node == leader || !self.detector.is_responsive(self.cx, node))
     }
 
     /// Whether requests at this node succeed and, if given, observe `entry`.
     fn shard_is_usable(&self, shard: ShardRef<'_>, entry: Option<Index>) -> bool {
         let (log, copies) = (shard.shard.log, &shard.shard.copies);
-        let local = self.shard(log);
+        let local = self.shards.shard(log);
         let mut served = false;
-        let cx = view!(self);
+        let cx = self.cx;
         for (node, status) in
             copies.iter().filter(|(node, _)| self.detector.is_responsive(cx, **node))
         {
             let deployed = shard.database.settings.auto_deploy
                 || local.is_some_and(|local| local.log().membership().contains(*node));
-            let report = self.copies.report_of(cx, &self.shards, log, *node);
+            let report = self.copies.report_of(cx, self.shards, log, *node);
             match (status, report.map(|report| report.state)) {
                 // A full transfer may take hours, during which the other copies serve.
                 (CopyStatus::Online, _) | (_, Some(CopyState::Receiving(_))) => served = true,
@@ -188,13 +205,16 @@ impl Node {
             }
         }
         // The copies of a new shard are ONLINE before their logs exist.
-        let serves_here = copies.get(&self.id()) == Some(&CopyStatus::Online);
+        let serves_here = copies.get(&self.cx.id()) == Some(&CopyStatus::Online);
         let is_ready = |local: &Shard| {
             local.is_open()
                 && entry.is_none_or(|index| local.applied() >= index)
                 && local.log().leader().is_some_and(|node| self.is_expected_leader(shard, node))
         };
         let local_ready = !serves_here || local.is_some_and(is_ready);
-        served && local_ready && self.roles_are_settled(shard) && self.stuck_shard(log).is_none()
+        served
+            && local_ready
+            && self.roles_are_settled(shard)
+            && stuck_shard(self.cx, self.shards, self.copies, log).is_none()
     }
 }

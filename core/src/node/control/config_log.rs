@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::configuration;
 use crate::configuration::{Applied, ConfigCommand, Configuration, Rejection};
 use crate::ids::{Index, LogId, Term};
-use crate::node::context::{View, view};
+use crate::node::context::{View, context, view};
 use crate::node::schedule::Schedule;
 use crate::node::{Event, Node, Output, StopReason};
 use crate::raft::{Entry, Payload, Raft};
@@ -118,7 +118,7 @@ impl Node {
             Payload::Empty | Payload::Membership(_) => None,
         };
         let changed = outcome == Some(Ok(Applied::Changed));
-        self.resolve_waiters(entry.index, entry.term, outcome);
+        self.requests.resolve_waiters(context!(self), entry.index, entry.term, outcome);
         if changed {
             self.on_config_changed();
         }

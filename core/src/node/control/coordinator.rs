@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config_log::dry_run;
 use super::requests::Requests;
 use crate::configuration::{
     AutoRemove, ConfigCommand, Configuration, PeerHealth, Registration, RemoveReason, Server,
-    ServerStatus, plan,
+    ServerStatus, ShardRef, plan, plan_shard,
 };
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
-use crate::node::context::{View, view};
-use crate::node::lifecycle::lifecycle_context;
+use crate::node::context::{Context, View};
 use crate::node::peers::failure_detector::FailureDetector;
-use crate::node::{Event, Node, Output, State};
+use crate::node::schedule::Schedule;
+use crate::node::shards::registry::ShardRegistry;
+use crate::node::{Event, State};
 use crate::raft::{MembershipChange, Raft};
 use crate::time::Time;
 use crate::wire::Hello;
@@ -56,8 +56,29 @@ impl CoordinatorState {
         }
     }
 
+    /// Starts a run of the coordinator's tasks, if this node is the coordinator and one is due.
+    pub(super) fn begin_run(&mut self, cx: &View, schedule: &Schedule) -> bool {
+        let Some(inputs) = coordinator_inputs(cx).filter(|_| cx.is_coordinator()) else {
+            return false;
+        };
+        let changed = std::mem::replace(&mut self.last_inputs, inputs) != inputs;
+        if !changed && !schedule.is_due(self.next) {
+            return false;
+        }
+        self.next = cx.now + cx.config.timings.heartbeat;
+        let applied = cx.raft.map(|raft| raft.applied()).unwrap_or_default();
+        self.proposed.retain(|_, index| *index > applied);
+        true
+    }
+
+    /// Records the entry proposed as a result of [`Self::reconcile_server`].
+    pub(super) fn on_proposed(&mut self, node: NodeId, index: Index) {
+        let previous = self.proposed.insert(node, index);
+        assert!(previous.is_none(), "two proposals about one server are in flight");
+    }
+
     /// Proposes a configuration change if a server failed, returned, moved or was renamed.
-    fn reconcile_server(
+    pub(super) fn reconcile_server(
         &mut self,
         cx: &View,
         detector: &FailureDetector,
@@ -127,111 +148,89 @@ impl CoordinatorState {
         let (status, addresses) = (ServerStatus::Online, Some(addresses));
         outdated.then_some(ConfigCommand::SetStatus { node, status, addresses, incarnation })
     }
-}
 
-impl Node {
     /// Reports a change of coordinator, and resets the state when this node gains or loses
     /// leadership.
-    pub(crate) fn track_leadership(&mut self) {
-        let Some(raft) = &self.raft else { return };
+    pub(crate) fn track_leadership(&mut self, cx: &mut Context, requests: &mut Requests) {
+        let Some(raft) = cx.raft else { return };
         let (leader, term, established) =
             (raft.leader(), raft.term(), raft.is_established_leader());
-        if self.coordinator.last_reported != Some((leader, term)) {
+        if self.last_reported != Some((leader, term)) {
             let still_unknown =
-                leader.is_none() && self.coordinator.last_reported.is_none_or(|t| t.0.is_none());
-            self.coordinator.last_reported = Some((leader, term));
+                leader.is_none() && self.last_reported.is_none_or(|t| t.0.is_none());
+            self.last_reported = Some((leader, term));
             if !still_unknown {
-                self.out.push_back(Output::Event(Event::Coordinator { node: leader, term }));
+                cx.emit(Event::Coordinator { node: leader, term });
             }
-            self.requests.retry(self.now);
+            requests.retry(cx.now);
         }
-        let was_leader =
-            self.coordinator.leader_since.is_some_and(|(since, _)| since == term) && established;
+        let was_leader = self.leader_since.is_some_and(|(since, _)| since == term) && established;
         if established && !was_leader {
-            self.abort_waiters();
-            self.coordinator.leader_since = Some((term, self.now));
-            self.coordinator.next = self.now;
-            self.coordinator.proposed.clear();
-            self.coordinator.away_since.clear();
-            self.coordinator.rejected_renames.clear();
-        } else if !established && self.coordinator.leader_since.is_some() {
-            self.coordinator.leader_since = None;
-            self.abort_waiters();
+            requests.abort_waiters(cx);
+            self.leader_since = Some((term, cx.now));
+            self.next = cx.now;
+            self.proposed.clear();
+            self.away_since.clear();
+            self.rejected_renames.clear();
+        } else if !established && self.leader_since.is_some() {
+            self.leader_since = None;
+            requests.abort_waiters(cx);
         }
     }
 
     /// Whether the inputs of the coordinator's tasks changed since their last run, possibly as a
     /// result of that run.
-    pub(crate) fn coordinator_inputs_changed(&self) -> bool {
-        view!(self).is_coordinator()
-            && coordinator_inputs(view!(self)) != Some(self.coordinator.last_inputs)
+    pub(crate) fn inputs_changed(&self, cx: &View) -> bool {
+        cx.is_coordinator() && coordinator_inputs(cx) != Some(self.last_inputs)
     }
+}
 
-    fn coordinator_is_due(&mut self) -> bool {
-        let Some(inputs) = coordinator_inputs(view!(self)) else { return false };
-        let changed = std::mem::replace(&mut self.coordinator.last_inputs, inputs) != inputs;
-        changed || self.schedule.is_due(self.coordinator.next)
-    }
+/// Whether the configuration log's membership is committed and needs no further change.
+pub(super) fn is_membership_settled(cx: &View, requests: &Requests) -> bool {
+    cx.raft.is_some_and(membership_is_committed) && planned_change(cx, requests).is_none()
+}
 
-    /// Runs the coordinator's tasks. Cheap when none is due.
-    pub(crate) fn coordinate(&mut self) {
-        if !view!(self).is_coordinator() || !self.coordinator_is_due() {
-            return;
-        }
-        self.coordinator.next = self.now + self.config.timings.heartbeat;
-        let applied = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
-        self.coordinator.proposed.retain(|_, index| *index > applied);
-        let Some(config) = self.cluster_config.clone() else { return };
-        if self.state == State::Returning && config.servers.contains_key(&self.id()) {
-            // The coordinator confirms its own membership.
-            self.set_state(State::Member);
-        }
-        for (node, server) in &config.servers {
-            let Self { coordinator, detector, requests, .. } = self;
-            if let Some(command) =
-                coordinator.reconcile_server(view!(self), detector, requests, (*node, server))
-                && dry_run(view!(self), &command).is_ok()
-                && let Some((index, _)) = self.propose(&command)
-            {
-                self.coordinator.proposed.insert(*node, index);
-            }
-        }
-        if let Some(change) = self.planned_change()
-            && let Some(raft) = &mut self.raft
-        {
-            // Fails while another change is in progress; the next run plans it again.
-            let _ = raft.change(self.now, change);
-        }
-        self.release_leavers();
-        self.lifecycle.coordinate(lifecycle_context!(self));
-    }
+pub(super) fn planned_change(cx: &View, requests: &Requests) -> Option<MembershipChange> {
+    let (raft, config) = (cx.raft?, cx.cluster_config?);
+    let is_available = |node: NodeId| is_available_member(cx, requests, raft, config, node);
+    let caught_up = |node: NodeId| raft.is_caught_up(cx.now, node);
+    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+    plan(config, raft.membership(), &health)
+}
 
-    pub(crate) fn planned_change(&self) -> Option<MembershipChange> {
-        let (raft, config) = (self.raft.as_ref()?, self.cluster_config.as_ref()?);
-        let is_available = |node: NodeId| self.is_available_member(raft, config, node);
-        let caught_up = |node: NodeId| raft.is_caught_up(self.now, node);
-        let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
-        plan(config, raft.membership(), &health)
-    }
+/// The next membership change for a shard that this node leads.
+pub(crate) fn planned_shard_change(
+    cx: &View,
+    shards: &ShardRegistry,
+    requests: &Requests,
+    shard: ShardRef<'_>,
+) -> Option<MembershipChange> {
+    let (now, raft) = (cx.now, shards.all.get(&shard.shard.log)?.log());
+    let is_available = |node: NodeId| is_available_member(cx, requests, raft, shard.config, node);
+    let caught_up = |node: NodeId| raft.is_caught_up(now, node);
+    let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
+    plan_shard(shard, raft.membership(), &health)
+}
 
-    /// Whether membership planning may rely on `node`: it responds, is not recorded as away, and is
-    /// not shutting down.
-    pub(crate) fn is_available_member(
-        &self,
-        raft: &Raft,
-        config: &Configuration,
-        node: NodeId,
-    ) -> bool {
-        let listed = config.servers.get(&node);
-        node == self.id()
-            || raft.is_active(self.now, node)
-                && listed.is_none_or(|s| s.status == ServerStatus::Online)
-                && !self.peer_is_leaving(node)
-    }
+/// Whether membership planning may rely on `node`: it responds, is not recorded as away, and is
+/// not shutting down.
+fn is_available_member(
+    cx: &View,
+    requests: &Requests,
+    raft: &Raft,
+    config: &Configuration,
+    node: NodeId,
+) -> bool {
+    let listed = config.servers.get(&node);
+    node == cx.id()
+        || raft.is_active(cx.now, node)
+            && listed.is_none_or(|s| s.status == ServerStatus::Online)
+            && !requests.peer_is_leaving(cx, node)
+}
 
-    pub(crate) fn peer_is_leaving(&self, node: NodeId) -> bool {
-        self.requests.peer_is_leaving(view!(self), node)
-    }
+/// Whether the log's membership is committed and not joint.
+pub(crate) fn membership_is_committed(raft: &Raft) -> bool {
+    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
 }
 
 /// The command that records `node` as away.

@@ -40,6 +40,16 @@ pub(crate) fn is_authorized(cx: &View, from: NodeId, request: &Request) -> bool 
     }
 }
 
+/// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster or
+/// retries.
+pub(crate) fn reject_join_during_merge(
+    command: &ConfigCommand,
+    is_giving_way: bool,
+) -> Option<Rejection> {
+    let joins = matches!(command, ConfigCommand::Join { .. });
+    (joins && is_giving_way).then_some(Rejection::MergeInProgress)
+}
+
 /// Rejects a join under the name of a connected server. A new node may replace only a server that
 /// is away and disconnected, whose disk is presumed lost. A connected server is never replaced,
 /// even if it is marked AWAY: it may still hold the last copy of a shard.

@@ -14,7 +14,7 @@ use super::action::Action;
 use crate::ids::{Index, LinkId, LogId, Term};
 use crate::marks::sometimes;
 use crate::node::context::View;
-use crate::node::control::barrier::membership_is_committed;
+use crate::node::control::coordinator::membership_is_committed;
 use crate::node::shards::registry::ShardRegistry;
 use crate::node::{State, StopReason};
 use crate::raft::Raft;

@@ -9,7 +9,7 @@ use super::join::JoinState;
 use crate::configuration::{Configuration, Registration, Rejection, Server};
 use crate::ids::{CommandId, ConfigVersion, LogId, NodeId};
 use crate::node::context::{View, context, view};
-use crate::node::control::barrier::membership_is_committed;
+use crate::node::control::coordinator::membership_is_committed;
 use crate::node::control::requests::Requests;
 use crate::node::peers::links::Link;
 use crate::node::shards::registry::ShardRegistry;

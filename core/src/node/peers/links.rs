@@ -193,7 +193,7 @@ impl Node {
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
         self.lifecycle.link_down(self.now, link);
-        self.requests_link_down(link);
+        self.requests.link_down(self.now, link);
         self.verifications.link_down(context!(self), link);
         self.sql.link_down(sql_context!(self), link);
         self.stats.link_down(link);

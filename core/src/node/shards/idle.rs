@@ -17,6 +17,7 @@ use crate::ids::{LogId, NodeId};
 use crate::marks::sometimes;
 use crate::node::Node;
 use crate::node::context::view;
+use crate::node::control::coordinator::planned_shard_change;
 use crate::raft::{HeartbeatResponder, Message};
 use crate::shard::Shard;
 use crate::time::Time;
@@ -181,6 +182,6 @@ impl Node {
         !self.copies.is_settled(cx, &self.shards, log)
             || local.log().is_leader()
                 && (duties::has_requests(cx, &self.shards, &self.copies, shard)
-                    || self.planned_shard_change(shard).is_some())
+                    || planned_shard_change(cx, &self.shards, &self.requests, shard).is_some())
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod imports;
 pub(crate) mod index;
 pub(crate) mod owner_commands;
 mod owner_tasks;
+mod policy;
 pub(crate) mod registry;
 pub(crate) mod sql_router;
 pub(crate) mod stuck;

@@ -8,26 +8,24 @@ use std::sync::Arc;
 use super::early_messages::EarlyMessages;
 use super::idle::IdleShards;
 use super::imports::{PendingImport, is_uninitialized};
+use super::policy::PolicyInputs;
 use super::sql_router::sql_context;
 use crate::backup::Stamp;
-use crate::configuration::{
-    Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
-};
+use crate::configuration::{Configuration, MAIN, ShardRef};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{context, view};
+use crate::node::control::coordinator::planned_shard_change;
 use crate::node::lifecycle::has_pending_dissolution;
 use crate::node::peers::links::push_packet;
 use crate::node::persist::{AfterPersist, LogBatch};
 use crate::node::sync::restore;
 use crate::node::{Event, Node, NodeLimits, Output, StopReason};
-use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
-use crate::shard::{Shard, ShardPolicy, StaticOwner};
-use crate::space::Disks;
-use crate::sql::ShardId;
+use crate::raft::{Body, Entry, Message, Raft};
+use crate::shard::Shard;
+use crate::space::{Disks, SpaceLevel};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
-use crate::transfer::CopyState;
 use crate::wire::{Packet, Request};
 
 #[derive(Default, Debug)]
@@ -113,6 +111,11 @@ impl ShardRegistry {
             before.map(|before| self.timers.remove(&(before, log)));
             self.timers.insert((at, log));
         }
+    }
+
+    /// How short of space this node or a connected peer is.
+    pub(crate) fn space_level(&self, node: NodeId) -> SpaceLevel {
+        self.disks.get(&node).map_or(SpaceLevel::Ample, |disk| disk.level)
     }
 
     pub(crate) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
@@ -403,47 +406,17 @@ impl Node {
         if !self.shards.all.contains_key(&log) {
             return;
         }
-        let policy = self.policy_of(shard);
+        let inputs = PolicyInputs {
+            cx: view!(self),
+            shards: &self.shards,
+            reports: &self.copies.reports,
+            requests: &self.requests,
+            sqlite_versions: &self.sqlite_versions,
+        };
+        let policy = inputs.policy_of(shard);
         if let Some(local) = self.shards.touch(log) {
             local.set_policy(now, policy);
         }
-    }
-
-    fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
-        let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
-        ShardPolicy {
-            shard: Some(ShardId::of(shard)),
-            write_quorum: shard.write_quorum(),
-            asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
-            preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
-            online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
-            static_owner: self.static_owner_of(shard),
-            local_shard_count: self.shards.all.len(),
-            ddl_refusal: self.sqlite_versions.ddl_refusal(view!(self), shard),
-        }
-    }
-
-    /// Whether `node` is not shutting down and could take over the shard immediately.
-    fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        !self.peer_is_leaving(node) && !self.is_busy(shard, node)
-    }
-
-    /// Whether a copy is still opening or is applying a slow entry, which would delay it as the
-    /// owner.
-    fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        let log = shard.shard.log;
-        if node == self.id() {
-            return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.now));
-        }
-        let report = self.copies.reports.report(log, node);
-        report.is_some_and(|report| report.state == CopyState::Opening)
-    }
-
-    /// The static owner of a shard, if that is not this node.
-    fn static_owner_of(&self, shard: ShardRef<'_>) -> Option<StaticOwner> {
-        let name = shard.shard.owner.clone().filter(|_| !shard.may_own(self.id()))?;
-        let node = shard.preferred_owner().filter(|node| self.may_lead(shard, *node));
-        Some(StaticOwner { name, node })
     }
 
     fn open_shard(&mut self, log: LogId, recovered: RecoveredLog) {
@@ -480,7 +453,8 @@ impl Node {
             if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = self.shard_index.find(&config, log)
             {
-                if let Some(change) = self.planned_shard_change(shard)
+                if let Some(change) =
+                    planned_shard_change(view!(self), &self.shards, &self.requests, shard)
                     && let Some(local) = self.shards.touch(log)
                 {
                     // Fails while another change is in progress; the next run plans it again.
@@ -494,15 +468,6 @@ impl Node {
                 }
             }
         }
-    }
-
-    /// The next membership change for a shard that this node leads.
-    pub(crate) fn planned_shard_change(&self, shard: ShardRef<'_>) -> Option<MembershipChange> {
-        let (now, raft) = (self.now, self.shards.all.get(&shard.shard.log)?.log());
-        let is_available = |node: NodeId| self.is_available_member(raft, shard.config, node);
-        let caught_up = |node: NodeId| raft.is_caught_up(now, node);
-        let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
-        plan_shard(shard, raft.membership(), &health)
     }
 
     /// Emits the messages, engine calls and replies of the affected shards.
@@ -603,7 +568,7 @@ impl Node {
     }
 }
 
-/// Whether two versions agree on everything outside the databases that a [`ShardPolicy`] or a
+/// Whether two versions agree on everything outside the databases that a shard's policy or a
 /// leader's tasks depend on.
 fn has_same_servers(a: &Configuration, b: &Configuration) -> bool {
     (a.cluster, &a.servers, &a.owner_slots, &a.departed)

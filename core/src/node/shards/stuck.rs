@@ -116,7 +116,7 @@ impl Node {
 }
 
 /// Describes the shard if it is stuck, judging by the latest report of each reachable copy.
-pub(super) fn stuck_shard(
+pub(in crate::node) fn stuck_shard(
     cx: &View,
     shards: &ShardRegistry,
     copies: &Copies,

@@ -8,7 +8,7 @@ use super::advice;
 use crate::configuration::Rejection;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::node::context::view;
-use crate::node::control::barrier::membership_is_committed;
+use crate::node::control::coordinator::membership_is_committed;
 use crate::node::lifecycle::bootstrap_blocker;
 use crate::node::{Counters, Event, NoQuorum, Node, Output, State, Status};
 use crate::raft::{Quorum, Raft};

@@ -1,0 +1,71 @@
+//! Derives a shard's [`ShardPolicy`] from the configuration and from the state of its servers.
+
+use super::registry::ShardRegistry;
+use crate::configuration::{CopyStatus, ExecutionMode, ShardRef};
+use crate::ids::NodeId;
+use crate::node::context::View;
+use crate::node::control::requests::Requests;
+use crate::node::peers::sqlite_versions::SqliteVersions;
+use crate::node::sync::reports::Reports;
+use crate::shard::{ShardPolicy, StaticOwner};
+use crate::space::SpaceLevel;
+use crate::sql::ShardId;
+use crate::transfer::CopyState;
+
+/// The state that a policy depends on.
+pub(super) struct PolicyInputs<'a> {
+    pub cx: &'a View<'a>,
+    pub shards: &'a ShardRegistry,
+    pub reports: &'a Reports,
+    pub requests: &'a Requests,
+    pub sqlite_versions: &'a SqliteVersions,
+}
+
+impl PolicyInputs<'_> {
+    pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
+        let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        ShardPolicy {
+            shard: Some(ShardId::of(shard)),
+            write_quorum: shard.write_quorum(),
+            asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
+            preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
+            online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
+            static_owner: self.static_owner_of(shard),
+            local_shard_count: self.shards.all.len(),
+            ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),
+        }
+    }
+
+    /// Whether `node` is not shutting down and could take over the shard immediately.
+    fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        !self.requests.peer_is_leaving(self.cx, node) && !self.is_busy(shard, node)
+    }
+
+    /// Whether a copy is still opening or is applying a slow entry, which would delay it as the
+    /// owner.
+    fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        let log = shard.shard.log;
+        if node == self.cx.id() {
+            return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.cx.now));
+        }
+        let report = self.reports.report(log, node);
+        report.is_some_and(|report| report.state == CopyState::Opening)
+    }
+
+    /// The static owner of a shard, if that is not this node.
+    fn static_owner_of(&self, shard: ShardRef<'_>) -> Option<StaticOwner> {
+        let name = shard.shard.owner.clone().filter(|_| !shard.may_own(self.cx.id()))?;
+        let node = shard.preferred_owner().filter(|node| self.may_lead(shard, *node));
+        Some(StaticOwner { name, node })
+    }
+
+    /// Ranks `node` as the owner of `shard`; the lowest level is preferred. A static owner keeps a
+    /// shard for as long as it can write at all, because no other server may insert.
+    fn ownership_level(&self, shard: ShardRef<'_>, node: NodeId) -> SpaceLevel {
+        let is_static_owner = shard.shard.owner.is_some() && shard.may_own(node);
+        match self.shards.space_level(node) {
+            SpaceLevel::Low | SpaceLevel::Full if is_static_owner => SpaceLevel::Ample,
+            level => level,
+        }
+    }
+}
