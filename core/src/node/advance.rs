@@ -152,7 +152,7 @@ impl Node {
             return;
         }
         self.watch_quorum();
-        if self.info_changed() {
+        if self.reported.info_changed(view!(self), &self.lifecycle) {
             self.send_infos();
         }
     }

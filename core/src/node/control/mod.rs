@@ -39,7 +39,8 @@ impl Node {
                 self.barriers.start(view!(self), id, version, scope, timeout)
             }
             Command::Merge { into } => {
-                let action = self.lifecycle.accept_merge(view!(self), into, self.no_quorum())?;
+                let action =
+                    self.lifecycle.accept_merge(view!(self), into, self.inspector().no_quorum())?;
                 self.carry_out(action);
                 let action = self.lifecycle.request_merge(lifecycle_context!(self), into)?;
                 self.carry_out([action]);
@@ -60,7 +61,8 @@ impl Node {
                 self.carry_out(actions);
             }
             _ if self.cluster_config.is_none() || self.state != State::Member => {
-                let no_quorum = self.no_quorum().filter(|_| self.state == State::Returning);
+                let no_quorum =
+                    self.inspector().no_quorum().filter(|_| self.state == State::Returning);
                 let not_member = CommandError::NotMember { state: self.state };
                 return Err(no_quorum.map_or(not_member, CommandError::NoQuorum));
             }
@@ -104,7 +106,7 @@ impl Node {
             match self.requests.next_step(view!(self), &self.shards, id) {
                 Step::Wait => {}
                 Step::Fail => {
-                    let no_quorum = self.no_quorum();
+                    let no_quorum = self.inspector().no_quorum();
                     self.requests.fail(context!(self), id, no_quorum);
                 }
                 Step::Send(request) => self.send_pending(id, *request),

@@ -209,7 +209,7 @@ impl LeaveState {
             self.leaderless_since = None;
             return VoteNeed::Needed;
         }
-        let logs = cx.shards.all.iter().map(|(log, shard)| (*log, shard.log()));
+        let logs = cx.shards.iter().map(|(log, shard)| (log, shard.log()));
         let needing = logs.filter(|(log, raft)| {
             !view!(cx).is_dropped(*log)
                 && (self.is_vote_needed(cx, joining, *log, raft)

@@ -127,13 +127,17 @@ impl ShardRegistry {
         self.all.get(&log).map(AsRef::as_ref)
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (LogId, &Shard)> {
+        self.all.iter().map(|(log, shard)| (*log, &**shard))
+    }
+
     /// All local Raft logs: the `configuration` log first, then those of the shards.
     pub(crate) fn logs<'a>(
         &'a self,
         configuration: Option<&'a Raft>,
     ) -> impl Iterator<Item = (LogId, &'a Raft)> {
         let configuration = configuration.map(|raft| (LogId::CONFIGURATION, raft));
-        configuration.into_iter().chain(self.all.iter().map(|(log, shard)| (*log, shard.log())))
+        configuration.into_iter().chain(self.iter().map(|(log, shard)| (log, shard.log())))
     }
 
     fn tick_due(&mut self, now: Time) {
@@ -206,7 +210,7 @@ impl DirtyLogs {
 impl Node {
     /// The local shard copies, by log.
     pub fn shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
-        self.shards.all.iter().map(|(log, shard)| (*log, &**shard))
+        self.shards.iter()
     }
 
     /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped

@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::registry::ShardRegistry;
 use crate::configuration::CopyStatus;
-use crate::ids::{Generation, Index, LogId, NodeId};
-use crate::node::Node;
-use crate::node::context::{View, view};
+use crate::ids::{Index, LogId, NodeId};
+use crate::node::context::View;
 use crate::node::status::advice;
 use crate::node::sync::Copies;
 use crate::shard::{Obstacle, Shard};
@@ -94,24 +93,6 @@ impl StuckShard {
 impl fmt::Display for StuckShard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}. {}", self.problem(), self.choices())
-    }
-}
-
-impl Node {
-    /// The local copy to read for a backup. A copy that has stopped qualifies only while
-    /// the shard is stuck; otherwise another server has a better one.
-    #[must_use]
-    pub fn backup_source(&self, log: LogId) -> Option<Generation> {
-        let local = self.shard(log)?;
-        let is_offered = || self.stuck_shard(log).is_some();
-        local.generation().filter(|_| match local.trust_report(self.now).obstacle {
-            Some(_) => is_offered(),
-            None => local.is_open(),
-        })
-    }
-
-    pub(crate) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
-        stuck_shard(view!(self), &self.shards, &self.copies, log)
     }
 }
 

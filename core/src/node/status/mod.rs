@@ -16,6 +16,7 @@
 pub(crate) mod advice;
 pub(crate) mod cause;
 pub(crate) mod condition;
+mod inspector;
 pub(crate) mod monitor;
 pub(crate) mod readiness;
 pub(crate) mod report;
@@ -23,3 +24,109 @@ mod server_checks;
 mod shard_checks;
 pub(crate) mod stats;
 mod wording;
+
+use self::condition::Condition;
+use self::inspector::Inspector;
+use self::readiness::{NotReady, ReadyFor};
+use super::context::{context, view};
+use super::{Node, Output, Status};
+use crate::ids::{Generation, LinkId, LogId, NodeId};
+use crate::stats::{NodeStats, Traffic};
+use crate::time::Time;
+use crate::wire::Packet;
+
+impl Node {
+    /// This node's status, for operators.
+    #[must_use]
+    pub fn status(&self, now: Time) -> Status {
+        self.inspector().status(now)
+    }
+
+    /// Everything that is wrong with this node, its cluster and the servers that it can reach, most
+    /// urgent first. Empty if all is well.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<Condition> {
+        self.inspector().conditions()
+    }
+
+    /// Checks that this node can serve `traffic`, in general or for every shard of `database`.
+    ///
+    /// # Errors
+    /// The first reason why it cannot.
+    pub fn readiness(&self, traffic: ReadyFor, database: Option<&str>) -> Result<(), NotReady> {
+        self.inspector().readiness(traffic, database)
+    }
+
+    /// This node's statistics, combined with the adapter's `traffic` counters.
+    #[must_use]
+    pub fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
+        self.inspector().stats(now, traffic)
+    }
+
+    /// The local copy to read for a backup. A copy that has stopped qualifies only while
+    /// the shard is stuck; otherwise another server has a better one.
+    #[must_use]
+    pub fn backup_source(&self, log: LogId) -> Option<Generation> {
+        let local = self.shard(log)?;
+        let is_offered = || self.inspector().stuck_shard(log).is_some();
+        local.generation().filter(|_| match local.trust_report(self.now).obstacle {
+            Some(_) => is_offered(),
+            None => local.is_open(),
+        })
+    }
+
+    pub(super) fn inspector(&self) -> Inspector<'_> {
+        Inspector {
+            view: *view!(self),
+            backups: &self.backups,
+            copies: &self.copies,
+            counters: &self.counters,
+            detector: &self.detector,
+            dialer: &self.dialer,
+            lifecycle: &self.lifecycle,
+            monitor: &self.monitor,
+            persist: &self.persist,
+            reported: &self.reported,
+            shards: &self.shards,
+        }
+    }
+
+    /// Emits an event when the quorum is lost or restored, or the missing voters change.
+    pub(super) fn watch_quorum(&mut self) {
+        self.reported.track_leader(view!(self));
+        let lost = self.inspector().no_quorum();
+        self.out.extend(self.reported.update_quorum(lost).map(Output::Event));
+    }
+
+    /// Runs the checks, and tells the other servers what has changed.
+    pub(super) fn watch_conditions(&mut self) {
+        let own = self.inspector().own_conditions();
+        self.monitor.update(context!(self), own);
+    }
+
+    pub(super) fn send_info(&mut self, id: LinkId) {
+        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
+        let info = self.inspector().info_for(id, link.peer, link.info.as_ref());
+        self.relay_config(id);
+        let Some(link) = self.links.all.get_mut(&id) else { return };
+        if link.info_sent.as_ref() != Some(&info) {
+            link.info_sent = Some(info.clone());
+            self.send_packet(id, &Packet::PeerInfo(info));
+        }
+        self.send_local_peers(id);
+    }
+
+    /// Sends a `PeerInfo` to every peer for which it has changed.
+    pub(super) fn send_infos(&mut self) {
+        for link in self.links.matching(|_| true) {
+            self.send_info(link);
+        }
+    }
+
+    /// Tells removed servers which logs no longer need them.
+    pub(super) fn notify_removed_peers(&mut self) {
+        for link in self.links.matching(|link| !view!(self).is_server(link.peer)) {
+            self.send_info(link);
+        }
+    }
+}

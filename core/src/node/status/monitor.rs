@@ -11,10 +11,11 @@ use bytes::Bytes;
 
 use super::cause::Cause;
 use super::condition::{Condition, Subject};
+use super::inspector::Inspector;
 use crate::ids::{LinkId, NodeId};
-use crate::node::context::{Context, View, context, view};
+use crate::node::Output;
+use crate::node::context::{Context, View};
 use crate::node::peers::links::Link;
-use crate::node::{Node, Output};
 use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{self, CONDITIONS_BYTES_MAX, Packet};
@@ -54,7 +55,7 @@ impl Monitor {
     }
 
     /// Records the current result of the checks, and sends it to the servers that lack it.
-    fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
+    pub(super) fn update(&mut self, cx: &mut Context, mut own: Vec<Condition>) {
         let (now, delay) = (cx.now, delay(cx));
         for condition in own.iter().filter(|condition| condition.kind().is_delayed) {
             self.since.entry(key(condition)).or_insert((now, now)).1 = now;
@@ -117,13 +118,11 @@ fn keep_most_urgent(conditions: &mut Vec<Condition>, bytes_max: usize) {
     });
 }
 
-impl Node {
-    /// Everything that is wrong with this node, its cluster and the servers that it can reach, most
-    /// urgent first. Empty if all is well.
-    #[must_use]
-    pub fn conditions(&self) -> Vec<Condition> {
+impl Inspector<'_> {
+    /// See [`Node::conditions`](crate::node::Node::conditions).
+    pub(super) fn conditions(&self) -> Vec<Condition> {
         let mut all = self.own_conditions();
-        all.retain(|condition| self.monitor.is_listed(view!(self), condition));
+        all.retain(|condition| self.monitor.is_listed(self, condition));
         self.add_peer_conditions(&mut all);
         // That a copy is catching up adds nothing to a condition that says why.
         let explained = all.iter().filter(|condition| condition.cause != Cause::CopyCatchingUp);
@@ -143,7 +142,7 @@ impl Node {
 
     /// Adds what the reachable servers report, unless `all` already has it.
     pub(super) fn add_peer_conditions(&self, all: &mut Vec<Condition>) {
-        let (cx, Some(config)) = (view!(self), &self.cluster_config) else { return };
+        let (cx, Some(config)) = (&self.view, self.cluster_config) else { return };
         for peer in self.links.peers().keys().filter(|peer| self.detector.is_reachable(cx, **peer))
         {
             let is_server = config.servers.contains_key(peer);
@@ -167,12 +166,6 @@ impl Node {
             let news = reported.iter().filter(|c| is_credible(c) && !known.contains(&key(c)));
             all.extend(news.cloned());
         }
-    }
-
-    /// Runs the checks, and tells the other servers what has changed.
-    pub(crate) fn watch_conditions(&mut self) {
-        let own = self.own_conditions();
-        self.monitor.update(context!(self), own);
     }
 }
 

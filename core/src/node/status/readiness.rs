@@ -11,8 +11,9 @@ use thiserror::Error;
 
 use super::cause::Cause;
 use super::condition::{Blocked, Condition, ShardName, Subject};
+use super::inspector::Inspector;
 use crate::configuration::Rejection;
-use crate::node::{NoQuorum, Node, State};
+use crate::node::{NoQuorum, State};
 
 /// The kind of traffic that a readiness check asks about.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Deserialize)]
@@ -88,12 +89,13 @@ impl From<&Cause> for NotReady {
     }
 }
 
-impl Node {
-    /// Checks that this node can serve `traffic`, in general or for every shard of `database`.
-    ///
-    /// # Errors
-    /// The first reason why it cannot.
-    pub fn readiness(&self, traffic: ReadyFor, database: Option<&str>) -> Result<(), NotReady> {
+impl Inspector<'_> {
+    /// See [`Node::readiness`](crate::node::Node::readiness).
+    pub(super) fn readiness(
+        &self,
+        traffic: ReadyFor,
+        database: Option<&str>,
+    ) -> Result<(), NotReady> {
         let (mut conditions, me) = (self.own_conditions(), self.server_name());
         let is_selected = |name: &str| database.is_none_or(|database| database == name);
         conditions.retain(|c| c.subject.shard().is_none_or(|name| is_selected(&name.database)));
@@ -108,7 +110,7 @@ impl Node {
         if let Some(condition) = of_node.first() {
             return Err(NotReady::from(&condition.cause));
         }
-        let config = self.cluster_config.as_ref().ok_or(NotReady::ConfigurationBehind)?;
+        let config = self.cluster_config.ok_or(NotReady::ConfigurationBehind)?;
         if database.is_some_and(|name| !config.databases.contains_key(name)) {
             return Err(NotReady::UnknownDatabase);
         }

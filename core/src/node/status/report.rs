@@ -5,15 +5,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::advice;
+use super::inspector::Inspector;
 use crate::configuration::Rejection;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
-use crate::node::context::view;
+use crate::node::context::View;
 use crate::node::control::coordinator::membership_is_committed;
-use crate::node::lifecycle::bootstrap_blocker;
-use crate::node::{Counters, Event, NoQuorum, Node, Output, State, Status};
+use crate::node::lifecycle::{Lifecycle, bootstrap_blocker};
+use crate::node::{Counters, Event, NoQuorum, State, Status};
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
-use crate::wire::{Packet, PeerInfo};
+use crate::wire::PeerInfo;
 
 /// The state that every [`PeerInfo`] derives from. Peers need an update only when it changes.
 #[derive(Clone, PartialEq, Debug)]
@@ -50,104 +51,96 @@ impl Reported {
     pub(crate) fn has_quorum(&self) -> bool {
         self.leaderless_since.is_none() && self.no_quorum.is_none()
     }
-}
 
-impl Node {
     /// Whether the inputs of this node's `PeerInfo` changed since the last call.
-    pub(crate) fn info_changed(&mut self) -> bool {
+    pub(crate) fn info_changed(&mut self, cx: &View, lifecycle: &Lifecycle) -> bool {
         let inputs = InfoInputs {
-            cluster: self.identity.known_cluster(),
-            state: self.state,
-            version: view!(self).config_version(),
-            coordinator: view!(self).known_coordinator(),
-            damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
-            membership: self.raft.as_ref().and_then(committed_membership_index),
-            conflicts: self.lifecycle.import_conflicts(),
+            cluster: cx.identity.known_cluster(),
+            state: cx.state,
+            version: cx.config_version(),
+            coordinator: cx.known_coordinator(),
+            damaged: cx.raft.is_some_and(|raft| raft.abstains()),
+            membership: cx.raft.and_then(committed_membership_index),
+            conflicts: lifecycle.import_conflicts(),
         };
-        let previous = self.reported.info_inputs.replace(inputs);
-        previous != self.reported.info_inputs
+        let previous = self.info_inputs.replace(inputs);
+        previous != self.info_inputs
     }
 
+    /// Records whether the configuration log has a leader.
+    pub(super) fn track_leader(&mut self, cx: &View) {
+        let leaderless = cx.raft.is_some_and(|raft| raft.leader().is_none());
+        self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
+    }
+
+    /// Returns an event if the quorum was lost or restored, or the missing voters changed.
+    pub(super) fn update_quorum(&mut self, lost: Option<NoQuorum>) -> Option<Event> {
+        (lost != self.no_quorum).then(|| {
+            self.no_quorum.clone_from(&lost);
+            lost.map_or(Event::QuorumRestored, Event::NoQuorum)
+        })
+    }
+}
+
+impl Inspector<'_> {
     /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
     /// may be waiting for that before it stops.
     fn logs_excluding(&self, peer: NodeId, peer_info: Option<&PeerInfo>) -> BTreeSet<LogId> {
         let local = self.identity.known_cluster();
         let same_cluster = local.is_some() && peer_info.is_some_and(|info| info.cluster == local);
-        if !same_cluster || self.cluster_config.is_none() || view!(self).is_server(peer) {
+        if !same_cluster || self.cluster_config.is_none() || self.is_server(peer) {
             return BTreeSet::new();
         }
         let excludes_peer = |raft: &Raft| {
             committed_membership_index(raft).is_some() && !raft.membership().contains(peer)
         };
         self.shards
-            .logs(self.raft.as_ref())
+            .logs(self.raft)
             .filter(|(_, raft)| excludes_peer(raft))
             .map(|(log, _)| log)
             .collect()
     }
 
-    /// Tells removed servers which logs no longer need them.
-    pub(crate) fn notify_removed_peers(&mut self) {
-        for link in self.links.matching(|link| !view!(self).is_server(link.peer)) {
-            self.send_info(link);
-        }
-    }
-
-    fn info_for(&self, link: LinkId, peer: NodeId, peer_info: Option<&PeerInfo>) -> PeerInfo {
-        let config = self.cluster_config.as_ref();
+    pub(super) fn info_for(
+        &self,
+        link: LinkId,
+        peer: NodeId,
+        peer_info: Option<&PeerInfo>,
+    ) -> PeerInfo {
+        let config = self.cluster_config;
         let other = peer_info.and_then(|info| info.cluster);
         let absorption = other.and_then(|c| config.and_then(|d| d.absorbed.get(&c)));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         PeerInfo {
             cluster: self.identity.known_cluster(),
-            seeking: view!(self).is_seeking(),
+            seeking: self.is_seeking(),
             version: config.map(|c| c.version).unwrap_or_default(),
             servers: config.map_or(0, |c| count(c.servers.len())),
             databases: config.map_or(0, |c| count(c.database_count_with_reserved())),
-            coordinator: view!(self).known_coordinator(),
+            coordinator: self.known_coordinator(),
             you_are_member: config.is_some_and(|c| c.servers.contains_key(&peer)),
             you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
             released: self.logs_excluding(peer, peer_info),
             leaving: self.state == State::Leaving,
             your_cluster: absorption.copied(),
-            damaged: self.raft.as_ref().is_some_and(|raft| raft.abstains()),
+            damaged: self.raft.is_some_and(|raft| raft.abstains()),
             import_conflict: other
                 .and_then(|cluster| self.lifecycle.import_conflict_with(cluster).cloned()),
             voucher: self.lifecycle.voucher(link),
         }
     }
 
-    pub(crate) fn send_info(&mut self, id: LinkId) {
-        let Some(link) = self.links.all.get(&id).filter(|l| l.usable()) else { return };
-        let info = self.info_for(id, link.peer, link.info.as_ref());
-        self.relay_config(id);
-        let Some(link) = self.links.all.get_mut(&id) else { return };
-        if link.info_sent.as_ref() != Some(&info) {
-            link.info_sent = Some(info.clone());
-            self.send_packet(id, &Packet::PeerInfo(info));
-        }
-        self.send_local_peers(id);
-    }
-
-    /// Sends a `PeerInfo` to every peer for which it has changed.
-    pub(crate) fn send_infos(&mut self) {
-        for link in self.links.matching(|_| true) {
-            self.send_info(link);
-        }
-    }
-
     /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
     /// election could explain its absence.
-    #[must_use]
     pub(crate) fn no_quorum(&self) -> Option<NoQuorum> {
-        let raft = self.raft.as_ref()?;
+        let raft = self.raft?;
         let limit = self.config.timings.election_max * 2;
         if self.reported.quorum_lost_for(self.now) < limit || raft.membership().voters().is_empty()
         {
             return None;
         }
-        if self.lifecycle.joining().was_expelled(view!(self))
-            && self.lifecycle.joining().is_released_from(view!(self), LogId::CONFIGURATION)
+        if self.lifecycle.joining().was_expelled(self)
+            && self.lifecycle.joining().is_released_from(self, LogId::CONFIGURATION)
         {
             return None; // The cluster continues without this node, which no longer hears from the leader.
         }
@@ -155,11 +148,10 @@ impl Node {
         let reachable = |node: NodeId| {
             let heard = self.detector.last_heard(node).is_some_and(|at| self.now.since(at) < limit);
             // A node with a corrupt log cannot vote, so it counts as missing.
-            (node == me || heard) && !advice::is_damaged(view!(self), node)
+            (node == me || heard) && !advice::is_damaged(self, node)
         };
-        let name = |node: NodeId| {
-            self.cluster_config.as_ref().map_or_else(|| node.short(), |c| c.name_of(node))
-        };
+        let name =
+            |node: NodeId| self.cluster_config.map_or_else(|| node.short(), |c| c.name_of(node));
         let voters = raft.membership().voters();
         let missing: Vec<NodeId> = voters.iter().filter(|v| !reachable(**v)).copied().collect();
         let tie = raft.membership().incoming.tie_breaker.filter(|tie| missing.contains(tie));
@@ -167,7 +159,7 @@ impl Node {
             Quorum::of(raft.membership()).is_met(|node| reachable(node) || node == tie)
         };
         let advice =
-            advice::recovery_advice(view!(self), self.lifecycle.joining(), &missing).map(Box::new);
+            advice::recovery_advice(self, self.lifecycle.joining(), &missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {
@@ -178,28 +170,15 @@ impl Node {
         })
     }
 
-    /// Emits an event when the quorum is lost or restored, or the missing voters change.
-    pub(crate) fn watch_quorum(&mut self) {
-        let leaderless = self.raft.as_ref().is_some_and(|raft| raft.leader().is_none());
-        let since = &mut self.reported.leaderless_since;
-        *since = leaderless.then(|| since.unwrap_or(self.now));
-        let lost = self.no_quorum();
-        if lost != self.reported.no_quorum {
-            self.reported.no_quorum.clone_from(&lost);
-            self.out.push_back(Output::Event(lost.map_or(Event::QuorumRestored, Event::NoQuorum)));
-        }
-    }
-
-    /// This node's status, for operators.
-    #[must_use]
-    pub fn status(&self, now: Time) -> Status {
-        let raft = self.raft.as_ref();
-        let config = self.cluster_config.as_ref();
+    /// See [`Node::status`](crate::node::Node::status).
+    pub(super) fn status(&self, now: Time) -> Status {
+        let raft = self.raft;
+        let config = self.cluster_config;
         let age_ms = |at: &Time| u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
         let shards = config.into_iter().flat_map(|config| config.shards());
         Status {
             node: self.id(),
-            name: view!(self).name(),
+            name: self.name(),
             state: self.state,
             group: self.config.group.clone(),
             cluster: self.identity.known_cluster(),
@@ -211,34 +190,34 @@ impl Node {
             joint: raft.is_some_and(|r| r.membership().is_joint()),
             conditions: self.conditions(),
             no_quorum: self.no_quorum(),
-            needed_by: self.lifecycle.joining().needed_by(view!(self), &self.shards),
+            needed_by: self.lifecycle.joining().needed_by(self, self.shards),
             heard_ms: self.detector.all().iter().map(|(node, at)| (*node, age_ms(at))).collect(),
-            unreachable: self.detector.unreachable_servers(view!(self)),
+            unreachable: self.detector.unreachable_servers(self),
             refused: self.dialer.refused(now),
             seed_sources: self.config.seed_sources.clone(),
-            bootstrap_blocker: bootstrap_blocker(view!(self), &self.dialer),
+            bootstrap_blocker: bootstrap_blocker(self, self.dialer),
             join_refused: self.lifecycle.joining().refused().cloned(),
-            join_advice: advice::join_advice(view!(self), self.lifecycle.joining()),
+            join_advice: advice::join_advice(self, self.lifecycle.joining()),
             split_with: self.lifecycle.splits().keys().copied().collect(),
             clashes: (self.lifecycle.splits().iter())
                 .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))
                 .collect(),
             expect: self.expected_servers(),
             damaged: raft.is_some_and(|r| r.abstains())
-                || self.shards().any(|(_, shard)| shard.log().abstains()),
+                || self.shards.iter().any(|(_, shard)| shard.log().abstains()),
             start: self.identity.incarnation_durable().then_some(self.identity.incarnation()),
             last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.copies.known_copies(
-                view!(self),
-                &self.shards,
+                self,
+                self.shards,
                 self.shards.all.keys().copied(),
                 |_| true,
             ),
-            own_copies: self.copies.receiver.local_copy_statuses(&self.shards),
+            own_copies: self.copies.receiver.local_copy_statuses(self.shards),
             stuck: shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect(),
-            backup: self.backups.status(view!(self)),
-            counters: Counters { campaigns: raft.map_or(0, Raft::campaigns), ..self.counters },
+            backup: self.backups.status(self),
+            counters: Counters { campaigns: raft.map_or(0, Raft::campaigns), ..*self.counters },
         }
     }
 }

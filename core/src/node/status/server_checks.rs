@@ -6,20 +6,20 @@ use std::time::Duration;
 use super::advice;
 use super::cause::Cause;
 use super::condition::{Condition, ShardName, Subject};
+use super::inspector::Inspector;
 use crate::backup::WrongClock;
 use crate::configuration::{Configuration, ServerStatus};
 use crate::ids::{LogId, NodeId};
-use crate::node::context::view;
 use crate::node::lifecycle::bootstrap_blocker;
-use crate::node::{BootstrapBlocker, Node, SeedSource, SeedSourceKind, SeedSourceState, State};
+use crate::node::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState, State};
 use crate::raft::Latency;
 use crate::space::{Disk, SpaceLevel};
 
-impl Node {
+impl Inspector<'_> {
     /// Adds the conditions that concern no single shard. Those of the shards are already in `found`.
     pub(super) fn check_servers(&self, found: &mut Vec<Condition>) {
         let mut own = Vec::new();
-        own.extend(advice::is_damaged(view!(self), self.id()).then_some(Cause::LogDamaged));
+        own.extend(advice::is_damaged(self, self.id()).then_some(Cause::LogDamaged));
         let waited = self.persist.waiting_since().map(|since| self.now.since(since));
         if let Some(waited) = waited.filter(|waited| self.is_long(*waited)) {
             own.push(Cause::DiskSlow { seconds: waited.as_secs() });
@@ -33,12 +33,10 @@ impl Node {
         let subject = || Subject::Server(self.server_name());
         found.extend(own.into_iter().map(|cause| Condition { subject: subject(), cause }));
         self.check_cluster(found);
-        if let Some(config) = &self.cluster_config {
+        if let Some(config) = self.cluster_config {
             self.check_peers(config, found);
             self.check_followers(config, found);
-            for WrongClock { server, ahead_ms, is_outvoted } in
-                self.backups.wrong_clocks(view!(self))
-            {
+            for WrongClock { server, ahead_ms, is_outvoted } in self.backups.wrong_clocks(self) {
                 let cause =
                     Cause::ClockWrong { ahead_ms, seen_by: self.server_name(), is_outvoted };
                 found.push(Condition { subject: Subject::Server(config.name_of(server)), cause });
@@ -48,13 +46,13 @@ impl Node {
 
     /// The name by which the other servers know this node.
     pub(super) fn server_name(&self) -> String {
-        let listed = self.cluster_config.as_ref().and_then(|c| c.servers.get(&self.id()));
-        listed.map_or_else(|| view!(self).name(), |server| server.name.clone())
+        let listed = self.cluster_config.and_then(|c| c.servers.get(&self.id()));
+        listed.map_or_else(|| self.name(), |server| server.name.clone())
     }
 
     /// Whether `node` is reachable and does not abstain, as far as this node knows.
     pub(super) fn can_vote(&self, node: NodeId) -> bool {
-        self.detector.is_reachable(view!(self), node) && !advice::is_damaged(view!(self), node)
+        self.detector.is_reachable(self, node) && !advice::is_damaged(self, node)
     }
 
     fn disk_shortage(&self) -> Option<Cause> {
@@ -74,7 +72,7 @@ impl Node {
 
     fn check_membership(&self, own: &mut Vec<Cause>) {
         if self.state != State::Member {
-            let advice = advice::join_advice(view!(self), self.lifecycle.joining());
+            let advice = advice::join_advice(self, self.lifecycle.joining());
             let refusal = self.lifecycle.joining().refused().cloned().filter(|_| advice.is_none());
             own.extend(advice.map(|advice| Cause::JoinWithoutQuorum { advice }));
             own.push(match refusal {
@@ -83,8 +81,8 @@ impl Node {
             });
             return;
         }
-        if self.lifecycle.joining().was_expelled(view!(self)) {
-            let name = |log: LogId| match view!(self).listed_shard(log) {
+        if self.lifecycle.joining().was_expelled(self) {
+            let name = |log: LogId| match self.listed_shard(log) {
                 Some(shard) => ShardName::from(shard).to_string(),
                 None => "the configuration".to_owned(),
             };
@@ -92,7 +90,7 @@ impl Node {
                 needed_by: self
                     .lifecycle
                     .joining()
-                    .needed_by(view!(self), &self.shards)
+                    .needed_by(self, self.shards)
                     .into_iter()
                     .map(name)
                     .collect(),
@@ -105,7 +103,7 @@ impl Node {
                     && entry.incarnation == Some(self.identity.incarnation())
             })
         };
-        match self.cluster_config.as_deref().filter(is_current) {
+        match self.cluster_config.map(AsRef::as_ref).filter(is_current) {
             None => own.push(Cause::ConfigurationBehind),
             Some(config) if self.may_archive_databases(config) => own.push(Cause::MergePending),
             Some(_) => {}
@@ -126,7 +124,7 @@ impl Node {
     }
 
     fn check_discovery(&self, own: &mut Vec<Cause>) {
-        let blocker = bootstrap_blocker(view!(self), &self.dialer);
+        let blocker = bootstrap_blocker(self, self.dialer);
         let failing = self.config.seed_sources.iter().filter_map(|source| match &source.state {
             SeedSourceState::Ok { .. } => None,
             SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
@@ -162,7 +160,7 @@ impl Node {
 
     /// Until `--expect` is met: the number of servers that are missing, and the number expected.
     pub(super) fn expected_servers(&self) -> Option<(u32, u32)> {
-        let config = self.cluster_config.as_ref().filter(|config| !config.expect_met)?;
+        let config = self.cluster_config.filter(|config| !config.expect_met)?;
         let present = u32::try_from(config.servers.len()).unwrap_or(u32::MAX);
         Some((config.defaults.expect.saturating_sub(present), config.defaults.expect))
     }
@@ -178,11 +176,11 @@ impl Node {
                     | Cause::ShardStuck { .. }
             )
         };
-        let has_coordinator = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let has_coordinator = self.raft.is_some_and(|raft| raft.leader().is_some());
         let is_removable = has_coordinator && !found.iter().any(lacks_servers);
         for (node, server) in config.servers.iter().filter(|(node, _)| **node != self.id()) {
-            let cause = match (server.status, self.detector.is_reachable(view!(self), *node)) {
-                (_, true) if advice::is_damaged(view!(self), *node) => Cause::LogDamaged,
+            let cause = match (server.status, self.detector.is_reachable(self, *node)) {
+                (_, true) if advice::is_damaged(self, *node) => Cause::LogDamaged,
                 (ServerStatus::Online, true) => continue,
                 (ServerStatus::Online, false) => {
                     Cause::ServerUnreachable { from: self.server_name() }
@@ -205,7 +203,7 @@ impl Node {
                 *total = total.combine(latency);
             }
         }
-        late.retain(|node, _| self.detector.is_reachable(view!(self), *node));
+        late.retain(|node, _| self.detector.is_reachable(self, *node));
         for (node, Latency { behind, waiting_us, .. }) in late {
             let (owner, seconds) =
                 (self.server_name(), Duration::from_micros(waiting_us).as_secs());

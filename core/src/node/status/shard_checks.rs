@@ -5,28 +5,27 @@ use std::collections::BTreeSet;
 use super::advice;
 use super::cause::{Cause, MissingVoters};
 use super::condition::{Condition, Subject};
+use super::inspector::Inspector;
 use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
 use crate::ids::{Index, NodeId};
-use crate::node::Node;
-use crate::node::context::view;
 use crate::raft::{Membership, Quorum, Raft};
 use crate::shard::{Obstacle, Shard};
 use crate::space::SpaceLevel;
 use crate::sql::RequestError;
 use crate::transfer::{CopyReport, CopyState};
 
-impl Node {
+impl Inspector<'_> {
     /// Adds the conditions of all shards in the configuration.
     pub(super) fn check_shards(&self, found: &mut Vec<Condition>) {
-        let Some(config) = &self.cluster_config else { return };
-        let is_reachable = |node: &NodeId| self.detector.is_reachable(view!(self), *node);
+        let Some(config) = self.cluster_config else { return };
+        let is_reachable = |node: &NodeId| self.detector.is_reachable(self, *node);
         let reachable = config.servers.keys().copied().filter(is_reachable).collect();
         for shard in config.shards() {
             ShardCheck { node: self, shard, reachable: &reachable }.run(found);
         }
         for (log, report) in self.backups.reports() {
-            let Some(shard) = view!(self).listed_shard(log) else { continue };
+            let Some(shard) = self.listed_shard(log) else { continue };
             // A restore rejects the same entry as the copies that made the shard stuck.
             let stuck = self.stuck_shard(log).map(|stuck| {
                 format!(
@@ -52,7 +51,7 @@ impl Node {
 
     /// The local replica of the shard's log, if it is a member and so hears from the leader.
     pub(super) fn replica_of(&self, shard: ShardRef<'_>) -> Option<&Raft> {
-        let (raft, me) = (self.shard(shard.shard.log)?.log(), self.id());
+        let (raft, me) = (self.shards.shard(shard.shard.log)?.log(), self.id());
         // An offline copy may have been excluded from the log without ever receiving that entry.
         let is_in_service = shard.shard.copies.get(&me).is_some_and(|s| *s != CopyStatus::Offline);
         (is_in_service && raft.membership().contains(me)).then_some(raft)
@@ -61,7 +60,7 @@ impl Node {
 
 /// The checks of one shard.
 struct ShardCheck<'a> {
-    node: &'a Node,
+    node: &'a Inspector<'a>,
     shard: ShardRef<'a>,
     /// The servers of the configuration that this node can reach.
     reachable: &'a BTreeSet<NodeId>,
@@ -105,12 +104,12 @@ impl ShardCheck<'_> {
     }
 
     fn local(&self) -> Option<&Shard> {
-        self.node.shard(self.shard.shard.log)
+        self.node.shards.shard(self.shard.shard.log)
     }
 
     fn report(&self, node: NodeId) -> Option<CopyReport> {
-        let Node { copies, shards, .. } = self.node;
-        copies.report_of(view!(self.node), shards, self.shard.shard.log, node)
+        let Inspector { copies, shards, .. } = self.node;
+        copies.report_of(self.node, shards, self.shard.shard.log, node)
     }
 
     /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
@@ -144,7 +143,7 @@ impl ShardCheck<'_> {
         }
         let node = self.node;
         let Some(raft) = node.replica_of(self.shard) else { return self.estimated_quorum_loss() };
-        if raft.leader().is_some_and(|leader| node.detector.is_reachable(view!(node), leader)) {
+        if raft.leader().is_some_and(|leader| node.detector.is_reachable(node, leader)) {
             return None;
         }
         let (quorum, voters) = (Quorum::of(raft.membership()), raft.membership().voters());
@@ -179,7 +178,7 @@ impl ShardCheck<'_> {
         let is_unreachable = |voter: &NodeId| is_server(voter) && !self.reachable.contains(voter);
         let missing = || voters.iter().copied().filter(|voter| !can_vote(*voter));
         // Recovery is a last resort, and is advised only by a node that is not itself cut off.
-        let has_coordinator = node.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
+        let has_coordinator = node.raft.is_some_and(|raft| raft.leader().is_some());
         let survivor = self.reachable.iter().filter(|_| has_coordinator).filter_map(|server| {
             let applied = self.report(*server)?.applied;
             Some((voters.contains(server) && can_vote(*server), applied, *server))
@@ -234,9 +233,10 @@ impl ShardCheck<'_> {
             (_, Some(fault)) => Cause::OwnerCopyFailing { owner, fault: fault.to_string() },
             (RequestError::Sql(error), None) if error.is_disk_full() => {
                 let servers = local.servers_without_room();
-                let has_reserve = |node: &NodeId| self.node.space_level(*node) == SpaceLevel::Full;
+                let has_reserve =
+                    |node: &NodeId| self.node.shards.space_level(*node) == SpaceLevel::Full;
                 let admits_deletes = servers.iter().any(has_reserve)
-                    && self.node.space_level(self.node.id()) < SpaceLevel::Exhausted;
+                    && self.node.shards.space_level(self.node.id()) < SpaceLevel::Exhausted;
                 Cause::ShardOutOfSpace { servers: self.names(servers), admits_deletes }
             }
             (_, None)
@@ -260,7 +260,7 @@ impl ShardCheck<'_> {
     }
 
     fn incomplete_copy(&self, node: NodeId) -> Option<Cause> {
-        let abstains = || advice::is_damaged(view!(self.node), node);
+        let abstains = || advice::is_damaged(self.node, node);
         let CopyReport { state, trust, .. } = self.report(node)?;
         match state {
             CopyState::Healthy | CopyState::Opening => None,

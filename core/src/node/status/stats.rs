@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::inspector::Inspector;
 use crate::ids::{CommandId, LinkId, NodeId};
-use crate::node::context::{Context, view};
-use crate::node::{CommandError, Node, Output, Reply};
+use crate::node::context::Context;
+use crate::node::{CommandError, Output, Reply};
 use crate::raft::Latency;
 use crate::stats::{NodeStats, OwnedShard, StatsUnavailable, Traffic};
 use crate::time::Time;
@@ -143,15 +144,14 @@ impl StatsCollector {
     }
 }
 
-impl Node {
-    /// This node's statistics, combined with the adapter's `traffic` counters.
-    #[must_use]
-    pub fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
+impl Inspector<'_> {
+    /// See [`Node::stats`](crate::node::Node::stats).
+    pub(super) fn stats(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> NodeStats {
         let peers_max = NodeStats::PEERS_MAX;
-        let server_traffic = traffic.into_iter().filter(|(node, _)| view!(self).is_server(*node));
+        let server_traffic = traffic.into_iter().filter(|(node, _)| self.is_server(*node));
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let mut owned = Vec::new();
-        for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
+        for (log, shard) in self.shards.iter().filter(|(_, shard)| shard.log().is_leader()) {
             let scrubbed_seconds = shard.last_scrub().map(|at| now.since(at).as_secs());
             owned.push(OwnedShard { log, term: shard.log().term(), scrubbed_seconds });
             for (node, latency) in shard.log().followers(now) {
@@ -159,7 +159,7 @@ impl Node {
                 *total = total.combine(latency);
             }
         }
-        let followers = followers.into_iter().filter(|(node, _)| view!(self).is_server(*node));
+        let followers = followers.into_iter().filter(|(node, _)| self.is_server(*node));
         NodeStats {
             owned,
             followers: followers.take(peers_max).collect(),

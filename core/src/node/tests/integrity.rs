@@ -57,7 +57,7 @@ fn assert_repaired(world: &mut World, log: LogId, replaced: &[usize]) {
 #[track_caller]
 fn assert_stuck(world: &mut World, at: usize, log: LogId) -> crate::node::StuckShard {
     world.run(SECOND * 5);
-    let stuck = world.node(at).stuck_shard(log).expect("the shard is stuck");
+    let stuck = world.node(at).inspector().stuck_shard(log).expect("the shard is stuck");
     for kind in [Op::Write, Op::Read(Consistency::Local)] {
         let expected = Reply::Failed(RequestError::Unavailable(stuck.to_string()));
         assert_eq!(world.query(at, "demo", kind, select_all()), expected);

@@ -49,7 +49,7 @@ fn assert_recovered(world: &mut World, log: LogId, kept: i64) {
     world.run(SECOND);
     for at in 0..servers {
         assert_eq!(keys(world, at, log), (0..kept).chain([100]).collect::<Vec<_>>());
-        assert_eq!(world.node(at).stuck_shard(log), None);
+        assert_eq!(world.node(at).inspector().stuck_shard(log), None);
     }
 }
 
@@ -60,7 +60,7 @@ fn copies_stop_just_before_the_failed_entry_until_an_operator_restores() {
         world.run(SECOND * 40);
         for at in 0..servers {
             assert_eq!(keys(&world, at, log), [0, 1, 2, 3, 4]);
-            let stuck = world.node(at).stuck_shard(log).unwrap();
+            let stuck = world.node(at).inspector().stuck_shard(log).unwrap();
             assert_eq!((stuck.applied.next(), stuck.unapplied_write_entries), (failed, Some(5)));
             for kind in [Op::Write, Op::Read(Consistency::Local)] {
                 let id = world.sql(at, "demo", kind, Transaction::default());
@@ -116,7 +116,7 @@ fn a_server_that_missed_the_restore_gets_a_snapshot() {
     let (mut world, log, _) = replay_with_failure(3, 3);
     world.kill(2);
     world.run(SECOND * 2);
-    assert_eq!(world.node(0).stuck_shard(log).unwrap().unreachable, ["n2"]);
+    assert_eq!(world.node(0).inspector().stuck_shard(log).unwrap().unreachable, ["n2"]);
     let file = backup(&world, log);
     restore(&mut world, log, file);
     world.start(2);
