@@ -460,8 +460,13 @@ impl Node {
                     self.on_shard_message(log, peer, message);
                 }
             }
-            Packet::Copy { log, message, .. } => self.on_copy_message(peer, log, message),
-            Packet::Copies { copies, .. } => self.on_reports(peer, copies),
+            Packet::Copy { log, message, .. } => {
+                self.copies.on_message(context!(self), &mut self.restores, peer, log, message)
+            }
+            Packet::Copies { copies, .. } => {
+                let busy_flips = self.copies.on_reports(context!(self), peer, copies);
+                self.refresh_policies(&busy_flips);
+            }
             Packet::Backups { message, .. } => {
                 self.backups.on_message(context!(self), (link, peer), message)
             }

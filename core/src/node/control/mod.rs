@@ -70,7 +70,18 @@ impl Node {
                 return Err(CommandError::Busy);
             }
             Command::Sync { database, shard, full, force } => {
-                let shards = self.sync_copies(&database, shard.as_deref(), full, force)?;
+                let mut commands = Vec::new();
+                let shards = self.copies.sync(
+                    context!(self),
+                    &mut commands,
+                    &database,
+                    shard.as_deref(),
+                    full,
+                    force,
+                )?;
+                for command in commands {
+                    self.submit_shard_request(Request::Change(command));
+                }
                 context!(self).reply(id, Reply::Syncing { shards });
             }
             Command::BackupSnapshot { database, shard, timeout } => {

@@ -17,6 +17,7 @@ use self::catch_up::CatchUpRounds;
 use self::donor::Exports;
 use self::receiver::Receiver;
 use self::reports::Reports;
+use self::restore::Restores;
 use self::scrubs::Scrubs;
 use super::context::{Context, View, context, view};
 use super::shards::cleanup::DroppedLogs;
@@ -27,7 +28,7 @@ use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
 use crate::transfer::{CopyMessage, CopyReport, CopyResult, CopyState};
-use crate::wire::{Content, Request};
+use crate::wire::Content;
 
 /// The interval between `RetainLog` messages, which keep peers from compacting their logs for five
 /// intervals and tell the donor that its file is still needed.
@@ -99,6 +100,125 @@ impl Copies {
         self.rounds.forget(log);
         self.receiver.forget(log);
     }
+
+    /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
+    /// log may send one.
+    pub(super) fn on_message(
+        &mut self,
+        cx: &mut Context,
+        restores: &mut Restores,
+        from: NodeId,
+        log: LogId,
+        message: CopyMessage,
+    ) {
+        let Copies { receiver, exports, .. } = self;
+        let is_donor = receiver.is_receiving_from(log, from);
+        if !is_donor && !cx.is_server(from) && !cx.shards.votes_in(log, from) {
+            return;
+        }
+        match message {
+            CopyMessage::Request { .. }
+            | CopyMessage::RequestUpload { .. }
+            | CopyMessage::Fetch { .. }
+            | CopyMessage::End { .. }
+            | CopyMessage::RetainLog { .. } => exports.on_message(cx, from, log, &message),
+            CopyMessage::Stage { .. }
+            | CopyMessage::Staged { .. }
+            | CopyMessage::Unstage { .. } => restores.on_message(cx, from, log, message),
+            CopyMessage::Preparing { .. }
+            | CopyMessage::Offer { .. }
+            | CopyMessage::Refused { .. }
+            | CopyMessage::Chunk { .. } => {
+                receiver.on_message(cx.now, from, log, &message);
+                restores.on_message(cx, from, log, message);
+            }
+        }
+    }
+
+    /// Handles [`super::Command::Sync`]. Adds the changes to request from the coordinator to
+    /// `commands`.
+    pub(super) fn sync(
+        &mut self,
+        cx: &mut Context,
+        commands: &mut Vec<ConfigCommand>,
+        database: &str,
+        only_shard: Option<&str>,
+        full: bool,
+        force: bool,
+    ) -> Result<Vec<(String, SyncMethod)>, Rejection> {
+        let Some(config) = cx.cluster_config.cloned() else { return Ok(Vec::new()) };
+        if !config.databases.contains_key(database) {
+            return Err(Rejection::UnknownDatabase { name: database.chars().take(80).collect() });
+        }
+        let selected = |shard: &ShardRef<'_>| {
+            shard.database_name == database && only_shard.is_none_or(|name| name == shard.name)
+        };
+        let shards: Vec<ShardRef<'_>> = config.shards().filter(selected).collect();
+        if shards.is_empty() {
+            let shard = only_shard.unwrap_or_default().chars().take(80).collect();
+            return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
+        }
+        let methods = shards.into_iter().map(|shard| {
+            let Copies { receiver, reports, .. } = &mut *self;
+            let method = receiver.sync_copy(cx, reports, shard, full, force);
+            if method == SyncMethod::Asked {
+                let (status, observed_version) = (CopyStatus::Synchronizing, config.version);
+                let (log, node) = (shard.shard.log, cx.id());
+                let command = ConfigCommand::SetCopy { log, node, status, observed_version };
+                commands.push(command);
+            }
+            (shard.name.to_owned(), method)
+        });
+        let methods = methods.collect();
+        self.receiver.check_at(cx.now);
+        Ok(methods)
+    }
+
+    /// Records a peer's reports. Returns the shards whose copy there became busy or stopped being
+    /// so, which may change their preferred owner.
+    pub(super) fn on_reports(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        copies: Vec<(LogId, CopyReport)>,
+    ) -> Vec<LogId> {
+        let Some(config) = cx.latest_config().cloned() else { return Vec::new() };
+        let is_server = config.servers.contains_key(&from);
+        let (mut replies, mut busy_flips) = (Vec::new(), Vec::new());
+        for (log, report) in copies {
+            if !is_server && report.state != CopyState::Healthy {
+                // A removed server gets no snapshot, so it matters only as a possible donor.
+                self.reports.remove(log, from);
+                continue;
+            }
+            if self.reports.report(log, from) != Some(&report) {
+                cx.shards.wake(log);
+            } else if report.applied > Index::ZERO && !cx.shards.is_awake(log) {
+                continue;
+            }
+            if let Some(shard) = cx.shard_index.find(&config, log) {
+                let status = shard.shard.copies.get(&from);
+                if report.state == CopyState::Healthy && status != Some(&CopyStatus::Online) {
+                    // The leader may be waiting for this report to mark the copy online.
+                    cx.shards.schedule_leader_tasks(cx.now);
+                }
+                if report.applied == Index::ZERO && report.state != CopyState::Opening {
+                    // The sender's copy is new, so it has not received this node's report yet.
+                    let own = self.receiver.own_report(cx.now, cx.shards, log);
+                    let own = own.filter(|own| own.applied > Index::ZERO);
+                    replies.extend(own.map(|own| (log, own)));
+                }
+                busy_flips.extend(self.reports.insert(log, from, report).then_some(log));
+                if self.receiver.awaits_donor(log) {
+                    self.receiver.check_at(cx.now);
+                }
+            }
+        }
+        if let Some(cluster) = cx.identity.cluster.filter(|_| !replies.is_empty()) {
+            reports::send_reports(cx, cluster, &replies, Some(from));
+        }
+        busy_flips
+    }
 }
 
 impl Node {
@@ -134,70 +254,6 @@ impl Node {
         let copies = self.copies.known_copies(view!(self), &self.shards, local, incomplete);
         self.copies.reports.emit_transfer_progress(context!(self), copies);
         self.shards.request_idle_search();
-    }
-
-    /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
-    /// log may send one.
-    pub(super) fn on_copy_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
-        let cx = context!(self);
-        let Copies { receiver, exports, .. } = &mut self.copies;
-        let is_donor = receiver.is_receiving_from(log, from);
-        if !is_donor && !cx.is_server(from) && !cx.shards.votes_in(log, from) {
-            return;
-        }
-        match message {
-            CopyMessage::Request { .. }
-            | CopyMessage::RequestUpload { .. }
-            | CopyMessage::Fetch { .. }
-            | CopyMessage::End { .. }
-            | CopyMessage::RetainLog { .. } => exports.on_message(cx, from, log, &message),
-            CopyMessage::Stage { .. }
-            | CopyMessage::Staged { .. }
-            | CopyMessage::Unstage { .. } => self.restores.on_message(cx, from, log, message),
-            CopyMessage::Preparing { .. }
-            | CopyMessage::Offer { .. }
-            | CopyMessage::Refused { .. }
-            | CopyMessage::Chunk { .. } => {
-                receiver.on_message(self.now, from, log, &message);
-                self.restores.on_message(cx, from, log, message);
-            }
-        }
-    }
-
-    /// Handles [`super::Command::Sync`].
-    pub(super) fn sync_copies(
-        &mut self,
-        database: &str,
-        only_shard: Option<&str>,
-        full: bool,
-        force: bool,
-    ) -> Result<Vec<(String, SyncMethod)>, Rejection> {
-        let Some(config) = self.cluster_config.clone() else { return Ok(Vec::new()) };
-        if !config.databases.contains_key(database) {
-            return Err(Rejection::UnknownDatabase { name: database.chars().take(80).collect() });
-        }
-        let selected = |shard: &ShardRef<'_>| {
-            shard.database_name == database && only_shard.is_none_or(|name| name == shard.name)
-        };
-        let shards: Vec<ShardRef<'_>> = config.shards().filter(selected).collect();
-        if shards.is_empty() {
-            let shard = only_shard.unwrap_or_default().chars().take(80).collect();
-            return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
-        }
-        let methods = shards.into_iter().map(|shard| {
-            let Copies { receiver, reports, .. } = &mut self.copies;
-            let method = receiver.sync_copy(context!(self), reports, shard, full, force);
-            if method == SyncMethod::Asked {
-                let (status, observed_version) = (CopyStatus::Synchronizing, config.version);
-                let (log, node) = (shard.shard.log, self.id());
-                let command = ConfigCommand::SetCopy { log, node, status, observed_version };
-                self.submit_shard_request(Request::Change(command));
-            }
-            (shard.name.to_owned(), method)
-        });
-        let methods = methods.collect();
-        self.copies.receiver.check_at(self.now);
-        Ok(methods)
     }
 
     pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyResult) {
@@ -259,44 +315,5 @@ impl Node {
         // The preferred owner depends on which copies are busy.
         self.refresh_policies(&busy_flips);
         reports::send_reports(context!(self), cluster, &updates, None);
-    }
-
-    pub(super) fn on_reports(&mut self, from: NodeId, copies: Vec<(LogId, CopyReport)>) {
-        let Some(config) = self.latest_config().cloned() else { return };
-        let is_server = config.servers.contains_key(&from);
-        let (mut replies, mut busy_flips) = (Vec::new(), Vec::new());
-        for (log, report) in copies {
-            if !is_server && report.state != CopyState::Healthy {
-                // A removed server gets no snapshot, so it matters only as a possible donor.
-                self.copies.reports.remove(log, from);
-                continue;
-            }
-            if self.copies.reports.report(log, from) != Some(&report) {
-                self.shards.wake(log);
-            } else if report.applied > Index::ZERO && !self.shards.is_awake(log) {
-                continue;
-            }
-            if let Some(shard) = self.shard_index.find(&config, log) {
-                let status = shard.shard.copies.get(&from);
-                if report.state == CopyState::Healthy && status != Some(&CopyStatus::Online) {
-                    // The leader may be waiting for this report to mark the copy online.
-                    self.shards.schedule_leader_tasks(self.now);
-                }
-                if report.applied == Index::ZERO && report.state != CopyState::Opening {
-                    // The sender's copy is new, so it has not received this node's report yet.
-                    let own = self.copies.receiver.own_report(self.now, &self.shards, log);
-                    let own = own.filter(|own| own.applied > Index::ZERO);
-                    replies.extend(own.map(|own| (log, own)));
-                }
-                busy_flips.extend(self.copies.reports.insert(log, from, report).then_some(log));
-                if self.copies.receiver.awaits_donor(log) {
-                    self.copies.receiver.check_at(self.now);
-                }
-            }
-        }
-        self.refresh_policies(&busy_flips);
-        if let Some(cluster) = self.identity.cluster.filter(|_| !replies.is_empty()) {
-            reports::send_reports(context!(self), cluster, &replies, Some(from));
-        }
     }
 }
