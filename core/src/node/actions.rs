@@ -32,6 +32,7 @@ impl Node {
     }
 
     fn bootstrap(&mut self, cluster: ClusterId, state: HardState, entries: Vec<Entry>) {
+        assert_eq!(self.state, State::Discovering, "only a node without a cluster bootstraps");
         self.set_state(State::Founding);
         self.identity.enter_cluster(cluster, view!(self).name());
         let log = LogId::CONFIGURATION;
@@ -53,6 +54,7 @@ impl Node {
     }
 
     fn join(&mut self, cluster: ClusterId) {
+        assert_eq!(self.state, State::Joining, "admitted without a join request");
         self.identity.enter_cluster(cluster, view!(self).name());
         // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
         // identity, they would let the node elect itself.

@@ -48,6 +48,7 @@ impl Node {
         }
         self.schedule.set_due((!self.stopped).then(|| self.next_deadline()));
         if let Some(reason) = self.stopping.take() {
+            assert!(self.stopped, "a stop was reported, but the node keeps running");
             if matches!(reason, StopReason::Left | StopReason::LeftUnacknowledged) {
                 self.backups.finish_all(context!(self));
             }

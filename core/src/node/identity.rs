@@ -49,6 +49,8 @@ impl LocalIdentity {
 
     /// Records the cluster that this node bootstrapped or joined. It is not durable yet.
     pub(super) fn enter_cluster(&mut self, cluster: ClusterId, name: String) {
+        assert!(self.identity.cluster.is_none(), "a node enters at most one cluster");
+        assert!(self.incarnation_durable, "entered a cluster before the incarnation was durable");
         self.identity.cluster = Some(cluster);
         self.identity.name = Some(name);
         self.identity.imports_from = None;
@@ -60,10 +62,12 @@ impl LocalIdentity {
     }
 
     pub(super) fn mark_incarnation_durable(&mut self) {
+        assert!(!self.incarnation_durable, "the incarnation is written once");
         self.incarnation_durable = true;
     }
 
     pub(super) fn mark_cluster_durable(&mut self) {
+        assert!(self.identity.cluster.is_some(), "there is no cluster id to be durable");
         self.cluster_durable = true;
     }
 }
@@ -85,6 +89,7 @@ mod tests {
     fn the_cluster_is_reported_only_once_it_is_durable() {
         let config = NodeConfig::loopback("demo", 1);
         let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 7);
+        identity.mark_incarnation_durable();
         identity.enter_cluster(ClusterId(5), "a".to_owned());
         assert_eq!(identity.known_cluster(), None);
         identity.mark_cluster_durable();

@@ -620,6 +620,8 @@ impl Node {
     }
 
     fn open_log(&mut self, recovered: RecoveredLog) {
+        assert!(self.raft.is_none(), "the configuration log is already open");
+        assert!(self.identity.cluster.is_some(), "a configuration log needs a cluster");
         self.raft = Some(self.new_raft(LogId::CONFIGURATION, recovered));
     }
 
@@ -644,6 +646,8 @@ impl Node {
 
     fn set_state(&mut self, state: State) {
         if self.state != state {
+            assert!(self.state != State::Left, "a node that has stopped cannot resume");
+            assert!(state != State::Member || self.raft.is_some(), "a member needs a log");
             self.schedule.mark_dirty();
             self.state = state;
             self.shards.wake_all();

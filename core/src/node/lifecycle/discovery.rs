@@ -236,6 +236,7 @@ impl Discovery {
         let data = encode_command(&command);
         let (hard_state, entries) = Raft::bootstrap_log(cx.id(), data, ConfigVersion(1));
         let log = RecoveredLog { hard_state, entries: entries.clone(), ..RecoveredLog::default() };
+        assert!(self.bootstrap_log.is_none(), "a node bootstraps at most once");
         self.bootstrap_log = Some(log);
         Some(Action::Bootstrap { cluster, hard_state, entries })
     }

@@ -234,6 +234,8 @@ impl ImportSource {
         let (importer, name, attempt) = (cx.id(), view!(cx).name(), attempt(view!(cx), id));
         self.databases.clone_from(&databases);
         let reservation = Box::new(ImportReservation { importer, name, attempt, databases });
+        assert_eq!(self.target, Some(other.cluster), "a reservation is requested from the target");
+        assert!(self.reserved_at.is_none(), "the reservation was already granted");
         self.in_flight = Some((id, link, now));
         self.next_attempt = now + retry;
         let request = match self.plan {
@@ -401,6 +403,9 @@ impl ImportSource {
             Some(_) => ConfigCommand::DissolveArchiving { into, addresses, databases, archived },
             None => ConfigCommand::DissolveImporting { into, addresses, databases },
         };
+        assert!(self.reserved_at.is_some(), "dissolving without a reservation");
+        assert_eq!(self.target, Some(into), "the reservation is from another cluster");
+        assert!(self.dissolve_entry.is_none(), "a dissolution is already proposed");
         self.dissolve_entry = cx.propose(&command);
         if self.dissolve_entry.is_some() && imports {
             cx.emit(Event::ImportStarted { into: other.cluster });

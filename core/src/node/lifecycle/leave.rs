@@ -318,6 +318,7 @@ impl LeaveState {
     }
 
     pub(super) fn finish(&mut self, cx: &mut LifecycleContext, reason: StopReason) -> Action {
+        assert_eq!(cx.state, State::Leaving, "there is no shutdown to finish");
         if let Some(id) = self.command.take() {
             let version = view!(cx).config_version();
             context!(cx).reply(id, Reply::Done { version });

@@ -330,6 +330,8 @@ impl Node {
     /// Accepts a link whose peer's incarnation is durable, and closes links to its other
     /// incarnations.
     fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
+        let durable = self.links.peer_incarnations.get(&peer);
+        assert_eq!(durable, Some(&incarnation), "accepted an incarnation that is not durable");
         let is_other = |hello: &Hello| hello.incarnation != incarnation;
         let older =
             self.links.matching(|l| l.peer == peer && l.hello.as_ref().is_some_and(is_other));

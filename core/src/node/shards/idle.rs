@@ -166,7 +166,8 @@ impl Node {
                 Some(responder) => _ = idle.followers.insert(log, responder),
                 None => _ = idle.leaders.insert(log),
             }
-            awake.remove(&log);
+            let was_awake = awake.remove(&log);
+            assert!(was_awake, "the shard is already idle");
             idle.next_tick.get_or_insert(next_tick);
             self.shards.clear_timer(log);
         }

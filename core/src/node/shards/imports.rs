@@ -100,7 +100,8 @@ fn init_log_from_import(cx: &mut Context, persist: &mut PersistQueue, log: LogId
     persist.push(op, Some(AfterPersist::ShardLogInitialized(log)));
     let copy = Some(IMPORTED_GENERATION);
     let recovered = RecoveredLog { hard_state, snapshot, copy, ..RecoveredLog::default() };
-    cx.shards.initializing.insert(log, recovered);
+    let previous = cx.shards.initializing.insert(log, recovered);
+    assert!(previous.is_none(), "the log is already being initialized");
 }
 
 /// Whether storage holds nothing of a log except what an import writes before the snapshot.

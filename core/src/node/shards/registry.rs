@@ -110,6 +110,7 @@ impl ShardRegistry {
         if before != Some(at) {
             before.map(|before| self.timers.remove(&(before, log)));
             self.timers.insert((at, log));
+            assert_eq!(self.timers.len(), self.due.len(), "a shard has at most one timer");
         }
     }
 
@@ -339,7 +340,8 @@ impl Node {
     /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, log: LogId) {
         self.backups.finish(context!(self), log);
-        self.shards.all.remove(&log);
+        let closed = self.shards.all.remove(&log);
+        assert!(closed.is_some(), "the shard is not open");
         self.shards.owners.remove(&log);
         self.shards.touched.remove(log);
         self.shards.awake.remove(&log);
@@ -360,7 +362,8 @@ impl Node {
         let state = StorageOp::HardState { log, state: hard_state };
         self.persist.push(state, Some(AfterPersist::ShardLogInitialized(log)));
         let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
-        self.shards.initializing.insert(log, recovered);
+        let previous = self.shards.initializing.insert(log, recovered);
+        assert!(previous.is_none(), "the log is already being initialized");
     }
 
     pub(crate) fn on_shard_log_initialized(&mut self, log: LogId) {
@@ -431,7 +434,8 @@ impl Node {
         if has_pending_dissolution(view!(self)) {
             shard.seal(self.now, true);
         }
-        self.shards.all.insert(log, Box::new(shard));
+        let previous = self.shards.all.insert(log, Box::new(shard));
+        assert!(previous.is_none(), "the shard is already open");
         self.shards.awake.insert(log);
         self.shards.touched.insert(log);
         self.shards.next_leader_tasks = Some(self.now);

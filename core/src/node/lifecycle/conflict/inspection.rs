@@ -37,6 +37,7 @@ impl Inspections {
                 *content = Content::NoTables;
             }
         }
+        assert!(!self.is_busy(link), "a link has at most one inspection");
         self.0.insert(link, Inspection { request, summary, pending });
         self.finish(link)
     }
