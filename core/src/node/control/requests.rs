@@ -1,5 +1,5 @@
-//! Requests to the coordinator: sending and retrying this node's own, and serving them as the
-//! coordinator.
+//! Requests to the coordinator: retrying this node's own, and responding to those that it serves as
+//! the coordinator.
 
 use std::collections::BTreeMap;
 

@@ -175,7 +175,8 @@ impl JoinState {
                 self.next = cx.now;
             }
             State::Returning | State::Member if info.cluster == cx.identity.cluster => {
-                // A node that an operator removed while it was running stops: see `check_removal`.
+                // A node that an operator removed while it was running stops: see
+                // `Lifecycle::check_removal`.
                 let by_operator = info.you_were_removed && cx.state == State::Member;
                 if self.peer_reports_removal(cx, info) && !by_operator {
                     return Some(self.rejoin(cx.now, info.version));
