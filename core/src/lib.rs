@@ -61,6 +61,8 @@ pub mod connection;
 pub mod engine;
 mod faults;
 mod ids;
+mod layout;
+mod local_peers;
 mod log_types;
 pub mod marks;
 pub mod node;
