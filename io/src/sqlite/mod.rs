@@ -63,6 +63,7 @@
 //! separate limit. Values, SQL text and rows are limited in length, and the error says which limit
 //! was exceeded.
 
+mod auto_vacuum;
 mod checksum;
 mod errors;
 mod execute;

@@ -11,11 +11,12 @@ use rusqlite::functions::{Context, FunctionFlags};
 use super::adopt::AdoptError;
 use super::open::{io_fault, with_suffix};
 use crate::snapshot::check_disk_space;
+use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::checksum::{self, RESERVED_BYTES};
 use crate::sqlite::execute::{extensions, schema_text};
 use crate::sqlite::ffi::collation;
 use crate::sqlite::replicate::hash::content_hash;
-use crate::sqlite::vacuum::{AutoVacuum, vacuum_into};
+use crate::sqlite::vacuum::vacuum_into;
 
 /// Seals the file at `path`, which has Quorate's internal tables and is not open. If its pages have
 /// no room for checksums (`reserved`, from its header), it is first rebuilt with the same content.

@@ -18,6 +18,7 @@ use super::effects::{DecodeError, Decoder, DecoderState, RowKey, Segment, Statis
 use super::spool::Spool;
 use super::tables::{TableError, TableInfo, quoted};
 use super::{effects, sequences};
+use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::errors::{ExecError, apply_fault, exec_error, fault, refusal};
 use crate::sqlite::execute::authorizer::STATISTICS;
 use crate::sqlite::execute::watch::STEPS;
@@ -25,7 +26,7 @@ use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, COMMIT, Meta, ROLLBACK, run, write_meta, write_records,
 };
-use crate::sqlite::vacuum::{AutoVacuum, VacuumEffect};
+use crate::sqlite::vacuum::{PendingVacuum, release_pages};
 
 /// Lists the tables with a foreign key whose child or parent column is generated.
 const CHILDREN_OF_GENERATED_KEYS: &str = r#"
@@ -413,10 +414,7 @@ impl Applier {
                 Segment::Script(sql) => {
                     targets.clear();
                     self.forget_schema();
-                    match VacuumEffect::decode(sql) {
-                        None => self.conn.execute_batch(sql)?,
-                        Some(effect) => effect.apply(&self.conn, &mut applied.vacuum)?,
-                    }
+                    self.conn.execute_batch(sql)?;
                     applied.schema_changed = true;
                 }
                 Segment::Sequences { all, names } => sequences::apply(&self.conn, all, &names)?,
@@ -424,6 +422,13 @@ impl Applier {
                     stored.announce(checksum, *offset + used as u64)
                 }
                 Segment::ForeignKeys(on) => meta.foreign_keys = on,
+                Segment::Vacuum(mode) => {
+                    if let Some(path) = self.conn.path() {
+                        PendingVacuum::record(path.as_ref(), mode);
+                    }
+                    applied.vacuum = Some(mode);
+                }
+                Segment::ReleasePages(pages) => _ = release_pages(&self.conn, pages)?,
                 Segment::Statistics(tables) => {
                     self.apply_statistics(&tables)?;
                     applied.schema_changed = true;

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use rusqlite::types::ValueRef;
 
 use super::*;
+use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::replicate::effects::{self, Decoder, RowKey, Segment};
 
 fn sample() -> Bytes {
@@ -32,7 +33,7 @@ fn count_segments(bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn sample_contains_every_kind_of_segment() {
+fn sample_contains_every_kind_of_segment_that_changes_content() {
     let sample = sample();
     let mut decoder = Decoder::new(&sample).unwrap();
     let mut kinds = std::collections::BTreeSet::new();
@@ -47,9 +48,26 @@ fn sample_contains_every_kind_of_segment() {
             Segment::ForeignKeys(_) => 7,
             Segment::Statistics(_) => 8,
             Segment::StoredChecksum(_) => 9,
+            Segment::Vacuum(_) | Segment::ReleasePages(_) => panic!("unexpected {segment:?}"),
         });
     }
     assert_eq!(kinds.len(), 9);
+}
+
+#[test]
+fn vacuum_requests_are_segments_of_their_own() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a)"]);
+    copies.run(&["PRAGMA auto_vacuum = incremental"]);
+    for (sql, bytes, segment) in [
+        ("VACUUM", &[1, 10, 2][..], Segment::Vacuum(AutoVacuum::Incremental)),
+        ("PRAGMA incremental_vacuum(300)", &[1, 11, 0xac, 2], Segment::ReleasePages(300)),
+    ] {
+        copies.run(&[sql]);
+        assert_eq!(copies.log.last().unwrap().effects, bytes);
+        assert_eq!(Decoder::new(bytes).unwrap().next(), Ok(Some(segment)));
+    }
+    assert_eq!(count_segments(&[1, 10, 3]), 0, "unknown mode");
+    assert_eq!(count_segments(&[1, 11, 0x80, 0x80, 0x80, 0x80, 0x10]), 0, "too many pages");
 }
 
 #[test]

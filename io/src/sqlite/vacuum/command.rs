@@ -1,52 +1,10 @@
 //! Recognizes the statements that reclaim space.
 
-use std::fmt;
-
 use rusqlite::Connection;
 
+use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::execute::schema_text::{name, significant_tokens};
 use quorate_core::sql::lexer::Token;
-
-/// A value of `PRAGMA auto_vacuum`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum AutoVacuum {
-    None,
-    Full,
-    Incremental,
-}
-
-impl AutoVacuum {
-    /// Parses a mode's name or number.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        match text.to_ascii_lowercase().as_str() {
-            "0" | "none" => Some(Self::None),
-            "1" | "full" => Some(Self::Full),
-            "2" | "incremental" => Some(Self::Incremental),
-            _ => None,
-        }
-    }
-
-    /// The mode of the connection's file.
-    pub(crate) fn of(conn: &Connection) -> rusqlite::Result<Self> {
-        // The pragma reports the mode as of the connection's last read.
-        conn.query_row("PRAGMA main.page_count", [], |_| Ok(()))?;
-        Ok(match conn.query_row("PRAGMA main.auto_vacuum", [], |row| row.get(0))? {
-            1 => Self::Full,
-            2 => Self::Incremental,
-            _ => Self::None,
-        })
-    }
-}
-
-impl fmt::Display for AutoVacuum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "none",
-            Self::Full => "full",
-            Self::Incremental => "incremental",
-        })
-    }
-}
 
 /// A statement that reclaims space in the main database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

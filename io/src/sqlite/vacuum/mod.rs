@@ -19,13 +19,15 @@ use quorate_core::sql::{Rows, SqlError, SqlErrorKind, Transaction};
 use rusqlite::{Connection, ffi};
 use tracing::{info, warn};
 
-pub(crate) use self::command::{AutoVacuum, VacuumCommand};
+pub(crate) use self::command::VacuumCommand;
 pub(crate) use self::rebuild::vacuum_into;
 use super::SqliteEngine;
+use super::auto_vacuum::AutoVacuum;
 use super::checksum::damage::DamageWatch;
 use super::errors::{ExecError, fault};
 use super::execute::executor::Executor;
 use super::files::open::{sync_directory, with_suffix};
+use super::replicate::effects;
 
 /// The delay before a follower retries a failed rebuild. It doubles up to the maximum.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -63,7 +65,7 @@ impl PendingVacuum {
     }
 
     /// Writes the marker file. Best effort, since the request concerns only disk space.
-    fn record(path: &Path, mode: AutoVacuum) {
+    pub(crate) fn record(path: &Path, mode: AutoVacuum) {
         let marker = marker(path);
         let written = std::fs::write(&marker, mode.to_string());
         if written.and_then(|()| std::fs::File::open(&marker)?.sync_all()).is_ok() {
@@ -183,7 +185,7 @@ impl Executor {
     pub(crate) fn vacuum_statement(&mut self, command: VacuumCommand) -> Result<Rows, ExecError> {
         if let Some(rebuilt) = self.vacuum.rebuilt.take() {
             let mode = rebuilt.map_err(ExecError::Sql)?;
-            self.capture().script(&VacuumEffect::Rebuild(mode).encode());
+            self.capture().add(|out| effects::put_vacuum(out, mode));
             return Ok(Rows::default());
         }
         match command {
@@ -201,7 +203,7 @@ impl Executor {
                 let released = release_pages(&self.conn, pages);
                 self.statements.authorizer.set_enforcing(true);
                 if released.map_err(|error| self.statements.map_error(&error))? {
-                    self.capture().script(&VacuumEffect::ReleasePages(pages).encode());
+                    self.capture().add(|out| effects::put_release_pages(out, pages));
                 }
             }
         }
@@ -210,7 +212,7 @@ impl Executor {
 }
 
 /// Runs `PRAGMA incremental_vacuum`, and returns whether the file is in a mode in which that works.
-fn release_pages(conn: &Connection, pages: u32) -> rusqlite::Result<bool> {
+pub(crate) fn release_pages(conn: &Connection, pages: u32) -> rusqlite::Result<bool> {
     if AutoVacuum::of(conn)? != AutoVacuum::Incremental {
         return Ok(false);
     }
@@ -219,48 +221,4 @@ fn release_pages(conn: &Connection, pages: u32) -> rusqlite::Result<bool> {
     let mut rows = statement.raw_query();
     while rows.next()?.is_some() {}
     Ok(true)
-}
-
-/// The request to followers. It is encoded as a script that holds only a comment.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum VacuumEffect {
-    /// Rebuild the file with this mode, after the commit.
-    Rebuild(AutoVacuum),
-    /// Call [`release_pages`].
-    ReleasePages(u32),
-}
-
-impl VacuumEffect {
-    fn encode(self) -> String {
-        match self {
-            Self::Rebuild(mode) => format!("--vacuum:{mode}"),
-            Self::ReleasePages(pages) => format!("--incremental_vacuum:{pages}"),
-        }
-    }
-
-    /// Applies the effect in the open transaction of `conn`. A rebuild is only recorded, in the
-    /// marker file and in `rebuild`.
-    pub(crate) fn apply(
-        self,
-        conn: &Connection,
-        rebuild: &mut Option<AutoVacuum>,
-    ) -> rusqlite::Result<()> {
-        match self {
-            Self::Rebuild(mode) => {
-                conn.path().into_iter().for_each(|path| PendingVacuum::record(path.as_ref(), mode));
-                *rebuild = Some(mode);
-                Ok(())
-            }
-            Self::ReleasePages(pages) => release_pages(conn, pages).map(drop),
-        }
-    }
-
-    /// The effect that `script` encodes, or `None` for any other script.
-    pub(crate) fn decode(script: &str) -> Option<Self> {
-        match script.strip_prefix("--")?.split_once(':')? {
-            ("vacuum", mode) => AutoVacuum::parse(mode).map(Self::Rebuild),
-            ("incremental_vacuum", pages) => pages.parse().ok().map(Self::ReleasePages),
-            _ => None,
-        }
-    }
 }

@@ -18,8 +18,8 @@ use rusqlite::backup::{Backup, StepResult};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
-use super::AutoVacuum;
 use crate::snapshot::check_disk_space;
+use crate::sqlite::auto_vacuum::AutoVacuum;
 use crate::sqlite::errors::{ExecError, exec_error, fault, refusal};
 use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::files::open::{ConnectionRole, connect, with_suffix};

@@ -3,9 +3,10 @@
 use rusqlite::types::ValueRef;
 
 use super::{
-    COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RowKey, SCRIPT, SEQUENCES, STATISTICS,
-    STORED_CHECKSUM, Segment, Statistics, TABLE, UPDATE, VERSION,
+    COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, RELEASE_PAGES, RowKey, SCRIPT, SEQUENCES,
+    STATISTICS, STORED_CHECKSUM, Segment, Statistics, TABLE, UPDATE, VACUUM, VERSION,
 };
+use crate::sqlite::auto_vacuum::AutoVacuum;
 
 /// Why effects cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -84,6 +85,14 @@ impl<'a> Decoder<'a> {
             FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
             STATISTICS => self.statistics()?,
             STORED_CHECKSUM => Segment::StoredChecksum(self.checksum()?),
+            VACUUM => {
+                let mode = AutoVacuum::from_number(self.byte()?);
+                Segment::Vacuum(mode.ok_or(DecodeError("a vacuum has an unknown mode"))?)
+            }
+            RELEASE_PAGES => {
+                let pages = u32::try_from(self.varint()?);
+                Segment::ReleasePages(pages.map_err(|_| DecodeError("a page count is too large"))?)
+            }
             _ => return Err(DecodeError("a segment has an unknown kind")),
         };
         Ok(Some(segment))

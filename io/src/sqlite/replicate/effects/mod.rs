@@ -13,6 +13,8 @@ mod decode;
 
 use rusqlite::types::ValueRef;
 
+use crate::sqlite::auto_vacuum::AutoVacuum;
+
 pub(crate) use decode::{DecodeError, Decoder, DecoderState, TRUNCATED};
 
 /// The only format version that is written or read.
@@ -29,6 +31,8 @@ const SEQUENCES: u8 = 6;
 const FOREIGN_KEYS: u8 = 7;
 const STATISTICS: u8 = 8;
 const STORED_CHECKSUM: u8 = 9;
+const VACUUM: u8 = 10;
+const RELEASE_PAGES: u8 = 11;
 
 /// Identifies a row within its table.
 #[derive(Clone, PartialEq, Debug)]
@@ -67,6 +71,10 @@ pub(crate) enum Segment<'a> {
     /// The checksum of the old STORED generated values of the next row. It precedes each update and
     /// delete in a table that has such columns.
     StoredChecksum(u32),
+    /// Rebuilds the file with this mode, after the commit.
+    Vacuum(AutoVacuum),
+    /// Releases at most this many free pages, or all of them if it is 0.
+    ReleasePages(u32),
 }
 
 /// The rowid and value of a `sqlite_sequence` row.
@@ -196,6 +204,15 @@ pub(crate) fn put_stored_checksum(out: &mut Vec<u8>, checksum: u32) {
 
 pub(crate) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {
     out.extend([FOREIGN_KEYS, u8::from(on)]);
+}
+
+pub(crate) fn put_vacuum(out: &mut Vec<u8>, mode: AutoVacuum) {
+    out.extend([VACUUM, mode as u8]);
+}
+
+pub(crate) fn put_release_pages(out: &mut Vec<u8>, pages: u32) {
+    out.push(RELEASE_PAGES);
+    put_varint(out, pages.into());
 }
 
 pub(crate) fn put_sequences(
