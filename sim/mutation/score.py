@@ -1,181 +1,123 @@
 #!/usr/bin/env python3
-"""Measures how many mutants of Raft and the shard's write path the simulator detects.
+"""Checks that the simulator and the model checker detect bugs in core.
 
-    sim/mutation/score.py build DIRECTORY
-    sim/mutation/score.py run DIRECTORY --seeds 10
-    sim/mutation/score.py run DIRECTORY --seeds 500 --group 16
+    sim/mutation/score.py DIRECTORY                     # every mutant in sim/mutation/*.toml
+    sim/mutation/score.py DIRECTORY vote-forgotten      # only the named mutants
+    sim/mutation/score.py DIRECTORY --check             # only check that each one compiles
+    sim/mutation/score.py DIRECTORY --sample 140        # mutants that cargo-mutants generates
 
-`build` copies the sources to DIRECTORY, samples the mutants that `cargo mutants` lists, adds those
-in `handwritten.toml`, and compiles all of them into one simulator. Each mutated function starts
-with a mutated copy of its body, which runs if the environment variable MUTANTS lists its ID.
+Copies the sources to DIRECTORY, applies one mutant at a time, rebuilds, and runs seeds until one
+fails that passes without the mutant. A violation, a panic or a hang counts. The last mutant's
+simulator stays in DIRECTORY/target/release, where it can replay the seed.
 
-`run` runs a campaign for each mutant until the first failure. It resumes from earlier results, so
-the survivors can be given more seeds later. `--group` saves time by enabling several survivors at
-once. A mutant still counts as detected only if a seed fails with it alone, but one mutant may hide
-another, so the score is a lower bound.
-
-Requires Python 3.11 and cargo-mutants. Set CARGO to build with another command.
+Exits with status 1 if a handwritten mutant survives or does not compile. Requires Python 3.11, and
+cargo-mutants for --sample. Set CARGO to build with another command.
 """
 
 import argparse
 import hashlib
 import json
-import math
 import os
-import random
 import re
 import resource
 import shutil
 import subprocess
 import sys
 import tomllib
+from dataclasses import dataclass, field
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 CARGO = os.environ.get("CARGO", "cargo")
 
-FILES = ["core/src/raft/*.rs"] + [
+# The files that --sample draws from, except for tests, statistics, formatting and model checking.
+SAMPLED = ["core/src/raft/*.rs"] + [
     f"core/src/shard/{name}.rs"
-    for name in ["writer", "apply", "replies", "session", "interactive", "runs"]
+    for name in ["writer", "apply", "replies", "session", "transactions/*", "runs"]
 ]
-# Tests, statistics, formatting, and code for the model checker or the deliberate bugs.
-EXCLUDED = re.compile(
-    r"/tests|/latency\.rs|/model\.rs|::fmt\b|hash_state|::followers|set_config_tie_breaker"
-    r"|counted_learners|effective_membership"
-)
+EXCLUDED = re.compile(r"/tests|/latency\.rs|/model\.rs|::fmt\b|hash_state|::followers")
 
-SWITCH = """
-fn mutant(id: usize) -> bool {
-    static ENABLED: std::sync::LazyLock<Vec<bool>> = std::sync::LazyLock::new(|| {
-        let mut enabled = vec![false; 1 << 24];
-        let ids = std::env::var("MUTANTS").unwrap_or_default();
-        for id in ids.split(',').filter_map(|id| usize::from_str_radix(id, 16).ok()) {
-            enabled[id] = true;
-        }
-        enabled
-    });
-    ENABLED[id]
-}
-"""
-FUNCTION = re.compile(r"^( *)(?:pub\S* )?fn .*?\{\n", re.MULTILINE | re.DOTALL)
-
-# A campaign runs in slices. One that exceeds these limits counts as a detected hang.
-SLICE_SEEDS = 25
-SLICE_CPU_SECONDS = 15
-MEMORY_BYTES = 4 << 30
+# A campaign runs in slices. One that exceeds these limits counts as a hang.
+JOBS = min(os.cpu_count() or 1, 8)
+SLICE_SEEDS = 32 * JOBS
+SLICE_CPU_SECONDS = 60 * JOBS
+MEMORY_BYTES = (4 << 30) * JOBS
+MODEL_STATES = 6_000_000
 
 
-def make_mutant(kind, name, file, start, end, replacement):
-    """A mutant that replaces characters `start..end` of `file`. Its ID is a hash of its name."""
-    return {
-        "id": hashlib.sha256(name.encode()).hexdigest()[:6],
-        "kind": kind,
-        "name": name,
-        "file": file,
-        "edit": (start, end, replacement),
-    }
+@dataclass
+class Mutant:
+    """The new text of each changed file, and the model checker's world that exposes the bug."""
+
+    files: dict[str, str] = field(default_factory=dict)
+    world: str | None = None
 
 
-def generated_mutants():
-    """All mutants that cargo-mutants lists, in the pseudo-random order of their IDs."""
+def handwritten_mutants():
+    """The mutants in this directory's TOML files, by name."""
+    mutants = {}
+    for path in sorted(HERE.glob("*.toml")):
+        for name, entry in tomllib.loads(path.read_text()).items():
+            mutant = mutants.setdefault(name, Mutant())
+            mutant.world = entry.get("world", mutant.world)
+            for edit in entry.get("edits", [entry]):
+                file, old = edit["file"], edit["old"]
+                source = mutant.files.get(file) or (ROOT / file).read_text()
+                if source.count(old) != 1:
+                    sys.exit(f"{name}: `{old}` must occur exactly once in {file}")
+                mutant.files[file] = source.replace(old, edit["new"])
+    return mutants
+
+
+def generated_mutants(count):
+    """The first `count` mutants that cargo-mutants lists, ordered by the hashes of their names."""
     command = ["cargo", "mutants", "--list", "--package", "quorate-core"]
-    command += [f"--file={file}" for file in FILES]
+    command += [f"--file={file}" for file in SAMPLED]
     names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     listed = json.loads(subprocess.check_output(command + ["--json"], cwd=ROOT))
-    mutants = []
-    for name, mutant in zip(names, listed, strict=True):
-        if EXCLUDED.search(name):
-            continue
-        lines = (ROOT / mutant["file"]).read_text().splitlines(keepends=True)
+    pairs = [pair for pair in zip(names, listed, strict=True) if not EXCLUDED.search(pair[0])]
+    pairs.sort(key=lambda pair: hashlib.sha256(pair[0].encode()).digest())
+    mutants = {}
+    for name, mutant in pairs[:count]:
+        source = (ROOT / mutant["file"]).read_text()
+        lines = source.splitlines(keepends=True)
         start, end = (
             sum(map(len, lines[: at["line"] - 1])) + at["column"] - 1
             for at in (mutant["span"]["start"], mutant["span"]["end"])
         )
-        mutants.append(
-            make_mutant("generated", name, mutant["file"], start, end, mutant["replacement"])
-        )
-    return sorted(mutants, key=lambda mutant: mutant["id"])
-
-
-def handwritten_mutants():
-    """The mutants in `handwritten.toml`."""
-    mutants = []
-    for name, edit in tomllib.loads((HERE / "handwritten.toml").read_text()).items():
-        source = (ROOT / edit["file"]).read_text()
-        if source.count(edit["old"]) != 1:
-            sys.exit(f"{name}: `{edit['old']}` must occur exactly once in {edit['file']}")
-        start = source.index(edit["old"])
-        end = start + len(edit["old"])
-        mutants.append(make_mutant("handwritten", name, edit["file"], start, end, edit["new"]))
+        text = source[:start] + mutant["replacement"] + source[end:]
+        mutants[name] = Mutant({mutant["file"]: text})
     return mutants
 
 
-def enclosing_body(mutant):
-    """The range of the function body that a mutant changes, or None. Relies on rustfmt's layout."""
-    source = (ROOT / mutant["file"]).read_text()
-    start, end, _ = mutant["edit"]
-    for function in FUNCTION.finditer(source):
-        close = source.find(f"\n{function[1]}}}\n", function.end() - 1)
-        if function.end() <= start and end <= close:
-            return function.end(), close
-    return None
+def write_sources(directory, mutant):
+    """Makes `directory` a mutated copy of the repository. Unchanged files are not rebuilt."""
+    listed = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
+    files = {file for file in listed if (ROOT / file).is_file()}
+    for path in directory.rglob("*.rs"):
+        if str(path.relative_to(directory)) not in files:
+            path.unlink()
+    for file in files:
+        path, text = directory / file, mutant.files.get(file)
+        content = (ROOT / file).read_bytes() if text is None else text.encode()
+        if not path.exists() or path.read_bytes() != content:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
 
 
-def instrument(directory, file, mutants):
-    """Writes `file` with its mutants. Returns the mutant ID for each inserted line number."""
-    source = (ROOT / file).read_text()
-    output, copied, owners = "", 0, {}
-    for mutant in sorted((m for m in mutants if m["file"] == file), key=enclosing_body):
-        (first, last), (start, end, replacement) = enclosing_body(mutant), mutant["edit"]
-        output += source[copied:first]
-        copied = first
-        body = source[first:start] + replacement + source[end:last]
-        branch = f"if crate::mutant(0x{mutant['id']}) {{ return {{\n{body}\n}}; }}\n"
-        line = output.count("\n") + 1
-        owners.update({line + offset: mutant["id"] for offset in range(branch.count("\n"))})
-        output += branch
-    (directory / file).write_text(output + source[copied:])
-    return owners
-
-
-def unviable_mutants(directory, owners):
-    """The IDs of the mutants with a compile error."""
-    command = [CARGO, "check", "--package", "quorate-core", "--message-format", "short"]
-    check = subprocess.run(command, cwd=directory, capture_output=True, text=True)
-    errors = re.findall(r"^(\S+\.rs):(\d+):\d+: error", check.stderr, re.MULTILINE)
-    unviable = {owners.get(file, {}).get(int(line)) for file, line in errors} - {None}
-    if check.returncode != 0 and not unviable:
-        sys.exit(check.stderr)
-    return unviable
-
-
-def build(arguments):
-    directory = arguments.directory
-    for file in subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines():
-        (directory / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(ROOT / file, directory / file)
-    library = directory / "core/src/lib.rs"
-    library.write_text("#![allow(unused, unused_must_use)]\n" + library.read_text() + SWITCH)
-
-    population = generated_mutants()
-    # A mutant outside a function, such as in a constant, cannot be switched at run time.
-    sample = [mutant for mutant in population[: arguments.sample] if enclosing_body(mutant)]
-    mutants = sample + handwritten_mutants()
-    files = {mutant["file"] for mutant in mutants}
-    # Type errors hide borrow errors, so this takes several passes.
-    while unviable := unviable_mutants(
-        directory, {file: instrument(directory, file, mutants) for file in files}
-    ):
-        for mutant in mutants:
-            if mutant["id"] in unviable:
-                print(f"does not compile: {mutant['name']}", flush=True)
-        mutants = [mutant for mutant in mutants if mutant["id"] not in unviable]
-    print(f"{len(population)} listed, {len(sample)} sampled, {len(mutants)} built in total")
-
-    results = [{**mutant, "passed": 0, "detected": None} for mutant in mutants]
-    (directory / "results.json").write_text(json.dumps(results, indent=1))
-    subprocess.run([CARGO, "build", "--release", "--bin", "quorate-sim"], cwd=directory, check=True)
+def build(arguments, mutant):
+    """Builds or checks the tools with `mutant`. Returns the compiler's output if that fails."""
+    sources = arguments.directory / "quorate-mutant"
+    write_sources(sources, mutant)
+    command = [CARGO, "check"] if arguments.check else [CARGO, "build", "--release"]
+    command += ["--quiet", "--target-dir", arguments.directory / "target", "--package=quorate-sim"]
+    command += ["--package=quorate-model"] if mutant.world and not arguments.check else []
+    settings = {"CARGO_INCREMENTAL": "1", "CARGO_PROFILE_RELEASE_DEBUG": "0"}
+    result = subprocess.run(
+        command, cwd=sources, env=os.environ | settings, capture_output=True, text=True
+    )
+    return result.stderr if result.returncode != 0 else None
 
 
 def limit_resources():
@@ -184,13 +126,11 @@ def limit_resources():
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def first_failure(directory, mutants, seeds):
-    """Runs `seeds` with all `mutants` enabled. Returns None, or the range of seeds that contains
-    the first failure and its description."""
-    simulator = directory / "target/release/quorate-sim"
+def find_failure(simulator, seeds):
+    """Runs `seeds`. Returns None, or the range of seeds that has a failure and its description."""
+    text = f"{seeds.start}..{seeds.stop}"
     campaign = subprocess.run(
-        [simulator, "campaign", "--jobs", "1", "--seeds", f"{seeds.start}..{seeds.stop}"],
-        env={**os.environ, "MUTANTS": ",".join(mutant["id"] for mutant in mutants)},
+        [simulator, "campaign", "--jobs", str(JOBS), "--seeds", text],
         preexec_fn=limit_resources,
         capture_output=True,
         text=True,
@@ -198,64 +138,79 @@ def first_failure(directory, mutants, seeds):
     if campaign.returncode == 0:
         return None
     if campaign.returncode < 0:
-        return seeds, f"out of time or memory in seeds {seeds.start}..{seeds.stop}"
-    failure = re.search(r"FAILED (\S+): 1 seeds, \[(\d+)\]", campaign.stdout)
+        return seeds, f"out of time or memory in seeds {text}"
+    failure = re.search(r"FAILED (\S+): \d+ seeds, \[(\d+)", campaign.stdout)
     if not failure:
         sys.exit(campaign.stdout + campaign.stderr)
     seed = int(failure[2])
     return range(seed, seed + 1), f"{failure[1]} in seed {seed}"
 
 
-def run_group(directory, group, seeds):
-    """Runs `seeds` for a group of mutants, and marks those that fail on their own."""
-    while group and seeds and (failure := first_failure(directory, group, seeds)):
-        failed, _ = failure
-        if len(group) > 1 and first_failure(directory, [], failed):
-            sys.exit(f"the simulator fails without a mutant: {failure[1]}")
-        for mutant in group:
-            alone = failure if len(group) == 1 else first_failure(directory, [mutant], failed)
-            mutant["detected"] = alone and alone[1]
-        group = [mutant for mutant in group if not mutant["detected"]]
-        seeds = range(failed.stop, seeds.stop)
+def simulate(simulator, original, count):
+    """Describes how `simulator` fails within `count` seeds, or returns None."""
+    for start in range(0, count, SLICE_SEEDS):
+        if failure := find_failure(simulator, range(start, min(start + SLICE_SEEDS, count))):
+            seeds, description = failure
+            if unrelated := find_failure(original, seeds):
+                sys.exit(f"the simulator fails without a mutant: {unrelated[1]}")
+            return description
+    return None
 
 
-def run(arguments):
-    directory = arguments.directory
-    path = directory / "results.json"
-    mutants = json.loads(path.read_text())
-    while pending := [m for m in mutants if not m["detected"] and m["passed"] < arguments.seeds]:
-        start = min(mutant["passed"] for mutant in pending)
-        seeds = range(start, min(start + SLICE_SEEDS, arguments.seeds))
-        if arguments.group == 1 and (failure := first_failure(directory, [], seeds)):
-            sys.exit(f"the simulator fails without a mutant: {failure[1]}")
-        pending = [mutant for mutant in pending if mutant["passed"] < seeds.stop]
-        random.Random(start).shuffle(pending)
-        count = math.ceil(len(pending) / arguments.group)
-        for group in (pending[first::count] for first in range(count)):
-            run_group(directory, group, seeds)
-            for mutant in group:
-                mutant["passed"] = seeds.stop
-            path.write_text(json.dumps(mutants, indent=1))
-    for mutant in mutants:
-        print(f"{mutant['id']} {mutant['name']}: {mutant['detected'] or 'SURVIVED'}")
-    for kind in ["generated", "handwritten"]:
-        detected = [bool(mutant["detected"]) for mutant in mutants if mutant["kind"] == kind]
-        print(f"{kind}: {sum(detected)} of {len(detected)} detected")
+def check_model(checker, world):
+    """Describes the violation that `checker` finds in `world`, or returns None."""
+    command = [checker, "check", "--world", world, "--search", "breadth-first"]
+    command += ["--states-max", str(MODEL_STATES)]
+    output = subprocess.run(command, capture_output=True, text=True).stdout
+    violation = re.search(r"^VIOLATED: ([^:]+):", output, re.MULTILINE)
+    return violation and f"{violation[1]} in world {world}"
 
 
-def main():
+def parse_arguments():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("command", choices=["build", "run"])
     parser.add_argument("directory", type=lambda text: Path(text).resolve())
-    parser.add_argument("--sample", type=int, default=140, help="mutants to draw, viable or not")
-    parser.add_argument("--seeds", type=int, default=10, help="seeds to try for each mutant")
-    parser.add_argument("--group", type=int, default=1, help="mutants to enable at once")
-    arguments = parser.parse_args()
+    parser.add_argument("names", nargs="*", help="mutants to try (default: all)")
+    parser.add_argument("--check", action="store_true", help="only run `cargo check` for each")
+    parser.add_argument("--seeds", type=int, default=5000, help="seeds to try for each mutant")
+    parser.add_argument("--sample", type=int, help="generated mutants to draw, viable or not")
+    arguments = parser.parse_intermixed_args()
     if arguments.directory.is_relative_to(ROOT):
         parser.error("the directory must be outside the repository")
-    {"build": build, "run": run}[arguments.command](arguments)
+    return arguments
+
+
+def main():
+    arguments = parse_arguments()
+    mutants = generated_mutants(arguments.sample) if arguments.sample else handwritten_mutants()
+    if unknown := [name for name in arguments.names if name not in mutants]:
+        sys.exit(f"unknown mutant '{unknown[0]}'; expected one of: {', '.join(mutants)}")
+    if errors := build(arguments, Mutant()):
+        sys.exit(errors)
+    binaries, original = arguments.directory / "target/release", arguments.directory / "original"
+    if not arguments.check:
+        shutil.copy(binaries / "quorate-sim", original)
+
+    passed = []
+    for name in arguments.names or mutants:
+        mutant = mutants[name]
+        if errors := build(arguments, mutant):
+            print(f"{name}: DOES NOT COMPILE", flush=True)
+            if not arguments.sample:
+                print(errors, file=sys.stderr)
+                passed.append(False)
+            continue
+        if arguments.check:
+            results = ["compiles"]
+        else:
+            results = [simulate(binaries / "quorate-sim", original, arguments.seeds)]
+            if mutant.world:
+                results.append(check_model(binaries / "quorate-model", mutant.world))
+        print(f"{name}: {', '.join(result or 'SURVIVED' for result in results)}", flush=True)
+        passed.append(all(results))
+    print(f"{sum(passed)} of {len(passed)} {'compile' if arguments.check else 'detected'}")
+    sys.exit(0 if all(passed) or arguments.sample else 1)
 
 
 if __name__ == "__main__":

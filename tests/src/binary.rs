@@ -4,13 +4,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use crate::mutant::Mutant;
+
+/// The deliberate bug in [`mutated_simulator`] and [`mutated_model`]. Each further one would cost
+/// another optimized build; `sim/mutation/score.py` tries them all.
+const MUTANT: &str = "commit-old-term";
+
+const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
 /// Builds `quorate` from the current sources, in the profile of this test, and returns its path.
 /// `QUORATE_BIN` selects an existing binary instead, such as a release build.
 pub fn quorate() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         let profile: &[&str] = if cfg!(debug_assertions) { &[] } else { &["--release"] };
-        let build_now = || build(["quorate"], profile, None)[0].clone();
+        let build_now = || build(WORKSPACE.as_ref(), ["quorate"], profile)[0].clone();
         // Cargo sets the second variable for the tests of the server package.
         ["QUORATE_BIN", "CARGO_BIN_EXE_quorate"]
             .iter()
@@ -40,42 +48,54 @@ pub fn tool_path(program: &str) -> PathBuf {
 /// Builds the simulator in release mode and returns its path.
 pub fn simulator() -> &'static Path {
     static PATHS: OnceLock<[PathBuf; 1]> = OnceLock::new();
-    &PATHS.get_or_init(|| build(["quorate-sim"], &["--release"], None))[0]
+    &PATHS.get_or_init(|| build(WORKSPACE.as_ref(), ["quorate-sim"], &["--release"]))[0]
 }
 
-/// Builds the simulator with the deliberate faults compiled into the core, and returns its path.
-pub fn simulator_with_faults() -> &'static Path {
-    &build_with_faults()[0]
+/// Builds the simulator with a core whose leaders commit entries from earlier terms, and returns
+/// its path.
+pub fn mutated_simulator() -> &'static Path {
+    &build_mutant()[0]
 }
 
-/// Builds the model checker with the deliberate faults compiled into the core, and returns its
-/// path.
-pub fn model_with_faults() -> &'static Path {
-    &build_with_faults()[1]
+/// Builds the model checker with the same core as [`mutated_simulator`], and returns its path.
+pub fn mutated_model() -> &'static Path {
+    &build_mutant()[1]
+}
+
+/// The first seed that fails in [`mutated_simulator`], and the invariant that it violates. Seeds
+/// change meaning whenever the simulator changes, so this searches for one.
+pub fn failing_seed() -> (String, String) {
+    let mut campaign = Command::new(mutated_simulator());
+    let _watchdog = crate::Watchdog::for_computation();
+    campaign.args(["campaign", "--seeds", "0..1000", "--jobs", "1"]);
+    let output = campaign.output().expect("the simulator runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    let failure = text.lines().find_map(|line| {
+        let (invariant, seed) = line.strip_prefix("FAILED ")?.split_once(": 1 seeds, [")?;
+        Some((seed.strip_suffix(']')?.to_owned(), invariant.to_owned()))
+    });
+    failure.unwrap_or_else(|| panic!("{MUTANT} was not detected:\n{text}"))
 }
 
 /// Builds both in one Cargo invocation, so that the core is compiled once.
-fn build_with_faults() -> &'static [PathBuf; 2] {
+fn build_mutant() -> &'static [PathBuf; 2] {
     static PATHS: OnceLock<[PathBuf; 2]> = OnceLock::new();
-    // A separate target directory keeps the faults out of release artifacts.
-    let args = ["--release", "--target-dir", "target/faults"];
     PATHS.get_or_init(|| {
-        build(["quorate-sim", "quorate-model"], &args, Some("--cfg quorate_faults"))
+        let workspace = Path::new(WORKSPACE).join("target/mutant/source");
+        Mutant::all()[MUTANT].write_workspace(&workspace);
+        // A separate target directory keeps the bug out of release artifacts.
+        let args = ["--release", "--target-dir", "../target"];
+        build(&workspace, ["quorate-sim", "quorate-model"], &args)
     })
 }
 
 /// Builds the binary of the same name in each of `packages`, and returns the paths.
-fn build<const N: usize>(
-    packages: [&str; N],
-    args: &[&str],
-    rustflags: Option<&str>,
-) -> [PathBuf; N] {
+fn build<const N: usize>(workspace: &Path, packages: [&str; N], args: &[&str]) -> [PathBuf; N] {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--message-format", "json-render-diagnostics"]);
     command.args(packages.iter().flat_map(|package| ["--package", package, "--bin", package]));
-    command.args(args).envs(rustflags.map(|flags| ("RUSTFLAGS", flags)));
-    command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    command.args(args).current_dir(workspace);
     let output = command.output().expect("cargo runs");
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "failed to build {packages:?}:\n{text}");

@@ -28,6 +28,7 @@ mod files;
 mod http;
 mod http_client;
 mod lab;
+mod mutant;
 mod net;
 mod node;
 mod process;

@@ -13,7 +13,6 @@ use super::{
     Attempts, AuditCycle, AuditFailure, BackupOp, BackupOutput, BackupReport, BackupSettings, Lane,
     Segment, SnapshotFailure, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark, shortened,
 };
-use crate::faults::{self, Fault};
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Entry, Raft, UnreadableEntry, size_of_entry};
@@ -300,8 +299,7 @@ impl Archiver {
         fetched: Vec<Entry>,
         raft: &Raft,
     ) -> Option<Segment> {
-        let uncommitted = faults::active(Fault::UncommittedEntriesArchived);
-        let last = if uncommitted { raft.last_index() } else { raft.commit() };
+        let last = raft.commit();
         let from = fetched.last().map_or(after.index, |entry| entry.index).next();
         let in_memory = (from.0..=last.0).map_while(|index| raft.entry(Index(index)).cloned());
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -338,12 +336,9 @@ impl Archiver {
                 self.losses.apply_to(&mut catalog);
                 let resume = catalog.resume_point();
                 sometimes!(resume.is_some_and(|(end, _)| end.index < raft.commit()), BackupResumed);
-                self.chain = match (resume, raft.term_at(raft.commit())) {
-                    (Some(_), Some(term)) if faults::active(Fault::BackupResumedAtCommit) => {
-                        Chain::Open(Position { index: raft.commit(), term })
-                    }
-                    (Some((end, is_restore)), _) => Self::chain_at(end, is_restore),
-                    (None, _) => Chain::NeedsSnapshot(Index::ZERO),
+                self.chain = match resume {
+                    Some((end, is_restore)) => Self::chain_at(end, is_restore),
+                    None => Chain::NeedsSnapshot(Index::ZERO),
                 };
                 self.snapshots = catalog.snapshots;
             }
@@ -451,13 +446,8 @@ impl Archiver {
     /// ones. The wall clocks and the monotonic clocks must both find it old enough.
     fn prunable(&self, now: Time, wall: Stamp) -> Option<SnapshotName> {
         let is_old = |snapshot: &&SnapshotName| {
-            let age = match faults::active(Fault::PrunedByWallClock) {
-                true => wall.latest.since(snapshot.taken.earliest),
-                false => {
-                    let by_wall = wall.earliest.since(snapshot.taken.latest);
-                    by_wall.min(self.uptime(now).since(snapshot.uptime))
-                }
-            };
+            let by_wall = wall.earliest.since(snapshot.taken.latest);
+            let age = by_wall.min(self.uptime(now).since(snapshot.uptime));
             age >= self.settings.retention && snapshot.is_confirmed && !self.losses.has(snapshot)
         };
         let keep = self.snapshots.iter().rfind(is_old)?;

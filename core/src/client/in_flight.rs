@@ -11,7 +11,6 @@ use super::Client;
 use super::api::{ConnectionId, Output, TicketId, ToServer};
 use super::pending::{InFlight, InFlightKind};
 use crate::engine::SqlLimits;
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::shard::PROGRESS_GRACE;
 use crate::sql::{Failover, Op, Request};
@@ -119,12 +118,7 @@ impl Client {
     fn request_lost(&mut self, ticket: TicketId) {
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };
         pending.sent_on = None;
-        let is_lost = match pending.request.op {
-            Op::Step(..) => !pending.request.op.is_repeatable(),
-            Op::Commit(..) => faults::active(Fault::ReplayInDoubtCommit),
-            _ => false,
-        };
-        if is_lost {
+        if matches!(pending.request.op, Op::Step(..)) && !pending.request.op.is_repeatable() {
             sometimes!(TransactionLost);
             self.lose_transaction(ticket, Failover::ServerDisconnected.into());
             return;

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::configuration::CopyStatus;
-use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 
@@ -73,7 +72,7 @@ impl Layout {
             return true;
         }
         let before = self.clone();
-        let older = received.version < self.version && !faults::active(Fault::OlderLayoutAccepted);
+        let older = received.version < self.version;
         sometimes!(older, OlderLayout);
         let (mut newest, other) =
             if older { (std::mem::take(self), received) } else { (received, std::mem::take(self)) };

@@ -40,7 +40,6 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::sql::TransactionId;
 use crate::time::Time;
@@ -171,9 +170,7 @@ impl Client {
     }
 
     fn on_received(&mut self, id: ConnectionId, message: ToClient) {
-        let accept_stale = faults::active(Fault::ReplyOfEarlierConnection)
-            && matches!(message, ToClient::Reply { .. });
-        if !self.record_activity(id) && !accept_stale {
+        if !self.record_activity(id) {
             return;
         }
         match message {

@@ -10,7 +10,6 @@ use super::replay::Continuation;
 use super::session::{SeenPosition, SessionKey};
 use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
-use crate::faults::{self, Fault};
 use crate::ids::LogId;
 use crate::marks::sometimes;
 use crate::sql::{
@@ -208,9 +207,6 @@ impl Client {
         let pending = self.requests.pending.get_mut(&ticket)?;
         let shard = pending.request.shard_key();
         let session = self.requests.sessions.entry(shard.clone()).or_default();
-        if faults::active(Fault::RetryWithNewSequence) && session.key().is_some() {
-            pending.sequence = None;
-        }
         if let Some((id, sequence)) = pending.sequence {
             if let Some(key) = session.idempotency_key(id, sequence) {
                 return Some(key);
@@ -308,15 +304,6 @@ impl Client {
         wire_id: u64,
         response: Response,
     ) {
-        let (connection, wire_id) = match self.requests.in_flight.first_key_value() {
-            Some((first, sent))
-                if faults::active(Fault::ReplyOfEarlierConnection)
-                    && !self.servers.connections.contains_key(&connection) =>
-            {
-                (sent.connection, *first)
-            }
-            _ => (connection, wire_id),
-        };
         match self.take_in_flight(connection, wire_id) {
             Some(InFlightKind::Request(ticket)) => {
                 self.on_request_response(ticket, connection, response)
@@ -612,13 +599,6 @@ impl Client {
             None => RequestError::GaveUp(last),
         };
         self.complete(ticket, error.into());
-    }
-
-    /// Called when the current server changes.
-    pub(super) fn on_server_changed(&mut self) {
-        if faults::active(Fault::TokenIgnoredAfterSwitch) {
-            self.requests.seen.clear();
-        }
     }
 
     pub(super) fn refuse_all(&mut self, reason: &str) {

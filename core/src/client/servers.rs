@@ -402,7 +402,6 @@ impl Client {
         let current = previous.filter(is_healthy).or_else(better).or(previous).or_else(open);
         if current != self.servers.current {
             self.servers.current = current;
-            self.on_server_changed();
             let node = current.and_then(|id| self.servers.connections[&id].node);
             self.out.push_back(Output::Event(Event::ServerChanged(node)));
             if let Some(connection) = current.and_then(|id| self.servers.connections.get(&id)) {

@@ -8,7 +8,6 @@ use super::cluster::Configuration;
 use super::database::CopyStatus;
 use super::ownership::ShardRef;
 use super::server::{Role, ServerStatus};
-use crate::faults::{self, Fault};
 use crate::ids::NodeId;
 use crate::raft::{Membership, MembershipChange, Quorum, VoterSet};
 
@@ -104,10 +103,8 @@ pub fn plan_shard(
                 Some(CopyStatus::Synchronizing | CopyStatus::Online | CopyStatus::Backup) => true,
             }
     };
-    let by_status = faults::active(Fault::OfflineCopyLosesVote);
-    let masters = shard.masters().map(|(id, _)| (id, complete(id)));
     let masters: BTreeMap<NodeId, bool> =
-        masters.filter(|(_, complete)| *complete || !by_status).collect();
+        shard.masters().map(|(id, _)| (id, complete(id))).collect();
     let admitted: BTreeSet<NodeId> = shard.servers().map(|(id, _)| id).filter(admitted).collect();
     let is_master = |id: &NodeId| {
         let server = shard.config.servers.get(id);

@@ -9,7 +9,6 @@ use super::merge::mark_absorbed;
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{ConfigCommand, OperatorChange, RemoveReason, ShardRef, import, placement, validation};
-use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, NodeId};
 
 /// Adds a server, or updates the name, addresses and status of an existing one.
@@ -103,13 +102,6 @@ pub(super) fn set_status(
     let moved = change(&mut server.addresses, to);
     if changed == Applied::Changed && status == ServerStatus::Away {
         placement::mark_copies_unavailable(config, node);
-        if faults::active(Fault::StaticOwnerReassigned) {
-            let name = config.servers.get(&node).map(|server| server.name.clone());
-            placement::change_shards(config, |shard| {
-                let is_owner = name.is_some() && shard.owner == name;
-                is_owner.then(|| super::Shard { owner: None, ..shard.clone() })
-            });
-        }
     }
     Ok(changed.or(moved).or(started))
 }

@@ -8,7 +8,6 @@ use super::progress::Progress;
 use super::{
     ConfigVersion, Index, LeaderState, Membership, NodeId, Payload, Raft, RoleState, VoterSet,
 };
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::time::Time;
 
@@ -72,8 +71,7 @@ impl Raft {
         self.check_change(now, &change)?;
         let MembershipChange { voter_set, learners, version } = change;
         let current = self.log.membership();
-        let single = faults::active(Fault::SingleStepChange);
-        let outgoing = (voter_set != current.incoming && !single).then(|| current.incoming.clone());
+        let outgoing = (voter_set != current.incoming).then(|| current.incoming.clone());
         let membership = Membership { incoming: voter_set, outgoing, learners, version };
         Ok(self.append_membership(now, membership))
     }

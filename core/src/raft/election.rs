@@ -236,7 +236,7 @@ impl Raft {
     }
 
     fn quorum_refused(&self, no: &BTreeSet<NodeId>) -> bool {
-        Quorum::of(&self.effective_membership()).is_lost(|node| no.contains(&node))
+        self.quorum().is_lost(|node| no.contains(&node))
     }
 
     pub(super) fn on_vote(

@@ -7,7 +7,6 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
-use crate::faults::{self, Fault};
 use crate::storage::UnloadedEntries;
 
 /// The entries after a snapshot. Independent of roles, votes and storage.
@@ -241,9 +240,7 @@ impl Log {
         }
         self.lost.split_off(&from);
         self.last = self.last.min(from.previous());
-        if !faults::active(Fault::MembershipNotReverted) {
-            self.memberships.retain(|(at, _)| *at < from);
-        }
+        self.memberships.retain(|(at, _)| *at < from);
         assert!(!self.memberships.is_empty(), "the snapshot's membership must survive truncation");
     }
 

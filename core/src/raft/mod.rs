@@ -38,7 +38,6 @@ mod replication;
 mod tests;
 mod types;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,7 +46,6 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use thiserror::Error;
 
-use crate::faults::{self, Fault};
 use crate::ids::{Generation, LogId};
 use crate::storage::{CopyTrust, HardState, RecoveredLog, StorageOp, Window};
 use crate::time::Time;
@@ -277,8 +275,6 @@ pub struct Raft {
     abstains: bool,
     campaigns: u64,
     outbox: Outbox,
-    #[cfg(quorate_faults)]
-    config_tie_breaker: Option<NodeId>,
     /// The number of logs on this node that share the memory budget for entries.
     local_log_count: usize,
     /// The first committed index at which a leader sent a conflicting entry.
@@ -319,7 +315,7 @@ impl Raft {
             rng,
             log,
             term,
-            vote: if faults::active(Fault::VoteForgotten) { None } else { vote },
+            vote,
             commit,
             commit_written: commit,
             applied,
@@ -335,8 +331,6 @@ impl Raft {
             election_deadline: now,
             abstains: damaged,
             campaigns: 0,
-            #[cfg(quorate_faults)]
-            config_tie_breaker: None,
             local_log_count: 1,
             committed_conflict: None,
         };
@@ -903,13 +897,6 @@ impl Raft {
                 || self.matched(member).is_some_and(|matched| matched >= self.commit))
     }
 
-    /// Sets the tie-breaker that the cluster configuration suggests. Used only by a deliberate
-    /// fault.
-    #[cfg(quorate_faults)]
-    pub fn set_config_tie_breaker(&mut self, node: Option<NodeId>) {
-        self.config_tie_breaker = node;
-    }
-
     fn leader_state(&self) -> Option<&LeaderState> {
         let RoleState::Leader(leading) = &self.role_state else { return None };
         Some(leading)
@@ -926,25 +913,12 @@ impl Raft {
 
     /// Whether the nodes that satisfy `agrees` form a quorum of the current membership.
     fn quorum_met(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
-        Quorum::of(&self.effective_membership()).is_met(agrees)
+        self.quorum().is_met(agrees)
     }
 
-    #[cfg(not(quorate_faults))]
-    fn effective_membership(&self) -> Cow<'_, Membership> {
-        Cow::Borrowed(self.log.membership())
-    }
-
-    #[cfg(quorate_faults)]
-    fn effective_membership(&self) -> Cow<'_, Membership> {
-        if !faults::active(Fault::TieBreakerFromConfig) {
-            return Cow::Borrowed(self.log.membership());
-        }
-        let mut membership = self.log.membership().clone();
-        membership.incoming.tie_breaker = self.config_tie_breaker;
-        if let Some(outgoing) = &mut membership.outgoing {
-            outgoing.tie_breaker = self.config_tie_breaker;
-        }
-        Cow::Owned(membership)
+    /// The quorum rule of the current membership.
+    fn quorum(&self) -> Quorum<'_> {
+        Quorum::of(self.log.membership())
     }
 
     /// A random duration below `max`.

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use super::types::{Body, Index, Message, NodeId, Term};
-use crate::faults::{self, Fault};
 use crate::storage::StorageOp;
 use crate::time::Time;
 
@@ -126,7 +125,7 @@ impl Outbox {
             DurabilityBarrier::Log => self.log_batch.max(self.state_batch),
             DurabilityBarrier::NoWait => 0,
         };
-        if until <= self.durable || faults::active(Fault::SendBeforePersist) {
+        if until <= self.durable {
             self.ready.push_back((to, message));
         } else if let Some(held) = self.find_replaceable(to, &message, until) {
             *held = message;

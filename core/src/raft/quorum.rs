@@ -6,28 +6,25 @@
 //! membership needs a quorum of both voter sets.
 
 use super::types::{Index, Membership, NodeId, VoterSet};
-use crate::faults::{self, Fault};
 
 /// Evaluates quorums of one or two voter sets.
 #[derive(Clone, Copy, Debug)]
 pub struct Quorum<'a> {
     incoming: &'a VoterSet,
     outgoing: Option<&'a VoterSet>,
-    membership: Option<&'a Membership>,
 }
 
 impl<'a> Quorum<'a> {
     /// The quorum rule of a membership.
     #[must_use]
     pub fn of(membership: &'a Membership) -> Self {
-        let outgoing = membership.outgoing.as_ref();
-        Self { incoming: &membership.incoming, outgoing, membership: Some(membership) }
+        Self { incoming: &membership.incoming, outgoing: membership.outgoing.as_ref() }
     }
 
     /// The quorum rule of a single voter set.
     #[must_use]
     pub fn of_voter_set(set: &'a VoterSet) -> Self {
-        Self { incoming: set, outgoing: None, membership: None }
+        Self { incoming: set, outgoing: None }
     }
 
     /// Whether the nodes that satisfy `agrees` form a quorum. Always false without voters.
@@ -47,32 +44,21 @@ impl<'a> Quorum<'a> {
     #[must_use]
     pub fn index(&self, match_index: impl Fn(NodeId) -> Index) -> Index {
         let is_stored = |index: &Index| self.is_met(|node| match_index(node) >= *index);
-        self.counted_nodes().map(&match_index).filter(is_stored).max().unwrap_or(Index::ZERO)
+        self.voters().map(&match_index).filter(is_stored).max().unwrap_or(Index::ZERO)
     }
 
-    fn counted_nodes(&self) -> impl Iterator<Item = NodeId> {
+    fn voters(&self) -> impl Iterator<Item = NodeId> {
         let outgoing = self.outgoing.into_iter().flat_map(|set| set.voters.iter());
-        self.incoming.voters.iter().chain(outgoing).chain(self.counted_learners()).copied()
-    }
-
-    fn counted_learners(&self) -> impl Iterator<Item = &'a NodeId> {
-        let counted = faults::active(Fault::LearnerCounted);
-        self.membership.filter(|_| counted).into_iter().flat_map(|m| m.learners.iter())
+        self.incoming.voters.iter().chain(outgoing).copied()
     }
 
     fn voter_set_is_met(&self, set: &VoterSet, agrees: &impl Fn(NodeId) -> bool) -> bool {
         let mut total = 0;
         let mut agreeing = 0;
-        let odd = set.voters.len() % 2 == 1;
         for voter in &set.voters {
             let weight = if set.tie_breaker == Some(*voter) { 3 } else { 2 };
             total += weight;
             agreeing += if agrees(*voter) { weight } else { 0 };
-        }
-        agreeing += self.counted_learners().filter(|l| agrees(**l)).count() * 2;
-        if faults::active(Fault::TieBreakAtOddSizes) && odd && set.voters.len() > 1 {
-            let tie_agrees = set.tie_breaker.is_some_and(agrees);
-            return agreeing * 2 > total || (tie_agrees && agreeing + 2 > set.voters.len());
         }
         agreeing * 2 > total
     }

@@ -2,10 +2,9 @@
 
 use super::progress::ProgressState;
 use super::{
-    Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Quorum, Raft,
-    RoleState, Snapshot, SnapshotData, Term, size_of_entry,
+    Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Raft, RoleState,
+    Snapshot, SnapshotData, Term, size_of_entry,
 };
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::storage::StorageOp;
 use crate::time::Time;
@@ -42,9 +41,7 @@ impl Raft {
             self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
             return;
         }
-        let local_term = self.log.term_at(prev_index);
-        let diverged = faults::active(Fault::DeltaFromDivergedHistory) && local_term.is_some();
-        if local_term != Some(prev_term) && !diverged {
+        if self.log.term_at(prev_index) != Some(prev_term) {
             sometimes!(prev_index > self.log.last_index(), AppendAfterGap);
             let (hint_index, hint_term) = self.log.find_possible_match(prev_index, prev_term);
             let refused = Body::AppendRefused { prev_index, hint_index, hint_term };
@@ -198,9 +195,6 @@ impl Raft {
         if round <= leading.round {
             progress.round = progress.round.max(round);
         }
-        if faults::active(Fault::StaleRoundConfirmsRead) {
-            progress.round = leading.round;
-        }
         progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
         // Probe even if there is no entry to send: only a rejection reveals that a snapshot was
@@ -300,9 +294,7 @@ impl Raft {
         }
         leading.check_quorum = beat;
         let transferring = leading.transfer.is_some();
-        if !self.quorum_met(|node| self.counts_as_active(now, node))
-            && !faults::active(Fault::CheckQuorumSkipped)
-        {
+        if !self.quorum_met(|node| self.counts_as_active(now, node)) {
             sometimes!(LeaderWithoutQuorum);
             self.step_down(now);
         } else if overdue && !transferring && !self.is_quorum_alone() && self.has_faster_voter(now)
@@ -358,8 +350,7 @@ impl Raft {
             }
             leading.progress.get(&node).map_or(Index::ZERO, |p| p.matched)
         };
-        let membership = self.effective_membership();
-        let quorum = Quorum::of(&membership);
+        let quorum = self.quorum();
         // Fast path: usually no quorum is past the commit index, which takes only one pass to
         // check.
         if !quorum.is_met(|node| match_index(node) > self.commit) {
@@ -368,7 +359,7 @@ impl Raft {
         let index = quorum.index(match_index);
         let own_term = self.log.term_at(index) == Some(self.term);
         sometimes!(index > self.commit && !own_term, EarlierTermOnQuorum);
-        if index <= self.commit || !(own_term || faults::active(Fault::CommitOldTerm)) {
+        if index <= self.commit || !own_term {
             return;
         }
         self.commit_to(index);

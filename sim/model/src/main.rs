@@ -1,9 +1,6 @@
 //! The `quorate-model` command, which exhaustively checks Raft in small clusters.
 #![forbid(unsafe_code)]
 
-#[cfg(quorate_faults)]
-mod mutants;
-
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
@@ -27,9 +24,6 @@ enum Command {
     Check(Check),
     /// List the available worlds (small clusters with bounded events).
     Worlds,
-    /// Enable each deliberate bug in turn and verify that the checker finds it.
-    #[cfg(quorate_faults)]
-    Mutants(mutants::Mutants),
 }
 
 #[derive(Debug, Args)]
@@ -104,7 +98,5 @@ fn main() -> ExitCode {
     match Cli::parse().command {
         Command::Check(check) => check.run(),
         Command::Worlds => worlds(),
-        #[cfg(quorate_faults)]
-        Command::Mutants(mutants) => mutants.run(),
     }
 }

@@ -2,8 +2,6 @@
 
 mod bench;
 mod campaign;
-#[cfg(quorate_faults)]
-mod mutants;
 mod shrink;
 mod single;
 mod summary;
@@ -40,9 +38,6 @@ enum Command {
     Schedule(shrink::Schedule),
     /// Minimize a failing run and print it as a regression test.
     Shrink(shrink::Shrink),
-    /// Enable each deliberate bug in core and report how many seeds it takes to detect it.
-    #[cfg(quorate_faults)]
-    Mutants(mutants::Mutants),
     /// Measure simulated seconds and events per second on a run without faults.
     Bench(bench::Bench),
 }
@@ -54,8 +49,6 @@ pub fn main() -> ExitCode {
         Command::Campaign(campaign) => campaign.run(),
         Command::Schedule(schedule) => schedule.run().map(|()| ExitCode::SUCCESS),
         Command::Shrink(shrink) => shrink.run().map(|()| ExitCode::SUCCESS),
-        #[cfg(quorate_faults)]
-        Command::Mutants(mutants) => Ok(mutants.run()),
         Command::Bench(bench) => Ok(bench.run()),
     };
     result.unwrap_or_else(|problem| {

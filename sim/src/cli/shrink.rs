@@ -104,16 +104,10 @@ pub(super) struct Shrink {
     /// Number of parallel runs (default: the number of cores).
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
-    /// Enable this deliberate bug in core.
-    #[cfg(quorate_faults)]
-    #[arg(long)]
-    fault: Option<quorate_core::Fault>,
 }
 
 impl Shrink {
     pub(super) fn run(&self) -> Result<(), String> {
-        #[cfg(quorate_faults)]
-        quorate_core::set_fault(self.fault);
         let case = self.selector.case()?;
         let jobs = self.jobs.or(std::thread::available_parallelism().ok());
         let jobs = jobs.unwrap_or(NonZeroUsize::MIN);

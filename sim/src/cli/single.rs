@@ -31,16 +31,10 @@ pub(super) struct Run {
     /// messages, Raft roles, faults and any invariant violation.
     #[arg(long, value_name = "FILE", conflicts_with = "twice")]
     html: Option<PathBuf>,
-    /// Enable this deliberate bug in core.
-    #[cfg(quorate_faults)]
-    #[arg(long)]
-    fault: Option<quorate_core::Fault>,
 }
 
 impl Run {
     pub(super) fn run(&self) -> Result<ExitCode, String> {
-        #[cfg(quorate_faults)]
-        quorate_core::set_fault(self.fault);
         let plan = self.selector.case()?.plan();
         if self.verbose > 0 {
             print!("{plan}");
@@ -79,12 +73,7 @@ impl Run {
 
     /// The command line that replays this run.
     fn replay_command(&self) -> String {
-        #[cfg(quorate_faults)]
-        let fault = self.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
-        #[cfg(not(quorate_faults))]
-        let fault = "";
-        let selector = &self.selector;
-        format!("quorate-sim run {selector}{fault} --verbose")
+        format!("quorate-sim run {} --verbose", self.selector)
     }
 }
 

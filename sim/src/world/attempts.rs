@@ -15,14 +15,6 @@ use crate::outcome::CheckResult;
 /// The maximum number of concurrent attempts of one operation.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Whether the deliberate client bug is enabled that retries with a new sequence number.
-fn takes_new_sequences() -> bool {
-    #[cfg(quorate_faults)]
-    return quorate_core::has_fault(quorate_core::Fault::RetryWithNewSequence);
-    #[cfg(not(quorate_faults))]
-    false
-}
-
 impl World {
     /// Sends an attempt of an operation to `host`.
     pub(super) fn send_attempt(&mut self, operation_id: u64, host: usize) -> CheckResult {
@@ -106,10 +98,6 @@ impl World {
         let mut acknowledged = 0;
         if let Some(current) = current {
             acknowledged = current.acknowledged;
-            if pending.attempts > 0 && takes_new_sequences() {
-                current.last_sequence += 1;
-                pending.sequence = current.last_sequence;
-            }
         } else if is_oldest && pending.attempts > 64 {
             // The client has left this session. If it never acknowledged the earlier answers, a
             // full session would refuse the operation forever.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_tests::Watchdog;
-use quorate_tests::binary::{simulator, simulator_with_faults};
+use quorate_tests::binary::{failing_seed, mutated_simulator, simulator};
 use quorate_tests::drivers::{Browser, browser};
 use serde_json::json;
 
@@ -94,14 +94,10 @@ fn clean_run_can_be_replayed() {
 
 #[test]
 fn failed_run_opens_at_the_violation() {
-    let table = run_simulator(simulator_with_faults(), &["mutants", "--fault", "commit-old-term"]);
-    let row = table.lines().find(|line| line.starts_with("commit-old-term"));
-    let words: Vec<&str> = row.unwrap_or_default().split_whitespace().collect();
-    let [_, seed, .., invariant] = words.as_slice() else { panic!("not found: {table}") };
-    let args = ["--seed", seed, "--fault", "commit-old-term"];
-    let run = render(simulator_with_faults(), "broken", &args);
-    assert!(run.output.contains(invariant), "{}", run.output);
-    check_page("broken", &run, Some(invariant), 100);
+    let (seed, invariant) = failing_seed();
+    let run = render(mutated_simulator(), "broken", &["--seed", &seed]);
+    assert!(run.output.contains(&invariant), "{}", run.output);
+    check_page("broken", &run, Some(&invariant), 100);
 }
 
 /// Frame times are printed but not asserted, because they depend on the machine.

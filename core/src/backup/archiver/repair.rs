@@ -7,7 +7,6 @@ use crate::backup::{
     Audit, AuditBudget, AuditCycle, AuditFailure, AuditOutcome, Catalog, Lane, Loss, SegmentName,
     SnapshotName, Verdict,
 };
-use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::time::Time;
@@ -48,7 +47,7 @@ impl Losses {
     /// there if the log still has the entries, and otherwise from a new snapshot.
     pub(super) fn record(&mut self, loss: Loss) {
         sometimes!(BackupLossFound);
-        self.needs_listing = !faults::active(Fault::BackupLossIgnored);
+        self.needs_listing = true;
         match loss {
             Loss::MissingSnapshot(name) | Loss::DamagedSnapshot(name) => {
                 self.snapshots.insert(name);
