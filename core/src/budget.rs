@@ -140,7 +140,8 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.class.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        let used = self.class.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        assert!(used >= self.bytes, "more memory is released than was reserved");
     }
 }
 

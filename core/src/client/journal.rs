@@ -78,6 +78,7 @@ impl Journals {
         {
             self.remove(oldest);
         }
+        assert!(self.open.len() < config.limits.journals_max.max(1), "too many journals");
         let journal = Ok(Journal::default());
         self.open.insert(
             id,
@@ -109,7 +110,10 @@ impl Journals {
     }
 
     pub(super) fn remove(&mut self, id: TransactionId) -> Option<Tracked> {
-        self.open.remove(&id).inspect(|tracked| self.bytes -= tracked.bytes())
+        let tracked = self.open.remove(&id)?;
+        self.bytes -= tracked.bytes();
+        assert!(!self.open.is_empty() || self.bytes == 0, "the size of the journals has drifted");
+        Some(tracked)
     }
 
     fn least_recently_used(&self, filter: impl Fn(&Tracked) -> bool) -> Option<TransactionId> {

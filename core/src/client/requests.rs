@@ -187,6 +187,10 @@ impl Client {
             Op::Begin(..) | Op::Resume(_) => timeout.min(attempt.max(timeout / 2)),
             _ => timeout.min(attempt),
         };
+        assert!(
+            !op.may_commit() || op.idempotency_key().is_some(),
+            "a write must be safe to retry"
+        );
         let begins = op.begins().is_some() && !op.is_read_only();
         let request = Request { op, timeout, ..pending.request.clone() };
         let wire_id = self.transmit(connection, InFlightKind::Request(ticket), request);

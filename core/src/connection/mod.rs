@@ -171,6 +171,7 @@ impl Connection {
         transport: &mut impl Transport,
         request: Transaction,
     ) -> Result<Vec<Rows>, ConnectionError> {
+        assert!(!self.in_transaction(), "a connection in a transaction never autocommits");
         self.check_not_rolled_back()?;
         let before = self.state.clone();
         let error = match self.send(transport, Op::Write, request.clone()).await.into_rows() {

@@ -108,6 +108,7 @@ impl Raft {
     /// Appends a membership entry, which takes effect immediately, and starts replicating to new
     /// members.
     fn append_membership(&mut self, now: Time, membership: Membership) -> Index {
+        assert!(self.log.membership_index() <= self.commit, "one membership change at a time");
         let last = self.log.last_index();
         let mut members = membership.members();
         members.remove(&self.settings.node);

@@ -163,6 +163,7 @@ impl Raft {
     }
 
     fn campaign(&mut self, now: Time, transfer: bool) {
+        assert!(!self.abstains, "a node with a damaged log must not campaign");
         let skipped = self.terms_to_skip();
         self.become_follower(now, Term(self.term.next().0 + skipped));
         self.vote = Some(self.settings.node);
@@ -294,6 +295,7 @@ impl Raft {
 
     fn become_leader(&mut self, now: Time) {
         assert_eq!(self.vote, Some(self.settings.node));
+        assert!(self.first_lost().is_none(), "a leader must have all of its uncommitted entries");
         let last = self.log.last_index();
         let mut members = self.log.membership().members();
         members.remove(&self.settings.node);

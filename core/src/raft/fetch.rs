@@ -79,6 +79,8 @@ impl Fetches {
     }
 
     fn issue(&mut self, reader: Reader, from: Index, to: Index, bytes_max: usize) -> ReadId {
+        assert!(from < to, "a read covers at least one entry");
+        debug_assert!(!self.has_read_for(reader), "a reader has one read in flight");
         self.last_id += 1;
         let id = ReadId(self.last_id);
         self.in_flight.insert(id, PendingRead { reader, from, log_epoch: self.log_epoch });

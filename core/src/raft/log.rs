@@ -223,6 +223,7 @@ impl Log {
             self.window_bytes -= size_of_entry(entry);
             self.window.pop_front();
         }
+        assert!(!self.window.is_empty() || self.window_bytes == 0, "the window's size has drifted");
         if self.window.len() < self.window.capacity() / 4 {
             self.window.shrink_to(self.window.len() * 2);
         }
@@ -238,6 +239,7 @@ impl Log {
         while self.runs.back().is_some_and(|(at, _)| *at >= from) {
             self.runs.pop_back();
         }
+        assert!(!self.window.is_empty() || self.window_bytes == 0, "the window's size has drifted");
         self.lost.split_off(&from);
         self.last = self.last.min(from.previous());
         self.memberships.retain(|(at, _)| *at < from);

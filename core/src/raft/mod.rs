@@ -451,6 +451,7 @@ impl Raft {
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
         let last = self.outbox.complete(ticket);
         self.durable_index = self.durable_index.max(last);
+        assert!(self.durable_index <= self.log.last_index(), "a truncated entry counts as durable");
         if ticket.term != self.term {
             return;
         }
@@ -624,6 +625,7 @@ impl Raft {
         if index <= self.log.snapshot().index || self.abstains {
             return;
         }
+        assert!(index <= self.commit, "only committed entries are compacted");
         let term = self.log.term_at(index).unwrap_or(Term::ZERO);
         let membership = self.log.membership_at(index).clone();
         let snapshot = Snapshot { index, term, membership, data };
@@ -947,6 +949,7 @@ impl Raft {
     }
 
     fn write_hard_state(&mut self, blocks_messages: bool) {
+        assert!(self.commit <= self.log.last_index(), "the commit index must be within the log");
         let state = HardState { term: self.term, vote: self.vote, commit: self.commit };
         self.commit_written = self.commit;
         let log = self.settings.log;

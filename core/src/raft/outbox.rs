@@ -125,6 +125,7 @@ impl Outbox {
             DurabilityBarrier::Log => self.log_batch.max(self.state_batch),
             DurabilityBarrier::NoWait => 0,
         };
+        assert!(until < self.next_batch || self.has_ops(), "a message waits for an empty batch");
         if until <= self.durable {
             self.ready.push_back((to, message));
         } else if let Some(held) = self.find_replaceable(to, &message, until) {
@@ -186,6 +187,8 @@ impl Outbox {
         while let Some(held) = self.held.pop_front_if(|held| held.until <= self.durable) {
             self.ready.push_back((held.to, held.message));
         }
+        let is_idle = self.pending_batches.is_empty() && !self.has_ops();
+        assert!(!is_idle || self.held.is_empty(), "a message is held although all is durable");
         batch.last
     }
 

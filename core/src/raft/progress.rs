@@ -107,6 +107,8 @@ impl Progress {
 
     /// Records an append of `count` entries starting at `next`. `max` is the in-flight limit.
     pub(super) fn on_send(&mut self, now: Time, count: usize, max: usize) {
+        assert!(matches!(self.state, ProgressState::Replicate), "only replication is pipelined");
+        assert!(self.matched < self.next, "acknowledged entries are not sent again");
         self.in_flight += 1;
         if count > 0 {
             self.next = Index(self.next.0 + count as u64);

@@ -15,6 +15,7 @@ struct CommittedEntryConflict;
 impl Raft {
     /// Appends an entry in the leader's current term.
     pub(super) fn append_own(&mut self, payload: Payload) -> Index {
+        assert!(self.is_leader(), "only a leader creates entries");
         let index = self.log.last_index().next();
         let entry = Entry { index, term: self.term, payload };
         self.push(entry.clone());
@@ -84,6 +85,7 @@ impl Raft {
             return Err(CommittedEntryConflict);
         }
         if first.index <= self.log.last_index() {
+            assert!(!self.is_leader(), "a leader never truncates its log");
             sometimes!(LogTruncated);
             sometimes!(self.log.membership_index() >= first.index, MembershipTruncated);
             self.log.truncate(first.index);
@@ -132,6 +134,7 @@ impl Raft {
 
     /// Discards all entries and restarts the log at `snapshot`.
     pub(super) fn reset_to_snapshot(&mut self, snapshot: Snapshot) {
+        assert!(!self.is_leader(), "a leader never discards its log");
         self.log.reset(snapshot.clone());
         self.outbox.truncated(snapshot.index.next());
         self.durable_index = snapshot.index;
