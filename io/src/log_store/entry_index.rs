@@ -65,7 +65,9 @@ impl EntryIndex {
             self.restated.insert(meta.index, (**payload).clone());
         }
         if let Some((first, last)) = self.extents.range_mut(..index).next_back() {
-            let follows = *first + last.slots.len() as u64 == index;
+            let end = *first + last.slots.len() as u64;
+            assert!(end <= index, "extents must not overlap");
+            let follows = end == index;
             if follows && last.segment == location.segment && last.term == meta.term {
                 last.slots.push_back((offset, location.len));
                 return;
@@ -73,7 +75,8 @@ impl EntryIndex {
         }
         let slots = VecDeque::from([(offset, location.len)]);
         let extent = Extent { segment: location.segment, term: meta.term, slots };
-        self.extents.insert(index, extent);
+        let replaced = self.extents.insert(index, extent);
+        assert!(replaced.is_none(), "extents must not overlap");
     }
 
     /// Splits the extent that contains `index`, so that `index` starts an extent.

@@ -227,7 +227,8 @@ pub(super) fn encode_seal(out: &mut Vec<u8>, pos: FramePosition, continues: bool
 }
 
 fn encode(out: &mut Vec<u8>, pos: FramePosition, flags: u64, parts: [&[u8]; 3]) {
-    debug_assert!(pos.offset.is_multiple_of(BLOCK) && pos.offset >= FIRST_FRAME);
+    assert!(pos.offset.is_multiple_of(BLOCK), "a frame must not share a block with synced data");
+    assert!(pos.offset >= FIRST_FRAME, "a frame must not overwrite the segment header");
     out.clear();
     out.extend_from_slice(&FRAME_MAGIC);
     out.extend_from_slice(&[0; 4]);

@@ -271,6 +271,8 @@ impl SegmentedLog {
             self.active.segment.extend(self.options.allocation(end))?;
         }
         let base = self.active.write_frame(group, manifest)?;
+        let Tail { offset, manifest, .. } = &self.active.tail;
+        assert_eq!(offset + frame_bytes(manifest.len()), end, "the frame has the predicted size");
         self.active.segment.sync()?;
         // The seal precedes the completion, so a killed process leaves no acknowledged frame
         // unproven. It goes only to the page cache.
@@ -288,6 +290,7 @@ impl SegmentedLog {
     /// Starts the next segment, beginning with a checkpoint if one is worthwhile. To
     /// reclaim space, a segment is started only then.
     fn roll(&mut self, purpose: Purpose) -> Result<(), StoreError> {
+        assert!(self.poisoned_by.is_none(), "nothing is written after a failed write");
         let mut header = SegmentHeader {
             number: self.active.tail.header.number + 1,
             first_frame: self.active.tail.number,
@@ -319,6 +322,7 @@ impl SegmentedLog {
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         shared.add_segment(&next.segment, next.tail.header.number, &changes);
         let removed = shared.take_segments(&obsolete);
+        assert_eq!(removed.len(), obsolete.len(), "a checkpoint replaces existing segments");
         drop(shared);
         let previous = std::mem::replace(&mut self.active, next);
         if !obsolete.contains(&previous.tail.header.number) {

@@ -28,6 +28,8 @@ impl DurableState {
         for (base, changes) in changes {
             changes.iter().for_each(|change| self.state.apply(change, *base));
         }
+        let is_newest = self.segments.last_key_value().is_none_or(|(last, _)| *last < number);
+        assert!(is_newest, "segment numbers increase");
         self.segments.insert(number, segment.clone());
     }
 
