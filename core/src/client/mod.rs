@@ -21,6 +21,7 @@
 //! layout that servers send ([`Layout::from_config`]).
 
 mod api;
+mod connections;
 mod in_flight;
 mod journal;
 mod layout;
@@ -83,7 +84,7 @@ pub struct Client {
     layout: Layout,
     /// The most recent report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
-    servers: servers::Servers,
+    servers: connections::Servers,
     requests: pending::Requests,
     replays: replay::Replays,
     /// The reason, if all servers rejected this client on the last attempt.
@@ -102,7 +103,7 @@ impl Client {
             rng: ChaCha8Rng::from_seed(seed),
             layout: Layout::default(),
             copies: Vec::new(),
-            servers: servers::Servers::default(),
+            servers: connections::Servers::default(),
             requests: pending::Requests::default(),
             replays: replay::Replays::default(),
             refused: None,

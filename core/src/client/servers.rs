@@ -1,10 +1,11 @@
 //! Connection management for the client: dialling, health checks, server selection and failover.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::api::{ConnectionId, Event, Output, Strategy, ToServer};
+use super::connections::Connection;
 use super::layout::Layout;
 use super::{Client, backoff};
 use crate::ids::{LogId, NodeId};
@@ -16,105 +17,9 @@ use crate::transfer::CopyReport;
 /// Maximum number of times that the interval between probes of a degraded server doubles.
 const PROBE_BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
-/// A connection to a server.
-#[derive(Debug)]
-pub(super) struct Connection {
-    address: SocketAddr,
-    /// The server's ID, once its welcome has arrived.
-    pub(super) node: Option<NodeId>,
-    dialed_at: Time,
-    last_heard: Time,
-    next_ping: Time,
-    /// The server failed its last request with an error that another server might not return.
-    /// Carries over to a new connection to the same address.
-    degraded: bool,
-    /// With `RoundRobinRequest`, when the degraded server next gets a request as a probe.
-    next_probe: Time,
-    /// Consecutive probes since the server became degraded.
-    probes: u32,
-    /// The value of `Servers::choice_count` when this connection was last chosen.
-    last_chosen: u64,
-    /// Wire ID and response deadline of the first abandoned request that is still unanswered.
-    abandoned: Option<(u64, Time)>,
-    /// The server's latest report of copies that are not healthy.
-    copies: Vec<(LogId, NodeId, CopyReport)>,
-    /// The server's latest layout. Kept because the server resends it only when it changes.
-    layout: Layout,
-}
-
-/// Dial state of one address.
-#[derive(Debug, Default)]
-struct DialState {
-    /// Earliest time of the next dial.
-    not_before: Time,
-    /// Consecutive failed or lost connections.
-    failures: u32,
-    /// The value of `Servers::dial_count` at the last dial. The least recently dialled address goes
-    /// first.
-    last_dial: u64,
-    /// The reason, if the server rejected this client permanently and has not admitted it since.
-    rejection: Option<String>,
-    /// The server is reachable but failed its last request.
-    degraded: bool,
-}
-
 /// How long a client that all servers rejected waits before dialling again. By then its token may
 /// have been reinstated, or the servers' clocks corrected.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(30);
-
-/// The client's connections and per-address dial state.
-#[derive(Debug, Default)]
-pub(super) struct Servers {
-    pub(super) connections: BTreeMap<ConnectionId, Connection>,
-    targets: BTreeMap<SocketAddr, DialState>,
-    last_connection_id: u64,
-    dial_count: u64,
-    /// Number of times that a connection was chosen for a request.
-    choice_count: u64,
-    next_dial: Time,
-    /// The current connection.
-    current: Option<ConnectionId>,
-    /// With `RoundRobinRequest`, the connection that got the last request.
-    round_robin_cursor: ConnectionId,
-    /// Whether any server has ever admitted this client.
-    ever_admitted: bool,
-    /// Since when all known servers have rejected this client.
-    refused_since: Option<Time>,
-    /// When to dial again after all servers rejected this client.
-    redial_at: Time,
-}
-
-impl Servers {
-    /// The number of addresses with dial state.
-    pub(super) fn addresses(&self) -> usize {
-        self.targets.len()
-    }
-
-    /// The server of an established connection, and when it last showed a sign of life.
-    pub(super) fn last_heard(&self, id: ConnectionId) -> Option<(NodeId, Time)> {
-        let connection = self.connections.get(&id)?;
-        Some((connection.node?, connection.last_heard))
-    }
-
-    /// Records the wire ID and response deadline of a request that was abandoned in flight.
-    pub(super) fn track_abandoned(&mut self, id: ConnectionId, request: (u64, Time)) {
-        if let Some(connection) = self.connections.get_mut(&id) {
-            connection.abandoned.get_or_insert(request);
-        }
-    }
-
-    /// Clears the abandoned request if this response is for it.
-    pub(super) fn clear_abandoned(&mut self, id: ConnectionId, wire_id: u64) {
-        if let Some(connection) = self.connections.get_mut(&id) {
-            connection.abandoned.take_if(|(abandoned, _)| *abandoned == wire_id);
-        }
-    }
-
-    /// The response deadline of the connection's abandoned request, if any.
-    pub(super) fn abandoned_deadline(&self, id: ConnectionId) -> Option<Time> {
-        self.connections.get(&id)?.abandoned.map(|(_, deadline)| deadline)
-    }
-}
 
 impl Client {
     /// Chooses the connection for the next request, other than `avoid` if possible.
