@@ -6,8 +6,8 @@ use rand_core::Rng as _;
 
 use super::progress::Progress;
 use super::{
-    Body, DurabilityBarrier, Index, LeaderState, Message, NodeId, Payload, Quorum, Raft, Reads,
-    RoleState, SnapshotData, Term, Transfer, TransferError, VoterSet,
+    Body, DurabilityBarrier, Index, LeaderState, Message, NodeId, Payload, Raft, Reads, RoleState,
+    SnapshotData, Term, Transfer, TransferError, VoterSet,
 };
 use crate::marks::sometimes;
 use crate::time::Time;
