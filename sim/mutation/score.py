@@ -34,7 +34,12 @@ CARGO = os.environ.get("CARGO", "cargo")
 # The files that --sample draws from, except for tests, statistics, formatting and model checking.
 SAMPLED = ["core/src/raft/*.rs"] + [
     f"core/src/shard/{name}.rs"
-    for name in ["writer", "apply", "replies", "session", "transactions/*", "runs"]
+    for name in [
+        "batch",
+        "session",
+        *(f"copy/{name}" for name in ["apply", "engine", "open", "runs", "sync"]),
+        *(f"writer/{name}" for name in ["mod", "batches", "interactive", "replies", "runs"]),
+    ]
 ]
 EXCLUDED = re.compile(r"/tests|/latency\.rs|/model\.rs|::fmt\b|hash_state|::followers")
 
