@@ -59,7 +59,6 @@ pub mod client;
 pub mod configuration;
 pub mod connection;
 pub mod engine;
-mod faults;
 mod ids;
 mod log_types;
 pub mod marks;
@@ -78,7 +77,6 @@ mod time;
 pub mod transfer;
 pub mod wire;
 
-pub use faults::Fault;
 pub use ids::{
     ClusterId, ClusterSecret, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index,
     LinkId, LogId, NodeId, PersistId, Term,
@@ -95,6 +93,3 @@ pub use storage::{
     Window,
 };
 pub use time::{Time, WallTime};
-
-#[cfg(quorate_faults)]
-pub use faults::{active as has_fault, set as set_fault};
