@@ -21,6 +21,7 @@
 //! layout that servers send ([`Layout::from_config`]).
 
 mod api;
+mod connections;
 mod in_flight;
 mod journal;
 mod limits;
@@ -39,7 +40,6 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::sql::TransactionId;
 use crate::time::Time;
@@ -83,7 +83,7 @@ pub struct Client {
     layout: Layout,
     /// The most recent report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
-    servers: servers::Servers,
+    servers: connections::Servers,
     requests: pending::Requests,
     replays: replay::Replays,
     /// The reason, if all servers rejected this client on the last attempt.
@@ -102,7 +102,7 @@ impl Client {
             rng: ChaCha8Rng::from_seed(seed),
             layout: Layout::default(),
             copies: Vec::new(),
-            servers: servers::Servers::default(),
+            servers: connections::Servers::default(),
             requests: pending::Requests::default(),
             replays: replay::Replays::default(),
             refused: None,
@@ -170,9 +170,7 @@ impl Client {
     }
 
     fn on_received(&mut self, id: ConnectionId, message: ToClient) {
-        let accept_stale = faults::active(Fault::ReplyOfEarlierConnection)
-            && matches!(message, ToClient::Reply { .. });
-        if !self.record_activity(id) && !accept_stale {
+        if !self.record_activity(id) {
             return;
         }
         match message {

@@ -7,7 +7,6 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
-use crate::faults::{self, Fault};
 use crate::storage::UnloadedEntries;
 
 /// The entries after a snapshot. Independent of roles, votes and storage.
@@ -224,6 +223,7 @@ impl Log {
             self.window_bytes -= size_of_entry(entry);
             self.window.pop_front();
         }
+        assert!(!self.window.is_empty() || self.window_bytes == 0, "the window's size has drifted");
         if self.window.len() < self.window.capacity() / 4 {
             self.window.shrink_to(self.window.len() * 2);
         }
@@ -239,11 +239,10 @@ impl Log {
         while self.runs.back().is_some_and(|(at, _)| *at >= from) {
             self.runs.pop_back();
         }
+        assert!(!self.window.is_empty() || self.window_bytes == 0, "the window's size has drifted");
         self.lost.split_off(&from);
         self.last = self.last.min(from.previous());
-        if !faults::active(Fault::MembershipNotReverted) {
-            self.memberships.retain(|(at, _)| *at < from);
-        }
+        self.memberships.retain(|(at, _)| *at < from);
         assert!(!self.memberships.is_empty(), "the snapshot's membership must survive truncation");
     }
 
