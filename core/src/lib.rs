@@ -59,8 +59,9 @@ pub mod client;
 pub mod configuration;
 pub mod connection;
 pub mod engine;
-mod faults;
 mod ids;
+mod layout;
+mod local_peers;
 mod log_types;
 pub mod marks;
 pub mod node;
@@ -78,7 +79,6 @@ mod time;
 pub mod transfer;
 pub mod wire;
 
-pub use faults::Fault;
 pub use ids::{
     ClusterId, ClusterSecret, CommandId, ConfigVersion, DatabaseId, Generation, Incarnation, Index,
     LinkId, LogId, NodeId, PersistId, Term,
@@ -95,6 +95,3 @@ pub use storage::{
     Window,
 };
 pub use time::{Time, WallTime};
-
-#[cfg(quorate_faults)]
-pub use faults::{active as has_fault, set as set_fault};

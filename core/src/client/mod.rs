@@ -21,9 +21,9 @@
 //! layout that servers send ([`Layout::from_config`]).
 
 mod api;
+mod connections;
 mod in_flight;
 mod journal;
-mod layout;
 mod limits;
 mod pending;
 mod replay;
@@ -40,16 +40,15 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
-use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::sql::TransactionId;
 use crate::time::Time;
 use crate::transfer::CopyReport;
 
+pub use crate::layout::{Layout, LayoutServer, LayoutShard};
 pub use api::{
     ClientConfig, ConnectionId, Event, Input, Output, Strategy, TicketId, ToClient, ToServer,
 };
-pub use layout::{Layout, LayoutServer, LayoutShard};
 pub use limits::{ClientLimits, ServiceLimits};
 pub use serve::{AccessLevel, DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
 
@@ -84,7 +83,7 @@ pub struct Client {
     layout: Layout,
     /// The most recent report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
-    servers: servers::Servers,
+    servers: connections::Servers,
     requests: pending::Requests,
     replays: replay::Replays,
     /// The reason, if all servers rejected this client on the last attempt.
@@ -103,7 +102,7 @@ impl Client {
             rng: ChaCha8Rng::from_seed(seed),
             layout: Layout::default(),
             copies: Vec::new(),
-            servers: servers::Servers::default(),
+            servers: connections::Servers::default(),
             requests: pending::Requests::default(),
             replays: replay::Replays::default(),
             refused: None,
@@ -171,9 +170,7 @@ impl Client {
     }
 
     fn on_received(&mut self, id: ConnectionId, message: ToClient) {
-        let accept_stale = faults::active(Fault::ReplyOfEarlierConnection)
-            && matches!(message, ToClient::Reply { .. });
-        if !self.record_activity(id) && !accept_stale {
+        if !self.record_activity(id) {
             return;
         }
         match message {

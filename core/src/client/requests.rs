@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::api::{ConnectionId, Output, TicketId, ToServer};
-use super::layout::Layout;
 use super::pending::{InFlightKind, NO_QUORUM_GRACE, NoQuorumReports, PendingRequest, ShardKey};
 use super::replay::Continuation;
 use super::session::{SeenPosition, SessionKey};
 use super::{Client, ClientUsage, backoff};
 use crate::configuration::MAIN;
-use crate::faults::{self, Fault};
 use crate::ids::LogId;
+use crate::layout::Layout;
 use crate::marks::sometimes;
 use crate::sql::{
     Consistency, ConsistencyToken, Failover, IdempotencyKey, Loss, Op, Reply, Request,
@@ -188,6 +187,10 @@ impl Client {
             Op::Begin(..) | Op::Resume(_) => timeout.min(attempt.max(timeout / 2)),
             _ => timeout.min(attempt),
         };
+        assert!(
+            !op.may_commit() || op.idempotency_key().is_some(),
+            "a write must be safe to retry"
+        );
         let begins = op.begins().is_some() && !op.is_read_only();
         let request = Request { op, timeout, ..pending.request.clone() };
         let wire_id = self.transmit(connection, InFlightKind::Request(ticket), request);
@@ -208,9 +211,6 @@ impl Client {
         let pending = self.requests.pending.get_mut(&ticket)?;
         let shard = pending.request.shard_key();
         let session = self.requests.sessions.entry(shard.clone()).or_default();
-        if faults::active(Fault::RetryWithNewSequence) && session.key().is_some() {
-            pending.sequence = None;
-        }
         if let Some((id, sequence)) = pending.sequence {
             if let Some(key) = session.idempotency_key(id, sequence) {
                 return Some(key);
@@ -308,15 +308,6 @@ impl Client {
         wire_id: u64,
         response: Response,
     ) {
-        let (connection, wire_id) = match self.requests.in_flight.first_key_value() {
-            Some((first, sent))
-                if faults::active(Fault::ReplyOfEarlierConnection)
-                    && !self.servers.connections.contains_key(&connection) =>
-            {
-                (sent.connection, *first)
-            }
-            _ => (connection, wire_id),
-        };
         match self.take_in_flight(connection, wire_id) {
             Some(InFlightKind::Request(ticket)) => {
                 self.on_request_response(ticket, connection, response)
@@ -612,13 +603,6 @@ impl Client {
             None => RequestError::GaveUp(last),
         };
         self.complete(ticket, error.into());
-    }
-
-    /// Called when the current server changes.
-    pub(super) fn on_server_changed(&mut self) {
-        if faults::active(Fault::TokenIgnoredAfterSwitch) {
-            self.requests.seen.clear();
-        }
     }
 
     pub(super) fn refuse_all(&mut self, reason: &str) {

@@ -6,8 +6,8 @@ use rand_core::Rng as _;
 
 use super::progress::Progress;
 use super::{
-    Body, DurabilityBarrier, Index, LeaderState, Message, NodeId, Payload, Quorum, Raft, Reads,
-    RoleState, SnapshotData, Term, Transfer, TransferError, VoterSet,
+    Body, DurabilityBarrier, Index, LeaderState, Message, NodeId, Payload, Raft, Reads, RoleState,
+    SnapshotData, Term, Transfer, TransferError, VoterSet,
 };
 use crate::marks::sometimes;
 use crate::time::Time;
@@ -163,6 +163,7 @@ impl Raft {
     }
 
     fn campaign(&mut self, now: Time, transfer: bool) {
+        assert!(!self.abstains, "a node with a damaged log must not campaign");
         let skipped = self.terms_to_skip();
         self.become_follower(now, Term(self.term.next().0 + skipped));
         self.vote = Some(self.settings.node);
@@ -236,7 +237,7 @@ impl Raft {
     }
 
     fn quorum_refused(&self, no: &BTreeSet<NodeId>) -> bool {
-        Quorum::of(&self.effective_membership()).is_lost(|node| no.contains(&node))
+        self.quorum().is_lost(|node| no.contains(&node))
     }
 
     pub(super) fn on_vote(
@@ -294,6 +295,7 @@ impl Raft {
 
     fn become_leader(&mut self, now: Time) {
         assert_eq!(self.vote, Some(self.settings.node));
+        assert!(self.first_lost().is_none(), "a leader must have all of its uncommitted entries");
         let last = self.log.last_index();
         let mut members = self.log.membership().members();
         members.remove(&self.settings.node);

@@ -38,7 +38,6 @@ mod replication;
 mod tests;
 mod types;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,7 +46,6 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use thiserror::Error;
 
-use crate::faults::{self, Fault};
 use crate::ids::{Generation, LogId};
 use crate::storage::{CopyTrust, HardState, RecoveredLog, StorageOp, Window};
 use crate::time::Time;
@@ -277,8 +275,6 @@ pub struct Raft {
     abstains: bool,
     campaigns: u64,
     outbox: Outbox,
-    #[cfg(quorate_faults)]
-    config_tie_breaker: Option<NodeId>,
     /// The number of logs on this node that share the memory budget for entries.
     local_log_count: usize,
     /// The first committed index at which a leader sent a conflicting entry.
@@ -319,7 +315,7 @@ impl Raft {
             rng,
             log,
             term,
-            vote: if faults::active(Fault::VoteForgotten) { None } else { vote },
+            vote,
             commit,
             commit_written: commit,
             applied,
@@ -335,8 +331,6 @@ impl Raft {
             election_deadline: now,
             abstains: damaged,
             campaigns: 0,
-            #[cfg(quorate_faults)]
-            config_tie_breaker: None,
             local_log_count: 1,
             committed_conflict: None,
         };
@@ -457,6 +451,7 @@ impl Raft {
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
         let last = self.outbox.complete(ticket);
         self.durable_index = self.durable_index.max(last);
+        assert!(self.durable_index <= self.log.last_index(), "a truncated entry counts as durable");
         if ticket.term != self.term {
             return;
         }
@@ -630,6 +625,7 @@ impl Raft {
         if index <= self.log.snapshot().index || self.abstains {
             return;
         }
+        assert!(index <= self.commit, "only committed entries are compacted");
         let term = self.log.term_at(index).unwrap_or(Term::ZERO);
         let membership = self.log.membership_at(index).clone();
         let snapshot = Snapshot { index, term, membership, data };
@@ -908,13 +904,6 @@ impl Raft {
                 || self.matched(member).is_some_and(|matched| matched >= self.commit))
     }
 
-    /// Sets the tie-breaker that the cluster configuration suggests. Used only by a deliberate
-    /// fault.
-    #[cfg(quorate_faults)]
-    pub fn set_config_tie_breaker(&mut self, node: Option<NodeId>) {
-        self.config_tie_breaker = node;
-    }
-
     fn leader_state(&self) -> Option<&LeaderState> {
         let RoleState::Leader(leading) = &self.role_state else { return None };
         Some(leading)
@@ -931,25 +920,12 @@ impl Raft {
 
     /// Whether the nodes that satisfy `agrees` form a quorum of the current membership.
     fn quorum_met(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
-        Quorum::of(&self.effective_membership()).is_met(agrees)
+        self.quorum().is_met(agrees)
     }
 
-    #[cfg(not(quorate_faults))]
-    fn effective_membership(&self) -> Cow<'_, Membership> {
-        Cow::Borrowed(self.log.membership())
-    }
-
-    #[cfg(quorate_faults)]
-    fn effective_membership(&self) -> Cow<'_, Membership> {
-        if !faults::active(Fault::TieBreakerFromConfig) {
-            return Cow::Borrowed(self.log.membership());
-        }
-        let mut membership = self.log.membership().clone();
-        membership.incoming.tie_breaker = self.config_tie_breaker;
-        if let Some(outgoing) = &mut membership.outgoing {
-            outgoing.tie_breaker = self.config_tie_breaker;
-        }
-        Cow::Owned(membership)
+    /// The quorum rule of the current membership.
+    fn quorum(&self) -> Quorum<'_> {
+        Quorum::of(self.log.membership())
     }
 
     /// A random duration below `max`.
@@ -978,6 +954,7 @@ impl Raft {
     }
 
     fn write_hard_state(&mut self, blocks_messages: bool) {
+        assert!(self.commit <= self.log.last_index(), "the commit index must be within the log");
         let state = HardState { term: self.term, vote: self.vote, commit: self.commit };
         self.commit_written = self.commit;
         let log = self.settings.log;

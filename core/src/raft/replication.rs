@@ -2,10 +2,9 @@
 
 use super::progress::ProgressState;
 use super::{
-    Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Quorum, Raft,
-    RoleState, Snapshot, SnapshotData, Term, size_of_entry,
+    Body, COMMIT_NOTIFY_DELAY, DurabilityBarrier, Entry, Index, NodeId, Payload, Raft, RoleState,
+    Snapshot, SnapshotData, Term, size_of_entry,
 };
-use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::storage::StorageOp;
 use crate::time::Time;
@@ -16,6 +15,7 @@ struct CommittedEntryConflict;
 impl Raft {
     /// Appends an entry in the leader's current term.
     pub(super) fn append_own(&mut self, payload: Payload) -> Index {
+        assert!(self.is_leader(), "only a leader creates entries");
         let index = self.log.last_index().next();
         let entry = Entry { index, term: self.term, payload };
         self.push(entry.clone());
@@ -42,9 +42,7 @@ impl Raft {
             self.send(from, Body::Appended { matched }, DurabilityBarrier::Log);
             return;
         }
-        let local_term = self.log.term_at(prev_index);
-        let diverged = faults::active(Fault::DeltaFromDivergedHistory) && local_term.is_some();
-        if local_term != Some(prev_term) && !diverged {
+        if self.log.term_at(prev_index) != Some(prev_term) {
             sometimes!(prev_index > self.log.last_index(), AppendAfterGap);
             let (hint_index, hint_term) = self.log.find_possible_match(prev_index, prev_term);
             let refused = Body::AppendRefused { prev_index, hint_index, hint_term };
@@ -87,6 +85,7 @@ impl Raft {
             return Err(CommittedEntryConflict);
         }
         if first.index <= self.log.last_index() {
+            assert!(!self.is_leader(), "a leader never truncates its log");
             sometimes!(LogTruncated);
             sometimes!(self.log.membership_index() >= first.index, MembershipTruncated);
             self.log.truncate(first.index);
@@ -135,6 +134,7 @@ impl Raft {
 
     /// Discards all entries and restarts the log at `snapshot`.
     pub(super) fn reset_to_snapshot(&mut self, snapshot: Snapshot) {
+        assert!(!self.is_leader(), "a leader never discards its log");
         self.log.reset(snapshot.clone());
         self.outbox.truncated(snapshot.index.next());
         self.durable_index = snapshot.index;
@@ -197,9 +197,6 @@ impl Raft {
         // A round that has not begun confirms nothing.
         if round <= leading.round {
             progress.round = progress.round.max(round);
-        }
-        if faults::active(Fault::StaleRoundConfirmsRead) {
-            progress.round = leading.round;
         }
         progress.on_heartbeat_reply(now, heartbeat);
         let behind = progress.matched < last;
@@ -300,9 +297,7 @@ impl Raft {
         }
         leading.check_quorum = beat;
         let transferring = leading.transfer.is_some();
-        if !self.quorum_met(|node| self.counts_as_active(now, node))
-            && !faults::active(Fault::CheckQuorumSkipped)
-        {
+        if !self.quorum_met(|node| self.counts_as_active(now, node)) {
             sometimes!(LeaderWithoutQuorum);
             self.step_down(now);
         } else if overdue && !transferring && !self.is_quorum_alone() && self.has_faster_voter(now)
@@ -358,8 +353,7 @@ impl Raft {
             }
             leading.progress.get(&node).map_or(Index::ZERO, |p| p.matched)
         };
-        let membership = self.effective_membership();
-        let quorum = Quorum::of(&membership);
+        let quorum = self.quorum();
         // Fast path: usually no quorum is past the commit index, which takes only one pass to
         // check.
         if !quorum.is_met(|node| match_index(node) > self.commit) {
@@ -368,7 +362,7 @@ impl Raft {
         let index = quorum.index(match_index);
         let own_term = self.log.term_at(index) == Some(self.term);
         sometimes!(index > self.commit && !own_term, EarlierTermOnQuorum);
-        if index <= self.commit || !(own_term || faults::active(Fault::CommitOldTerm)) {
+        if index <= self.commit || !own_term {
             return;
         }
         self.commit_to(index);

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use super::dialer::AddressSource;
 use super::rollback_check;
 use crate::configuration::Addresses;
 use crate::ids::{ConfigVersion, Incarnation, Index, LinkId, LogId, NodeId, Term};
@@ -193,7 +192,8 @@ impl Node {
         let Some(closed) = self.links.all.remove(&link) else { return };
         self.schedule.mark_dirty();
         self.links.update_primary(closed.peer);
-        self.requests_link_down(link);
+        self.lifecycle.link_down(self.now, link);
+        self.requests.link_down(self.now, link);
         self.verifications.link_down(context!(self), link);
         self.sql.link_down(sql_context!(self), link);
         self.stats.link_down(link);
@@ -238,7 +238,7 @@ impl Node {
         self.config.addresses = addresses;
         self.schedule.dial_at(self.now);
         self.send_hellos();
-        self.discovery.announce_soon(self.now);
+        self.lifecycle.announce_soon(self.now);
         self.coordinator.schedule_now();
     }
 
@@ -330,6 +330,8 @@ impl Node {
     /// Accepts a link whose peer's incarnation is durable, and closes links to its other
     /// incarnations.
     fn accept(&mut self, id: LinkId, peer: NodeId, incarnation: Incarnation) {
+        let durable = self.links.peer_incarnations.get(&peer);
+        assert_eq!(durable, Some(&incarnation), "accepted an incarnation that is not durable");
         let is_other = |hello: &Hello| hello.incarnation != incarnation;
         let older =
             self.links.matching(|l| l.peer == peer && l.hello.as_ref().is_some_and(is_other));
@@ -418,15 +420,6 @@ impl Node {
         for link in self.links.matching(|link| now.since(link.last_heard) > limit) {
             self.close(link);
         }
-    }
-
-    /// The usable link to `node`. Without one, dials `addr` unless it is backing off.
-    pub(crate) fn link_or_dial(&mut self, (node, addr): (NodeId, SocketAddr)) -> Option<LinkId> {
-        let link = self.links.usable(node);
-        if link.is_none() {
-            self.dialer.dial_if_needed(context!(self), AddressSource::Member, addr, Some(node));
-        }
-        link
     }
 }
 

@@ -8,28 +8,25 @@ use std::sync::Arc;
 use super::direct_reads::PermitPublisher;
 use super::early_messages::EarlyMessages;
 use super::idle::IdleShards;
+use super::imports::{PendingImport, is_uninitialized};
+use super::policy::PolicyInputs;
 use super::sql_router::sql_context;
 use crate::backup::Stamp;
-use crate::configuration::{
-    Configuration, CopyStatus, ExecutionMode, MAIN, PeerHealth, ShardRef, plan_shard,
-};
-use crate::faults;
-use crate::faults::Fault;
+use crate::configuration::{Configuration, MAIN, ShardRef};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::node::context::{context, view};
-use crate::node::lifecycle::import::{PendingImport, is_uninitialized};
+use crate::node::control::coordinator::planned_shard_change;
+use crate::node::lifecycle::has_pending_dissolution;
 use crate::node::peers::links::push_packet;
 use crate::node::persist::{AfterPersist, LogBatch};
 use crate::node::sync::restore;
 use crate::node::{Event, Node, NodeLimits, Output, StopReason};
-use crate::raft::{Body, Entry, MembershipChange, Message, Raft};
-use crate::shard::{Shard, ShardPolicy, StaticOwner};
-use crate::space::Disks;
-use crate::sql::ShardId;
+use crate::raft::{Body, Entry, Message, Raft};
+use crate::shard::Shard;
+use crate::space::{Disks, SpaceLevel};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
-use crate::transfer::CopyState;
 use crate::wire::{Packet, Request};
 
 #[derive(Default, Debug)]
@@ -115,7 +112,13 @@ impl ShardRegistry {
         if before != Some(at) {
             before.map(|before| self.timers.remove(&(before, log)));
             self.timers.insert((at, log));
+            assert_eq!(self.timers.len(), self.due.len(), "a shard has at most one timer");
         }
+    }
+
+    /// How short of space this node or a connected peer is.
+    pub(crate) fn space_level(&self, node: NodeId) -> SpaceLevel {
+        self.disks.get(&node).map_or(SpaceLevel::Ample, |disk| disk.level)
     }
 
     pub(crate) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
@@ -125,6 +128,19 @@ impl ShardRegistry {
 
     pub(crate) fn shard(&self, log: LogId) -> Option<&Shard> {
         self.all.get(&log).map(AsRef::as_ref)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (LogId, &Shard)> {
+        self.all.iter().map(|(log, shard)| (*log, &**shard))
+    }
+
+    /// All local Raft logs: the `configuration` log first, then those of the shards.
+    pub(crate) fn logs<'a>(
+        &'a self,
+        configuration: Option<&'a Raft>,
+    ) -> impl Iterator<Item = (LogId, &'a Raft)> {
+        let configuration = configuration.map(|raft| (LogId::CONFIGURATION, raft));
+        configuration.into_iter().chain(self.iter().map(|(log, shard)| (log, shard.log())))
     }
 
     fn tick_due(&mut self, now: Time) {
@@ -197,13 +213,7 @@ impl DirtyLogs {
 impl Node {
     /// The local shard copies, by log.
     pub fn shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
-        self.shards.all.iter().map(|(log, shard)| (*log, &**shard))
-    }
-
-    /// All local Raft logs: the configuration log first, then those of the shards.
-    pub(crate) fn logs(&self) -> impl Iterator<Item = (LogId, &Raft)> {
-        let configuration = self.raft.iter().map(|raft| (LogId::CONFIGURATION, raft));
-        configuration.chain(self.shards().map(|(log, shard)| (log, shard.log())))
+        self.shards.iter()
     }
 
     /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
@@ -309,9 +319,6 @@ impl Node {
         }
         let origin = shard.shard.bootstrap.as_ref().and_then(|bootstrap| bootstrap.origin);
         match (self.shards.recovered.remove(&log), first) {
-            (_, Some(first)) if faults::active(Fault::ShardBootstrappedTwice) => {
-                self.init_shard_log(log, first);
-            }
             // The first writes of an interrupted import do not count as an initialized log.
             (recovered, Some(first))
                 if origin.is_some()
@@ -335,7 +342,8 @@ impl Node {
     /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, log: LogId) {
         self.backups.finish(context!(self), log);
-        self.shards.all.remove(&log);
+        let closed = self.shards.all.remove(&log);
+        assert!(closed.is_some(), "the shard is not open");
         self.shards.permits.set(log, None);
         self.shards.owners.remove(&log);
         self.shards.touched.remove(log);
@@ -357,7 +365,8 @@ impl Node {
         let state = StorageOp::HardState { log, state: hard_state };
         self.persist.push(state, Some(AfterPersist::ShardLogInitialized(log)));
         let recovered = RecoveredLog { hard_state, entries, ..RecoveredLog::default() };
-        self.shards.initializing.insert(log, recovered);
+        let previous = self.shards.initializing.insert(log, recovered);
+        assert!(previous.is_none(), "the log is already being initialized");
     }
 
     pub(crate) fn on_shard_log_initialized(&mut self, log: LogId) {
@@ -407,47 +416,17 @@ impl Node {
         if !self.shards.all.contains_key(&log) {
             return;
         }
-        let policy = self.policy_of(shard);
+        let inputs = PolicyInputs {
+            cx: view!(self),
+            shards: &self.shards,
+            reports: &self.copies.reports,
+            requests: &self.requests,
+            sqlite_versions: &self.sqlite_versions,
+        };
+        let policy = inputs.policy_of(shard);
         if let Some(local) = self.shards.touch(log) {
             local.set_policy(now, policy);
         }
-    }
-
-    fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
-        let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
-        ShardPolicy {
-            shard: Some(ShardId::of(shard)),
-            write_quorum: shard.write_quorum(),
-            asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
-            preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
-            online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
-            static_owner: self.static_owner_of(shard),
-            local_shard_count: self.shards.all.len(),
-            ddl_refusal: self.sqlite_versions.ddl_refusal(view!(self), shard),
-        }
-    }
-
-    /// Whether `node` is not shutting down and could take over the shard immediately.
-    fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        !self.peer_is_leaving(node) && !self.is_busy(shard, node)
-    }
-
-    /// Whether a copy is still opening or is applying a slow entry, which would delay it as the
-    /// owner.
-    fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        let log = shard.shard.log;
-        if node == self.id() {
-            return self.shards.all.get(&log).is_some_and(|local| local.is_apply_slow(self.now));
-        }
-        let report = self.copies.reports.report(log, node);
-        report.is_some_and(|report| report.state == CopyState::Opening)
-    }
-
-    /// The static owner of a shard, if that is not this node.
-    fn static_owner_of(&self, shard: ShardRef<'_>) -> Option<StaticOwner> {
-        let name = shard.shard.owner.clone().filter(|_| !shard.may_own(self.id()))?;
-        let node = shard.preferred_owner().filter(|node| self.may_lead(shard, *node));
-        Some(StaticOwner { name, node })
     }
 
     fn open_shard(&mut self, log: LogId, recovered: RecoveredLog) {
@@ -455,10 +434,11 @@ impl Node {
         let copy = recovered.copy_record();
         let raft = self.new_raft(log, recovered);
         let mut shard = Shard::new(raft, (copy, view!(self).copy_identity(log)), limits, self.now);
-        if self.has_pending_dissolution() {
+        if has_pending_dissolution(view!(self)) {
             shard.seal(self.now, true);
         }
-        self.shards.all.insert(log, Box::new(shard));
+        let previous = self.shards.all.insert(log, Box::new(shard));
+        assert!(previous.is_none(), "the shard is already open");
         self.shards.awake.insert(log);
         self.shards.touched.insert(log);
         self.shards.next_leader_tasks = Some(self.now);
@@ -484,7 +464,8 @@ impl Node {
             if self.shards.all.get(&log).is_some_and(|local| local.log().is_established_leader())
                 && let Some(shard) = self.shard_index.find(&config, log)
             {
-                if let Some(change) = self.planned_shard_change(shard)
+                if let Some(change) =
+                    planned_shard_change(view!(self), &self.shards, &self.requests, shard)
                     && let Some(local) = self.shards.touch(log)
                 {
                     // Fails while another change is in progress; the next run plans it again.
@@ -498,45 +479,6 @@ impl Node {
                 }
             }
         }
-    }
-
-    /// The next membership change for a shard that this node leads.
-    pub(crate) fn planned_shard_change(&self, shard: ShardRef<'_>) -> Option<MembershipChange> {
-        let (now, raft) = (self.now, self.shards.all.get(&shard.shard.log)?.log());
-        let is_available = |node: NodeId| self.is_available_member(raft, shard.config, node);
-        let caught_up = |node: NodeId| raft.is_caught_up(now, node);
-        let health = PeerHealth { reachable: &is_available, caught_up: &caught_up };
-        plan_shard(shard, raft.membership(), &health)
-    }
-
-    /// Chooses the next leader for a log before this node stops, preferring a server that is not
-    /// shutting down. A removed node picks only servers in the configuration, even one that is
-    /// shutting down, because another removed node would hand the log back.
-    pub(crate) fn shard_successor(&self, raft: &Raft) -> Option<NodeId> {
-        let removed = self.is_removed();
-        let may_lead = |node: NodeId| !removed || view!(self).is_server(node);
-        let stays = |node: NodeId| may_lead(node) && !self.peer_is_leaving(node);
-        let shard_successor = raft.best_successor(self.now, stays);
-        shard_successor.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| removed))
-    }
-
-    /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
-    /// outstanding.
-    pub(crate) fn hand_over_shards(&mut self) -> bool {
-        let mut pending = false;
-        for log in self.shards.matching(|shard| shard.log().is_leader()) {
-            let Some(local) = self.shards.all.get(&log) else { continue };
-            let Some(successor) = self.shard_successor(local.log()) else { continue };
-            pending = true;
-            let waits = self.leaving.is_draining(self.now) && local.has_open_transaction();
-            if !waits
-                && !local.log().is_transferring()
-                && let Some(local) = self.shards.touch(log)
-            {
-                local.transfer_ownership(self.now, successor);
-            }
-        }
-        pending
     }
 
     /// Emits the messages, engine calls and replies of the affected shards.
@@ -592,7 +534,7 @@ impl Node {
             self.shards.permits.set(log, shard.read_permit());
             let install = shard.next_restore_install();
             let used_stage = shard.take_used_stage();
-            let restored = shard.last_restored();
+            let restored = shard.copy().last_restored();
             // Collect all replies first, because handling one may make the shard produce more.
             let replies: Vec<_> = iter::from_fn(|| shard.next_response()).collect();
             let progress: Vec<_> = iter::from_fn(|| shard.next_progress()).collect();
@@ -638,7 +580,7 @@ impl Node {
     }
 }
 
-/// Whether two versions agree on everything outside the databases that a [`ShardPolicy`] or a
+/// Whether two versions agree on everything outside the databases that a shard's policy or a
 /// leader's tasks depend on.
 fn has_same_servers(a: &Configuration, b: &Configuration) -> bool {
     (a.cluster, &a.servers, &a.owner_slots, &a.departed)

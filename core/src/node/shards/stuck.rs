@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::registry::ShardRegistry;
 use crate::configuration::CopyStatus;
-use crate::ids::{Generation, Index, LogId, NodeId};
-use crate::node::Node;
-use crate::node::context::{View, view};
+use crate::ids::{Index, LogId, NodeId};
+use crate::node::context::View;
 use crate::node::status::advice;
 use crate::node::sync::Copies;
 use crate::shard::{Obstacle, Shard};
@@ -97,33 +96,15 @@ impl fmt::Display for StuckShard {
     }
 }
 
-impl Node {
-    /// The local copy to read for a backup. A copy that has stopped qualifies only while
-    /// the shard is stuck; otherwise another server has a better one.
-    #[must_use]
-    pub fn backup_source(&self, log: LogId) -> Option<Generation> {
-        let local = self.shard(log)?;
-        let is_offered = || self.stuck_shard(log).is_some();
-        local.generation().filter(|_| match local.trust_report(self.now).obstacle {
-            Some(_) => is_offered(),
-            None => local.is_open(),
-        })
-    }
-
-    pub(crate) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
-        stuck_shard(view!(self), &self.shards, &self.copies, log)
-    }
-}
-
 /// Describes the shard if it is stuck, judging by the latest report of each reachable copy.
-pub(super) fn stuck_shard(
+pub(in crate::node) fn stuck_shard(
     cx: &View,
     shards: &ShardRegistry,
     copies: &Copies,
     log: LogId,
 ) -> Option<StuckShard> {
     // Runs for every request, so rule out healthy shards before searching the configuration.
-    let is_stopped = |local: &Shard| local.broken().is_some() || local.is_disputed();
+    let is_stopped = |local: &Shard| local.broken().is_some() || local.copy().is_disputed();
     let suspect = match shards.shard(log).filter(|local| is_stopped(local) || local.is_online()) {
         Some(local) => is_stopped(local),
         None => copies.reports.reports_for(log).any(|(_, report)| report.trust.obstacle.is_some()),

@@ -1,0 +1,67 @@
+//! Explains why writes stay pending at an owner that accepts them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Writer;
+use crate::raft::Raft;
+use crate::shard::copy::LocalCopy;
+use crate::shard::transactions::Transactions;
+use crate::time::Time;
+
+/// The reason why pending writes do not finish.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WriteWait {
+    /// Interactive transactions hold the write lock, and none commits.
+    Transaction,
+    /// The engine is busy: a statement runs for long, or the disk is slow or hangs.
+    Engine,
+    /// Entries have not reached their quorum: the followers are slow, or are catching up.
+    Replication,
+}
+
+impl Writer {
+    /// If writes are pending: the cause and the duration of the longest wait.
+    pub(in crate::shard) fn write_wait(
+        &self,
+        raft: &Raft,
+        copy: &LocalCopy,
+        transactions: &Transactions,
+        now: Time,
+    ) -> Option<(WriteWait, Duration)> {
+        let committed = self.awaiting_quorum.values();
+        let committed = committed.map(|wait| (WriteWait::Replication, now.since(wait.since)));
+        committed
+            .chain(self.wait_before_commit(raft, copy, transactions, now))
+            .max_by_key(|(_, waited)| *waited)
+    }
+
+    fn wait_before_commit(
+        &self,
+        raft: &Raft,
+        copy: &LocalCopy,
+        transactions: &Transactions,
+        now: Time,
+    ) -> Option<(WriteWait, Duration)> {
+        if self.queue.is_empty() && self.open.is_none() && !self.is_executing() {
+            return None;
+        }
+        let unserved = now.since(self.served);
+        let is_engine_idle = copy.pending_calls().is_empty();
+        match transactions.locked_since().map(|begun| now.since(begun)) {
+            Some(open_for) if is_engine_idle || open_for >= unserved => {
+                Some((WriteWait::Transaction, open_for.max(unserved)))
+            }
+            None if is_engine_idle => {
+                let is_replicating = raft.commit() < raft.last_index();
+                is_replicating.then_some((WriteWait::Replication, unserved))
+            }
+            _ => {
+                // A slow engine keeps answering other calls, and still starts no write.
+                let silent = now.since(copy.last_response());
+                Some((WriteWait::Engine, silent.max(unserved)))
+            }
+        }
+    }
+}
