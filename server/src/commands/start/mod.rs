@@ -80,7 +80,6 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     // a heartbeat. Short reads run on the clients' threads, so there is one for each core.
     let peers = build_runtime(&mut Builder::new_current_thread())?;
     let workers = quorate_io::cores().min(CLIENT_THREADS_MAX);
-    let workers = std::env::var("QW").map_or(workers, |it| it.parse().unwrap_or(1));
     let clients =
         build_runtime(Builder::new_multi_thread().worker_threads(workers).thread_name("client"))?;
     let result = peers.block_on(async {
