@@ -371,19 +371,24 @@ fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
 /// Retention would fill these disks several times, and one of them has no room at all.
 #[test]
 fn writes_succeed_while_a_quorum_has_room() {
+    // The rate of one run varies by a quarter, with the transactions that its clients abandon.
+    let plans = [5, 6, 7].map(|seed| Plan::fault_free(seed, 3, 60_000).with_database());
+    let unlimited = plans.clone().map(|plan| run_plan(plan, Options::default()).0);
+    let done_unlimited: u64 = unlimited.iter().map(|report| report.counts["requests-done"]).sum();
     for host in 0..3 {
-        let take = Action::TakeSpace { host, leaves: 15, lasts: 60_000_000_000 };
-        let mut plan = Plan::fault_free(7, 3, 60_000).with_database();
-        plan.script = vec![at(8_000, take)];
-        let (unlimited, _) = run_plan(plan.clone(), Options::default());
-        plan.databases.as_mut().expect("a database").disk_bytes = Some(48_000);
-        let (report, _) = run_plan(plan, Options::default());
-        assert!(report.is_clean(), "host {host}: {:?}", report.violation);
-        let count = |name: &str| report.counts.get(name).copied().unwrap_or_default();
-        assert_eq!(count("space-taken"), 1);
-        // An interactive transaction that is open at that moment cannot move to the next owner.
-        assert!(count("requests-without-space") <= 1, "host {host}: {:?}", report.counts);
-        let expected = unlimited.counts["requests-done"] * 8 / 10;
-        assert!(count("requests-done") > expected, "host {host}: {:?}", report.counts);
+        let mut done = 0;
+        for mut plan in plans.clone() {
+            let take = Action::TakeSpace { host, leaves: 15, lasts: 60_000_000_000 };
+            plan.script = vec![at(8_000, take)];
+            plan.databases.as_mut().expect("a database").disk_bytes = Some(48_000);
+            let (report, _) = run_plan(plan, Options::default());
+            assert!(report.is_clean(), "host {host}: {:?}", report.violation);
+            let count = |name: &str| report.counts.get(name).copied().unwrap_or_default();
+            assert_eq!(count("space-taken"), 1);
+            // An interactive transaction that is open at that moment cannot move to the next owner.
+            assert!(count("requests-without-space") <= 1, "host {host}: {:?}", report.counts);
+            done += count("requests-done");
+        }
+        assert!(done > done_unlimited * 8 / 10, "host {host}: {done} of {done_unlimited}");
     }
 }
