@@ -32,7 +32,7 @@ use crate::sqlite::files::pins::WalPin;
 use crate::sqlite::replicate::alter_column::AlterColumn;
 use crate::sqlite::replicate::catalog::RELOAD;
 use crate::sqlite::vacuum::VacuumCommand;
-use quorate_core::sql::lexer::Tokens;
+use quorate_core::sql::lexer::{Tokens, first_word};
 
 // The budget of a brief query. SQLite checks the time only between instructions. The limits on pages
 // and values bound a single one, such as `count(*)` or a search in a text.
@@ -343,14 +343,21 @@ impl SqliteReader {
     }
 
     /// Saves the three statements that begin a transaction, read its position and end it, which cost
-    /// more than a point read. Returns `None` if the copy has changed since the last transaction.
+    /// more than a point read. Returns `None` if the copy has changed since the last transaction, or
+    /// the request needs one.
     fn read_if_unchanged(
         &mut self,
         transaction: &Transaction,
         limits: &SqlLimits,
         at_least: Index,
     ) -> Result<Option<(Position, Outcome)>, Fault> {
-        let last_seen = self.last_seen.filter(|(meta, _)| meta.at.index >= at_least);
+        // Outside a transaction, merely compiling some pragmas would change the connection.
+        let is_select = |statement: &quorate_core::sql::Statement| {
+            first_word(&statement.sql).eq_ignore_ascii_case("select")
+        };
+        let only_selects = transaction.statements().iter().all(is_select);
+        let last_seen =
+            self.last_seen.filter(|(meta, _)| only_selects && meta.at.index >= at_least);
         let Some((meta, version)) = last_seen else { return Ok(None) };
         let outcome = self.run_limited(transaction, meta, (limits, BRIEF_TIME))?;
         Ok((data_version(&self.conn).map_err(fault)? == version).then_some((meta.at, outcome)))
