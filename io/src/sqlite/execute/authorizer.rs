@@ -6,7 +6,7 @@
 //! Quorate's internal tables.
 
 use crate::lock;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -26,6 +26,15 @@ pub(crate) const RESERVED_PREFIX: &str = "_quorate";
 const MODULES: [&str; 10] = [
     "dbstat", "fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "geopoly", "rtree",
     "rtree_i32",
+];
+
+/// Common functions whose time is linear in the size of their arguments and their result.
+#[rustfmt::skip]
+const CHEAP_FUNCTIONS: [&str; 32] = [
+    "->", "->>", "abs", "avg", "coalesce", "count", "current_date", "current_timestamp", "date",
+    "datetime", "hex", "ifnull", "iif", "json", "json_array", "json_extract", "json_group_array",
+    "json_object", "julianday", "length", "lower", "max", "min", "nullif", "round", "row_number",
+    "substr", "sum", "total", "typeof", "unixepoch", "upper",
 ];
 
 /// The properties of a statement that matter for replication.
@@ -67,6 +76,9 @@ pub(crate) struct StatementInfo {
     pub(crate) setting: Option<(Setting, Option<String>)>,
     /// It creates a temporary object.
     pub(crate) creates_temp: bool,
+    /// Set once it is known to call a function that may take long. SQLite can recompile a cached
+    /// statement when it runs, so this may be found late.
+    pub(crate) is_costly: OnceLock<()>,
 }
 
 #[derive(Default)]
@@ -74,6 +86,8 @@ struct AuthorizerState {
     enforcing: bool,
     info: StatementInfo,
     denial: Option<String>,
+    /// Whether a function outside [`CHEAP_FUNCTIONS`] was compiled since the last reset.
+    saw_costly_function: bool,
     /// Set during [`Authorizer::observe_created_tables`].
     table_observer: Option<TableObserver>,
 }
@@ -107,11 +121,21 @@ impl Authorizer {
         let mut state = self.state();
         state.info = StatementInfo::default();
         state.denial = None;
+        state.saw_costly_function = false;
     }
 
     /// The statement properties recorded since the last reset.
     pub(crate) fn info(&self) -> StatementInfo {
         self.state().info.clone()
+    }
+
+    /// Whether the current statement, whose properties are `info`, calls a function that may take
+    /// long. Call after it has been compiled, and again after it has run.
+    pub(crate) fn is_costly(&self, info: &StatementInfo) -> bool {
+        if self.state().saw_costly_function {
+            info.is_costly.get_or_init(|| ());
+        }
+        info.is_costly.get().is_some()
     }
 
     /// Takes the reason for the first denial since the last reset.
@@ -180,6 +204,7 @@ impl Authorizer {
         }
         if let AuthAction::Function { function_name } = context.action {
             state.info.nested_changes_call |= by_trigger && function_name == "changes";
+            state.saw_costly_function |= !CHEAP_FUNCTIONS.contains(&function_name);
         }
         match authorize(&context.action, context.database_name, &mut state.info) {
             Ok(()) => Authorization::Allow,

@@ -11,11 +11,11 @@ use quorate_core::sql::{Outcome, Position, Rows, SqlErrorKind, StateChange, Tran
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
 
-use super::authorizer::Authorizer;
+use super::authorizer::{Authorizer, StatementInfo};
 use super::counters::Counters;
 use super::describe::writes;
 use super::settings::Settings;
-use super::statement::{ResultBudget, StatementCache, bind, limit_length, set_length_limit};
+use super::statement::{ResultBudget, StatementCache, bind, set_length_limit};
 use super::temp_image;
 use super::transaction::with_statement_index;
 use super::watch::StatementWatch;
@@ -35,10 +35,10 @@ use crate::sqlite::vacuum::VacuumCommand;
 use quorate_core::sql::lexer::{Tokens, first_word};
 
 // The budget of a brief query. SQLite checks the time only between instructions. The limits on pages
-// and values bound a single one, such as `count(*)` or a search in a text.
+// and memory bound a single one, such as `count(*)`, as long as it calls no costly function.
 const BRIEF_TIME: Duration = Duration::from_micros(500);
 const BRIEF_PAGES: u32 = 128;
-const BRIEF_VALUE_BYTES: usize = 16 * 1024;
+const BRIEF_REQUEST_BYTES: usize = 16 * 1024;
 const BRIEF_RESULT_BYTES: usize = 64 * 1024;
 /// Less than the size at which SQLite moves a sort to a file.
 const BRIEF_MEMORY_BYTES: u64 = 1024 * 1024;
@@ -86,6 +86,8 @@ pub struct SqliteReader {
     settings: Settings,
     /// Whether the current client's temporary objects exist, inside a savepoint.
     has_temp: bool,
+    /// Whether the current query is a [brief](Self::query_briefly) one.
+    is_brief: bool,
     failed: bool,
 }
 
@@ -113,6 +115,7 @@ impl SqliteReader {
             holds_snapshot: false,
             settings: Settings::default(),
             has_temp: false,
+            is_brief: false,
             failed: false,
         })
     }
@@ -145,13 +148,13 @@ impl SqliteReader {
 
     /// Whether [`Self::query_briefly`] may run `transaction`.
     pub(crate) fn may_be_brief(transaction: &Transaction) -> bool {
-        transaction.bytes() <= BRIEF_VALUE_BYTES
+        transaction.bytes() <= BRIEF_REQUEST_BYTES
             && transaction.state.as_ref().is_none_or(|state| state.temp.is_empty())
             && !transaction.statements().iter().any(|statement| checks_integrity(&statement.sql))
     }
 
     /// Runs a query that must not hold up its thread. It gets an SQL error if it needs more than a
-    /// little time or memory, and never waits for the disk or writes a spool. The copy is known to
+    /// little time or memory or calls a costly function, and never waits for the disk or writes a spool. The copy is known to
     /// have reached the index `at_least`.
     ///
     /// # Errors
@@ -166,7 +169,9 @@ impl SqliteReader {
             result_bytes: BRIEF_RESULT_BYTES,
             ..SqlLimits::default()
         };
-        limit_length(&self.conn, BRIEF_VALUE_BYTES).map_err(fault)?;
+        set_length_limit(&self.conn, &SqlLimits::default()).map_err(fault)?;
+        memory::take_refusal();
+        self.is_brief = true;
         let spooler = self.statements.spooler.take();
         let (result, was_refused) = cached_reads::only_cached(BRIEF_PAGES, || {
             self.checked(|reader| {
@@ -177,6 +182,7 @@ impl SqliteReader {
             })
         });
         self.statements.spooler = spooler;
+        self.is_brief = false;
         // A virtual table may have kept a wrong conclusion from the failed read.
         self.failed |= was_refused;
         if was_refused { Err(Fault::Io("a page is not cached".to_owned())) } else { result }
@@ -287,6 +293,7 @@ impl SqliteReader {
             return Err(read_only());
         }
         let (mut prepared, info) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
+        self.check_brief(&info)?;
         let vacuums = VacuumCommand::parse(sql).map(|vacuum| vacuum.writes(&self.conn));
         let vacuums = vacuums.transpose().map_err(|error| self.statements.map_error(&error))?;
         if vacuums == Some(true) || writes(&prepared, &info) {
@@ -299,11 +306,20 @@ impl SqliteReader {
         if let Some((setting, value)) = &info.setting {
             return Ok(self.settings.run_pragma(*setting, value.as_deref()));
         }
-        let rows = self
-            .counters
-            .track(&self.conn, false, || self.statements.run(&mut prepared, budget))?;
+        let rows =
+            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, budget));
+        let rows = self.check_brief(&info).and(rows)?;
         self.watch.check_deadline(limits.time_ms)?;
         Ok(rows)
+    }
+
+    /// Fails a brief query whose statement could hold up the thread, or has lacked memory.
+    fn check_brief(&self, info: &StatementInfo) -> Result<(), ExecError> {
+        let is_costly = self.statements.authorizer.is_costly(info);
+        if self.is_brief && (is_costly || memory::take_refusal()) {
+            return Err(refusal(SqlErrorKind::TooLarge, "the statement is not brief"));
+        }
+        Ok(())
     }
 
     /// Runs `read`, unless the connection has failed. Any fault or damaged page makes it fail.

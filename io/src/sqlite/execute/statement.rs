@@ -222,11 +222,7 @@ fn length_limit(limits: &SqlLimits) -> usize {
 
 /// Sets the connection's length limit for values and rows.
 pub(crate) fn set_length_limit(conn: &Connection, limits: &SqlLimits) -> rusqlite::Result<()> {
-    limit_length(conn, length_limit(limits))
-}
-
-/// Limits the connection's values and rows to `longest` bytes.
-pub(crate) fn limit_length(conn: &Connection, longest: usize) -> rusqlite::Result<()> {
+    let longest = length_limit(limits);
     conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(longest).unwrap_or(i32::MAX))?;
     Ok(())
 }

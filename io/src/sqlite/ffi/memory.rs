@@ -18,6 +18,14 @@ const UNLIMITED: i64 = i64::MAX / 2;
 thread_local! {
     /// This thread's remaining budget in bytes.
     static REMAINING: Cell<i64> = const { Cell::new(UNLIMITED) };
+    /// Whether an allocation has exceeded the budget since the last [`take_refusal`].
+    static REFUSED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether an allocation of this thread has exceeded its budget since the last call. Some functions
+/// return NULL instead of reporting that.
+pub(crate) fn take_refusal() -> bool {
+    REFUSED.replace(false)
 }
 
 /// SQLite's original allocator, saved before it is replaced.
@@ -146,6 +154,7 @@ fn wrap() -> bool {
 
 unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
     let (Some(inner), true) = (INNER.get(), i64::from(bytes) <= REMAINING.get()) else {
+        REFUSED.set(true);
         return std::ptr::null_mut();
     };
     // SAFETY: forwards SQLite's arguments to its original allocator.
@@ -171,6 +180,7 @@ unsafe extern "C" fn counted_realloc(memory: *mut c_void, bytes: c_int) -> *mut 
     // SAFETY: SQLite reallocates only pointers that the wrappers got from the original allocator.
     let before = i64::from(unsafe { (inner.size)(memory) });
     if i64::from(bytes) - before > REMAINING.get() {
+        REFUSED.set(true);
         return std::ptr::null_mut();
     }
     // SAFETY: as above.

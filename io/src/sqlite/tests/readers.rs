@@ -175,11 +175,25 @@ fn brief_query_gives_up_early_and_leaves_the_connection_its_full_limits() {
     let count = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 300000)";
     for (sql, kind) in [
         (format!("{count} SELECT count(*) FROM n"), SqlErrorKind::Timeout),
-        ("SELECT length(randomblob(100000))".to_owned(), SqlErrorKind::TooLarge),
+        ("SELECT 'a' LIKE 'b'".to_owned(), SqlErrorKind::TooLarge),
     ] {
         assert_eq!(brief(&mut reader, &sql).unwrap().unwrap_err().kind, kind, "{sql}");
         reader.query(&transaction(&[&sql]), &SqlLimits::default()).unwrap().1.result.unwrap();
     }
+}
+
+#[test]
+fn brief_query_is_refused_once_its_view_calls_a_costly_function() {
+    let mut copies = Copies::with(&["CREATE VIEW v AS SELECT lower('a')"]);
+    let mut reader = copies.owner.reader().unwrap();
+    let query = |reader: &mut SqliteReader| {
+        reader.query(&transaction(&["SELECT * FROM v"]), &SqlLimits::default()).unwrap().1.result
+    };
+    query(&mut reader).unwrap();
+    brief(&mut reader, "SELECT * FROM v").unwrap().unwrap();
+    copies.run(&["DROP VIEW v", "CREATE VIEW v AS SELECT 'a' LIKE 'b'"]);
+    query(&mut reader).unwrap();
+    assert_eq!(brief(&mut reader, "SELECT * FROM v").unwrap().unwrap_err().kind, TooLarge);
 }
 
 #[test]
