@@ -102,8 +102,9 @@ impl DataDir {
         &self.path
     }
 
-    /// The open lock file.
-    pub(crate) fn lock_file(&self) -> &File {
+    /// Returns the open lock file.
+    #[must_use]
+    pub fn lock_file(&self) -> &File {
         &self.lock
     }
 
