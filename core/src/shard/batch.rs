@@ -1,11 +1,11 @@
-//! Executed writes on their way to a reply, and the lock that orders them.
+//! Executed writes that await a reply, and the write lock.
 
 use super::api::{RequestId, ShardRequest, WriteOutcome};
 use super::types::SessionRecords;
 use crate::sql::{Position, Reply, Response, SessionId};
 use crate::time::Time;
 
-/// What holds the shard's write lock. The engine has one writer, so these exclude each other.
+/// The holder of the write lock. The engine has one writer, so these exclude each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WriteLock {
     Free,

@@ -1,4 +1,4 @@
-//! What every component of a shard may read: the node's inputs, and facts about the log.
+//! Read-only state of a shard's components: the node's inputs, and facts about the log.
 
 use super::api::{ShardLimits, ShardPolicy};
 use super::disks::DiskSpace;

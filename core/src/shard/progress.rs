@@ -24,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// A request does not time out for this long after it has made progress.
 pub const PROGRESS_GRACE: Duration = Duration::from_secs(10);
 
-/// What [`Progress`] borrows from its shard.
+/// The shard state that [`Progress`] borrows.
 pub(super) struct ProgressContext<'a> {
     pub raft: &'a Raft,
     pub env: &'a Environment,

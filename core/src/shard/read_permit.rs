@@ -7,7 +7,7 @@ use crate::sql::{Consistency, Position};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadPermit {
     pub(super) epoch: u64,
-    /// What the copy has committed. It includes every write that this node has acknowledged.
+    /// The copy's position. It includes every write that this node has acknowledged.
     pub(super) position: Position,
     /// No entry from this index to `position` has another term.
     pub(super) term_start: Index,

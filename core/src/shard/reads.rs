@@ -80,14 +80,14 @@ enum UnconfirmedRequest {
     Batch(WriteBatch),
 }
 
-/// What reads borrow from their shard.
+/// The shard state that reads borrow.
 pub(super) struct ReadContext<'a> {
     pub raft: &'a mut Raft,
     pub env: &'a Environment,
     pub copy: &'a LocalCopy,
 }
 
-/// What the shard must do for its reads, in order.
+/// An action that the shard performs for its reads, in order.
 #[derive(Debug)]
 pub(super) enum ReadAction {
     /// Submit a query to the engine.
@@ -189,7 +189,7 @@ impl Reads {
         })
     }
 
-    /// What a read would see in the copy now, unless every read has to wait or fail.
+    /// The current permit to read the copy, unless every read has to wait or fail.
     pub(super) fn permit(&self, raft: &Raft, copy: &LocalCopy) -> Option<ReadPermit> {
         let (applied, position) = (copy.applied(), copy.position());
         let is_usable = copy.is_open() && !copy.is_disputed();

@@ -68,7 +68,7 @@ pub(crate) enum Purpose {
     ShardLeaderTask,
 }
 
-/// What to do next with a pending request.
+/// The next action for a pending request.
 #[derive(Debug)]
 pub(super) enum Step {
     Wait,

@@ -18,7 +18,7 @@ pub(super) struct RemoteCluster {
     pub databases: u32,
     pub servers: u32,
     pub coordinator: Option<(NodeId, SocketAddr)>,
-    /// What the other cluster has recorded about this one.
+    /// The other cluster's record of this one.
     pub our_status: Option<Absorption>,
 }
 

@@ -97,7 +97,7 @@ impl DirectRead {
 /// Tells the driver how the permits have changed during an input.
 #[derive(Default, Debug)]
 pub(crate) struct PermitPublisher {
-    /// What the driver has once it has applied `updates`.
+    /// The driver's permits after it has applied `updates`.
     permits: ReadPermits,
     updates: Vec<PermitUpdate>,
 }

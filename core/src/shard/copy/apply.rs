@@ -104,7 +104,7 @@ pub(in crate::shard) struct ApplyGroup {
     bytes: usize,
 }
 
-/// What the committed log asks for next. Content that the owner does not have open displaces its
+/// The next step in applying the log. Content that the owner does not have open displaces its
 /// open transaction, which must be rolled back before the content is passed back to the copy.
 #[derive(Debug)]
 pub(in crate::shard) enum ApplyStep {

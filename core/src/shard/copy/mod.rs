@@ -53,7 +53,7 @@ enum CopyState {
     Restoring(restore::RestoreInstall),
 }
 
-/// What the copy borrows from its shard.
+/// The shard state that the copy borrows.
 pub(super) struct CopyContext<'a> {
     pub raft: &'a mut Raft,
     pub env: &'a Environment,

@@ -33,7 +33,7 @@ pub use write_wait::WriteWait;
 /// A write that arrives this soon after another has timed out in the queue continues its wait.
 const RETRY_GAP_MAX: Duration = Duration::from_secs(1);
 
-/// What the writer borrows from its shard.
+/// The shard state that the writer borrows.
 pub(super) struct WriterContext<'a> {
     pub raft: &'a mut Raft,
     pub env: &'a Environment,
@@ -43,7 +43,7 @@ pub(super) struct WriterContext<'a> {
     pub handover: &'a Handover,
 }
 
-/// What the shard must do for the writer, in order.
+/// An action that the shard performs for the writer, in order.
 #[derive(Debug)]
 pub(super) enum WriterAction {
     Fail(RequestId, RequestError),
@@ -124,7 +124,7 @@ impl Writer {
         self.actions.pop_front()
     }
 
-    /// What holds the write lock.
+    /// The holder of the write lock.
     pub(super) fn lock(&self, transactions: &Transactions) -> WriteLock {
         let has_batch = self.is_executing() || self.open.is_some();
         match (has_batch, transactions.is_locked(), self.is_sending()) {
