@@ -6,9 +6,12 @@
     sim/mutation/score.py DIRECTORY --check             # only check that each one compiles
     sim/mutation/score.py DIRECTORY --sample 140        # mutants that cargo-mutants generates
 
-Copies the sources to DIRECTORY, applies one mutant at a time, rebuilds, and runs seeds until one
-fails that passes without the mutant. A violation, a panic or a hang counts. The last mutant's
-simulator stays in DIRECTORY/target/release, where it can replay the seed.
+Copies the sources to DIRECTORY, and for each mutant runs seeds until one fails that passes without
+it. A violation, a panic or a hang counts.
+
+Handwritten mutants that change only the bodies of functions share one build, in DIRECTORY/shared.
+To replay a seed there, set QUORATE_MUTANT to the mutant's name. Every other mutant is built on its
+own, and the last one stays in DIRECTORY/target/release.
 
 Exits with status 1 if a handwritten mutant survives or does not compile. Requires Python 3.11, and
 cargo-mutants for --sample. Set CARGO to build with another command.
@@ -50,6 +53,19 @@ SLICE_CPU_SECONDS = 60 * JOBS
 MEMORY_BYTES = (4 << 30) * JOBS
 MODEL_STATES = 6_000_000
 
+# The body of a function that spans several lines, as rustfmt lays it out.
+FUNCTION = re.compile(
+    r"^( *)(?:pub.*? )?(?:async )?fn (?:.*[^;{}\n]\n)*.*\{\n(?P<body>(?:.*\n)*?)\1\}$", re.MULTILINE
+)
+# Appended to core in the shared build.
+SELECTOR = """
+/// The name of the active mutant.
+pub fn mutant() -> &'static str {
+    static NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    NAME.get_or_init(|| std::env::var("QUORATE_MUTANT").unwrap_or_default())
+}
+"""
+
 
 @dataclass
 class Mutant:
@@ -57,6 +73,7 @@ class Mutant:
 
     files: dict[str, str] = field(default_factory=dict)
     world: str | None = None
+    edits: list[dict] = field(default_factory=list)
 
 
 def handwritten_mutants():
@@ -72,6 +89,7 @@ def handwritten_mutants():
                 if source.count(old) != 1:
                     sys.exit(f"{name}: `{old}` must occur exactly once in {file}")
                 mutant.files[file] = source.replace(old, edit["new"])
+                mutant.edits.append(edit)
     return mutants
 
 
@@ -96,6 +114,41 @@ def generated_mutants(count):
     return mutants
 
 
+def split_bodies(file):
+    """Splits the text of `file` so that the odd parts are the bodies of its functions."""
+    source = (ROOT / file).read_text()
+    cuts = [at for function in FUNCTION.finditer(source) for at in function.span("body")]
+    return [source[start:end] for start, end in zip([0, *cuts], [*cuts, None])]
+
+
+def changed_bodies(mutant):
+    """The new bodies by file and index, or None if an edit does not lie within one body."""
+    bodies = {}
+    for edit in mutant.edits:
+        file, old = edit["file"], edit["old"]
+        parts = [bodies.get((file, index), part) for index, part in enumerate(split_bodies(file))]
+        index = next((index for index in range(1, len(parts), 2) if old in parts[index]), None)
+        if index is None:
+            return None
+        bodies[file, index] = parts[index].replace(old, edit["new"])
+    return bodies
+
+
+def combine(mutants):
+    """Merges `mutants`: each changed function chooses its body by the name of the active one."""
+    arms = {}
+    for name, mutant in mutants.items():
+        for place, body in changed_bodies(mutant).items():
+            arms[place] = arms.get(place, "") + f'"{name}" => {{\n{body}}}\n'
+    files = {"core/src/lib.rs": split_bodies("core/src/lib.rs") + [SELECTOR]}
+    for (file, index), text in arms.items():
+        parts = files.setdefault(file, split_bodies(file))
+        core = "crate" if file.startswith("core/") else "quorate_core"
+        parts[index] = f"match {core}::mutant() {{\n{text}_ => {{\n{parts[index]}}}\n}}\n"
+    world = next((mutant.world for mutant in mutants.values() if mutant.world), None)
+    return Mutant({file: "".join(parts) for file, parts in files.items()}, world)
+
+
 def write_sources(directory, mutant):
     """Makes `directory` a mutated copy of the repository. Unchanged files are not rebuilt."""
     listed = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
@@ -118,7 +171,7 @@ def build(arguments, mutant):
     command = [CARGO, "check"] if arguments.check else [CARGO, "build", "--release"]
     command += ["--quiet", "--target-dir", arguments.directory / "target", "--package=quorate-sim"]
     command += ["--package=quorate-model"] if mutant.world and not arguments.check else []
-    settings = {"CARGO_INCREMENTAL": "1", "CARGO_PROFILE_RELEASE_DEBUG": "0"}
+    settings = {"CARGO_INCREMENTAL": "1", "CARGO_PROFILE_RELEASE_CODEGEN_UNITS": "256"}
     result = subprocess.run(
         command, cwd=sources, env=os.environ | settings, capture_output=True, text=True
     )
@@ -135,7 +188,7 @@ def find_failure(simulator, seeds):
     """Runs `seeds`. Returns None, or the range of seeds that has a failure and its description."""
     text = f"{seeds.start}..{seeds.stop}"
     campaign = subprocess.run(
-        [simulator, "campaign", "--jobs", str(JOBS), "--seeds", text],
+        [*simulator, "campaign", "--jobs", str(JOBS), "--seeds", text],
         preexec_fn=limit_resources,
         capture_output=True,
         text=True,
@@ -164,7 +217,7 @@ def simulate(simulator, original, count):
 
 def check_model(checker, world):
     """Describes the violation that `checker` finds in `world`, or returns None."""
-    command = [checker, "check", "--world", world, "--search", "breadth-first"]
+    command = [*checker, "check", "--world", world, "--search", "breadth-first"]
     command += ["--states-max", str(MODEL_STATES)]
     output = subprocess.run(command, capture_output=True, text=True).stdout
     violation = re.search(r"^VIOLATED: ([^:]+):", output, re.MULTILINE)
@@ -191,16 +244,23 @@ def main():
     mutants = generated_mutants(arguments.sample) if arguments.sample else handwritten_mutants()
     if unknown := [name for name in arguments.names if name not in mutants]:
         sys.exit(f"unknown mutant '{unknown[0]}'; expected one of: {', '.join(mutants)}")
-    if errors := build(arguments, Mutant()):
+    mutants = {name: mutants[name] for name in arguments.names or mutants}
+    combined = {name: mutant for name, mutant in mutants.items() if changed_bodies(mutant)}
+    if errors := build(arguments, combine(combined)):
         sys.exit(errors)
-    binaries, original = arguments.directory / "target/release", arguments.directory / "original"
+    latest, shared = arguments.directory / "target/release", arguments.directory / "shared"
     if not arguments.check:
-        shutil.copy(binaries / "quorate-sim", original)
+        shared.mkdir(exist_ok=True)
+        for binary in filter(Path.exists, [latest / "quorate-sim", latest / "quorate-model"]):
+            shutil.copy(binary, shared)
+
+    def command(name, binary):
+        directory = shared if name in combined or not name else latest
+        return ["env", f"QUORATE_MUTANT={name}", directory / binary]
 
     passed = []
-    for name in arguments.names or mutants:
-        mutant = mutants[name]
-        if errors := build(arguments, mutant):
+    for name, mutant in mutants.items():
+        if name not in combined and (errors := build(arguments, mutant)):
             print(f"{name}: DOES NOT COMPILE", flush=True)
             if not arguments.sample:
                 print(errors, file=sys.stderr)
@@ -209,9 +269,10 @@ def main():
         if arguments.check:
             results = ["compiles"]
         else:
-            results = [simulate(binaries / "quorate-sim", original, arguments.seeds)]
+            simulators = command(name, "quorate-sim"), command("", "quorate-sim")
+            results = [simulate(*simulators, arguments.seeds)]
             if mutant.world:
-                results.append(check_model(binaries / "quorate-model", mutant.world))
+                results.append(check_model(command(name, "quorate-model"), mutant.world))
         print(f"{name}: {', '.join(result or 'SURVIVED' for result in results)}", flush=True)
         passed.append(all(results))
     print(f"{sum(passed)} of {len(passed)} {'compile' if arguments.check else 'detected'}")
