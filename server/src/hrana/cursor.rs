@@ -5,16 +5,15 @@
 //! baton at once. Large results wait in their spools until the client reads them.
 
 use axum::response::Response;
+use quorate_core::sql::Value;
 use quorate_io::client::spool::IncompleteResult;
-use serde::Serialize;
 
 use super::batch::StepOutcome;
-use super::proto::{
-    Col, CursorResponse, Error, ROW_FORMAT, ResponseValue, WantedRows, cols, response_row,
-};
-use crate::gateway::results::{HeldResults, JsonStream, RowFormat, placeholder, write_json};
+use super::output::{Json as _, ROW_FORMAT, append};
+use super::proto::{Error, WantedRows};
+use crate::gateway::results::{HeldResults, JsonStream, RowFormat, placeholder};
 
-/// The format of spooled rows, which equals that of [`CursorEntry::Row`].
+/// The format of spooled rows, which equals that of [`write_row`].
 static LINE_FORMAT: RowFormat = RowFormat {
     content_type: "application/x-ndjson",
     row: (r#"{"type":"row","row":["#, "]}\n"),
@@ -23,16 +22,8 @@ static LINE_FORMAT: RowFormat = RowFormat {
     ..ROW_FORMAT
 };
 
-/// One entry of a cursor.
-#[derive(Serialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
-enum CursorEntry<'e> {
-    StepBegin { step: usize, cols: Vec<Col<'e>> },
-    Row { row: Vec<ResponseValue<'e>> },
-    StepEnd { affected_row_count: u64, last_insert_rowid: Option<String> },
-    StepError { step: usize, error: &'e Error },
-    Error { error: &'e Error },
-}
+/// Ends an entry and its line.
+const END: &[u8; 2] = b"}\n";
 
 /// Builds the response to a cursor request.
 pub(super) fn response(
@@ -52,7 +43,7 @@ pub(super) fn entries(steps: &Result<Vec<StepOutcome>, Error>, held: HeldResults
 
 fn lines(baton: Option<String>, steps: &Result<Vec<StepOutcome>, Error>) -> Vec<u8> {
     let mut out = Vec::new();
-    write_line(&mut out, &CursorResponse { baton, base_url: None });
+    append!(&mut out, br#"{"baton":"#, baton, br#","base_url":null"#, END);
     write_entries(&mut out, steps);
     out
 }
@@ -60,25 +51,24 @@ fn lines(baton: Option<String>, steps: &Result<Vec<StepOutcome>, Error>) -> Vec<
 fn write_entries(out: &mut Vec<u8>, steps: &Result<Vec<StepOutcome>, Error>) {
     let steps = match steps {
         Ok(steps) => steps,
-        Err(error) => return write_line(out, &CursorEntry::Error { error }),
+        Err(error) => return write_error(out, error),
     };
     for (step, outcome) in steps.iter().enumerate() {
         match outcome {
             StepOutcome::Skipped => {}
-            StepOutcome::Failed(error) => write_line(out, &CursorEntry::StepError { step, error }),
+            StepOutcome::Failed(error) => {
+                append!(out, br#"{"type":"step_error","step":"#, step, br#","error":"#, error, END)
+            }
             StepOutcome::Done(result) => {
-                write_line(out, &CursorEntry::StepBegin { step, cols: cols(&result.rows.columns) });
+                append!(out, br#"{"type":"step_begin","step":"#, step);
+                append!(out, br#","cols":"#, result.rows.columns, END);
                 match result.wanted_rows() {
                     WantedRows::Spooled(rows) => out.extend(placeholder(rows).bytes()),
-                    WantedRows::Inline(rows) => {
-                        for row in rows {
-                            write_line(out, &CursorEntry::Row { row: response_row(row) });
-                        }
-                    }
+                    WantedRows::Inline(rows) => rows.iter().for_each(|row| write_row(out, row)),
                 }
-                let last_insert_rowid = result.rows.last_insert_rowid.map(|id| id.to_string());
-                let affected_row_count = result.rows.affected;
-                write_line(out, &CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
+                append!(out, br#"{"type":"step_end""#);
+                result.write_counters(out);
+                append!(out, END);
             }
         }
     }
@@ -86,18 +76,21 @@ fn write_entries(out: &mut Vec<u8>, steps: &Result<Vec<StepOutcome>, Error>) {
 
 fn error_line(cause: &IncompleteResult) -> Vec<u8> {
     let mut out = Vec::new();
-    write_line(&mut out, &CursorEntry::Error { error: &Error::incomplete(cause) });
+    write_error(&mut out, &Error::incomplete(cause));
     out
 }
 
-fn write_line(out: &mut Vec<u8>, line: &impl Serialize) {
-    write_json(out, line);
-    out.push(b'\n');
+fn write_row(out: &mut Vec<u8>, row: &[Value]) {
+    append!(out, br#"{"type":"row","row":"#, row, END);
+}
+
+fn write_error(out: &mut Vec<u8>, error: &Error) {
+    append!(out, br#"{"type":"error","error":"#, error, END);
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::sql::{Column, Rows, Value};
+    use quorate_core::sql::{Column, Rows};
 
     use super::*;
     use crate::gateway::results::tests::{render_sample, sample_rows};
@@ -107,7 +100,7 @@ mod tests {
     fn spooled_rows_are_rendered_like_inline_rows() {
         let mut inline = Vec::new();
         for row in sample_rows() {
-            write_line(&mut inline, &CursorEntry::Row { row: response_row(&row) });
+            write_row(&mut inline, &row);
         }
         assert!(render_sample(&LINE_FORMAT).as_bytes() == inline);
     }

@@ -31,6 +31,7 @@ mod cursor;
 mod embedded;
 mod errors;
 mod holder;
+mod output;
 mod proto;
 mod replica;
 mod route;
@@ -51,9 +52,9 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows};
 use self::errors::HranaRejection;
 use self::holder::StreamHolder;
+use self::output::{Json as _, ROW_FORMAT};
 use self::proto::{
-    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, ROW_FORMAT, StreamRequest,
-    StreamResult, V1Response,
+    BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamRequest, V1Response,
 };
 use self::route::{DatabaseSelector, Endpoint};
 pub(crate) use self::route::{HranaRoute, match_route};
@@ -287,14 +288,11 @@ impl RequestContext {
                 executor.roll_back().await;
                 result = Err(savepoint_closed_at_once());
             }
-            results.push(match result {
-                Ok(response) => StreamResult::Ok { response },
-                Err(error) => StreamResult::Error { error },
-            });
+            results.push(result);
         }
         let held = executor.finish();
         let baton = self.baton(stream);
-        Ok(held.respond(&PipelineResponse { baton, base_url: None, results }, &ROW_FORMAT))
+        Ok(held.respond_with(PipelineResponse { baton, results }.to_json(), &ROW_FORMAT))
     }
 
     async fn cursor(self, body: Bytes) -> Result<Response, HranaRejection> {
@@ -315,7 +313,7 @@ impl RequestContext {
         let result = executor.execute(stmt).await;
         executor.roll_back().await;
         let result = result.map_err(HranaRejection::from_error)?;
-        Ok(executor.finish().respond(&V1Response { result }, &ROW_FORMAT))
+        Ok(executor.finish().respond_with(V1Response { result }.to_json(), &ROW_FORMAT))
     }
 
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
@@ -325,7 +323,7 @@ impl RequestContext {
         let steps = batch::run(&mut executor, batch).await;
         executor.roll_back().await;
         let result = batch::result(steps.map_err(HranaRejection::from_error)?);
-        Ok(executor.finish().respond(&V1Response { result }, &ROW_FORMAT))
+        Ok(executor.finish().respond_with(V1Response { result }.to_json(), &ROW_FORMAT))
     }
 }
 

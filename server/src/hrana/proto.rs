@@ -1,4 +1,4 @@
-//! JSON request and response types of Hrana 1, 2 and 3 over HTTP.
+//! JSON request and response types of Hrana 1, 2 and 3 over HTTP. [`super::output`] writes responses.
 //!
 //! The `libsql-hrana` crate is not used because it rejects escaped strings where it expects
 //! integers or base64, does not report which kind of value was invalid, and depends on protocol
@@ -8,16 +8,11 @@
 //! first copy each object into a tree of values, once per level of nesting.
 
 use base64::engine::DecodePaddingMode;
-use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD_NO_PAD};
+use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
-use quorate_core::sql::SpooledRows;
-use quorate_core::sql::{Column, Rows, Value};
+use quorate_core::sql::{Rows, SpooledRows, Value};
 use serde::de::Visitor;
-use serde::ser::SerializeMap as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::value::RawValue;
-
-use crate::gateway::results::{RowFormat, array_placeholder, write_json};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Accepts base64 with or without padding. Responses omit the padding, as sqld does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -308,57 +303,6 @@ impl TryFrom<ValueFields> for RequestValue {
     }
 }
 
-/// An SQL value in a response.
-#[derive(Debug)]
-pub(super) struct ResponseValue<'v>(pub(super) &'v Value);
-
-impl Serialize for ResponseValue<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(2))?;
-        match self.0 {
-            Value::Null => map.serialize_entry("type", "null")?,
-            Value::Integer(integer) => {
-                map.serialize_entry("type", "integer")?;
-                map.serialize_entry("value", &integer.to_string())?;
-            }
-            Value::Real(real) => {
-                map.serialize_entry("type", "float")?;
-                match real.is_infinite() {
-                    false => map.serialize_entry("value", real)?,
-                    true => map.serialize_entry("value", infinity(*real > 0.0))?,
-                }
-            }
-            Value::Text(text) => {
-                map.serialize_entry("type", "text")?;
-                map.serialize_entry("value", text)?;
-            }
-            Value::Blob(bytes) => {
-                map.serialize_entry("type", "blob")?;
-                map.serialize_entry("base64", &STANDARD_NO_PAD.encode(bytes))?;
-            }
-        }
-        map.end()
-    }
-}
-
-/// The format of spooled rows, which equals that of [`ResponseValue`].
-pub(super) const ROW_FORMAT: RowFormat = RowFormat {
-    content_type: "application/json",
-    row: ("[", "]"),
-    separator: ",",
-    write_scalar: |out, value| write_json(out, &ResponseValue(&value)),
-    text: (r#"{"type":"text","value":""#, r#""}"#),
-    blob: (r#"{"type":"blob","base64":""#, r#""}"#),
-    base64: STANDARD_NO_PAD,
-    error_entry: None,
-};
-
-/// JSON has no infinity, so use a number that overflows to infinity when parsed.
-pub(super) fn infinity(positive: bool) -> &'static RawValue {
-    let text = if positive { "1e999" } else { "-1e999" };
-    serde_json::from_str(text).unwrap_or(RawValue::NULL)
-}
-
 /// A Hrana error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Error {
@@ -373,33 +317,15 @@ pub(super) struct Error {
 }
 
 /// The response to a pipeline request.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(super) struct PipelineResponse {
     /// The baton for the next request. `None` if the stream is closed.
     pub(super) baton: Option<String>,
-    /// Never set: the client keeps using the same URL.
-    pub(super) base_url: Option<String>,
-    pub(super) results: Vec<StreamResult>,
-}
-
-/// The first line of a cursor response.
-#[derive(Debug, Serialize)]
-pub(super) struct CursorResponse {
-    pub(super) baton: Option<String>,
-    pub(super) base_url: Option<String>,
-}
-
-/// The result of one request in a pipeline.
-#[derive(Debug, Serialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
-pub(super) enum StreamResult {
-    Ok { response: StreamResponse },
-    Error { error: Error },
+    pub(super) results: Vec<Result<StreamResponse, Error>>,
 }
 
 /// The successful response to one request in a pipeline.
-#[derive(Debug, Serialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
+#[derive(Debug)]
 pub(super) enum StreamResponse {
     Close,
     Execute { result: StmtResult },
@@ -412,7 +338,7 @@ pub(super) enum StreamResponse {
 }
 
 /// A Hrana 1 response.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(super) struct V1Response<T> {
     pub(super) result: T,
 }
@@ -441,46 +367,8 @@ impl StmtResult {
     }
 }
 
-impl Serialize for StmtResult {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Rows { columns, affected, last_insert_rowid, .. } = &self.rows;
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("cols", &cols(columns))?;
-        match self.wanted_rows() {
-            WantedRows::Spooled(handle) => {
-                map.serialize_entry("rows", &array_placeholder(handle))?
-            }
-            WantedRows::Inline(rows) => {
-                let rows: Vec<_> = rows.iter().map(|row| response_row(row)).collect();
-                map.serialize_entry("rows", &rows)?;
-            }
-        }
-        map.serialize_entry("affected_row_count", affected)?;
-        map.serialize_entry("last_insert_rowid", &last_insert_rowid.map(|id| id.to_string()))?;
-        map.end()
-    }
-}
-
-/// Wraps a row for serialization.
-pub(super) fn response_row(row: &[Value]) -> Vec<ResponseValue<'_>> {
-    row.iter().map(ResponseValue).collect()
-}
-
-/// Wraps columns for serialization.
-pub(super) fn cols(columns: &[Column]) -> Vec<Col<'_>> {
-    let named = columns.iter().map(|column| (&column.name, column.decltype.as_deref()));
-    named.map(|(name, decltype)| Col { name, decltype }).collect()
-}
-
-/// A column.
-#[derive(Debug, Serialize)]
-pub(super) struct Col<'c> {
-    name: &'c str,
-    decltype: Option<&'c str>,
-}
-
 /// The result or error of each batch step. A skipped step has neither.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default)]
 pub(super) struct BatchResult {
     pub(super) step_results: Vec<Option<StmtResult>>,
     pub(super) step_errors: Vec<Option<Error>>,
@@ -513,6 +401,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::hrana::output::Json as _;
 
     fn parse(value: serde_json::Value) -> Result<Value, String> {
         // Parse from text, as for a real request.
@@ -546,7 +435,10 @@ mod tests {
         ];
         for (text, value) in cases {
             assert_eq!(parse(text.clone()), Ok(value.clone()), "{text}");
-            assert_eq!(serde_json::to_value(ResponseValue(&value)).unwrap(), text);
+            assert_eq!(
+                serde_json::from_slice::<serde_json::Value>(&value.to_json()).unwrap(),
+                text
+            );
         }
     }
 
@@ -580,14 +472,6 @@ mod tests {
             let error = parse(wrong.clone()).unwrap_err();
             assert!(error.contains(part), "{wrong}: {error}");
         }
-    }
-
-    #[test]
-    fn infinity_serializes_as_overflowing_number() {
-        let text = serde_json::to_string(&ResponseValue(&Value::Real(f64::NEG_INFINITY))).unwrap();
-        assert_eq!(text, r#"{"type":"float","value":-1e999}"#);
-        let text = serde_json::to_string(&ResponseValue(&Value::Real(f64::INFINITY))).unwrap();
-        assert_eq!(text, r#"{"type":"float","value":1e999}"#);
     }
 
     #[test]

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::batch::{self, StepOutcome};
 use super::errors::HranaRejection;
+use super::output;
 use super::proto::{
-    self, Batch, BatchStep, Condition, NamedArg, RequestValue, SqlText, Stmt, StmtResult,
-    WantedRows,
+    Batch, BatchStep, Condition, NamedArg, RequestValue, SqlText, Stmt, StmtResult, WantedRows,
 };
 use super::stream::StreamExecutor;
 use super::{RequestContext, json};
@@ -32,7 +32,7 @@ const ROW_FORMAT: RowFormat = RowFormat {
     write_scalar: |out, value| write_json(out, &PlainValue(&value)),
     text: ("\"", "\""),
     blob: (r#"{"base64":""#, r#""}"#),
-    ..proto::ROW_FORMAT
+    ..output::ROW_FORMAT
 };
 
 #[derive(Deserialize)]
@@ -188,7 +188,7 @@ impl Serialize for PlainValue<'_> {
             Value::Null => serializer.serialize_none(),
             Value::Integer(integer) => integer.serialize(serializer),
             Value::Real(real) if real.is_infinite() => {
-                proto::infinity(*real > 0.0).serialize(serializer)
+                output::infinity(*real > 0.0).serialize(serializer)
             }
             Value::Real(real) => real.serialize(serializer),
             Value::Text(text) => text.serialize(serializer),

@@ -1,8 +1,9 @@
 //! JSON messages of Hrana over WebSocket. Statements and results are the same as over HTTP.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tungstenite::Message;
 
+use crate::hrana::output::{Json, append};
 use crate::hrana::proto::{Batch, Error, SqlText, Stmt, StreamResponse};
 
 /// A message from the client.
@@ -46,8 +47,6 @@ pub(super) struct StreamSql {
 }
 
 /// A message from the server.
-#[derive(Serialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum ServerMessage {
     HelloOk,
     HelloError { error: Error },
@@ -64,22 +63,49 @@ impl ServerMessage {
     }
 }
 
+impl Json for ServerMessage {
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::HelloOk => append!(out, br#"{"type":"hello_ok""#),
+            Self::HelloError { error } => append!(out, br#"{"type":"hello_error","error":"#, error),
+            Self::ResponseOk { request_id, response } => {
+                append!(out, br#"{"type":"response_ok","request_id":"#, request_id);
+                append!(out, br#","response":"#, response);
+            }
+            Self::ResponseError { request_id, error } => {
+                append!(out, br#"{"type":"response_error","request_id":"#, request_id);
+                append!(out, br#","error":"#, error);
+            }
+        }
+        out.push(b'}');
+    }
+}
+
 impl From<ServerMessage> for Message {
     fn from(message: ServerMessage) -> Self {
-        // Cannot fail: the output is in memory and all map keys are strings.
-        Self::text(serde_json::to_string(&message).unwrap_or_default())
+        // Cannot fail: JSON text is UTF-8.
+        Self::text(String::from_utf8(message.to_json()).unwrap_or_default())
     }
 }
 
 /// The successful response to a [`SocketRequest`] other than `fetch_cursor`, which is streamed.
-#[derive(Serialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum SocketResponse {
     OpenStream,
     CloseStream,
     OpenCursor,
     CloseCursor,
     /// A response that is the same over HTTP.
-    #[serde(untagged)]
     Common(StreamResponse),
+}
+
+impl Json for SocketResponse {
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::OpenStream => append!(out, br#"{"type":"open_stream"}"#),
+            Self::CloseStream => append!(out, br#"{"type":"close_stream"}"#),
+            Self::OpenCursor => append!(out, br#"{"type":"open_cursor"}"#),
+            Self::CloseCursor => append!(out, br#"{"type":"close_cursor"}"#),
+            Self::Common(response) => response.write(out),
+        }
+    }
 }

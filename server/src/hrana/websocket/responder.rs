@@ -7,8 +7,9 @@ use tungstenite::protocol::frame::Frame;
 use tungstenite::protocol::frame::coding::{Data, OpCode};
 
 use super::messages::{ServerMessage, SocketResponse};
-use crate::gateway::results::{HeldResults, JsonStream, write_json};
-use crate::hrana::proto::{Error, ROW_FORMAT};
+use crate::gateway::results::{HeldResults, JsonStream};
+use crate::hrana::output::{Json as _, ROW_FORMAT};
+use crate::hrana::proto::Error;
 
 /// A response is sent in fragments once it has this many bytes.
 const FRAGMENT_BYTES: usize = 64 * 1024;
@@ -75,9 +76,7 @@ impl<'a> Responder<'a> {
         if held.is_empty() {
             return self.complete(Outgoing::Whole(message.into())).await;
         }
-        let mut template = Vec::new();
-        write_json(&mut template, &message);
-        let mut json = held.expand(template, &ROW_FORMAT);
+        let mut json = held.expand(message.to_json(), &ROW_FORMAT);
         let written = async {
             while let Some(chunk) = json.next_chunk().await.map_err(Error::incomplete)? {
                 self.write(&chunk).await?;
