@@ -141,7 +141,7 @@ fn rollback_discards_changes_and_is_idempotent() {
     let step = world.step(owner, txn, insert(1));
     // Roll back while a step is running.
     let first = world.rollback(owner, txn);
-    assert_lost(&world, step, "the client rolled it back");
+    assert_lost(&world, step, "an earlier request rolled it back");
     world.settle();
     let again = world.rollback(owner, txn);
     let step = world.step(owner, txn, insert(1));
@@ -149,8 +149,8 @@ fn rollback_discards_changes_and_is_idempotent() {
     world.settle();
     world.assert_done(first);
     world.assert_done(again);
-    assert_lost(&world, step, "the client rolled it back");
-    assert_lost(&world, finish, "the client rolled it back");
+    assert_lost(&world, step, "an earlier request rolled it back");
+    assert_lost(&world, finish, "an earlier request rolled it back");
     assert!(world.keys(owner).is_empty());
     world.write_ok(owner, insert(1));
 }

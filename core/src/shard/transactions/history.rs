@@ -12,7 +12,7 @@ pub(super) enum End {
     Committing,
     /// Appended at this position but possibly uncommitted, or committed without changes.
     Appended(Position),
-    /// Its client rolled it back.
+    /// Rolled back at its client's request, or after a request that was refused.
     RolledBack,
     /// Rolled back for a reason that its client has yet to learn.
     Lost(Loss),
@@ -70,7 +70,7 @@ impl History {
                 Some(_) => Failover::OwnerChangedAtCommit.into(),
                 None => return RequestError::OutcomeUnknown,
             },
-            (Some(End::RolledBack), _) => Loss::aborted("the client rolled it back"),
+            (Some(End::RolledBack), _) => Loss::aborted("an earlier request rolled it back"),
             (Some(End::Lost(loss)), _) => loss.clone(),
             (None, Home::Holder(_)) => Failover::SnapshotUnknown.into(),
             (None, Home::Owner(last)) => {
