@@ -51,8 +51,13 @@ unsafe extern "C" fn like<const CASE_SENSITIVE: bool>(
             return ffi::sqlite3_result_error(context, message.as_ptr(), -1);
         }
         let (Some(pattern), Some(text)) = (text(0), text(1)) else { return };
-        let matches = to_glob(pattern.to_bytes(), escape, CASE_SENSITIVE)
-            .is_some_and(|glob| ffi::sqlite3_strglob(glob.as_ptr(), text.as_ptr()) == 0);
+        // The usual case, in which other clients of this connection would pay for the translation.
+        let matches = if !CASE_SENSITIVE && escape.is_empty() {
+            ffi::sqlite3_strlike(pattern.as_ptr(), text.as_ptr(), 0) == 0
+        } else {
+            to_glob(pattern.to_bytes(), escape, CASE_SENSITIVE)
+                .is_some_and(|glob| ffi::sqlite3_strglob(glob.as_ptr(), text.as_ptr()) == 0)
+        };
         ffi::sqlite3_result_int(context, matches.into());
     }
 }
