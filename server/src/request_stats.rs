@@ -15,12 +15,17 @@ use tracing::warn;
 
 use crate::gateway::errors;
 
+/// The values of the label `kind`, in the order of [`kind_index`].
+const KINDS: [&str; 7] = ["read", "write", "begin", "step", "commit", "rollback", "other"];
+
 type Label<V> = [(&'static str, V); 1];
 
 /// Statistics of the SQL requests that clients sent to this node, on any interface.
 #[derive(Debug)]
 pub(crate) struct RequestStats {
     seconds: Family<Label<&'static str>, Histogram, fn() -> Histogram>,
+    /// The members of `seconds`, which would otherwise be looked up for each request.
+    seconds_by_kind: [Histogram; KINDS.len()],
     errors: Family<Label<String>, Counter>,
     slow: Counter,
     /// Requests that take at least this long are logged.
@@ -31,7 +36,9 @@ impl RequestStats {
     pub(crate) fn new(slow_after: Option<Duration>) -> Self {
         let seconds: Family<_, _, fn() -> Histogram> =
             Family::new_with_constructor(latency_histogram);
-        Self { seconds, errors: Family::default(), slow: Counter::default(), slow_after }
+        let seconds_by_kind = KINDS.map(|kind| seconds.get_or_create(&[("kind", kind)]).clone());
+        let (errors, slow) = Default::default();
+        Self { seconds, seconds_by_kind, errors, slow, slow_after }
     }
 
     /// Starts a request on the node, and records its duration and outcome.
@@ -41,7 +48,7 @@ impl RequestStats {
         request: Request,
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> impl Future<Output = Result<Response, Stopped>> {
-        let (kind, start) = (kind_label(&request.op), Instant::now());
+        let (kind, start) = (kind_index(&request.op), Instant::now());
         let summary = self
             .slow_after
             .map(|_| (request.database.clone(), SqlSummary::of(&request.transaction)));
@@ -51,18 +58,18 @@ impl RequestStats {
 
     fn record(
         &self,
-        kind: &'static str,
+        kind: usize,
         start: Instant,
         summary: Option<(String, SqlSummary)>,
         response: &Response,
     ) {
         let elapsed = start.elapsed();
-        self.seconds.get_or_create(&[("kind", kind)]).observe(elapsed.as_secs_f64());
+        self.seconds_by_kind[kind].observe(elapsed.as_secs_f64());
         let code = response.reply.error().map(errors::code);
         if let Some((database, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after) {
             self.slow.inc();
             let (ms, sql) = (elapsed.as_millis(), sql.redacted());
-            warn!(?database, kind, ms, error = code, ?sql, "slow query");
+            warn!(?database, kind = KINDS[kind], ms, error = code, ?sql, "slow query");
         }
         if let Some(code) = code {
             self.errors.get_or_create(&[("code", code)]).inc();
@@ -77,14 +84,14 @@ impl RequestStats {
     }
 }
 
-fn kind_label(op: &Op) -> &'static str {
+fn kind_index(op: &Op) -> usize {
     match op {
-        _ if op.is_read_only() => "read",
-        Op::Write | Op::IdempotentWrite(_) => "write",
-        Op::Begin(..) | Op::Resume(_) => "begin",
-        Op::Step(..) => "step",
-        Op::Commit(..) => "commit",
-        Op::Rollback(_) | Op::Abandon(_) => "rollback",
-        _ => "other",
+        _ if op.is_read_only() => 0,
+        Op::Write | Op::IdempotentWrite(_) => 1,
+        Op::Begin(..) | Op::Resume(_) => 2,
+        Op::Step(..) => 3,
+        Op::Commit(..) => 4,
+        Op::Rollback(_) | Op::Abandon(_) => 5,
+        _ => 6,
     }
 }

@@ -22,11 +22,12 @@ pub(crate) struct BodyReadTimeout<B = Incoming> {
     max_wait: Duration,
     /// Timer, started by the first pending read after the last data.
     timer: Option<Pin<Box<Sleep>>>,
+    was_polled: bool,
 }
 
 impl<B> BodyReadTimeout<B> {
     pub(crate) fn new(body: B, max_wait: Duration) -> Self {
-        Self { body, max_wait, timer: None }
+        Self { body, max_wait, timer: None, was_polled: false }
     }
 }
 
@@ -44,6 +45,11 @@ where
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             self.timer = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+        }
+        if !std::mem::replace(&mut self.was_polled, true) {
+            // hyper delivers a body only after the first poll, even if it came with the headers.
+            context.waker().wake_by_ref();
+            return Poll::Pending;
         }
         let max_wait = self.max_wait;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
