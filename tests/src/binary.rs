@@ -62,19 +62,39 @@ pub fn mutated_model() -> &'static Path {
     &build_mutant()[1]
 }
 
-/// The first seed that fails in [`mutated_simulator`], and the invariant that it violates. Seeds
-/// change meaning whenever the simulator changes, so this searches for one.
-pub fn failing_seed() -> (String, String) {
+/// A run that fails in [`mutated_simulator`].
+#[derive(Debug)]
+pub struct FailingRun {
+    /// Its seed, as a command-line argument.
+    pub seed: String,
+    /// The invariant that it violates.
+    pub invariant: String,
+}
+
+/// The runs among the first 150 seeds that fail in [`mutated_simulator`], ordered by seed. Seeds
+/// change meaning whenever the simulator changes, so this searches for them.
+///
+/// # Panics
+/// If there is none.
+#[must_use]
+pub fn failing_runs() -> Vec<FailingRun> {
     let mut campaign = Command::new(mutated_simulator());
     let _watchdog = crate::Watchdog::for_computation();
-    campaign.args(["campaign", "--seeds", "0..1000", "--jobs", "1"]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let summary = directory.path().join("summary.json");
+    campaign.args(["campaign", "--seeds", "0..150", "--keep-going", "--summary"]).arg(&summary);
     let output = campaign.output().expect("the simulator runs");
+    let summary = std::fs::read(summary).expect("the summary exists");
+    let summary: serde_json::Value = serde_json::from_slice(&summary).expect("valid JSON");
+    let mut failures = summary["failures"].as_array().expect("a list").clone();
     let text = String::from_utf8_lossy(&output.stdout);
-    let failure = text.lines().find_map(|line| {
-        let (invariant, seed) = line.strip_prefix("FAILED ")?.split_once(": 1 seeds, [")?;
-        Some((seed.strip_suffix(']')?.to_owned(), invariant.to_owned()))
-    });
-    failure.unwrap_or_else(|| panic!("{MUTANT} was not detected:\n{text}"))
+    assert!(!failures.is_empty(), "{MUTANT} was not detected:\n{text}");
+    failures.sort_by_key(|failure| failure["seed"].as_u64());
+    let run = |failure: &serde_json::Value| FailingRun {
+        seed: failure["seed"].to_string(),
+        invariant: failure["invariant"].as_str().expect("a name").to_owned(),
+    };
+    failures.iter().map(run).collect()
 }
 
 /// Builds both in one Cargo invocation, so that the core is compiled once.

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_tests::binary::{failing_seed, mutated_model, mutated_simulator, simulator};
+use quorate_tests::binary::{failing_runs, mutated_model, mutated_simulator, simulator};
 use quorate_tests::{CheckOutput as _, Watchdog};
 
 /// Returns the exit code, and standard output followed by standard error.
@@ -39,6 +39,21 @@ fn single_profile_campaigns_are_clean() {
     }
 }
 
+/// The failing seed whose violation comes soonest, among those with at least 25 scheduled steps
+/// before it. Each of the hundreds of attempts takes about as long as that run.
+fn seed_to_shrink() -> String {
+    let violation_time = |seed: String| {
+        let (_, report) = run(mutated_simulator(), &["run", "--seed", &seed]);
+        let ms: u64 = report.split_once("FAILED at ")?.1.split_once(' ')?.0.parse().ok()?;
+        let (_, case) = run(mutated_simulator(), &["schedule", "--seed", &seed]);
+        let case: serde_json::Value = serde_json::from_str(&case).expect("valid JSON");
+        let times = case["schedule"].as_array()?.iter().filter_map(|step| step["at"].as_u64());
+        (times.filter(|ns| *ns <= ms * 1_000_000).count() >= 25).then_some((ms, seed))
+    };
+    let candidates = failing_runs().into_iter().filter_map(|run| violation_time(run.seed));
+    candidates.min().expect("a failing run with enough steps").1
+}
+
 /// A run that fails because of a deliberate bug shrinks to a short schedule, which still fails with
 /// the bug and passes without it.
 #[test]
@@ -46,8 +61,8 @@ fn failing_run_shrinks_to_fewer_than_twenty_steps() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("case.json");
     let file = file.to_str().expect("a UTF-8 path");
-    let (seed, _) = failing_seed();
-    let shrink = &["shrink", "--seed", &seed, "--out", file];
+    // Shrinking is deterministic as long as it does not reach its time limit.
+    let shrink = &["shrink", "--seed", &seed_to_shrink(), "--out", file, "--seconds", "2400"];
     let report = run(mutated_simulator(), shrink).assert(0, &["#[test]", "Case::parse"]);
     println!("{}", report.lines().find(|line| line.contains("are left")).unwrap_or_default());
     let case: serde_json::Value =

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_tests::Watchdog;
-use quorate_tests::binary::{failing_seed, mutated_simulator, simulator};
+use quorate_tests::binary::{FailingRun, failing_runs, mutated_simulator, simulator};
 use quorate_tests::drivers::{Browser, browser};
 use serde_json::json;
 
@@ -94,7 +94,7 @@ fn clean_run_can_be_replayed() {
 
 #[test]
 fn failed_run_opens_at_the_violation() {
-    let (seed, invariant) = failing_seed();
+    let FailingRun { seed, invariant } = failing_runs().remove(0);
     let run = render(mutated_simulator(), "broken", &["--seed", &seed]);
     assert!(run.output.contains(&invariant), "{}", run.output);
     check_page("broken", &run, Some(&invariant), 100);
