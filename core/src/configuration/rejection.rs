@@ -236,7 +236,7 @@ pub enum Rejection {
         /// The shard.
         shard: String,
     },
-    /// A new shard needs an online master as its initial voter.
+    /// A shard that is new or moves needs an online master.
     #[error(
         "no master of the shard '{shard}' of '{database}' is online: start {} first",
         away.join(" or ")

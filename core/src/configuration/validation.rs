@@ -109,8 +109,9 @@ impl ShardBuilder<'_> {
         if self.validation == Validation::Strict {
             check_quorums(self.view(shard, &built), 0)?;
         }
-        if before.is_none() {
-            self.bootstrap_log(shard, &mut built)?;
+        match before {
+            Some(before) => check_move(self.view(shard, before), self.view(shard, &built))?,
+            None => self.bootstrap_log(shard, &mut built)?,
         }
         Ok(built)
     }
@@ -188,6 +189,20 @@ impl ShardBuilder<'_> {
             Some(ShardBootstrap::new(voters, tie_breaker, self.config.version.next()));
         Ok(())
     }
+}
+
+/// Checks that a shard does not move from running masters to ones that are all away. Its copies
+/// could not follow, and would stop serving reads.
+fn check_move(from: ShardRef<'_>, to: ShardRef<'_>) -> Result<(), Rejection> {
+    let has_online_master = |shard: ShardRef<'_>| {
+        shard.masters().any(|(_, server)| server.status == ServerStatus::Online)
+    };
+    if has_online_master(to) || !has_online_master(from) {
+        return Ok(());
+    }
+    let away = to.masters().map(|(_, server)| server.name.clone()).collect();
+    let (database, shard) = to.names();
+    Err(Rejection::NoMasterOnline { database, shard, away })
 }
 
 /// Checks that each fixed quorum is within the number of masters the shard could have, minus

@@ -165,6 +165,17 @@ fn shard_without_an_online_master_is_not_created() {
 }
 
 #[test]
+fn shard_does_not_move_to_masters_that_are_all_away() {
+    let config = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a")])));
+    let config = after(&config, &away(2));
+    let (database, shard) = names();
+    let expected = Rejection::NoMasterOnline { database, shard, away: vec!["b".to_owned()] };
+    assert_eq!(refused(&config, &configure(&rules(&[("notes", "b")]))), expected);
+    let both = after(&config, &configure(&rules(&[("notes", "b a")])));
+    assert_eq!(placed(&both, "notes"), "b a");
+}
+
+#[test]
 fn database_roles_can_demote_but_not_promote() {
     let mut db_rules = rules(&[("notes", "b a r")]);
     db_rules.settings.roles =
