@@ -71,7 +71,8 @@ fn parse_database_url(parts: &[&str], endpoint: Endpoint) -> Option<HranaRoute> 
 }
 
 fn segments(path: &str) -> Vec<&str> {
-    path.split('/').filter(|part| !part.is_empty()).collect()
+    // Searching for a set of characters is cheaper for short segments.
+    path.split(['/']).filter(|part| !part.is_empty()).collect()
 }
 
 fn named_database(segment: &str) -> DatabaseSelector {

@@ -238,13 +238,14 @@ async fn http(
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
-            served = connection.as_mut() => return served,
-            () = idle_deadline(shutdown) => connection.as_mut().graceful_shutdown(),
+            served = repoll(connection.as_mut()) => return served,
+            () = idle_deadline(shutdown) => {}
         }
+        connection.as_mut().graceful_shutdown();
         let _ = connection.await;
         Ok(())
     };
-    let served = repoll(served).await;
+    let served = served.await;
     upgrades.finished().await;
     served
 }
