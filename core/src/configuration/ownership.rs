@@ -87,6 +87,17 @@ impl<'a> ShardRef<'a> {
         self.servers().filter(move |(_, server)| self.database.role_of(server) == Role::Master)
     }
 
+    /// The [`ShardRef::masters`] that are away, and would receive or update a copy by themselves if
+    /// they returned.
+    pub fn away_masters(self) -> impl Iterator<Item = NodeId> {
+        let is_awaited = move |(node, server): &(NodeId, &Server)| {
+            server.status == ServerStatus::Away
+                && self.database.settings.auto_deploy
+                && self.shard.copies.get(node) != Some(&CopyStatus::Offline)
+        };
+        self.masters().filter(is_awaited).map(|(node, _)| node)
+    }
+
     /// The servers whose copies are recorded as holding the data, including offline ones.
     pub fn holders(self) -> impl Iterator<Item = NodeId> {
         let holds = |status: CopyStatus| status.is_complete() || status == CopyStatus::Offline;

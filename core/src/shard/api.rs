@@ -39,6 +39,9 @@ pub struct ShardPolicy {
     /// How many voters must persist an entry before a write is acknowledged, in addition to the
     /// Raft commit. Replicas never count.
     pub write_quorum: QuorumRule,
+    /// The masters that should have a copy and are away. A write quorum of all copies waits for
+    /// them even if they have never become voters.
+    pub away_masters: Vec<NodeId>,
     /// Acknowledge a write at Raft commit, without waiting for a larger write quorum.
     pub asynchronous: bool,
     /// The preferred owner. The leader transfers leadership to it once it has caught up.

@@ -47,6 +47,9 @@ impl Backend {
         let RequestError::NoQuorum { missing, needed, voters } = error else {
             return error.to_string();
         };
+        if missing.is_empty() {
+            return too_few_copies(*needed, *voters);
+        }
         let names: Vec<String> = missing.iter().map(|node| self.name_of(*node)).collect();
         format!(
             "no quorum: this shard requires {needed} of its {voters} voting servers; unreachable: \
@@ -66,4 +69,12 @@ impl Backend {
             Self::Cluster(caller) => caller.name_of(node),
         }
     }
+}
+
+/// Describes a write quorum that exceeds the number of voters, all of which are reachable.
+pub(crate) fn too_few_copies(needed: usize, voters: usize) -> String {
+    format!(
+        "no quorum: this shard requires {needed} voting copies, and has only {voters}. No changes \
+         were made. Add a master, or lower writeQuorum"
+    )
 }

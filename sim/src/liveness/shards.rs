@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::configuration::{Configuration, CopyStatus, Role, ShardRef};
+use quorate_core::configuration::{Configuration, CopyStatus, QuorumRule, Role, ShardRef};
 use quorate_core::node::{Cause, StuckShard};
 use quorate_core::raft::Membership;
 use quorate_core::shard::Shard;
@@ -449,7 +449,9 @@ impl ShardCheck<'_> {
         let rule = self.shard.write_quorum();
         let is_live = |id: &&NodeId| self.members.iter().any(|m| m.id == **id);
         let voter_set = &membership.incoming;
-        let needed = copies_needed(rule, voter_set.voters.len());
+        let absent = self.shard.away_masters().filter(|id| !membership.is_voter(*id)).count();
+        let awaited = if rule == QuorumRule::All { absent } else { 0 };
+        let needed = copies_needed(rule, voter_set.voters.len() + awaited);
         if voter_set.voters.iter().filter(is_live).count() < needed {
             assessment.excuse("write-quorum-away");
             self.check_reported(assessment);

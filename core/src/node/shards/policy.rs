@@ -27,6 +27,7 @@ impl PolicyInputs<'_> {
         ShardPolicy {
             shard: Some(ShardId::of(shard)),
             write_quorum: shard.write_quorum(),
+            away_masters: shard.away_masters().collect(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),

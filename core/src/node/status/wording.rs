@@ -185,6 +185,11 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
             unwritable(format!("{seen_by} reaches a quorum of its voters, but no owner")),
             format!("Check the network between {}, and the latency of their disks", voters.join(", ")),
         ),
+        Cause::WriteQuorumUnmet { needed, voters, missing, .. } if missing.is_empty() => (
+            unwritable(format!("{needed} voting copies are required, and it has only {voters}")),
+            "Add a master and wait for its copy, or lower writeQuorum with `quorate db config`"
+                .to_owned(),
+        ),
         Cause::WriteQuorumUnmet { owner, needed, voters, missing } => {
             let missing = missing.join(", ");
             (

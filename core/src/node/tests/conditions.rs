@@ -46,6 +46,22 @@ fn a_condition_of_the_owner_appears_and_clears_on_a_server_without_a_copy() {
 }
 
 #[test]
+fn a_write_quorum_waits_for_a_master_that_was_away_when_the_shard_was_created() {
+    for write_quorum in [QuorumRule::All, QuorumRule::Count(3)] {
+        let mut world = cluster(3, &Defaults::default());
+        world.kill(2);
+        await_condition(&mut world, 0, "server_away");
+        let settings = Settings { write_quorum, ..Settings::default() };
+        let create = create_demo(DatabaseRules { settings, shards: BTreeMap::new() });
+        world.call(0, SECOND * 3, Command::Change(create));
+        let report = await_condition(&mut world, 0, "write_quorum_unmet");
+        assert!(report.message.ends_with("3 voting copies are required; missing: n2"), "{report}");
+        world.start(2);
+        world.wait(SECOND * 20, |w| (0..3).all(|at| codes(w, at).is_empty()));
+    }
+}
+
+#[test]
 fn a_follower_that_is_cut_off_from_the_owner_does_not_hold_back_the_others() {
     let mut world = healthy(3, &places(&["n0", "n1", "n2"]));
     world.partition(&[0], &[2]);

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{ExecutedBatch, ExecutingBatch, Writer, WriterAction, WriterContext};
 use crate::backup::Stamp;
+use crate::configuration::QuorumRule;
 use crate::engine::{ExecuteResult, SqlLimits};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
@@ -219,11 +220,16 @@ impl Writer {
         let membership = raft.membership();
         let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
         let active = |node: &NodeId| raft.is_active(env.now, *node);
+        let rule = env.policy.write_quorum;
         for voter_set in voter_sets {
-            let voters = voter_set.voters.len();
-            let needed = env.policy.write_quorum.copies(voters);
+            // A majority is one of the voters. The other rules refer to the masters.
+            let away = env.policy.away_masters.iter().filter(|_| rule != QuorumRule::Majority);
+            let absent = away.filter(|node| !membership.is_voter(**node));
+            let voters = voter_set.voters.len() + absent.clone().count();
+            let needed = rule.copies(voters);
             if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
-                let missing = voter_set.voters.iter().filter(|v| !active(v)).copied().collect();
+                let inactive = voter_set.voters.iter().filter(|v| !active(v));
+                let missing = inactive.chain(absent).copied().collect();
                 return Some(RequestError::NoQuorum { missing, needed, voters });
             }
         }

@@ -135,6 +135,9 @@ pub(crate) fn describe_client_error(error: &Error, layout: &Layout) -> String {
             SqlErrorKind::Timeout => format!("{sql}. No changes were made"),
             _ => sql.to_string(),
         },
+        Error::Shard(RequestError::NoQuorum { missing, needed, voters }) if missing.is_empty() => {
+            crate::gateway::too_few_copies(*needed, *voters)
+        }
         Error::Shard(RequestError::NoQuorum { missing, needed, voters }) => {
             let names: Vec<String> = missing.iter().map(|node| layout.name_of(*node)).collect();
             format!(
