@@ -54,6 +54,8 @@ fn a_write_quorum_waits_for_a_master_that_was_away_when_the_shard_was_created() 
         let settings = Settings { write_quorum, ..Settings::default() };
         let create = create_demo(DatabaseRules { settings, shards: BTreeMap::new() });
         world.call(0, SECOND * 3, Command::Change(create));
+        await_condition(&mut world, 0, "write_quorum_unmet");
+        world.run(SECOND * 2);
         let report = await_condition(&mut world, 0, "write_quorum_unmet");
         assert!(report.message.ends_with("3 voting copies are required; missing: n2"), "{report}");
         world.start(2);

@@ -29,6 +29,7 @@ fn shard_is_not_left_to_a_lagging_voter() {
     world[2].file_latency = SECOND * 600;
     world.start(2);
     world.converge(SECOND * 5, &[0, 1, 2, 3, 4]);
+    world.wait(SECOND * 5, |w| status_of(w, 0, 2) == Some(ServerStatus::Online));
     configure(&mut world, 0, places(&["n2"]));
     world.run(SECOND * 2);
     assert_done(&write(&mut world, 0, insert(100)));

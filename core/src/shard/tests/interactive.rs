@@ -625,7 +625,7 @@ fn abandoned_begin_does_not_hold_the_lock() {
             let txn = world.began(request);
             request = world.step(owner, txn, insert(1));
         }
-        assert_lost(&world, request, "client");
+        assert_lost(&world, request, "rolled it back");
         if let Some(blocker) = blocker {
             finish_ok(&mut world, owner, blocker);
         }
