@@ -231,6 +231,16 @@ fn owner_audits_its_backup_if_no_peer_will() {
 }
 
 #[test]
+fn missing_owner_is_explained_if_the_longest_log_needs_a_stopped_voter() {
+    assert_clean([50_041_862]);
+}
+
+#[test]
+fn missing_owner_is_explained_if_slow_links_split_the_votes() {
+    assert_clean([50_043_012]);
+}
+
+#[test]
 fn fault_free_nodes_form_one_healthy_cluster() {
     for nodes in 1..=9 {
         let (report, _) = run_plan(Plan::fault_free(7, nodes, 5_000), Options::default());

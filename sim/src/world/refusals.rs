@@ -4,17 +4,19 @@
 //! it concerns the shard or a server, and if the faults in force bear it out.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use quorate_core::Index;
 use quorate_core::node::{Blocked, Cause, Condition, NodeLimits, ShardName, Subject};
 use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{Op, Reply, RequestError, SqlErrorKind};
+use quorate_core::{Index, Timings};
 
 use super::clients::PendingRequest;
 use super::host::Host;
 use super::{ProcessId, World};
 use crate::checks::ShardKey;
 use crate::counts::Count;
+use crate::liveness::electability::can_elect;
 use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 
@@ -138,10 +140,14 @@ impl World {
             Cause::ShardUnserved { servers } => all_cut_off(servers),
             Cause::ShardNoQuorum { voters } => all_cut_off(&voters.unreachable),
             Cause::WriteQuorumUnmet { missing, .. } => all_cut_off(missing) || self.has_slow_disk(),
-            // These only tell the operator to look at the network and the disks.
-            Cause::ShardNoOwner { .. } | Cause::FollowerBehind { .. } => {
-                self.has_bad_network() || self.has_slow_disk()
+            // These only tell the operator where to look.
+            Cause::ShardNoOwner { .. } => {
+                self.has_bad_network()
+                    || self.has_slow_disk()
+                    || self.may_split_votes()
+                    || self.needs_stopped_voter(host, shard)
             }
+            Cause::FollowerBehind { .. } => self.has_bad_network() || self.has_slow_disk(),
             Cause::OwnerNotReady { .. } => {
                 self.has_bad_network() || self.has_slow_disk() || self.has_bad_engine()
             }
@@ -211,6 +217,28 @@ impl World {
                     || network.slow[one] > 0
                     || hosts.clone().any(|other| !network.can_connect(one, other))
             })
+    }
+
+    /// Whether a round trip can take as long as the range of the election timeouts, so that
+    /// candidates keep colliding.
+    fn may_split_votes(&self) -> bool {
+        let (plan, timings) = (&self.network.plan, Timings::default());
+        let delay_us = plan.delay_max_us * u64::from(100 + plan.jitter_percent) / 100;
+        Duration::from_micros(2 * delay_us) >= timings.election_max - timings.election_min
+    }
+
+    /// Whether the running servers cannot elect an owner with the logs that they have. `host` cannot
+    /// tell if only a longer log than its own has a membership that needs another server.
+    fn needs_stopped_voter(&self, host: usize, shard: &ShardName) -> bool {
+        let Some(config) = self.node(host).and_then(quorate_core::Node::configuration) else {
+            return false;
+        };
+        let Some(listed) = config.shard(&shard.database, &shard.shard) else { return false };
+        let members = self.running().filter(|(_, node)| node.cluster() == Some(config.cluster));
+        let logs = members.filter_map(|(host, node)| {
+            Some((node.id(), self.disks.get(self.hosts[host].dir?).written(listed.shard.log)?))
+        });
+        !can_elect(&Vec::from_iter(logs))
     }
 
     fn has_slow_disk(&self) -> bool {

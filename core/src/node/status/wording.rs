@@ -183,7 +183,8 @@ pub(super) fn describe(subject: &Subject, cause: &Cause) -> (String, String) {
         ),
         Cause::ShardNoOwner { seen_by, voters } => (
             unwritable(format!("{seen_by} reaches a quorum of its voters, but no owner")),
-            format!("Check the network between {}, and the latency of their disks", voters.join(", ")),
+            format!("Start any of {} that is down; otherwise check the network between them, and the \
+                 latency of their disks", voters.join(", ")),
         ),
         Cause::WriteQuorumUnmet { needed, voters, missing, .. } if missing.is_empty() => (
             unwritable(format!("{needed} voting copies are required, and it has only {voters}")),
