@@ -131,8 +131,9 @@ impl Inspector<'_> {
             SeedSourceState::Failed { error } => Some(format!("{}: {error}", source.name)),
         });
         let unreachable = (blocker == Some(BootstrapBlocker::SeedsUnreachable)).then(|| {
-            "none of the listed nodes is reachable; check their ports and the firewall, or list \
-             this node too if it is the first of a new cluster"
+            "none of the listed nodes is reachable; check their ports, the firewall and this \
+             node's log, which names peers that it has refused, or list this node too if it is the \
+             first of a new cluster"
                 .to_owned()
         });
         let blocks_bootstrap = blocker.is_some();
