@@ -22,6 +22,13 @@ pub(crate) fn is_quorum_unreachable(cx: &View, shards: &ShardRegistry, log: LogI
     masters.iter().filter(|node| reachable(**node)).count() * 2 < masters.len()
 }
 
+/// Whether the shard is moving away from its owner, which is reachable. That server keeps the shard
+/// until one of the new masters can take over.
+pub(crate) fn has_outgoing_owner(cx: &View, shards: &ShardRegistry, shard: ShardRef<'_>) -> bool {
+    let is_outgoing = |owner| !shard.shard.copies.contains_key(&owner) && cx.is_connected(owner);
+    shards.leader(shard.shard.log).is_some_and(is_outgoing)
+}
+
 /// The error for a request that found no server to run it.
 pub(crate) fn unavailability_error(cx: &View, shards: &ShardRegistry, log: LogId) -> RequestError {
     let Some(config) = cx.cluster_config else { return RequestError::TimedOut };

@@ -253,10 +253,33 @@ impl SqlRouter {
             (None, op) if op.holder().is_some() => {
                 self.fail(cx, id, RequestError::lost(Failover::HolderUnreachable));
             }
+            // No placed copy can serve the read, and an outgoing one serves only as the owner.
+            (None, op)
+                if op.can_use_any_copy()
+                    && cx.listed_shard(log).is_some_and(|shard| {
+                        availability::has_outgoing_owner(cx, cx.shards, shard)
+                    }) =>
+            {
+                self.read_at_owner(cx, id);
+            }
             (None, _) => match self.check_quorum_timeout(cx, id) {
                 Some(error) => self.fail(cx, id, error),
                 None => self.retry_later(cx.now, id),
             },
+        }
+    }
+
+    /// Dispatches a read again, as a linearizable one.
+    fn read_at_owner(&mut self, cx: &mut SqlContext, id: RequestId) {
+        let pending = self.pending.get_mut(&id);
+        match pending.and_then(|pending| pending.op.consistency_mut()) {
+            Some(level) => {
+                let at_least = level.at_least();
+                *level =
+                    at_least.map_or(Consistency::Linearizable, Consistency::LinearizableAtLeast);
+                self.dispatch(cx, id);
+            }
+            None => self.retry_later(cx.now, id),
         }
     }
 

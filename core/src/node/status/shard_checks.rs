@@ -9,6 +9,7 @@ use super::inspector::Inspector;
 use crate::backup::AuditFailure;
 use crate::configuration::{CopyStatus, Server, ServerStatus, ShardRef};
 use crate::ids::{Index, NodeId};
+use crate::node::shards::availability::has_outgoing_owner;
 use crate::raft::{Membership, Quorum, Raft};
 use crate::shard::{Obstacle, Shard};
 use crate::space::SpaceLevel;
@@ -73,6 +74,10 @@ impl ShardCheck<'_> {
             |cause| found.push(Condition { subject: Subject::Shard(shard.into()), cause });
         if let Some(details) = self.node.stuck_shard(shard.shard.log) {
             add(Cause::ShardStuck { details });
+        } else if has_outgoing_owner(self.node, self.node.shards, shard) {
+            // The placement does not describe the log yet, so only the owner can judge.
+            let owner = self.local().filter(|local| local.log().is_leader());
+            owner.and_then(|_| self.ownership()).into_iter().for_each(&mut add);
         } else if let Some(cause) = self.unserved() {
             add(cause);
         } else {

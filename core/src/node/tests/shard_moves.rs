@@ -47,6 +47,22 @@ fn shard_is_not_left_to_a_lagging_voter() {
 }
 
 #[test]
+fn shard_is_served_while_its_only_new_master_is_down() {
+    let mut world = with_database(3, &Defaults::default(), &places(&["n0", "n1", "n2"]));
+    world.wait(SECOND * 5, |w| online_count(w, 0, "demo") == 3);
+    world.kill(2);
+    configure(&mut world, 0, places(&["n2"]));
+    world.run(SECOND * 8);
+    for (at, key) in [(0, 100), (1, 101)] {
+        assert_done(&write(&mut world, at, insert(key)));
+        let read = Op::Read(Consistency::AsConfigured);
+        assert_done(&world.query(at, "demo", read, select_all()));
+        let conditions = world.node(at).conditions();
+        assert_eq!(Vec::from_iter(conditions.iter().map(|c| c.kind().code)), ["server_away"]);
+    }
+}
+
+#[test]
 fn unplaced_voter_is_repaired_while_its_vote_is_needed() {
     let (mut world, log, snapshot_index) = with_lagging_voter();
     // Only one of the three voters is running when all lose their placement.
