@@ -625,7 +625,8 @@ fn abandoned_begin_does_not_hold_the_lock() {
             let txn = world.began(request);
             request = world.step(owner, txn, insert(1));
         }
-        assert_lost(&world, request, "rolled it back");
+        let reason = if moment == "after" { "rolled it back" } else { "client no longer waits" };
+        assert_lost(&world, request, reason);
         if let Some(blocker) = blocker {
             finish_ok(&mut world, owner, blocker);
         }
