@@ -55,8 +55,21 @@ fn inject_faults(lab: &Lab, nodes: &mut [Node]) {
         // Inject one fault at a time: wait for full recovery first.
         lab.await_cluster(&*nodes);
         await_copies_online(nodes);
+        await_more_rows(&nodes[index]);
         round += 1;
     }
+}
+
+/// Waits until the writers have added 30 rows, so that the next fault meets running writers.
+fn await_more_rows(node: &Node) {
+    let mut first = None;
+    eventually("the writers make progress", SETTLE_TIMEOUT, || {
+        let query = json!({ "sql": "SELECT count(*) FROM t" });
+        let rows = node.post_ok("/db/demo/query", &query)?["results"][0]["rows"][0][0].as_u64();
+        let rows = rows.expect("a count");
+        let added = rows.saturating_sub(*first.get_or_insert(rows));
+        if added >= 30 { Ok(()) } else { Err(format!("{added} new rows")) }
+    });
 }
 
 /// Writes and reads back rows over plain HTTP while `running`. Returns the acknowledged ids and
