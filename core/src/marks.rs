@@ -124,14 +124,34 @@ marks! {
     InstallRefused = "install-refused",
     /// An interactive transaction is rolled back because its owner's term has ended.
     InteractiveAbortedByTerm = "interactive-aborted-by-term",
-    /// An idle deferred transaction releases the write lock.
-    TransactionDemoted = "transaction-demoted",
-    /// A demoted transaction reads from its snapshot.
-    DemotedTransactionRead = "demoted-transaction-read",
-    /// A demoted transaction takes the lock again after other writes, and its reads are still valid.
-    DemotedTransactionValidated = "demoted-transaction-validated",
-    /// A demoted transaction cannot write, because data that it has read has changed.
-    DemotedTransactionConflicted = "demoted-transaction-conflicted",
+    /// A transaction that has not written gives up the write lock.
+    TentativeLockReleased = "tentative-lock-released",
+    /// A transaction stops waiting for the write lock, and reads without it.
+    TentativeWaitEnded = "tentative-wait-ended",
+    /// A transaction takes the lock after other writes, and its journal is repeated.
+    JournalRepeatedUnderLock = "journal-repeated-under-the-lock",
+    /// A deferred transaction cannot write, because data that it has read has changed.
+    DeferredWriteConflicted = "deferred-write-conflicted",
+    /// A transaction continues on a newer snapshot, on which its journal has the same results.
+    JournalRebased = "journal-rebased",
+    /// A workspace is closed because there are too many.
+    WorkspaceEvicted = "workspace-evicted",
+    /// A concurrent transaction commits in a batch.
+    ConcurrentCommitted = "concurrent-committed",
+    /// The journal of a concurrent transaction does not repeat at its commit.
+    ConflictAtCommit = "conflict-at-commit",
+    /// A journal does not repeat on a newer snapshot or under the lock.
+    ConflictBeforeCommit = "conflict-before-commit",
+    /// A concurrent transaction takes the lock for a statement or for its size.
+    ConcurrentEscalated = "concurrent-escalated",
+    /// A concurrent transaction takes the lock because similar ones keep conflicting.
+    ConflictingTransactionLocked = "conflicting-transaction-locked",
+    /// A step runs again after it has acquired claims.
+    StepRepeatedUnderClaims = "step-repeated-under-claims",
+    /// A transaction without changes cannot move to a newer snapshot, and keeps its own.
+    ReaderKeptItsSnapshot = "reader-kept-its-snapshot",
+    /// A transaction does not wait for a claim, because its holder waits for the transaction.
+    ClaimDeadlock = "claim-deadlock",
     /// An idle shard wakes because its leader or a follower has stopped sending heartbeats.
     IdleShardPeerSilent = "idle-shard-peer-silent",
     /// A node receives a message for a new shard before it has initialized the log.

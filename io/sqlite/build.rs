@@ -34,25 +34,31 @@ const OPTIONS: &[&str] = &[
 ];
 
 /// Changes to the source: a text that occurs exactly once, and the code to insert before it. Each
-/// adds something that SQLite has no option for. None affects the file format.
+/// adds something that SQLite has no option for. None affects the file format. The tests are in
+/// `io/src/sqlite/tests`.
 const PATCHES: &[(&str, &str)] = &[
     // The transfer optimization copies raw records. For a row older than one of its columns, the
     // preupdate hook would then report NULL instead of the column's default. `SQLITE_OMIT_XFER_OPT`
     // would also remove it from VACUUM, which needs it to preserve rowids and generated values.
+    // Test: `rows_that_predate_a_column_are_copied_with_its_default`.
     ("&& xferOptimization(pParse, pTab,", "&& (db->mDbFlags & DBFLAG_Vacuum)!=0 "),
     // With the `automerge` setting, FTS3 and FTS4 merge segments during COMMIT, after the effects
     // of the transaction have been taken. The setting is stored, but never acted on.
+    // Test: `automerge_never_writes_during_commit`.
     ("&& p->nAutoincrmerge && p->nAutoincrmerge!=0xff", "&& 0 "),
     // In aggregate mode, dbstat reads a whole table without checking for an interrupt.
+    // Test: `dbstat_is_interrupted_within_a_table`.
     (
         "if( pCsr->isAgg ) goto statNextRestart;",
         "if( sqlite3_is_interrupted(pTab->db) ) return SQLITE_INTERRUPT; ",
     ),
     // Page checksums: see `checksum_vfs.rs` in `quorate-io`. This announces an event to the VFS of a
     // database file. Other VFSs do not know the opcodes, and nothing changes for them.
+    // Test: `plain_sqlite_reads_checkpoints_and_edits_a_copy`.
     (
         "SQLITE_PRIVATE int sqlite3OsRead(sqlite3_file *id, void *pBuf, int amt, i64 offset){",
-        "enum { QUORATE_SEAL = 0x51550001, QUORATE_VERIFY, QUORATE_CHECKPOINT, QUORATE_READ_PAGE };
+        "enum { QUORATE_SEAL = 0x51550001, QUORATE_VERIFY, QUORATE_CHECKPOINT, QUORATE_READ_PAGE,
+                QUORATE_NEW_ROWID, QUORATE_MAKE_PRIVATE };
          static int quorateEvent(
            sqlite3_file *pDb, int op, const char *zFile, void *pData, u32 szPage, u32 iNumber
          ){
@@ -64,6 +70,7 @@ const PATCHES: &[(&str, &str)] = &[
         ",
     ),
     // Seal pages for the WAL before the checksums of their frames are computed.
+    // Test: `spilled_and_rolled_back_pages_are_sealed_and_survive_recovery`.
     (
         "rc = sqlite3WalFrames(pPager->pWal,",
         "for(p=pList; p; p=p->pDirty){
@@ -73,6 +80,7 @@ const PATCHES: &[(&str, &str)] = &[
          }",
     ),
     // Seal pages that are written without a WAL.
+    // Test: `external_file_is_converted_with_its_rowids_and_settings`.
     (
         "rc = sqlite3OsWrite(pPager->fd, pData, pPager->pageSize, offset);",
         "rc = quorateEvent(pPager->fd, QUORATE_SEAL, pPager->zFilename, pData, pPager->pageSize,
@@ -80,8 +88,10 @@ const PATCHES: &[(&str, &str)] = &[
          if( rc==SQLITE_OK ) ",
     ),
     // Write freed pages too, or the file would have holes without a checksum.
+    // Test: `every_page_is_sealed_after_random_changes_of_the_layout`.
     ("sqlite3PagerDontWrite(pPage->pDbPage);", "if( 0 ) "),
     // The same for the place from which auto-vacuum moves a page that was never written.
+    // Test: `every_page_is_sealed_after_random_changes_of_the_layout`.
     (
         "if( needSyncPgno ){",
         "if( !isCommit && !pPager->tempFile && origPgno>pPager->dbOrigSize ){
@@ -94,6 +104,7 @@ const PATCHES: &[(&str, &str)] = &[
     ),
     // Verify each page that enters the cache, from either file. A short read is padded with zeros.
     // A page that the open transaction has appended may not be in the database file yet.
+    // Test: `damaged_page_is_a_fault_whatever_sqlite_makes_of_it`.
     (
         "if( pPg->pgno==1 ){\n    if( rc ){",
         "if( (rc==SQLITE_OK || rc==SQLITE_IOERR_SHORT_READ)
@@ -104,18 +115,21 @@ const PATCHES: &[(&str, &str)] = &[
          }",
     ),
     // Verify each page that a checkpoint copies.
+    // Test: `damaged_frame_is_neither_read_nor_checkpointed`.
     (
         "rc = sqlite3OsWrite(pWal->pDbFd, zBuf, szPage, iOffset);",
         "rc = quorateEvent(pWal->pDbFd, QUORATE_VERIFY, pWal->zWalName, zBuf, szPage, iDbpage);
          if( rc==SQLITE_OK ) ",
     ),
     // A checkpoint has synced the WAL, and is about to change the database file.
+    // Test: `wal_that_is_damaged_before_the_checkpointed_frame_is_not_recovered`.
     (
         "sqlite3OsFileControl(pWal->pDbFd, SQLITE_FCNTL_CKPT_START, 0);",
         "quorateEvent(pWal->pDbFd, QUORATE_CHECKPOINT, pWal->zWalName, pWal->hdr.aSalt, szPage,
                       mxSafeFrame);",
     ),
     // Let a scrub read any page of its transaction. `sqlite_dbpage` would be open to clients too.
+    // Test: `damaged_free_page_is_found_by_a_scrub_and_never_copied`.
     (
         "}else if( op==SQLITE_FCNTL_RESERVE_BYTES ){",
         "}else if( op==QUORATE_READ_PAGE ){
@@ -126,6 +140,7 @@ const PATCHES: &[(&str, &str)] = &[
     ),
     // An integrity check that covers only what a copy stores for itself, and evaluates no
     // expression of the schema: no column constraints, computed index entries or virtual tables.
+    // Test: `content_that_every_copy_has_does_not_fail_a_scrub`.
     (
         "int isQuick = (sqlite3Tolower(zLeft[0])=='q');",
         "int onlyStructure = sqlite3_get_clientdata(db, \"quorate.structure\")!=0;",
@@ -136,6 +151,73 @@ const PATCHES: &[(&str, &str)] = &[
         "if( onlyStructure && (pIdx->bHasExpr || pIdx->pPartIdxWhere) ) continue; ",
     ),
     ("if( pTab->nCol<=0 ){\n          const char *zMod", "if( onlyStructure ) continue; "),
+    // Private connections: see `workspace.rs` in `quorate-io`. Their write transactions take no lock
+    // and leave the WAL and its index alone, so there is nothing to undo there. Anything that would
+    // write a frame fails: a commit, or a spill from a full page cache.
+    // Test: `workspace_writes_beside_the_writer_and_no_one_sees_it`.
+    // Test: `failed_statements_and_savepoints_repeat`.
+    // Test: `refused_spill_needs_the_lock_and_leaves_the_wal_alone`.
+    ("u8 truncateOnCommit;", "u8 isPrivate; "),
+    (
+        "}else if( op==SQLITE_FCNTL_DATA_VERSION ){",
+        "}else if( op==QUORATE_MAKE_PRIVATE ){
+           rc = pPager->pWal ? SQLITE_OK : SQLITE_MISUSE;
+           if( pPager->pWal ) pPager->pWal->isPrivate = 1;",
+    ),
+    (
+        "assert( pWal->writeLock==0 && pWal->iReCksum==0 );",
+        "if( pWal->isPrivate ) return SQLITE_OK; ",
+    ),
+    ("if( ALWAYS(pWal->writeLock) ){", "if( !pWal->isPrivate ) "),
+    ("assert( pWal->writeLock );\n  aWalData[0] =", "if( pWal->isPrivate ) return; "),
+    (
+        "assert( pWal->writeLock );\n  assert( aWalData[3]",
+        "if( pWal->isPrivate ) return SQLITE_OK; ",
+    ),
+    (
+        "assert( pList );\n  assert( pWal->writeLock );",
+        "if( pWal->isPrivate ) return SQLITE_READONLY; ",
+    ),
+    // No SQL makes SQLite choose a rowid below the largest: see `inputs.rs` in `quorate-io`. SQLite
+    // trusts the result of this opcode, and would overwrite a row that already has it.
+    // Test: `taken_rowid_is_a_conflict_and_never_overwrites_a_row`.
+    // Test: `sequence_never_goes_back_and_no_id_is_reused`.
+    (
+        "#ifndef SQLITE_OMIT_AUTOINCREMENT\n    if( pOp->p3 ){\n      /* Assert that P3",
+        "if( pC->iDb==0 && !pC->isEphemeral && !pC->useRandomRowid ){
+           const Op *pInsert = pOp, *pLast = &aOp[p->nOp-1];
+           Mem *pSeq = 0;
+           while( pInsert<pLast && (pInsert->opcode!=OP_Insert || pInsert->p1!=pOp->p1) ) pInsert++;
+           if( pOp->p3 ){
+             for(pFrame=p->pFrame; pFrame && pFrame->pParent; pFrame=pFrame->pParent);
+             pSeq = &(pFrame ? pFrame->aMem : aMem)[pOp->p3];
+             sqlite3VdbeMemIntegerify(pSeq);
+           }
+           if( pInsert<pLast && pInsert->p4type==P4_TABLE && (pSeq==0 || pSeq->u.i<MAX_ROWID)
+            && sqlite3_strnicmp(pInsert->p4.pTab->zName, \"sqlite_\", 7)!=0 ){
+             i64 iNatural = pSeq && pSeq->u.i>=v ? pSeq->u.i+1 : v;
+             struct { const char *zTable; i64 iRowid; int isAutoinc; } request =
+               { pInsert->p4.pTab->zName, iNatural, pSeq!=0 };
+             sqlite3_file *pFile = sqlite3PagerFile(sqlite3BtreePager(db->aDb[0].pBt));
+             rc = sqlite3OsFileControl(pFile, QUORATE_NEW_ROWID, &request);
+             if( rc==SQLITE_NOTFOUND ) rc = SQLITE_OK;
+             if( rc==SQLITE_OK && request.iRowid<iNatural ){
+               rc = sqlite3BtreeTableMoveto(pC->uc.pCursor, request.iRowid, 0, &res);
+               if( rc==SQLITE_OK && res==0 ) rc = SQLITE_BUSY_SNAPSHOT;
+             }
+             if( rc ) goto abort_due_to_error;
+             if( request.iRowid!=iNatural ){
+               if( pSeq && pSeq->u.i<request.iRowid ) pSeq->u.i = request.iRowid;
+               pC->deferredMoveto = 0;
+               pC->cacheStatus = CACHE_STALE;
+               pC->seekResult = 0;
+               pOut->u.i = request.iRowid;
+               break;
+             }
+           }
+         }
+        ",
+    ),
 ];
 
 fn main() -> std::io::Result<()> {
@@ -154,6 +236,7 @@ fn main() -> std::io::Result<()> {
     cc::Build::new()
         .file(patched)
         .flags(OPTIONS.iter().map(|option| format!("-D{option}")))
+        .flags(cfg!(feature = "debug").then_some("-DSQLITE_DEBUG"))
         .warnings(false)
         .link_lib_modifier("+whole-archive")
         .compile("quorate_sqlite");

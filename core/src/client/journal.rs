@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::api::{ClientConfig, TicketId};
 use super::pending::ShardKey;
-use crate::sql::{Journal, JournalStep, Origin, TransactionId};
+use crate::sql::{Journal, JournalStep, Origin, TransactionId, TransactionMode};
 use crate::time::Time;
 
 /// What a client knows about an open transaction.
@@ -17,6 +17,7 @@ pub(super) struct Tracked {
     /// The transaction on the servers. After a replay it differs from the application's id.
     pub(super) current: TransactionId,
     pub(super) shard: ShardKey,
+    pub(super) mode: TransactionMode,
     pub(super) origin: Origin,
     /// The steps so far, or the reason why they were discarded.
     journal: Result<Journal, &'static str>,
@@ -70,7 +71,7 @@ impl Journals {
         (now, config): (Time, &ClientConfig),
         id: TransactionId,
         shard: ShardKey,
-        origin: Origin,
+        (mode, origin): (TransactionMode, Origin),
     ) {
         self.remove(id);
         if self.open.len() >= config.limits.journals_max
@@ -82,7 +83,7 @@ impl Journals {
         let journal = Ok(Journal::default());
         self.open.insert(
             id,
-            Tracked { current: id, shard, origin, journal, pending: None, last_used: now },
+            Tracked { current: id, shard, mode, origin, journal, pending: None, last_used: now },
         );
     }
 

@@ -173,7 +173,7 @@ impl Replays {
         response: Response,
     ) -> (Continuation, Release) {
         let PendingRequest { mut request, deadline, begun_in, .. } = done;
-        if let (&Reply::Began { transaction: id, at, .. }, Op::Begin(key, _)) =
+        if let (&Reply::Began { transaction: id, at, .. }, &mut Op::Begin(ref mut key, mode)) =
             (&response.reply, &mut request.op)
         {
             if now + request.timeout / 2 < deadline && self.is_replay_expected(now, config, id) {
@@ -188,13 +188,22 @@ impl Replays {
                     (now, config),
                     id,
                     request.shard_key(),
-                    Origin::Session(session),
+                    (mode, Origin::Session(session)),
                 );
             } else if let Some(digest) = Digest::of_response(&response) {
-                self.journals.open((now, config), id, request.shard_key(), Origin::Position(at));
+                self.journals.open(
+                    (now, config),
+                    id,
+                    request.shard_key(),
+                    (mode, Origin::Position(at)),
+                );
                 self.journals.append(
                     id,
-                    JournalStep { transaction: request.transaction, digest },
+                    JournalStep {
+                        transaction: request.transaction,
+                        digest,
+                        inputs: response.inputs.clone(),
+                    },
                     config,
                 );
             }
@@ -204,8 +213,8 @@ impl Replays {
 
     /// Whether the new transaction `begun` should give way to one that is about to be replayed.
     ///
-    /// The lost transaction held the write lock. If no other gets the lock first, the replay finds
-    /// the same content and generates the same rowids.
+    /// If no other transaction writes first, the replay finds the same content, and its rowids are
+    /// still free.
     fn is_replay_expected(&self, now: Time, config: &ClientConfig, begun: TransactionId) -> bool {
         self.journals.iter().any(|open| {
             let (Some(old), Some(new)) = (open.current.term(), begun.term()) else { return false };
@@ -237,7 +246,11 @@ impl Replays {
                 let digest = open.journal().ok().and_then(|_| Digest::of_response(response))?;
                 self.journals.append(
                     id,
-                    JournalStep { transaction: request.transaction, digest },
+                    JournalStep {
+                        transaction: request.transaction,
+                        digest,
+                        inputs: response.inputs.clone(),
+                    },
                     config,
                 );
             }
@@ -270,7 +283,8 @@ impl Replays {
             Ok(journal) => journal.clone(),
         };
         let (key, replaces) = (TransactionKey(rng.next_u64()), open.current);
-        let op = Op::Resume(Arc::new(Resume { key, replaces, origin: open.origin, journal }));
+        let (mode, origin) = (open.mode, open.origin);
+        let op = Op::Resume(Arc::new(Resume { key, replaces, mode, origin, journal }));
         let resume = Request::to(&open.shard, op, request.timeout);
         call.interrupted = Some((request, cause));
         // A snapshot is not on the server that gets the `Resume`.

@@ -73,6 +73,8 @@ pub struct Settings {
     pub read_quorum: QuorumRule,
     /// Whether a client sees its own writes on every server.
     pub read_your_writes: bool,
+    /// Whether `BEGIN` and `BEGIN IMMEDIATE` act as `BEGIN CONCURRENT`.
+    pub concurrent_transactions: bool,
     /// When a write is acknowledged.
     pub execution_mode: ExecutionMode,
     /// Whether a server automatically fetches a copy of each shard placed on it.
@@ -129,6 +131,7 @@ impl Default for Settings {
             write_quorum: QuorumRule::Majority,
             read_quorum: QuorumRule::Count(1),
             read_your_writes: true,
+            concurrent_transactions: false,
             execution_mode: ExecutionMode::Undefined,
             auto_deploy: true,
             roles: BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]),

@@ -224,7 +224,7 @@ impl Connection {
         if !request.statements().is_empty() {
             request.state = Some(self.state.clone());
         }
-        let Response { reply, state, shard } = transport.send(op, request).await;
+        let Response { reply, state, shard, .. } = transport.send(op, request).await;
         self.failed_with_changes = state.as_ref().is_some_and(|state| state.failed_with_changes);
         if let Some(change) = &state {
             self.state.apply(change);

@@ -315,7 +315,7 @@ fn or_fail_is_run_again_in_a_transaction_that_commits() {
     it.respond(with_state(error.clone(), change));
     it.respond(Reply::Began { transaction: ID, at: Position::ZERO, rows: Vec::new() });
     let ops =
-        [Op::Write, begin(1, TransactionMode::Immediate), Op::Step(ID, 0), Op::Commit(ID, 1, None)];
+        [Op::Write, begin(1, TransactionMode::Exclusive), Op::Step(ID, 0), Op::Commit(ID, 1, None)];
     it.respond(error.clone()).fails(INSERT, error, &ops);
     assert_eq!(it.script.sent[0].1, it.script.sent[2].1, "the first attempt leaves no state");
 }

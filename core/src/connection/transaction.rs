@@ -1,8 +1,7 @@
 //! Transactions on a connection.
 //!
-//! A transaction that may write is opened at the shard's owner and takes the write lock at `BEGIN`.
-//! If it is `DEFERRED`, the owner may demote it to a snapshot while it only reads. A `READONLY`
-//! transaction blocks nothing, because it reads from a snapshot from the start.
+//! A transaction that may write is opened at the shard's owner, which decides when it takes the write
+//! lock. A `READONLY` transaction blocks nothing, and reads from a snapshot of any copy.
 
 use std::mem;
 
@@ -152,6 +151,8 @@ impl Connection {
         let mode = match mode {
             BeginMode::Deferred => TransactionMode::Deferred,
             BeginMode::Immediate => TransactionMode::Immediate,
+            BeginMode::Exclusive => TransactionMode::Exclusive,
+            BeginMode::Concurrent => TransactionMode::Concurrent,
             BeginMode::ReadOnly => {
                 self.transaction = TransactionState::ReadOnly(None);
                 return Ok(());
@@ -247,7 +248,7 @@ impl Connection {
         transport: &mut impl Transport,
         request: Transaction,
     ) -> Result<Vec<Rows>, ConnectionError> {
-        self.begin(transport, BeginMode::Immediate).await?;
+        self.begin(transport, BeginMode::Exclusive).await?;
         let result = self.step(transport, request).await;
         let committed = if self.in_transaction() { self.commit(transport).await } else { Ok(()) };
         self.roll_back(transport).await;
@@ -295,6 +296,9 @@ impl Connection {
             Ok(_) => Ok(()),
             Err(RequestError::TransactionLost { reason }) => {
                 Err(ConnectionError::LostAtCommit(reason))
+            }
+            Err(RequestError::Sql(error)) if error.is_conflict() => {
+                Err(ConnectionError::LostAtCommit(Loss::Conflict(error)))
             }
             Err(RequestError::OutOfOrder | RequestError::AlreadyDone { .. }) => {
                 return Err(ConnectionError::Outdated);

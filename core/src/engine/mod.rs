@@ -16,18 +16,30 @@
 //!
 //! An *interactive* transaction spans several calls, so that later statements can depend on earlier
 //! results: [`Engine::begin`], any number of [`Engine::step`], and [`Engine::finish`], which ends
-//! in the same state as [`Engine::execute`].
+//! in the same state as [`Engine::execute`]. A transaction without the write lock runs in a
+//! *workspace* instead (see [`PrivateOptions`]), and the writer repeats its
+//! [journal](Transaction::after) later.
 
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod conformance;
+mod inputs;
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod memory;
+mod rowids;
+mod workspace;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
+use crate::ids::ClusterSecret;
+use crate::sql::{Inputs, Outcome, Position, RowidEpoch, SqlError, SqlErrorKind, Transaction};
+
+pub use inputs::InputSource;
+pub use rowids::{NewRowid, RowidMarks, RowidTaken};
+pub use workspace::{Fingerprint, PrivateOptions, PrivateResult, PrivateStep};
 
 /// The kinds of write that the shard's current leader may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -67,6 +79,10 @@ pub struct SqlLimits {
     pub spool_bytes: u64,
     /// Whether [`ExecuteResult::footprint`] is required. Measuring it takes time.
     pub measures_footprint: bool,
+    /// The epoch of the [`RowidMarks`] that generated rowids must respect.
+    pub rowid_epoch: RowidEpoch,
+    /// The key for the [`Inputs`] of steps.
+    pub secret: ClusterSecret,
 }
 
 impl SqlLimits {
@@ -101,6 +117,8 @@ impl Default for SqlLimits {
             effect_bytes: 3 * 1024 * 1024,
             spool_bytes: 0,
             measures_footprint: false,
+            rowid_epoch: RowidEpoch::default(),
+            secret: ClusterSecret::default(),
         }
     }
 }
@@ -171,6 +189,16 @@ pub struct StepResult {
     pub lost: bool,
     /// Whether the transaction has written, in this step or an earlier one.
     pub changed: bool,
+    /// The inputs that the step has used, if any.
+    pub inputs: Option<Arc<Inputs>>,
+}
+
+impl StepResult {
+    /// The result of a step whose `error` has rolled back the whole transaction.
+    #[must_use]
+    pub fn lost(error: SqlError) -> Self {
+        Self { outcome: Err(error).into(), lost: true, changed: false, inputs: None }
+    }
 }
 
 /// The effects of one committed entry.
@@ -274,7 +302,7 @@ pub enum Pace {
     Urgent,
 }
 
-/// Identifies a state of a copy that its readers keep. Unique within the shard and process.
+/// Identifies a snapshot or a workspace. Unique within the shard and process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SnapshotKey(pub u64);
 
@@ -292,7 +320,7 @@ pub trait Engine {
     /// Runs a batch of transactions in order, inside one engine transaction that stays open if
     /// anything was written. Each sees the changes of the earlier ones. A failed transaction is
     /// rolled back alone; if it takes the others with it (`ON CONFLICT ROLLBACK`), they are rerun
-    /// without it.
+    /// without it. A transaction with a [journal](Transaction::after) has no statements of its own.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.
@@ -309,7 +337,8 @@ pub trait Engine {
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault>;
 
     /// Runs statements in the interactive transaction, stopping at the first failure. Only the
-    /// failed statement is rolled back, unless [`StepResult::lost`] is set.
+    /// failed statement is rolled back, unless [`StepResult::lost`] is set. That is also the case
+    /// if the step's [journal](Transaction::after) does not repeat.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if no interactive transaction is open, or another [`Fault`] if the engine

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::types::{HashResult, Verdict, VerifyMark};
 use crate::configuration::QuorumRule;
 use crate::engine::{
-    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, SnapshotKey, SqlLimits,
-    StepResult, Trimmed, WriteRights,
+    ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, PrivateOptions, PrivateResult,
+    SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
 };
-use crate::ids::{Generation, NodeId};
+use crate::ids::{ClusterSecret, Generation, NodeId};
 use crate::raft::{Membership, Quorum};
-use crate::sql::{Op, Outcome, Position, RequestError, ShardId, Transaction};
+use crate::sql::{Op, Outcome, Position, RequestError, RowidEpoch, ShardId, Transaction};
 use crate::time::Time;
 
 /// Identifies a request on this node. Unique within one incarnation.
@@ -55,6 +55,10 @@ pub struct ShardPolicy {
     pub local_shard_count: usize,
     /// If set, DDL statements fail with this message.
     pub ddl_refusal: Option<String>,
+    /// Whether deferred and immediate transactions are concurrent.
+    pub concurrent_transactions: bool,
+    /// The cluster's secret.
+    pub secret: ClusterSecret,
 }
 
 impl ShardPolicy {
@@ -92,6 +96,14 @@ pub struct ShardRequest {
     pub transaction: Transaction,
     /// When the request times out.
     pub deadline: Time,
+}
+
+impl ShardRequest {
+    /// Whether this commits a concurrent transaction. Like an ordinary write, and unlike the commit
+    /// of a locked transaction, it can share a batch and can be run again after a rollback.
+    pub(super) fn is_concurrent_commit(&self) -> bool {
+        self.transaction.journal().is_some()
+    }
 }
 
 /// The content hash of one copy at a verification mark.
@@ -156,7 +168,9 @@ pub enum EngineCallKind {
     /// engine had to release that state it reads the current one, which the reported position
     /// reveals.
     QuerySnapshot(RequestId, SnapshotKey, Transaction),
-    /// Releases a snapshot. There is no answer.
+    /// Runs a step in the workspace with this key. See [`PrivateOptions`].
+    PrivateStep(RequestId, SnapshotKey, Transaction, Box<PrivateOptions>),
+    /// Releases a snapshot or a workspace. There is no answer.
     CloseSnapshot(SnapshotKey),
     /// Checks the copy and hashes its content, as it is when this call is reached. Later calls run
     /// meanwhile and do not affect the result. A failed check is [`Fault::Corrupt`].
@@ -180,7 +194,13 @@ impl EngineCallKind {
     /// Whether the call goes to the copy's readers rather than to its writer.
     #[must_use]
     pub fn is_for_readers(&self) -> bool {
-        matches!(self, Self::Query(..) | Self::QuerySnapshot(..) | Self::CloseSnapshot(_))
+        matches!(
+            self,
+            Self::Query(..)
+                | Self::QuerySnapshot(..)
+                | Self::PrivateStep(..)
+                | Self::CloseSnapshot(_)
+        )
     }
 }
 
@@ -210,6 +230,8 @@ pub enum EngineResponse {
     Trimmed(Trimmed),
     /// To [`EngineCallKind::Query`].
     Queried(RequestId, Result<(Position, Outcome), Fault>),
+    /// To [`EngineCallKind::PrivateStep`], with the position of the workspace's snapshot.
+    PrivateStepped(RequestId, Result<(Position, PrivateResult), Fault>),
     /// To [`EngineCallKind::Hash`]. May arrive out of order.
     Hashed(VerifyMark, Result<ContentHash, Fault>),
     /// To [`Supervision::Probe`]: the calls that have done work since the last probe. A call that
@@ -285,19 +307,26 @@ pub struct ShardLimits {
     pub queued_steps_max: usize,
     /// How many ended transactions are remembered, with their outcome.
     pub ended_transactions_max: usize,
-    /// Maximum number of demoted transactions. Each may hold one of the copy's snapshots.
-    pub demoted_max: usize,
-    /// Approximate size limit of a deferred transaction's journal, and of each result in it, in bytes.
-    pub read_set_bytes_max: usize,
+    /// Maximum number of open transactions, apart from one that takes the lock when it begins.
+    pub transactions_max: usize,
+    /// Maximum number of workspaces that are kept between steps.
+    pub workspaces_max: usize,
+    /// Maximum bytes of effects in a workspace. A larger transaction takes the lock.
+    pub workspace_bytes_max: usize,
+    /// Approximate size limit of the journal of a transaction without the lock, in bytes.
+    pub journal_bytes_max: usize,
+    /// The same for all of a shard's journals together.
+    pub all_journals_bytes_max: usize,
+    /// How many recently changed rows are remembered, so that a stale result is noticed at once.
+    pub claims_remembered_max: usize,
+    /// How many statements have a profile; at least 1.
+    pub profiles_max: usize,
     /// How long the statements of one request may run.
     pub statement_timeout: Duration,
     /// How long an interactive transaction or a read snapshot may stay open.
     pub interactive_timeout: Duration,
     /// How long an interactive transaction may be idle while it blocks other writes.
     pub interactive_idle_timeout: Duration,
-    /// The longest that a deferred transaction that has not written may be idle and block other
-    /// writes before it is demoted to a snapshot.
-    pub demotion_delay: Duration,
     /// How long an interactive transaction or a read snapshot may be idle in any case.
     pub abandoned_timeout: Duration,
     /// Initial backoff before a failed copy is reopened. Doubles up to 64 times this value.
@@ -321,6 +350,34 @@ pub struct ShardLimits {
     pub comparisons_max: usize,
     /// Maximum number of hash calls in flight. Prevents them from piling up behind a stalled engine.
     pub hash_calls_max: usize,
+}
+
+impl ShardLimits {
+    /// How long a transaction that may only read waits for others, or keeps them waiting.
+    #[must_use]
+    pub fn reader_patience(&self) -> Duration {
+        self.interactive_idle_timeout / 10
+    }
+
+    /// The same for a transaction that has not written yet, but is expected to.
+    #[must_use]
+    pub fn writer_patience(&self) -> Duration {
+        self.reader_patience() * 4
+    }
+
+    /// The rights and limits of a transaction that runs on its own.
+    pub(super) fn sql_limits(&self, policy: &ShardPolicy, rowid_epoch: RowidEpoch) -> SqlLimits {
+        let (cap, entry_bytes) = (self.transaction_bytes_max, self.entry_bytes_max);
+        SqlLimits {
+            rights: policy.rights(),
+            time_ms: u64::try_from(self.statement_timeout.as_millis()).unwrap_or(u64::MAX),
+            effect_bytes: usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes)),
+            spool_bytes: cap,
+            rowid_epoch,
+            secret: policy.secret,
+            ..SqlLimits::default()
+        }
+    }
 }
 
 impl Default for ShardLimits {
@@ -354,12 +411,16 @@ impl Default for ShardLimits {
             entry_response_bytes_max: 512 * 1024,
             queued_steps_max: 16,
             ended_transactions_max: 64,
-            demoted_max: 64,
-            read_set_bytes_max: 256 * 1024,
+            transactions_max: 4096,
+            workspaces_max: 128,
+            workspace_bytes_max: 512 * 1024,
+            journal_bytes_max: 512 * 1024,
+            all_journals_bytes_max: 64 * 1024 * 1024,
+            claims_remembered_max: 4096,
+            profiles_max: 4096,
             statement_timeout: Duration::from_secs(3600),
             interactive_timeout: Duration::from_secs(3600),
             interactive_idle_timeout: Duration::from_secs(5),
-            demotion_delay: Duration::from_secs(2),
             abandoned_timeout: Duration::from_secs(300),
             reopen_backoff: Duration::from_millis(50),
             grace_period: Duration::from_millis(500),

@@ -94,6 +94,7 @@ pub use log_decoder::{DecodedEntry, LogAction, LogDecoder, UndecodableEntry};
 pub use progress::PROGRESS_GRACE;
 pub use read_permit::ReadPermit;
 pub use session::{CachedResponse, Session};
+pub use transactions::TransactionCounters;
 pub(crate) use transactions::too_many_snapshots;
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
@@ -111,12 +112,11 @@ macro_rules! transaction_context {
             now: $shard.env.now,
             raft: &$shard.raft,
             limits: &$shard.env.limits,
-            position: $shard.copy.position(),
-            rights: $shard.env.policy.rights(),
-            is_copy_open: $shard.copy.is_open(),
+            policy: &$shard.env.policy,
+            copy: &$shard.copy,
             is_sealed: $shard.env.sealed,
             can_call_engine: $shard.copy.accepts_call(&$shard.env),
-            queue: $shard.writer.queue(),
+            queued: $shard.writer.queued(),
             has_other_waiters: $shard.handover.is_transfer_pending()
                 || $shard.writer.is_restore_waiting(),
         }
@@ -393,6 +393,18 @@ impl Shard {
         self.transactions.snapshot_count()
     }
 
+    /// What the copy's transactions have done since this node started.
+    #[must_use]
+    pub fn transaction_counters(&self) -> TransactionCounters {
+        self.transactions.counters()
+    }
+
+    /// The interactive transaction that holds the write lock.
+    #[must_use]
+    pub fn lock_holder(&self) -> Option<TransactionId> {
+        self.transactions.lock_holder()
+    }
+
     /// Whether the transaction's term has ended, in which case no node can still commit it.
     #[must_use]
     pub fn is_term_over(&self, id: TransactionId) -> bool {
@@ -535,6 +547,13 @@ impl Shard {
             EngineResponse::Queried(id, result) => {
                 let in_transaction = self.transactions.awaits_query(id);
                 self.with_reads(|reads, _| reads.on_queried(id, in_transaction, result));
+            }
+            EngineResponse::PrivateStepped(id, Err(fault)) => {
+                self.with_reads(|reads, _| reads.on_queried(id, true, Err(fault)));
+            }
+            EngineResponse::PrivateStepped(id, Ok(result)) => {
+                self.reads.finish_query(id);
+                self.with_transactions(|table, cx| table.on_private_step(cx, id, result));
             }
             EngineResponse::Hashed(mark, result) => self.copy.on_hashed(epoch, mark, result),
             _ if !is_current => {}
@@ -1093,6 +1112,9 @@ impl Shard {
         self.with_writer(Writer::propose_requested_restore);
         self.drive_transactions();
         self.start_writes();
+        if self.transactions.has_work() {
+            self.drive_transactions();
+        }
         self.with_reads(Reads::serve_reads);
         self.expire_requests();
         self.transfer_ownership_if_needed();
@@ -1157,6 +1179,8 @@ impl Shard {
     }
 
     fn on_restore_entry(&mut self, at: Position, stage: StageId) {
+        let loss = Loss::aborted("its database was restored");
+        self.with_transactions(|table, cx| table.abort_all(cx, &loss));
         self.rollback_open();
         self.copy.on_restore_entry(at, stage);
     }
@@ -1188,6 +1212,9 @@ impl Shard {
 
     /// Gives the write lock to the batch or the transaction at the head of the queue.
     fn start_writes(&mut self) {
+        if self.writer.lock(&self.transactions) == WriteLock::Free {
+            self.transactions.release_rowids();
+        }
         let Some(time) = self.with_writer(Writer::start_batch) else { return };
         while let Some(shard) = self.env.policy.shard
             && let Some(request) = self.with_writer(|writer, cx| writer.next_lock_request(cx, time))
@@ -1224,6 +1251,7 @@ impl Shard {
             WriteLock::Free | WriteLock::Batch => {
                 self.writer.is_space_unsettled(&self.raft, &self.env)
                     || self.writer.blocks_transfer()
+                    || self.transactions.has_active(transaction_context!(self))
             }
         };
         self.handover.transfer(&mut self.raft, &self.env, successor, is_busy);
@@ -1357,6 +1385,9 @@ impl Shard {
         let result = call(writer, &mut WriterContext { raft, env, copy, transactions, handover });
         while let Some(action) = self.writer.next_action() {
             match action {
+                WriterAction::Fail(id, error) if self.transactions.awaits_writer(id) => {
+                    self.with_transactions(|table, cx| table.on_refused(cx, id, error));
+                }
                 WriterAction::Fail(id, error) => self.fail(id, error),
                 WriterAction::Acknowledge(batch) => self.acknowledge(batch),
                 WriterAction::Confirm(batch) => self.reads.confirm_leadership_for(batch),
@@ -1421,10 +1452,12 @@ impl Shard {
                 Action::Enqueue(request) => {
                     self.with_writer(|writer, cx| writer.enqueue_write(cx, request))
                 }
+                Action::Dequeue(id) => self.writer.dequeue(id),
                 Action::Requeue(request) => {
                     self.with_writer(|writer, cx| writer.retry_first(cx, request))
                 }
                 Action::Query(read) => self.with_reads(|reads, cx| reads.queue_read(cx, read)),
+                Action::PrivateStep(index, read) => self.reads.wait_for(index, read),
                 Action::CloseSnapshot(key) => self.copy.call(EngineCallKind::CloseSnapshot(key)),
             }
         }

@@ -9,7 +9,7 @@ use super::environment::{Environment, committed_term, not_owner};
 use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::read_permit::ReadPermit;
 use crate::engine::Fault as EngineFault;
-use crate::engine::SnapshotKey;
+use crate::engine::{PrivateOptions, SnapshotKey};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
@@ -30,18 +30,20 @@ pub(super) struct Read {
 }
 
 /// How a [`Read`] uses a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Debug)]
 pub(super) enum SnapshotAccess {
     /// Keep the state that the read sees, under this unused key.
     Open(SnapshotKey),
     /// Read from an open snapshot. The read's consistency is ignored.
     Existing(SnapshotKey),
+    /// Run a step in a workspace. See [`Reads::wait_for`].
+    Workspace(SnapshotKey, Box<PrivateOptions>),
 }
 
 impl SnapshotAccess {
-    pub(super) fn key(self) -> SnapshotKey {
-        let (Self::Open(key) | Self::Existing(key)) = self;
-        key
+    pub(super) fn key(&self) -> SnapshotKey {
+        let (Self::Open(key) | Self::Existing(key) | Self::Workspace(key, _)) = self;
+        *key
     }
 }
 
@@ -262,7 +264,8 @@ impl Reads {
         self.running.front().is_some_and(|(first, _)| *first == id)
     }
 
-    fn wait_for(&mut self, index: Index, read: Read) {
+    /// Runs a read as soon as the copy has applied `index`, whatever its consistency.
+    pub(super) fn wait_for(&mut self, index: Index, read: Read) {
         self.waiting.insert((index, read.id), read);
     }
 
@@ -341,13 +344,16 @@ impl Reads {
         if let Some(error) = cx.copy.dispute_error() {
             return self.fail_read(id, error);
         }
+        let at_least = match snapshot {
+            Some(SnapshotAccess::Existing(_) | SnapshotAccess::Workspace(..)) => Index::ZERO,
+            Some(SnapshotAccess::Open(_)) | None => cx.copy.position().index,
+        };
         let call = match snapshot {
             None => EngineCallKind::Query(id, transaction),
+            Some(SnapshotAccess::Workspace(key, options)) => {
+                EngineCallKind::PrivateStep(id, key, transaction, options)
+            }
             Some(access) => EngineCallKind::QuerySnapshot(id, access.key(), transaction),
-        };
-        let at_least = match snapshot {
-            Some(SnapshotAccess::Existing(_)) => Index::ZERO,
-            Some(SnapshotAccess::Open(_)) | None => cx.copy.position().index,
         };
         self.running.push_back((id, at_least));
         self.actions.push_back(ReadAction::Call(call));
@@ -362,6 +368,12 @@ impl Reads {
         self.fail_read(read.id, RequestError::TokenOfAnotherHistory { at });
     }
 
+    /// Records that the engine has answered a query. Returns the index that it had to see.
+    pub(super) fn finish_query(&mut self, id: RequestId) -> Option<Index> {
+        let slot = self.running.iter().position(|(running, _)| *running == id)?;
+        self.running.remove(slot).map(|(_, index)| index)
+    }
+
     /// Handles the result of a query. `in_transaction` says whether it ran for a transaction.
     pub(super) fn on_queried(
         &mut self,
@@ -369,8 +381,7 @@ impl Reads {
         in_transaction: bool,
         result: Result<(Position, Outcome), EngineFault>,
     ) {
-        let slot = self.running.iter().position(|(running, _)| *running == id);
-        let Some((_, index)) = slot.and_then(|at| self.running.remove(at)) else { return };
+        let Some(index) = self.finish_query(id) else { return };
         let end = result.as_ref().map_or(QueryEnd::Failed, |(at, _)| QueryEnd::At(*at));
         let error = match result {
             // The copy was replaced before the query ran, and the new one has not caught up yet.

@@ -42,6 +42,10 @@ pub enum BeginMode {
     Deferred,
     /// The transaction will write.
     Immediate,
+    /// The transaction takes the write lock, whatever the database's settings.
+    Exclusive,
+    /// The transaction runs without the write lock, and may conflict.
+    Concurrent,
     /// The transaction only reads.
     ReadOnly,
 }
@@ -167,8 +171,8 @@ fn begin(words: &[Token<'_>]) -> Option<BeginMode> {
     const MODES: [(&str, BeginMode); 5] = [
         ("deferred", BeginMode::Deferred),
         ("immediate", BeginMode::Immediate),
-        ("exclusive", BeginMode::Immediate),
-        ("concurrent", BeginMode::Immediate),
+        ("exclusive", BeginMode::Exclusive),
+        ("concurrent", BeginMode::Concurrent),
         ("readonly", BeginMode::ReadOnly),
     ];
     let mode = |word: &Token<'_>| MODES.iter().find(|(name, _)| word.is(name)).map(|found| found.1);
@@ -228,7 +232,8 @@ mod tests {
             ("BEGIN", Begin(BeginMode::Deferred)),
             (" begin -- now\n deferred transaction;", Begin(BeginMode::Deferred)),
             ("BEGIN IMMEDIATE", Begin(BeginMode::Immediate)),
-            ("BEGIN EXCLUSIVE TRANSACTION", Begin(BeginMode::Immediate)),
+            ("BEGIN EXCLUSIVE TRANSACTION", Begin(BeginMode::Exclusive)),
+            ("begin concurrent", Begin(BeginMode::Concurrent)),
             ("BEGIN TRANSACTION READONLY", Begin(BeginMode::ReadOnly)),
             ("BEGIN READONLY", Begin(BeginMode::ReadOnly)),
             ("BEGIN SOMETHING", Other),

@@ -49,6 +49,38 @@ pub struct SqlError {
 impl SqlError {
     /// SQLite's result code for a full disk.
     pub const SQLITE_FULL: i32 = 13;
+    /// SQLite's result code for a transaction whose snapshot is out of date.
+    pub const SQLITE_BUSY_SNAPSHOT: i32 = 517;
+
+    /// The error for a transaction whose step with the index `step` would now have another result.
+    /// `what` names the statement.
+    pub(crate) fn conflict(step: usize, what: &str) -> Self {
+        let message =
+            format!("database is locked: another transaction has changed the result of {what}");
+        let (kind, code) = (SqlErrorKind::Engine, Self::SQLITE_BUSY_SNAPSHOT);
+        Self { kind, code, message, statement: step }
+    }
+
+    /// The conflict of a transaction that has read too much to be checked.
+    pub(crate) fn unrecorded_conflict() -> Self {
+        let message = "database is locked: the data has changed, and this transaction has run too \
+            many queries to check whether they are affected";
+        Self { message: message.to_owned(), ..Self::conflict(0, "") }
+    }
+
+    /// Whether another transaction has changed what this one has seen. It may succeed if it is run
+    /// again from its beginning.
+    #[must_use]
+    pub fn is_conflict(&self) -> bool {
+        self.code == Self::SQLITE_BUSY_SNAPSHOT
+    }
+
+    /// Whether the error comes from a limit or from the engine, and not from the statement or data.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        use SqlErrorKind::{Engine, Memory, Timeout, TooLarge};
+        matches!(self.kind, Timeout | TooLarge | Memory | Engine) && !self.is_conflict()
+    }
 
     /// The error for a transaction that a disk has no room for.
     #[must_use]
@@ -72,6 +104,9 @@ pub enum Loss {
     /// The error of a statement rolled it back, as `ON CONFLICT ROLLBACK` does.
     #[error("SQLite rolled it back with error {}: {}", .0.code, .0)]
     Statement(SqlError),
+    /// It has a [conflict](SqlError::is_conflict) with another transaction.
+    #[error(transparent)]
+    Conflict(SqlError),
     /// It was ended for this reason, which is meant for people.
     #[error("{0}")]
     Aborted(String),
@@ -279,6 +314,17 @@ impl RequestError {
             | Self::SessionExpired
             | Self::Superseded => Applied::Unknown,
             _ => Applied::No,
+        }
+    }
+
+    /// The [conflict](SqlError::is_conflict) that the error reports, if any.
+    #[must_use]
+    pub fn conflict(&self) -> Option<&SqlError> {
+        match self {
+            Self::Sql(error) | Self::TransactionLost { reason: Loss::Conflict(error) } => {
+                Some(error).filter(|error| error.is_conflict())
+            }
+            _ => None,
         }
     }
 

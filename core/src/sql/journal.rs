@@ -1,14 +1,22 @@
 //! The record of a transaction's steps, with which it can be run again elsewhere or later.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::error::{RequestError, SqlError};
+use super::inputs::Inputs;
 use super::response::{Outcome, Reply, Response};
 use super::state::StateChange;
 use super::value::{Rows, Transaction};
+use crate::ids::ClusterSecret;
+
+/// An error quotes at most this many bytes of a statement.
+const QUOTED_BYTES_MAX: usize = 200;
 
 /// A BLAKE3 hash of everything that a client learns from a step: columns, rows, counts, errors and
-/// connection state.
+/// connection state. The exception is `total_changes()`, which includes the housekeeping of full-text
+/// indexes and so depends on what other transactions have written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Digest([u8; 32]);
 
@@ -41,6 +49,7 @@ impl Digest {
             });
             comparable.collect::<Vec<_>>()
         });
+        let state = state.map(|state| StateChange { total_changes: 0, ..state.clone() });
         let bytes = postcard::to_allocvec(&(results, state));
         let bytes = bytes.unwrap_or_else(|error| unreachable!("results always encode: {error}"));
         Self(blake3::hash(&bytes).into())
@@ -54,13 +63,20 @@ pub struct JournalStep {
     pub transaction: Transaction,
     /// The digest of its result.
     pub digest: Digest,
+    /// The inputs that it has used, if any.
+    pub inputs: Option<Arc<Inputs>>,
 }
 
 impl JournalStep {
     /// Approximate memory size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        size_of::<Self>() + self.transaction.bytes()
+        Self::bytes_of(&self.transaction) + self.inputs.as_ref().map_or(0, |inputs| inputs.bytes())
+    }
+
+    /// The size of a step without inputs.
+    pub(crate) fn bytes_of(transaction: &Transaction) -> usize {
+        size_of::<Self>() + transaction.bytes()
     }
 }
 
@@ -83,6 +99,41 @@ impl Journal {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Whether the inputs of all steps were drawn by an engine of the cluster with this secret.
+    pub(crate) fn is_signed(&self, secret: ClusterSecret) -> bool {
+        self.steps.iter().all(|step| {
+            step.inputs.as_ref().is_none_or(|inputs| inputs.is_signed(secret, &step.transaction))
+        })
+    }
+
+    /// Checks the outcome of repeating the step with this index.
+    ///
+    /// # Errors
+    /// A [conflict](SqlError::is_conflict) that has `index` as its statement, or the
+    /// [transient](SqlError::is_transient) error of the repetition.
+    pub fn check(&self, index: usize, outcome: &Outcome) -> Result<(), SqlError> {
+        match outcome.error() {
+            _ if Digest::of_outcome(outcome) == self.steps[index].digest => Ok(()),
+            Some(error) if error.is_transient() => Err(SqlError { statement: 0, ..error.clone() }),
+            _ => Err(self.conflict(index, &self.steps[index].transaction)),
+        }
+    }
+
+    /// The conflict of `step`, which has this index or would get it.
+    #[must_use]
+    pub fn conflict(&self, index: usize, step: &Transaction) -> SqlError {
+        let count = |step: &Transaction| step.statements().iter().filter(|it| !it.describe).count();
+        let number = 1 + self.steps[..index].iter().map(|it| count(&it.transaction)).sum::<usize>();
+        let sql = step.statements().first().map_or("", |statement| statement.sql.trim());
+        let quoted = &sql[..sql.floor_char_boundary(QUOTED_BYTES_MAX)];
+        let more = if quoted.len() < sql.len() { "…" } else { "" };
+        let what = match count(step) {
+            ..=1 => format!("statement {number} ({quoted}{more})"),
+            count => format!("statements {number} ({quoted}{more}) to {}", number + count - 1),
+        };
+        SqlError::conflict(index, &what)
     }
 
     /// Appends a step and returns true, unless the journal would then exceed `bytes_max`.

@@ -6,6 +6,7 @@
 mod classify;
 mod error;
 mod ids;
+mod inputs;
 mod journal;
 pub mod lexer;
 mod request;
@@ -20,6 +21,8 @@ pub use ids::{
     ConsistencyToken, Home, IdempotencyKey, Position, SessionId, ShardId, TransactionId,
     TransactionKey,
 };
+pub(crate) use inputs::random_stream;
+pub use inputs::{Inputs, RowidEpoch};
 pub use journal::{Digest, Journal, JournalStep};
 pub use request::{Consistency, Op, Origin, Request, Resume, StepCount, TransactionMode};
 pub use response::{Outcome, Reply, Response};

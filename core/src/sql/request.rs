@@ -75,9 +75,15 @@ pub enum Op {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TransactionMode {
     /// Holds the write lock until it ends.
+    Exclusive,
+    /// Like [`Self::Exclusive`], or [`Self::Concurrent`] if the database is configured so.
     Immediate,
-    /// Takes the write lock, but gives it up to waiting writers while it only reads.
+    /// Reads from a snapshot at the owner, and takes the write lock when it writes. Like
+    /// [`Self::Concurrent`] if the database is configured so.
     Deferred,
+    /// Reads and writes without the lock. It commits only if its statements then give the same
+    /// results again.
+    Concurrent,
     /// Reads from a snapshot of any copy with this consistency, and blocks nothing. It begins only
     /// if its first statements succeed.
     ReadOnly(Consistency),
@@ -91,6 +97,8 @@ pub struct Resume {
     pub key: TransactionKey,
     /// The lost transaction. It is rolled back if it is still open.
     pub replaces: TransactionId,
+    /// The mode in which that began.
+    pub mode: TransactionMode,
     /// Proves that the shard's content has not been replaced since.
     pub origin: Origin,
     /// The steps so far.

@@ -1,9 +1,12 @@
 //! Responses.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::error::{RequestError, SqlError};
 use super::ids::{Position, SessionId, ShardId, TransactionId};
+use super::inputs::Inputs;
 use super::state::StateChange;
 use super::value::Rows;
 
@@ -32,7 +35,7 @@ impl Outcome {
     /// The response that reports this outcome. `success` builds its reply from the rows.
     pub fn respond(self, success: impl FnOnce(Vec<Rows>) -> Reply) -> Response {
         let reply = self.result.map_or_else(|error| Reply::Failed(error.into()), success);
-        Response { reply, state: self.state, shard: None }
+        Response { reply, state: self.state, shard: None, inputs: None }
     }
 }
 
@@ -46,11 +49,13 @@ pub struct Response {
     /// The shard that the request was for, as the node that received it has resolved it. `None` if
     /// the request was rejected before that, or the node now belongs to another cluster.
     pub shard: Option<ShardId>,
+    /// The inputs of a step at the owner, for its [`JournalStep`](super::JournalStep).
+    pub inputs: Option<Arc<Inputs>>,
 }
 
 impl From<Reply> for Response {
     fn from(reply: Reply) -> Self {
-        Self { reply, state: None, shard: None }
+        Self { reply, state: None, shard: None, inputs: None }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::classify::StatementKind;
+use super::journal::Journal;
 use super::spool::SpooledRows;
 use super::state::ConnectionState;
 
@@ -95,13 +96,42 @@ pub struct Transaction {
     /// The most bytes of rows that the response may contain; the engine's own limit applies too.
     /// Further rows are [spooled](crate::spool). With `None` they are an error.
     pub inline_bytes: Option<u32>,
+    /// Only the owner sets this, so it is never sent.
+    #[serde(skip)]
+    journal: Option<Arc<Journal>>,
 }
 
 impl Transaction {
     /// A transaction that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
-        Self { statements: Arc::new(statements), state: None, inline_bytes: None }
+        Self { statements: Arc::new(statements), state: None, inline_bytes: None, journal: None }
+    }
+
+    /// These statements as the continuation of `journal`. The engine first repeats its steps with
+    /// their inputs, and fails with a [conflict](super::SqlError::is_conflict) if a result differs.
+    #[must_use]
+    pub fn after(self, journal: Arc<Journal>) -> Self {
+        Self { journal: Some(journal), ..self }
+    }
+
+    /// The journal that was given to [`Self::after`].
+    #[must_use]
+    pub fn journal(&self) -> Option<&Journal> {
+        self.journal.as_deref()
+    }
+
+    /// Whether a statement writes, judging by its keywords.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        self.statements.iter().any(|statement| statement.kind().writes())
+    }
+
+    /// Whether the statements leave nothing behind in their transaction, judging by their keywords.
+    #[must_use]
+    pub fn is_query(&self) -> bool {
+        let mut kinds = self.statements.iter().map(Statement::kind);
+        kinds.all(|kind| !kind.writes() && !kind.is_stateful())
     }
 
     /// The statements, in execution order.

@@ -32,8 +32,10 @@
 //! ```
 //!
 //! An interactive transaction lets a statement depend on earlier results. It runs on the shard's
-//! owner and blocks other writes, so the owner aborts it if it is idle while another write waits
-//! (by default for 5 seconds).
+//! owner. By default it holds the write lock, so the owner aborts it if it is idle for 5 seconds
+//! while another write waits. One from [`Client::begin_concurrent`] runs without the lock, and must
+//! be run again after a [conflict](Error::is_conflict). In a database with `concurrentTransactions`,
+//! so must one from [`Client::begin`].
 //!
 //! ```no_run
 //! # use quorate_io::client::{Client, Error};
@@ -131,7 +133,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::client::{Client as Machine, ClientConfig};
-use quorate_core::sql::{Consistency, Request, Rows as RawRows};
+use quorate_core::sql::{Consistency, Request, Rows as RawRows, TransactionMode};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -339,6 +341,19 @@ pub enum Error {
     /// One row was expected, but the query returned this many.
     #[error("expected one row, but the query returned {0}")]
     NotOneRow(usize),
+}
+
+impl Error {
+    /// Whether a concurrent transaction was rolled back because another has changed what it had seen.
+    /// Running it again from its beginning may succeed.
+    #[must_use]
+    pub fn is_conflict(&self) -> bool {
+        match self {
+            Self::Sql(error) => error.is_conflict(),
+            Self::Shard(error) => error.conflict().is_some(),
+            _ => false,
+        }
+    }
 }
 
 impl From<RequestError> for Error {
@@ -601,13 +616,31 @@ impl Client {
         Batch { client: self.clone(), statements: Vec::new() }
     }
 
-    /// Begins an interactive transaction on the shard's owner, after earlier transactions and
-    /// writes have finished. See the [module documentation](self) for its time limits.
+    /// Begins an interactive transaction on the shard's owner, like `BEGIN IMMEDIATE`: after earlier
+    /// transactions and writes have finished, unless the database has concurrent transactions turned
+    /// on. See the [module documentation](self) for its time limits.
     ///
     /// # Errors
     /// See [`enum@Error`]. No transaction was started.
     pub async fn begin(&self) -> Result<Transaction, Error> {
-        Transaction::begin(self.clone()).await
+        Transaction::begin(self.clone(), TransactionMode::Immediate).await
+    }
+
+    /// Like [`Client::begin`], for a transaction that runs without the write lock. Any of its calls
+    /// may fail with a [conflict](Error::is_conflict).
+    ///
+    /// # Errors
+    /// As [`Client::begin`].
+    pub async fn begin_concurrent(&self) -> Result<Transaction, Error> {
+        Transaction::begin(self.clone(), TransactionMode::Concurrent).await
+    }
+
+    /// Like [`Client::begin`], for a transaction that holds the write lock in any database.
+    ///
+    /// # Errors
+    /// As [`Client::begin`].
+    pub async fn begin_exclusive(&self) -> Result<Transaction, Error> {
+        Transaction::begin(self.clone(), TransactionMode::Exclusive).await
     }
 
     /// Returns the current view of the cluster: layout, incomplete copies, current server and

@@ -46,11 +46,10 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    pub(super) async fn begin(client: Client) -> Result<Self, Error> {
+    pub(super) async fn begin(client: Client, mode: TransactionMode) -> Result<Self, Error> {
         let key = transaction_key();
         let mut rollback = Cleanup(client.clone(), Some(Op::Abandon(key)));
-        let reply =
-            client.send_spooling(Vec::new(), Op::Begin(key, TransactionMode::Immediate)).await;
+        let reply = client.send_spooling(Vec::new(), Op::Begin(key, mode)).await;
         let Reply::Began { transaction: id, .. } = reply else {
             rollback.1 = None;
             return Err(reply.into_rows().err().unwrap_or(RequestError::OutcomeUnknown).into());

@@ -22,10 +22,11 @@ use super::direct_reads::Backoff;
 use super::file_budget::{ENGINE_FILES, FileBudget, FileUser};
 use super::pool::{Job, WorkerPool};
 use super::readers::{Query, QueueNeeds, Readers};
+use super::workspaces::Connection;
 use super::writer::Writer;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
-use crate::sqlite::SqliteReader;
+use crate::sqlite::{SharedMarks, SqliteReader};
 use crate::{lock, open_files};
 
 /// A copy that is idle for this long is closed.
@@ -81,6 +82,7 @@ pub(super) struct CopyEngine {
     worker: Arc<Mutex<Option<Worker>>>,
     readers: Readers,
     direct_reads: Backoff,
+    brief_steps: Backoff,
     last_used: Mutex<Instant>,
     has_pending_vacuum: AtomicBool,
     /// Whether the last [`WriterJob::Suspend`] has closed all files.
@@ -123,8 +125,58 @@ pub(super) enum Dispatch {
     Queued,
     /// The caller must submit this job to [`Engines::pool`].
     Job(Job),
+    /// The caller must run or defer this call, after it has released the node's lock.
+    Brief(BriefCall),
     /// The call was answered immediately.
     Response(TaggedResponse),
+}
+
+/// A call to a workspace. Most take less time than handing them to another thread would.
+pub(super) struct BriefCall(Arc<CopyEngine>, BriefWork);
+
+enum BriefWork {
+    Step(Query),
+    Close(Connection),
+}
+
+impl BriefCall {
+    /// Runs the call on this thread if that takes little time, and otherwise on the pool.
+    pub(super) fn run(self) {
+        let Self(engine, work) = self;
+        match work {
+            BriefWork::Step(query) => match engine.step_briefly(&query) {
+                Some(response) => {
+                    let epoch = query.epoch;
+                    // The core can then extend the journal without copying it.
+                    drop(query);
+                    (engine.shared.respond)((engine.log, epoch, response));
+                }
+                None => return Self(engine, BriefWork::Step(query)).defer(),
+            },
+            BriefWork::Close(connection) => {
+                if let Some(connection) = engine.readers.recycle(connection, true) {
+                    // The engine is kept too, so that `EngineClosed` waits for this connection.
+                    let held = (connection, Arc::clone(&engine));
+                    engine.shared.pool.submit(Box::new(move || drop(held)));
+                }
+            }
+        }
+        engine.release();
+    }
+
+    /// Runs the call on the pool.
+    pub(super) fn defer(self) {
+        let Self(engine, work) = self;
+        let job = match work {
+            BriefWork::Step(query) => engine.serve_queries(engine.readers.enqueue(query)),
+            BriefWork::Close(connection) => {
+                let engine = Arc::clone(&engine);
+                Some(Box::new(move || drop(engine.readers.recycle(connection, false))) as Job)
+            }
+        };
+        job.into_iter().for_each(|job| engine.shared.pool.submit(job));
+        engine.release();
+    }
 }
 
 impl From<Option<Job>> for Dispatch {
@@ -177,17 +229,24 @@ impl Engines {
             *lock(&engine.last_used) = queued_at;
         }
         let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
-        let query = |id, transaction, snapshot| {
+        let query = |id, transaction, (snapshot, private)| {
             let path = Arc::clone(&copy.path);
-            let query = Query { epoch, path, id, transaction, time_ms, snapshot, queued_at };
-            engine.serve_queries(engine.readers.enqueue(query))
+            Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at }
         };
+        let enqueue = |query| engine.serve_queries(engine.readers.enqueue(query));
+        let brief = |work| Dispatch::Brief(BriefCall(Arc::clone(engine), work));
         let job = match kind {
-            EngineCallKind::Query(id, transaction) => query(id, transaction, None),
+            EngineCallKind::Query(id, transaction) => enqueue(query(id, transaction, (None, None))),
             EngineCallKind::QuerySnapshot(id, snapshot, transaction) => {
-                query(id, transaction, Some(engine.readers.snapshot(snapshot)))
+                enqueue(query(id, transaction, (Some(engine.readers.snapshot(snapshot)), None)))
+            }
+            EngineCallKind::PrivateStep(id, key, step, options) => {
+                return brief(BriefWork::Step(query(id, step, (None, Some((key, options))))));
             }
             EngineCallKind::CloseSnapshot(snapshot) => {
+                if let Some(connection) = engine.readers.remove_workspace(snapshot) {
+                    return brief(BriefWork::Close(connection));
+                }
                 // The engine is kept too, so that `EngineClosed` waits for this connection.
                 let held = (engine.readers.remove_snapshot(snapshot), Arc::clone(engine));
                 Some(Box::new(move || drop(held)) as Job)
@@ -286,11 +345,12 @@ impl Drop for Engines {
 impl CopyEntry {
     fn new(log: LogId, shared: &Arc<Shared>, files: &CopyFiles, spooler: &Spooler) -> Self {
         let (closing, worker) = (Arc::<AtomicBool>::default(), Arc::<Mutex<_>>::default());
+        let marks = SharedMarks::default();
         let writer = Writer::new(
             log,
             files.clone(),
             shared.budget.clone(),
-            spooler.for_writes(),
+            (spooler.for_writes(), Arc::clone(&marks)),
             closing.clone(),
             worker.clone(),
         );
@@ -302,8 +362,13 @@ impl CopyEntry {
             queue: Mutex::default(),
             writer: Mutex::new(writer),
             worker,
-            readers: Readers::new(shared.budget.clone(), spooler.clone(), Arc::clone(&closing)),
+            readers: Readers::new(
+                shared.budget.clone(),
+                (spooler.clone(), marks),
+                Arc::clone(&closing),
+            ),
             direct_reads: Backoff::default(),
+            brief_steps: Backoff::default(),
             closing,
             last_used: Mutex::new(Instant::now()),
             has_pending_vacuum: AtomicBool::default(),
@@ -344,6 +409,12 @@ impl CopyEngine {
         })
     }
 
+    fn step_briefly(&self, query: &Query) -> Option<EngineResponse> {
+        let (key, options) = query.private.as_ref()?;
+        let result = self.brief_steps.run(|| self.readers.step_briefly(query, (*key, options)))?;
+        Some(EngineResponse::PrivateStepped(query.id, Ok(result)))
+    }
+
     /// Drops a reference on a thread that must not block, as closing the connections may.
     pub(super) fn release(self: Arc<Self>) {
         if let Some(last) = Arc::into_inner(self) {
@@ -367,15 +438,26 @@ impl CopyEngine {
 
     fn drain_queries(self: &Arc<Self>) {
         while let Some(query) = self.readers.dequeue() {
-            let result = self.readers.run(&query);
-            let closed_at = self.suspended_index.load(Ordering::SeqCst);
-            if !result.as_ref().is_ok_and(|(at, _)| at.index.0 >= closed_at)
-                && let Some(job) = self.submit_write(WriterJob::CheckFiles(query.epoch))
+            let (at, response) = match &query.private {
+                Some((key, options)) => {
+                    let result = self.readers.step(&query, (*key, options));
+                    let at = result.as_ref().ok().map(|(at, _)| *at);
+                    (at, EngineResponse::PrivateStepped(query.id, result))
+                }
+                None => {
+                    let result = self.readers.run(&query);
+                    let at = result.as_ref().ok().map(|(at, _)| *at);
+                    (at, EngineResponse::Queried(query.id, result))
+                }
+            };
+            let (epoch, closed_at) = (query.epoch, self.suspended_index.load(Ordering::SeqCst));
+            drop(query);
+            if at.is_none_or(|at| at.index.0 < closed_at)
+                && let Some(job) = self.submit_write(WriterJob::CheckFiles(epoch))
             {
                 self.shared.pool.submit(job);
             }
-            let response = EngineResponse::Queried(query.id, result);
-            (self.shared.respond)((self.log, query.epoch, response));
+            (self.shared.respond)((self.log, epoch, response));
         }
     }
 

@@ -34,6 +34,7 @@ mod snapshot;
 mod tests;
 mod transfers;
 mod usage;
+mod workspaces;
 mod writer;
 
 pub use crate::spool::RESULT_BYTES_DEFAULT;

@@ -1,4 +1,4 @@
-//! The read-only connections of a copy, and the queries that run on them.
+//! The connections of a copy apart from its writer, and the queries and steps that run on them.
 //!
 //! A *consumer* is a pool job that runs queued queries in sequence, which is fastest for short ones.
 //! More consumers start when the queue grows long, or when a slow query makes the others wait.
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::SnapshotKey;
-use quorate_core::engine::{Fault, Reader as _, SqlLimits};
+use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, Reader as _, SqlLimits};
 use quorate_core::node::DirectRead;
 use quorate_core::shard::RequestId;
 use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
@@ -18,10 +18,11 @@ use quorate_core::sql::{Outcome, Position, SqlError, SqlErrorKind, Transaction};
 use super::activity::Worker;
 use super::file_budget::{FileBudget, READER_FILES};
 use super::pool::MONITOR_INTERVAL;
+use super::workspaces::{Connection, Workspaces};
 use crate::lock;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    DamageWatch, ReadPurpose, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
+    DamageWatch, ReadPurpose, SharedMarks, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
     panic_to_fault,
 };
 
@@ -46,6 +47,8 @@ pub(super) struct Query {
     pub(super) time_ms: u64,
     /// The snapshot to read from; `None` for the current state.
     pub(super) snapshot: Option<SnapshotSlot>,
+    /// Set if this is a step in the workspace with that key.
+    pub(super) private: Option<(SnapshotKey, Box<PrivateOptions>)>,
     pub(super) queued_at: Instant,
 }
 
@@ -101,10 +104,16 @@ pub(super) struct Readers {
     running: AtomicUsize,
     workers: Mutex<Vec<RunningQuery>>,
     snapshots: Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>,
+    workspaces: Workspaces,
+    marks: SharedMarks,
 }
 
 impl Readers {
-    pub(super) fn new(budget: Arc<FileBudget>, spooler: Spooler, closing: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(
+        budget: Arc<FileBudget>,
+        (spooler, marks): (Spooler, SharedMarks),
+        closing: Arc<AtomicBool>,
+    ) -> Self {
         Self {
             budget,
             spooler,
@@ -115,6 +124,8 @@ impl Readers {
             running: AtomicUsize::default(),
             workers: Mutex::default(),
             snapshots: Mutex::default(),
+            workspaces: Workspaces::default(),
+            marks,
         }
     }
 
@@ -192,7 +203,7 @@ impl Readers {
 
     /// Whether a connection is open but not in use.
     pub(super) fn has_idle(&self) -> bool {
-        !lock(&self.idle).is_empty()
+        !lock(&self.idle).is_empty() || self.workspaces.has_unused()
     }
 
     /// Closes the idle connections. Returns whether no query is running.
@@ -200,6 +211,7 @@ impl Readers {
         let is_idle = self.running.load(Ordering::SeqCst) == 0;
         let connections = std::mem::take(&mut *lock(&self.idle));
         drop(connections);
+        self.workspaces.close_unused();
         is_idle
     }
 
@@ -243,6 +255,61 @@ impl Readers {
         }
         self.running.fetch_sub(1, Ordering::SeqCst);
         result
+    }
+
+    /// Runs a step in the workspace `key`.
+    pub(super) fn step(
+        &self,
+        query: &Query,
+        (key, options): (SnapshotKey, &PrivateOptions),
+    ) -> Result<(Position, PrivateResult), Fault> {
+        let &Query { epoch, id, .. } = query;
+        let connection = match self.workspaces.take_or_reuse(key) {
+            Some(connection) if connection.is_usable(epoch) => connection,
+            _ => {
+                let _permit = self.budget.acquire(READER_FILES)?;
+                let shared = (Arc::clone(&self.closing), self.spooler.clone());
+                Connection::open((&query.path, epoch), Arc::clone(&self.marks), shared)?
+            }
+        };
+        let worker = Worker::current(Some(connection.workspace().watch()));
+        lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });
+        let damage = DamageWatch::start();
+        let result = connection.step(&query.transaction, options);
+        lock(&self.workers).retain(|query| query.id != id);
+        match result {
+            Ok(_) => self.workspaces.assign(key, connection),
+            // The writer finds out whether a report of corruption is true.
+            Err(Fault::Corrupt(_)) if damage.is_clean() => {
+                return Ok((Position::ZERO, PrivateResult::NeedsLock));
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Runs a [brief](crate::sqlite::Workspace::step_briefly) step, if a connection is open for it.
+    pub(super) fn step_briefly(
+        &self,
+        query: &Query,
+        (key, options): (SnapshotKey, &PrivateOptions),
+    ) -> Option<(Position, PrivateResult)> {
+        let connection = self.workspaces.take_or_reuse(key)?;
+        let is_usable = connection.is_usable(query.epoch);
+        let result = is_usable.then(|| connection.step_briefly(&query.transaction, options));
+        self.workspaces.assign(key, connection);
+        result.flatten()
+    }
+
+    /// Takes the connection of a workspace that has been closed, for [`Self::recycle`].
+    pub(super) fn remove_workspace(&self, key: SnapshotKey) -> Option<Connection> {
+        self.workspaces.take(key)
+    }
+
+    /// Ends a connection's transaction and keeps it for another. Returns a connection to drop.
+    pub(super) fn recycle(&self, connection: Connection, briefly: bool) -> Option<Connection> {
+        connection.close(briefly);
+        self.workspaces.recycle(connection, || self.epoch())
     }
 
     /// Opens a connection for `query`.

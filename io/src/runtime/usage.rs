@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate_core::shard::{EngineCallKind, EngineResponse};
+use quorate_core::shard::{EngineCallKind, EngineResponse, TransactionCounters};
 use quorate_core::{LogId, Node};
 
 use crate::metrics::COMMIT_SECONDS;
 use crate::snapshot::CopyFiles;
 
-/// The size and lag of one local copy.
+/// The size, lag and transactions of one local copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyUsage {
     /// The database's name.
@@ -23,6 +23,8 @@ pub struct CopyUsage {
     pub apply_lag: u64,
     /// On the owner: committed entries that the slowest member has not acknowledged.
     pub replication_lag: Option<u64>,
+    /// What its transactions have done.
+    pub transactions: TransactionCounters,
 }
 
 /// The local copies and the file system that holds them.
@@ -55,6 +57,7 @@ impl UsageProbe {
                 bytes: 0,
                 apply_lag: commit.saturating_sub(local.applied().0),
                 replication_lag: raft.is_leader().then(|| commit.saturating_sub(slowest)),
+                transactions: local.transaction_counters(),
             };
             Some((usage, files.copy(listed.shard.log, local.generation()?)))
         });

@@ -20,8 +20,8 @@ use crate::lock;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SqlSummary, SqliteEngine,
-    catch_panic, check_copy_integrity, panic_to_fault,
+    DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SharedMarks, SqlSummary,
+    SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault,
 };
 
 /// Time limit of the background integrity check of a suspect copy: one day.
@@ -36,6 +36,7 @@ pub(super) struct Writer {
     files: CopyFiles,
     budget: Arc<FileBudget>,
     spooler: Spooler,
+    marks: SharedMarks,
     log: LogId,
     /// The generation that is open.
     generation: Generation,
@@ -60,7 +61,7 @@ impl Writer {
         log: LogId,
         files: CopyFiles,
         budget: Arc<FileBudget>,
-        spooler: Spooler,
+        (spooler, marks): (Spooler, SharedMarks),
         closing: Arc<AtomicBool>,
         worker: Arc<Mutex<Option<Worker>>>,
     ) -> Self {
@@ -69,6 +70,7 @@ impl Writer {
             files,
             budget,
             spooler,
+            marks,
             log,
             generation: Generation::ZERO,
             closing,
@@ -207,7 +209,7 @@ impl Writer {
                 EngineResponse::Stepped(match engine.step(&statements) {
                     Err(Fault::Corrupt(cause)) if damage.is_clean() => {
                         let error = self.handle_corruption(position_before, cause)?;
-                        StepResult { outcome: Err(error).into(), lost: true, changed: false }
+                        StepResult::lost(error)
                     }
                     stepped => stepped?,
                 })
@@ -242,6 +244,7 @@ impl Writer {
             EngineCallKind::Open { .. }
             | EngineCallKind::Query(..)
             | EngineCallKind::QuerySnapshot(..)
+            | EngineCallKind::PrivateStep(..)
             | EngineCallKind::CloseSnapshot(_)
             | EngineCallKind::Supervise(_)
             | EngineCallKind::Hash(..) => unreachable!("handled elsewhere"),
@@ -352,6 +355,7 @@ impl Writer {
         };
         self.had_disk_fault = false;
         engine.spool_to(self.spooler.clone());
+        engine.share_marks(Arc::clone(&self.marks));
         engine.interrupt_on(Arc::clone(&self.closing))?;
         *lock(&self.worker) = Some(Worker::current(Some(engine.watch())));
         let (position, records) = (engine.position(), engine.metadata()?);

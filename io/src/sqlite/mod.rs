@@ -39,7 +39,8 @@
 //! `INSERT INTO b SELECT * FROM a` always runs row by row, so that each row is captured. If the
 //! tables have generated columns it must therefore list the other columns, like any other `INSERT`.
 //!
-//! Interactive transactions support nested savepoints.
+//! Interactive transactions support nested savepoints. Those without the write lock run in a
+//! [`Workspace`].
 //!
 //! These are rejected with a specific error: statements that begin or end a transaction;
 //! `VACUUM INTO`, `ATTACH` and `DETACH`; virtual tables of other modules; pragmas that
@@ -109,7 +110,9 @@ pub(crate) use execute::reader::check_copy_integrity;
 pub(crate) use execute::statement::PANIC_SQL;
 pub(crate) use execute::watch::StatementWatch;
 pub(crate) use execute::watchdog::start as prepare_watchdog;
+pub use execute::workspace::Workspace;
 pub(crate) use ffi::cached_reads::is_supported as supports_cached_reads;
+pub(crate) use ffi::inputs::SharedMarks;
 pub use ffi::is_keyword;
 pub use files::adopt::{AdoptError, adopt};
 pub(crate) use files::adopt::{check_adopted, write_position};
@@ -118,7 +121,7 @@ pub(crate) use files::integrity::check_copy_pages;
 pub use files::integrity::check_file_pages;
 pub(crate) use files::open::{checkpoint_all, io_fault};
 pub use files::pinned::PinnedFile;
-pub(crate) use files::pins::{EndedReader, ReadPurpose, WalPin};
+pub(crate) use files::pins::{EndedReader, ReadPurpose, WalPin, Yielded};
 pub use files::snapshot::{SnapshotProgress, snapshot_to, snapshot_unsynced};
 pub use files::sync::Syncer;
 pub(crate) use files::temp::ensure as ensure_temp_dir;
@@ -210,7 +213,7 @@ impl SqliteEngine {
         let meta = files::open::check_format(&conn)?;
         Ok(Self {
             path: path.to_owned(),
-            executor: Executor::open(path, meta.foreign_keys)?,
+            executor: Executor::open(path, ConnectionRole::Executor, meta.foreign_keys)?,
             applier: Applier::new(conn),
             viewer: files::open::connect(path, ConnectionRole::Reader)?,
             syncer: Syncer::open(path)?,
@@ -273,6 +276,19 @@ impl SqliteEngine {
     /// The file cannot be opened.
     pub fn reader(&self) -> Result<SqliteReader, Fault> {
         SqliteReader::open(&self.path)
+    }
+
+    /// Opens a new workspace for this copy.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
+    pub fn workspace(&self) -> Result<Workspace, Fault> {
+        Workspace::open(&self.path, Arc::clone(&self.executor.marks))
+    }
+
+    /// Makes the engine use `marks`, which outlive it while it is closed for being idle.
+    pub(crate) fn share_marks(&mut self, marks: SharedMarks) {
+        self.executor.marks = marks;
     }
 
     /// Releases the page caches (at most about 70 MB), syncs the copy and truncates its WAL. For idle

@@ -19,6 +19,8 @@ pub(crate) struct DbConfigJson {
     read_quorum: Quorum,
     write_quorum: Quorum,
     read_your_writes: bool,
+    #[serde(default)]
+    pub(crate) concurrent_transactions: bool,
     servers: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     data_centers: BTreeMap<String, DataCenterJson>,
@@ -86,6 +88,7 @@ impl DbConfigJson {
             read_quorum: quorum(settings.read_quorum),
             write_quorum: quorum(settings.write_quorum),
             read_your_writes: settings.read_your_writes,
+            concurrent_transactions: settings.concurrent_transactions,
             servers: settings.roles.iter().map(|(name, r)| (name.clone(), role(r))).collect(),
             data_centers: settings.data_centers.iter().map(data_center).collect(),
             clusters,
@@ -163,7 +166,7 @@ mod tests {
         let files = [
             "{}",
             r#"{"autoDeploy": false, "executionMode": "asynchronous", "readQuorum": 2,
-                "writeQuorum": "all", "readYourWrites": false,
+                "writeQuorum": "all", "readYourWrites": false, "concurrentTransactions": true,
                 "servers": {"*": "master", "archive": "replica"},
                 "clusters": {"usa": {"servers": ["a", "<NEW_NODE>"], "owner": "a", "writeQuorum": 1},
                              "notes": {"readQuorum": 3, "readYourWrites": true},

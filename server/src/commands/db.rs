@@ -19,9 +19,9 @@ use crate::output::{print, print_json, table, terminal};
 
 const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
 
-/// The value of `db create --foreign-keys`.
+/// The value of a flag that turns a setting on or off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum ForeignKeys {
+pub(crate) enum Switch {
     On,
     Off,
 }
@@ -47,7 +47,10 @@ Examples:
         from: Option<PathBuf>,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
         #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
-        foreign_keys: ForeignKeys,
+        foreign_keys: Switch,
+        /// Whether BEGIN and BEGIN IMMEDIATE act as BEGIN CONCURRENT [default: off]
+        #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
+        concurrent_transactions: Option<Switch>,
         #[command(flatten)]
         target: Target,
     },
@@ -74,6 +77,7 @@ Examples:
   quorate db config demo > demo.json            save the configuration as JSON
   quorate db config demo --file demo.json       preview the changes, confirm, and apply
   quorate db config demo --file demo.json --dry-run
+  quorate db config demo --concurrent-transactions on
   quorate db config demo --drop notes --yes     drop a shard and archive its files
 
 Shards that are new in the file are created. Existing shards that the file omits are kept and use
@@ -92,7 +96,7 @@ backup/databases in its data directory and keeps them until another copy needs t
 
 pub(crate) fn run(args: &Db) -> Result<(), Failure> {
     match args {
-        Db::Create { name, db_config, from, foreign_keys, target } => {
+        Db::Create { name, db_config, from, foreign_keys, concurrent_transactions, target } => {
             let config = db_config.as_deref().map(read_text_file).transpose()?;
             let details = match from {
                 Some(file) => create_from(target, name, config, file)?,
@@ -102,13 +106,24 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
                     format!("(configuration version {version})")
                 }
             };
-            if *foreign_keys == ForeignKeys::Off {
+            if *foreign_keys == Switch::Off {
                 disable_foreign_keys(&Client::find(target)?, name).inspect_err(|_| {
                     eprintln!(
                         "database {name} was created, but foreign keys may still be on; for each \
                          shard, run: quorate sql {name}/SHARD \"{FOREIGN_KEYS_OFF}\""
                     );
                 })?;
+            }
+            if let Some(switch) = *concurrent_transactions {
+                let client = Client::find(target)?;
+                db_config::set_concurrent_transactions(&client, name, switch).inspect_err(
+                    |_| {
+                        eprintln!(
+                            "database {name} was created, but --concurrent-transactions may not be \
+                         in effect; pass it to `quorate db config {name}`"
+                        );
+                    },
+                )?;
             }
             println!("created database {name} {details}");
             Ok(())

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::commit_change;
-use super::db::{format_databases, read_text_file};
+use super::db::{Switch, format_databases, read_text_file};
 use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
@@ -21,6 +21,10 @@ pub(crate) struct ConfigArgs {
     /// New configuration, in OrientDB's JSON format
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Whether BEGIN and BEGIN IMMEDIATE act as BEGIN CONCURRENT
+    #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
+    #[arg(conflicts_with_all = ["file", "drop"])]
+    concurrent_transactions: Option<Switch>,
     /// Drop this shard on all servers and archive its files. May be repeated
     #[arg(long, value_name = "SHARD")]
     drop: Vec<String>,
@@ -45,10 +49,12 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         return Err(Failure::Usage(problem));
     };
     let client = Client::find(&args.target)?;
-    if args.file.is_none() && args.drop.is_empty() {
-        return show(&client, name, args.json);
-    }
-    let config = args.file.as_deref().map(read_text_file).transpose()?;
+    let config = match (&args.file, args.concurrent_transactions) {
+        (Some(file), _) => Some(read_text_file(file)?),
+        (None, Some(switch)) => Some(with_concurrent_transactions(&client, name, switch)?),
+        (None, None) if args.drop.is_empty() => return show(&client, name, args.json),
+        (None, None) => None,
+    };
     let drop: BTreeSet<String> = args.drop.iter().cloned().collect();
     let request = |shown| DatabaseRequest::Configure {
         name: name.to_owned(),
@@ -71,6 +77,32 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
     let version = commit_change(&client, "/admin/db", &request(Some(plan.moves)))?;
     println!("changes applied (configuration version {version})");
     Ok(())
+}
+
+/// The database's current configuration as JSON, with this one setting changed.
+fn with_concurrent_transactions(
+    client: &Client,
+    name: &str,
+    switch: Switch,
+) -> Result<String, Failure> {
+    let config = client.get::<DatabaseView>(&format!("/db/{name}"))?.config;
+    let mut config = config.ok_or_else(|| {
+        Failure::Refused(format!("database {name} is still being imported; try again later"))
+    })?;
+    config.concurrent_transactions = switch == Switch::On;
+    Ok(serde_json::json!(config).to_string())
+}
+
+/// Changes the setting of a database that has just been created.
+pub(super) fn set_concurrent_transactions(
+    client: &Client,
+    name: &str,
+    switch: Switch,
+) -> Result<(), Failure> {
+    let config = Some(with_concurrent_transactions(client, name, switch)?);
+    let (name, drop) = (name.to_owned(), BTreeSet::new());
+    let request = DatabaseRequest::Configure { name, config, drop, shown: None };
+    commit_change(client, "/admin/db", &request).map(|_| ())
 }
 
 fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {

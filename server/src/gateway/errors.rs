@@ -1,7 +1,7 @@
 //! The status and the codes under which clients see each error.
 
 use axum::http::StatusCode;
-use quorate_core::sql::{RequestError, SqlError, SqlErrorKind};
+use quorate_core::sql::{Loss, RequestError, SqlError, SqlErrorKind};
 
 use crate::api::sql::OWNER_AWAY;
 
@@ -40,6 +40,9 @@ pub(crate) fn classify(error: &RequestError) -> (StatusCode, &'static str) {
 pub(crate) fn code(error: &RequestError) -> String {
     match error {
         RequestError::Sql(error) => sql_code(error).to_owned(),
+        RequestError::TransactionLost { reason: Loss::Conflict(error) } => {
+            sql_code(error).to_owned()
+        }
         RequestError::TooLarge { .. } => "SQLITE_TOOBIG".to_owned(),
         other => classify(other).1.to_ascii_uppercase().replace('-', "_"),
     }

@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_core::budget::Overloaded;
 use quorate_core::connection::ConnectionError;
-use quorate_core::sql::RequestError;
+use quorate_core::sql::{Loss, RequestError};
 use serde_json::json;
 
 use super::proto::Error;
@@ -144,6 +144,8 @@ impl Error {
             }
             ConnectionError::TooManySavepoints => "SQLITE_TOOBIG",
             ConnectionError::ReadOnlyTransaction => "SQLITE_READONLY",
+            ConnectionError::Lost(Loss::Conflict(_))
+            | ConnectionError::LostAtCommit(Loss::Conflict(_)) => "SQLITE_BUSY_SNAPSHOT",
             ConnectionError::Lost(_) | ConnectionError::LostAtCommit(_) => "TRANSACTION_LOST",
             ConnectionError::Outdated => "BATON_REUSED",
         };

@@ -1,66 +1,113 @@
 //! Interactive transactions of the in-memory engine.
 
-use super::{Change, MemoryEngine, encode, outcome_of, revert, sql};
+use std::sync::Arc;
+
+use super::inputs::{Generator, Sources};
+use super::{Change, MemoryEngine, Tables, encode, outcome_of, revert, sql};
 use crate::engine::{ExecuteResult, Fault, SqlLimits, StepResult};
-use crate::sql::{Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
+use crate::sql::{Inputs, Journal, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
 
 /// Fixed overhead counted for each value in a result.
 const VALUE_BYTES: usize = 16;
 
-/// The state of an open interactive transaction.
+/// The state of an open interactive transaction, in the writer or in a workspace.
 #[derive(Clone, Debug)]
 pub(super) struct Interactive {
     limits: SqlLimits,
+    is_private: bool,
     /// Remaining result budget of the current step, in bytes.
     results_left: usize,
+    pub changes: Vec<Change>,
+    /// Whether a statement has written, even if it changed nothing.
+    pub has_written: bool,
+}
+
+impl Interactive {
+    pub(super) fn new(limits: &SqlLimits, is_private: bool) -> Self {
+        Self {
+            limits: *limits,
+            is_private,
+            results_left: 0,
+            changes: Vec::new(),
+            has_written: false,
+        }
+    }
+
+    /// Repeats the steps of `journal`. After an error the caller must revert the changes.
+    pub(super) fn repeat(
+        &mut self,
+        (tables, sources): (&mut Tables, &mut Sources),
+        journal: &Journal,
+    ) -> Result<(), SqlError> {
+        journal.steps().iter().enumerate().try_for_each(|(index, step)| {
+            let result = self.step((tables, sources), &step.transaction, step.inputs.clone());
+            journal.check(index, &result.outcome)
+        })
+    }
+
+    pub(super) fn step(
+        &mut self,
+        (tables, sources): (&mut Tables, &mut Sources),
+        step: &Transaction,
+        inputs: Option<Arc<Inputs>>,
+    ) -> StepResult {
+        self.results_left = self.limits.result_bytes;
+        let mut generator = sources.generator(inputs, &self.limits, self.is_private);
+        let mut lost = false;
+        let result = step.statements().iter().enumerate().map(|numbered| {
+            let before = self.changes.len();
+            let result = self.run_statement(tables, numbered, &mut generator);
+            self.has_written |= result.is_ok() && numbered.1.kind().writes();
+            result.inspect_err(|error| {
+                lost = error.kind == SqlErrorKind::Constraint && sql::rolls_back(&numbered.1.sql);
+                let kept = if lost { 0 } else { before };
+                self.changes.drain(kept..).rev().for_each(|change| revert(tables, &change));
+            })
+        });
+        let outcome = outcome_of(step, result.collect());
+        StepResult { outcome, lost, changed: self.has_written, inputs: generator.finish(step) }
+    }
+
+    fn run_statement(
+        &mut self,
+        tables: &mut Tables,
+        (number, statement): (usize, &Statement),
+        generator: &mut Generator<'_>,
+    ) -> Result<Rows, SqlError> {
+        let too_large = |message| SqlError { statement: number, ..too_large(message) };
+        let context = (self.limits.rights, generator);
+        let rows = sql::run_one(tables, (number, statement), context, &mut self.changes)?;
+        if encode(&self.changes).len() as u64 > self.limits.transaction_bytes() {
+            return Err(SqlError { statement: number, ..self.limits.too_large() });
+        }
+        let left = self.results_left.checked_sub(bytes_of(&rows));
+        self.results_left = left.ok_or_else(|| too_large("the results exceed the size limit"))?;
+        Ok(rows)
+    }
 }
 
 impl MemoryEngine {
     pub(super) fn begin_interactive(&mut self, limits: &SqlLimits) -> Result<(), Fault> {
         self.require_no_transaction("begin")?;
-        self.interactive = Some(Interactive { limits: *limits, results_left: limits.result_bytes });
-        self.open = Some(Vec::new());
+        (self.interactive, self.open) = (Some(Interactive::new(limits, false)), Some(Vec::new()));
         Ok(())
     }
 
     pub(super) fn step_interactive(&mut self, step: &Transaction) -> Result<StepResult, Fault> {
-        let mut interactive = self.interactive.take().ok_or(not_open("step"))?;
-        interactive.results_left = interactive.limits.result_bytes;
-        let mut changes = self.open.take().unwrap_or_default();
-        let statements = step.statements().iter().enumerate();
-        let mut lost = false;
-        let result = statements.map(|numbered| {
-            let before = changes.len();
-            self.run_statement(&mut interactive, numbered, &mut changes).inspect_err(|error| {
-                lost = error.kind == SqlErrorKind::Constraint && sql::rolls_back(&numbered.1.sql);
-                let kept = if lost { 0 } else { before };
-                changes.drain(kept..).rev().for_each(|c| revert(&mut self.tables, &c));
-            })
-        });
-        let outcome = outcome_of(step, result.collect());
-        let changed = !changes.is_empty();
-        if !lost {
-            (self.interactive, self.open) = (Some(interactive), Some(changes));
+        let mut open = self.interactive.take().ok_or(not_open("step"))?;
+        open.changes = self.open.take().unwrap_or_default();
+        let (tables, sources) = (&mut self.tables, &mut self.sources);
+        let result = match step.journal().map(|journal| open.repeat((tables, sources), journal)) {
+            Some(Err(error)) => StepResult::lost(error),
+            _ => open.step((tables, sources), step, None),
+        };
+        self.open = Some(std::mem::take(&mut open.changes));
+        if result.lost {
+            self.discard_open();
+        } else {
+            self.interactive = Some(open);
         }
-        Ok(StepResult { outcome, lost, changed })
-    }
-
-    fn run_statement(
-        &mut self,
-        interactive: &mut Interactive,
-        (number, statement): (usize, &Statement),
-        changes: &mut Vec<Change>,
-    ) -> Result<Rows, SqlError> {
-        let too_large = |message| SqlError { statement: number, ..too_large(message) };
-        let rights = interactive.limits.rights;
-        let rows = sql::run_one(&mut self.tables, (number, statement), rights, changes)?;
-        if encode(changes).len() as u64 > interactive.limits.transaction_bytes() {
-            return Err(SqlError { statement: number, ..interactive.limits.too_large() });
-        }
-        let left = interactive.results_left.checked_sub(bytes_of(&rows));
-        interactive.results_left =
-            left.ok_or_else(|| too_large("the results exceed the size limit"))?;
-        Ok(rows)
+        Ok(result)
     }
 
     pub(super) fn finish_interactive(&mut self) -> Result<ExecuteResult, Fault> {

@@ -4,7 +4,10 @@
 //!
 //! * `CREATE TABLE t (k INTEGER PRIMARY KEY, v)` and `DROP TABLE t`
 //! * `INSERT [OR REPLACE | OR ROLLBACK] INTO t (k, v) VALUES (?, ?)`
+//! * `INSERT INTO t (v) VALUES (?)`, which generates the key
 //! * `UPDATE t SET v = [v +] ? WHERE k = ? [AND v = ?]`
+//! * `UPDATE t SET v = v + ? WHERE k = ? RETURNING v`
+//! * `SELECT random()`
 //! * `DELETE FROM t WHERE k = ?`
 //! * `SELECT v FROM t WHERE k = ?` and `SELECT k, v FROM t ORDER BY k`
 //!
@@ -12,8 +15,10 @@
 //! The cost of a call therefore depends on the size of its changes, not of the copy.
 
 mod flaw;
+mod inputs;
 mod interactive;
 mod sql;
+mod workspace;
 
 use std::collections::BTreeMap;
 
@@ -26,7 +31,9 @@ use super::{
 };
 use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction, Value};
 pub use flaw::Flaw;
+use inputs::Sources;
 use interactive::Interactive;
+use workspace::Workspace;
 
 /// The outcome of `transaction`. This engine leaves a client's connection state as it is.
 fn outcome_of(transaction: &Transaction, result: Result<Vec<Rows>, SqlError>) -> Outcome {
@@ -45,6 +52,32 @@ enum Change {
     Create(String),
     Drop(String),
     Row { table: String, key: i64, before: Option<Value>, after: Option<Value> },
+}
+
+/// The new value of a row, or `None` if it is deleted.
+#[derive(Clone, PartialEq, Debug)]
+pub struct RowChange {
+    /// The table's name.
+    pub table: String,
+    /// The row's key.
+    pub key: i64,
+    /// The value.
+    pub value: Option<Value>,
+}
+
+impl RowChange {
+    /// The changes to rows in an entry's effects, in order.
+    ///
+    /// # Errors
+    /// The effects do not come from a [`MemoryEngine`].
+    pub fn decode(effect: &Effect) -> Result<Vec<Self>, Fault> {
+        let (changes, _) = decode(effect.at, &effect.effects)?;
+        let rows = changes.into_iter().filter_map(|change| match change {
+            Change::Row { table, key, after, .. } => Some(Self { table, key, value: after }),
+            Change::Create(_) | Change::Drop(_) => None,
+        });
+        Ok(rows.collect())
+    }
 }
 
 /// The shard's metadata records, by key.
@@ -84,6 +117,8 @@ pub struct MemoryEngine {
     wal_bytes: u64,
     /// Frozen copies that serve read snapshots.
     snapshots: BTreeMap<SnapshotKey, MemoryEngine>,
+    workspaces: BTreeMap<SnapshotKey, Workspace>,
+    sources: Sources,
     /// A fault to inject into the next call, other than a query.
     pub fail: Option<Fault>,
     /// Damage that has been injected into this file, or into the one from which it descends.
@@ -99,6 +134,8 @@ impl MemoryEngine {
         self.discard_open();
         self.fail = None;
         self.snapshots.clear();
+        self.workspaces.clear();
+        self.sources = Sources::default();
     }
 
     /// The snapshot with this key, which is taken now if it does not exist.
@@ -111,9 +148,9 @@ impl MemoryEngine {
         })
     }
 
-    /// Releases a snapshot, and returns whether it existed.
+    /// Releases a snapshot or a workspace, and returns whether it existed.
     pub fn close_snapshot(&mut self, key: SnapshotKey) -> bool {
-        self.snapshots.remove(&key).is_some()
+        self.snapshots.remove(&key).is_some() || self.workspaces.remove(&key).is_some()
     }
 
     /// Simulates a power failure, which also discards unsynced commits.
@@ -240,6 +277,17 @@ impl MemoryEngine {
         self.committed_tables().remove(name).unwrap_or_default()
     }
 
+    /// The insertions that would create all committed rows.
+    #[must_use]
+    pub fn all_rows(&self) -> Vec<RowChange> {
+        let tables = self.committed_tables().into_iter();
+        let rows = tables.flat_map(|(table, rows)| {
+            let change = move |(key, v)| RowChange { table: table.clone(), key, value: Some(v) };
+            rows.into_iter().map(change)
+        });
+        rows.collect()
+    }
+
     fn committed_tables(&self) -> Tables {
         let mut committed = self.tables.clone();
         self.open.iter().flatten().rev().for_each(|change| revert(&mut committed, change));
@@ -314,6 +362,23 @@ impl MemoryEngine {
             true => Err(Fault::Misuse { call, state: "a transaction is open" }),
             false => Ok(()),
         }
+    }
+
+    /// Runs one transaction of a batch and records its changes in `changes`, even if it fails.
+    fn run_in_batch(
+        &mut self,
+        transaction: &Transaction,
+        limits: &SqlLimits,
+        changes: &mut Vec<Change>,
+    ) -> Result<Vec<Rows>, SqlError> {
+        let Some(journal) = transaction.journal() else {
+            let context = (limits.rights, &mut self.sources.unrecorded(limits));
+            return sql::run(&mut self.tables, transaction, context, changes);
+        };
+        let mut open = Interactive::new(limits, false);
+        let repeated = open.repeat((&mut self.tables, &mut self.sources), journal);
+        *changes = open.changes;
+        repeated.map(|()| Vec::new())
     }
 
     /// The result for the open transaction. Effects beyond the size of an entry are spooled.
@@ -399,7 +464,7 @@ impl Engine for MemoryEngine {
                 break;
             }
             let mut changes = Vec::new();
-            let mut outcome = sql::run(&mut self.tables, transaction, limits.rights, &mut changes);
+            let mut outcome = self.run_in_batch(transaction, limits, &mut changes);
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
             let deferred =
                 outcome.is_ok() && !batch_changes.is_empty() && bytes + size > limits.effect_bytes;
@@ -517,13 +582,15 @@ impl Reader for MemoryEngine {
     fn query(
         &mut self,
         transaction: &Transaction,
-        _limits: &SqlLimits,
+        limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
         // Hide uncommitted changes by reverting them for the duration of the read.
         let open = self.open.take();
         open.iter().flatten().rev().for_each(|change| revert(&mut self.tables, change));
         let mut changes = Vec::new();
-        let outcome = sql::run(&mut self.tables, transaction, WriteRights::Owner, &mut changes);
+        let mut sources = Sources::default();
+        let context = (WriteRights::Owner, &mut sources.unrecorded(limits));
+        let outcome = sql::run(&mut self.tables, transaction, context, &mut changes);
         changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
         for change in open.iter().flatten() {
             let reapplied = apply_change(&mut self.tables, self.at, change);

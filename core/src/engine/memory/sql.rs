@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::inputs::Generator;
 use super::{Change, Tables};
 use crate::engine::WriteRights;
 use crate::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value};
@@ -13,18 +14,18 @@ const INSERT_TAIL: [&str; 11] = ["(", "k", ",", "v", ")", "values", "(", "?", ",
 pub(super) fn run(
     tables: &mut Tables,
     transaction: &Transaction,
-    rights: WriteRights,
+    (rights, generator): (WriteRights, &mut Generator<'_>),
     changes: &mut Vec<Change>,
 ) -> Result<Vec<Rows>, SqlError> {
     let each = transaction.statements().iter().enumerate();
-    each.map(|(number, statement)| run_one(tables, (number, statement), rights, changes)).collect()
+    each.map(|numbered| run_one(tables, numbered, (rights, generator), changes)).collect()
 }
 
 /// Runs one statement. `number` is its index in the transaction.
 pub(super) fn run_one(
     tables: &mut Tables,
     (number, statement): (usize, &Statement),
-    rights: WriteRights,
+    (rights, generator): (WriteRights, &mut Generator<'_>),
     changes: &mut Vec<Change>,
 ) -> Result<Rows, SqlError> {
     let inserts = words(&statement.sql).first().is_some_and(|word| word == "insert");
@@ -34,7 +35,7 @@ pub(super) fn run_one(
             Err((SqlErrorKind::OwnerOnly, 0, message))
         }
         WriteRights::Owner | WriteRights::Caretaker => {
-            execute_statement(tables, statement, changes)
+            execute_statement(tables, statement, generator, changes)
         }
     };
     result.map_err(|(kind, code, message)| SqlError { kind, code, message, statement: number })
@@ -52,6 +53,7 @@ type Failure = (SqlErrorKind, i32, String);
 fn execute_statement(
     tables: &mut Tables,
     statement: &Statement,
+    generator: &mut Generator<'_>,
     changes: &mut Vec<Change>,
 ) -> Result<Rows, Failure> {
     let words = words(&statement.sql);
@@ -87,6 +89,41 @@ fn execute_statement(
             if rest == INSERT_TAIL =>
         {
             insert(tables, changes, name, (key(0)?, arg(1)), *or == "replace")
+        }
+        ["insert", "into", name, "(", "v", ")", "values", "(", "?", ")"] => {
+            let rows = tables.get(*name).ok_or_else(|| no_table(name))?;
+            let natural = rows.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
+            let key = generator.rowid(name, natural).filter(|key| !rows.contains_key(key));
+            let busy = (SqlErrorKind::Engine, SqlError::SQLITE_BUSY_SNAPSHOT, "taken".to_owned());
+            // Like SQLite, this trusts the rowid and would overwrite a row.
+            insert(tables, changes, name, (key.ok_or(busy)?, arg(0)), true)
+        }
+        [
+            "update",
+            name,
+            "set",
+            "v",
+            "=",
+            "v",
+            "+",
+            "?",
+            "where",
+            "k",
+            "=",
+            "?",
+            "returning",
+            "v",
+        ] => {
+            let sql = format!("UPDATE {name} SET v = v + ? WHERE k = ?");
+            let update = Statement::with(sql, statement.args.clone());
+            let updated = execute_statement(tables, &update, generator, changes)?;
+            let value = tables.get(*name).and_then(|rows| rows.get(&key(1).ok()?));
+            let rows = value.map(|value| vec![value.clone()]).into_iter().collect();
+            Ok(Rows { columns: columns(&["v"]), rows, ..updated })
+        }
+        ["select", "random", "(", ")"] => {
+            let rows = vec![vec![Value::Integer(generator.random())]];
+            Ok(Rows { columns: columns(&["random()"]), rows, ..Rows::default() })
         }
         ["update", name, "set", "v", "=", "?", "where", "k", "=", "?"] => {
             update(tables, changes, name, key(1)?, |_| arg(0))

@@ -90,7 +90,7 @@ impl DirectRead {
     pub fn finish(self, at: Position, outcome: Outcome) -> Option<Response> {
         let rows = outcome.result.ok().filter(|_| at.index >= self.at_least)?;
         let (reply, shard) = (Reply::Done { at, rows }, Some(self.shard));
-        Some(Response { reply, state: outcome.state, shard })
+        Some(Response { reply, state: outcome.state, shard, inputs: None })
     }
 }
 

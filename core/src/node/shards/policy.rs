@@ -34,6 +34,8 @@ impl PolicyInputs<'_> {
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.all.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),
+            concurrent_transactions: shard.database.settings.concurrent_transactions,
+            secret: shard.config.secret,
         }
     }
 

@@ -1,161 +1,209 @@
-//! Deferred transactions: demotion to a snapshot, and validation before a later write.
+//! Deferred transactions: reading in a workspace, the tentative lock, and validation before a write.
 
+use super::clients::*;
 use super::*;
-use crate::marks::reaches;
 use crate::sql::Reply;
+use crate::sql::TransactionMode::{Deferred, Immediate};
 
-/// A cluster whose table has the rows (1, 1) and (2, 1), and the node that the clients use.
-fn cluster() -> (World, LogId, usize, usize) {
-    let (mut world, log, owner, other) = owner_and_follower();
-    assert_done(&write(&mut world, other, insert(1)));
-    assert_done(&write(&mut world, other, set(1, 1)));
-    assert_done(&write(&mut world, other, insert(2)));
-    assert_done(&write(&mut world, other, set(2, 1)));
-    (world, log, owner, other)
-}
-
-fn set(key: i64, value: i64) -> Transaction {
-    sql("UPDATE t SET v = ? WHERE k = ?", &[value, key])
-}
-
-fn begin(world: &mut World, at: usize, deferred: bool) -> TransactionId {
-    world.begin(at, if deferred { TransactionMode::Deferred } else { TransactionMode::Immediate })
-}
-
-/// Runs a step. Returns its first value, or its error code.
-fn step(
-    world: &mut World,
-    at: usize,
-    txn: TransactionId,
-    sql: Transaction,
-) -> Result<Option<Value>, i32> {
-    match world.run_step(at, txn, sql) {
-        Reply::Failed(RequestError::Sql(error)) => Err(error.code),
-        Reply::Stepped { rows } => Ok(rows[0].rows.first().map(|row| row[0].clone())),
-        other => panic!("{other:?}"),
+/// Teaches the owner what transactions do that begin with [`select`].
+fn with_history(steps: &[Transaction]) -> Clients {
+    let mut db = Clients::new();
+    for _ in 0..8 {
+        let txn = db.begin_with(Deferred, steps);
+        db.commit(txn);
     }
-}
-
-#[track_caller]
-fn assert_reads(world: &mut World, at: usize, txn: TransactionId, (key, value): (i64, i64)) {
-    let select = sql("SELECT v FROM t WHERE k = ?", &[key]);
-    assert_eq!(step(world, at, txn, select), Ok(Some(Value::Integer(value))));
+    db
 }
 
 #[test]
-fn demoted_transaction_reads_its_snapshot_and_commits_without_the_lock() {
-    reaches!(TransactionDemoted, DemotedTransactionRead);
-    let (mut world, log, owner, at) = cluster();
-    let reader = begin(&mut world, at, true);
-    assert_reads(&mut world, at, reader, (1, 1));
-    world.run(SECOND * 8);
-    assert_done(&write(&mut world, at, set(2, 7)));
-    let writer = begin(&mut world, at, false);
-    assert_reads(&mut world, at, reader, (2, 1));
-    assert_done(&world.commit(at, reader, None));
-    assert_eq!(world.shard(owner, log).snapshot_count(), 0);
-    assert_done(&world.commit(at, writer, None));
+fn transaction_that_gives_up_the_lock_reads_its_snapshot_and_commits_without_it() {
+    reaches!(TentativeLockReleased);
+    let mut db = Clients::new();
+    let reader = db.begin_with(Deferred, &[select(1)]);
+    db.world.run(SECOND * 8);
+    assert_eq!(db.lock_holder(), Some(reader), "no one has needed the lock");
+    db.write(set(2, 7));
+    let writer = db.begin(Immediate);
+    assert_eq!(db.step(reader, select(2)), Ok(Some(1)));
+    db.commit(reader);
+    assert_eq!(db.workspaces(), 0);
+    db.commit(writer);
 }
 
 #[test]
-fn demoted_transaction_writes_if_its_reads_are_unchanged() {
-    reaches!(DemotedTransactionValidated);
-    let (mut world, log, owner, at) = cluster();
-    let txn = begin(&mut world, at, true);
-    assert_reads(&mut world, at, txn, (1, 1));
-    assert_done(&write(&mut world, at, set(2, 7)));
-    assert_eq!(step(&mut world, at, txn, set(1, 2)), Ok(None));
-    assert_reads(&mut world, at, txn, (2, 7));
-    assert_done(&world.commit(at, txn, None));
-    assert_eq!(world.shard(owner, log).snapshot_count(), 0);
-    let txn = begin(&mut world, at, false);
-    assert_reads(&mut world, at, txn, (1, 2));
+fn snapshot_dates_from_the_first_read_and_includes_every_acknowledged_write() {
+    let mut db = with_history(&[select(1)]);
+    let reader = db.begin(Deferred);
+    // The owner acknowledges a write before its engine has committed it.
+    db.world[db.owner].engine = SECOND / 5;
+    assert_done(&write(&mut db.world, db.at, set(1, 7)));
+    assert_eq!(value_of(&db.world.run_step(db.at, reader, select(1))), Ok(Some(7)));
 }
 
 #[test]
-fn demoted_transaction_cannot_overwrite_a_later_update() {
-    reaches!(DemotedTransactionConflicted);
-    // The changed row is read before the demotion, or from the snapshot.
+fn transaction_writes_if_its_reads_are_unchanged() {
+    reaches!(JournalRepeatedUnderLock);
+    let mut db = Clients::new();
+    let txn = db.begin_with(Deferred, &[select(1)]);
+    db.write_after(set(2, 7), reader_patience());
+    assert_eq!(db.step(txn, set(1, 2)), Ok(None));
+    assert_eq!(db.step(txn, select(2)), Ok(Some(7)));
+    db.commit(txn);
+    assert_eq!((db.rows(), db.workspaces()), (vec![(1, 2), (2, 7)], 0));
+}
+
+#[test]
+fn transaction_cannot_overwrite_a_later_update() {
+    reaches!(DeferredWriteConflicted);
+    // The changed row is read under the lock, or after it was given up.
     for changed in [1, 2] {
-        let (mut world, _, _, at) = cluster();
-        let txn = begin(&mut world, at, true);
-        assert_reads(&mut world, at, txn, (1, 1));
-        assert_done(&write(&mut world, at, set(changed, 7)));
-        assert_reads(&mut world, at, txn, (2, 1));
+        let mut db = Clients::new();
+        let txn = db.begin_with(Deferred, &[select(1)]);
+        db.write_after(set(changed, 7), reader_patience());
+        assert_eq!(db.step(txn, select(2)), Ok(Some(1)));
         for _ in 0..2 {
-            assert_eq!(step(&mut world, at, txn, set(changed, 2)), Err(517));
-            assert_reads(&mut world, at, txn, (changed, 1));
+            assert_eq!(db.step(txn, set(changed, 2)), CONFLICT);
+            assert_eq!(db.step(txn, select(changed)), Ok(Some(1)));
+            assert_eq!(db.lock_holder(), None);
         }
-        assert_done(&world.commit(at, txn, None));
-        let txn = begin(&mut world, at, false);
-        assert_reads(&mut world, at, txn, (changed, 7));
+        db.commit(txn);
+        assert!(db.rows().contains(&(changed, 7)));
     }
 }
 
 #[test]
 fn reads_that_were_too_large_to_record_conflict_with_any_write() {
-    let (mut world, _, _, at) = cluster();
-    let txn = begin(&mut world, at, true);
-    let select = sql("SELECT v FROM t WHERE k = ?", &[1]).statements()[0].clone();
-    assert!(step(&mut world, at, txn, Transaction::new(vec![select; 5_000])).is_ok());
-    assert_done(&write(&mut world, at, set(2, 7)));
-    assert_eq!(step(&mut world, at, txn, set(1, 2)), Err(517));
-}
-
-/// Demotes a reader in favor of another transaction before the reader's snapshot has opened.
-fn demote_before_snapshot(world: &mut World, owner: usize) -> (TransactionId, TransactionId) {
-    let reader = begin(world, owner, true);
-    assert_reads(world, owner, reader, (1, 1));
-    world.machines[owner].snapshot_latency = SECOND * 2;
-    let writer = begin(world, owner, false);
-    world.machines[owner].snapshot_latency = Duration::ZERO;
-    (reader, writer)
-}
-
-#[test]
-fn snapshot_that_opens_after_the_demotion_is_used_if_nothing_has_changed() {
-    let (mut world, _, owner, _) = cluster();
-    let (reader, writer) = demote_before_snapshot(&mut world, owner);
-    world.run(SECOND * 2);
-    assert_eq!(step(&mut world, owner, writer, set(1, 7)), Ok(None));
-    assert_done(&world.commit(owner, writer, None));
-    assert_reads(&mut world, owner, reader, (1, 1));
-}
-
-#[test]
-fn snapshot_that_opens_after_another_write_is_discarded() {
-    let (mut world, log, owner, _) = cluster();
-    let (reader, writer) = demote_before_snapshot(&mut world, owner);
-    assert_eq!(step(&mut world, owner, writer, set(1, 7)), Ok(None));
-    assert_done(&world.commit(owner, writer, None));
-    world.run(SECOND * 2);
-    assert_eq!(world.shard(owner, log).snapshot_count(), 0);
-    let select = sql("SELECT v FROM t WHERE k = ?", &[1]);
-    assert_eq!(step(&mut world, owner, reader, select), Err(517));
-}
-
-#[test]
-fn transaction_that_is_immediate_or_has_written_is_not_demoted() {
-    for deferred in [false, true] {
-        let (mut world, _, _, at) = cluster();
-        let txn = begin(&mut world, at, deferred);
-        if deferred {
-            assert_eq!(step(&mut world, at, txn, set(1, 2)), Ok(None));
+    for is_overtaken in [false, true] {
+        let mut db = Clients::with(&Settings::default(), |limits| limits.journal_bytes_max = 0);
+        let txn = db.begin_with(Deferred, &[select(1)]);
+        if is_overtaken {
+            db.write_after(set(2, 7), reader_patience());
         }
-        let waiter = world.sql(at, "demo", Op::Write, set(2, 7));
-        world.run(SECOND * 3);
-        assert!(!succeeded(&world, at, waiter));
-        assert_done(&world.commit(at, txn, None));
+        assert_eq!(db.step(txn, select(2)), Ok(Some(1)));
+        assert_eq!(db.step(txn, set(1, 2)), if is_overtaken { CONFLICT } else { Ok(None) });
+        db.commit(txn);
+        assert_eq!(db.rows()[0], (1, if is_overtaken { 1 } else { 2 }));
     }
 }
 
 #[test]
-fn demoted_transaction_ends_with_its_owner() {
-    let (mut world, _, owner, at) = cluster();
-    let key = open_session(&mut world, at);
-    let txn = begin(&mut world, at, true);
-    assert_reads(&mut world, at, txn, (1, 1));
-    assert_done(&write(&mut world, at, set(2, 7)));
+fn reader_whose_workspace_was_closed_never_sees_another_state() {
+    // Whether its read is recorded, the row that changes, and its next read.
+    for (is_recorded, changed, next) in
+        [(true, 2, Ok(Some(7))), (true, 1, CONFLICT), (false, 2, CONFLICT)]
+    {
+        let mut db = Clients::with(&Settings::default(), |limits| {
+            limits.workspaces_max = 0;
+            limits.journal_bytes_max *= usize::from(is_recorded);
+        });
+        let txn = db.begin_with(Deferred, &[select(1), select(1)]);
+        db.write_after(set(changed, 7), reader_patience());
+        assert_eq!(db.step(txn, select(2)), next);
+    }
+}
+
+#[test]
+fn slow_first_read_gives_up_the_lock_too() {
+    let mut db = Clients::new();
+    let txn = db.begin(Deferred);
+    db.world[db.owner].workspace_latency = SECOND * 2;
+    let read = db.send_step(txn, select(1));
+    db.write_after(set(1, 7), reader_patience());
+    assert_eq!(value_of(&db.reply(read)), Ok(Some(7)));
+    assert_eq!(db.step(txn, set(1, 8)), Ok(None));
+    db.commit(txn);
+    assert_eq!((db.rows(), db.workspaces()), (vec![(1, 8), (2, 1)], 0));
+}
+
+#[test]
+fn first_statement_decides_how_long_a_transaction_waits_for_the_lock_and_holds_it() {
+    reaches!(TentativeWaitEnded);
+    for (history, patience) in [
+        (vec![select(1)], Duration::ZERO),
+        (vec![], reader_patience()),
+        (vec![select(1), set(1, 1)], writer_patience()),
+    ] {
+        let mut db = with_history(&history);
+        let writer = db.begin_with(Immediate, &[set(2, 7)]);
+        let waiter = db.begin(Deferred);
+        let read = db.send_step(waiter, select(2));
+        assert_eq!(db.answer_after(read, patience), Ok(Some(1)));
+        db.commit(writer);
+        let holder = db.begin_with(Deferred, &[select(2)]);
+        db.write_after(set(2, 8), patience);
+        assert_eq!([waiter, holder].map(|txn| db.step(txn, select(2))), [Ok(Some(1)), Ok(Some(7))]);
+    }
+}
+
+#[test]
+fn known_readers_run_in_parallel_and_never_get_a_writer_rolled_back() {
+    let mut db = with_history(&[select(1)]);
+    let writer = db.begin_with(Immediate, &[set(1, 7)]);
+    let readers = [Deferred; 4].map(|mode| db.begin(mode));
+    db.world[db.owner].workspace_latency = SECOND;
+    let reads = readers.map(|txn| db.send_step(txn, select(1)));
+    db.world.run(SECOND);
+    assert_eq!(reads.map(|read| db.answer(read)), [Ok(Some(1)); 4]);
+    db.world.run(SECOND * 8);
+    db.commit(writer);
+}
+
+#[test]
+fn unknown_reader_does_not_get_an_idle_writer_rolled_back() {
+    let mut db = Clients::new();
+    let writer = db.begin_with(Immediate, &[set(1, 7)]);
+    db.world.run(SECOND * 8);
+    let reader = db.begin(Deferred);
+    let read = db.send_step(reader, select(1));
+    assert_eq!(db.answer_after(read, reader_patience()), Ok(Some(1)));
+    db.commit(writer);
+}
+
+#[test]
+fn wrong_prediction_conflicts_once_and_the_retry_takes_the_lock() {
+    let mut db = with_history(&[select(1)]);
+    let txn = db.begin_with(Deferred, &[select(1)]);
+    db.write(set(1, 7));
+    assert_eq!(db.step(txn, set(1, 2)), CONFLICT);
+    db.roll_back(txn);
+    let retry = db.begin_with(Deferred, &[select(1)]);
+    assert_eq!(db.lock_holder(), Some(retry));
+}
+
+#[test]
+fn clients_that_read_and_then_write_one_counter_all_succeed() {
+    // With slow disks, the last client waits for longer than any patience.
+    for sync_latency in [STEP, SECOND / 5] {
+        let mut db = Clients::new();
+        db.world.machines.iter_mut().for_each(|machine| machine.sync_latency = sync_latency);
+        db.run_scripts(Deferred, read_then_write);
+        assert_eq!((db.rows(), db.workspaces()), (vec![(1, 161), (2, 1)], 0));
+    }
+}
+
+#[test]
+fn transaction_that_is_immediate_or_has_written_keeps_the_lock() {
+    for (mode, steps) in [
+        (Immediate, vec![select(1)]),
+        (Deferred, vec![set(1, 2)]),
+        (Deferred, vec![select(1), set(1, 2)]),
+    ] {
+        let mut db = Clients::new();
+        let txn = db.begin_with(mode, &steps);
+        let waiter = db.send(Op::Write, set(2, 7));
+        assert!(db.waits(waiter, SECOND * 3));
+        db.commit(txn);
+        assert_eq!(db.answer(waiter), Ok(None));
+    }
+}
+
+#[test]
+fn transaction_without_the_lock_ends_with_its_owner() {
+    let mut db = Clients::new();
+    let key = open_session(&mut db.world, db.at);
+    let txn = db.begin_with(Deferred, &[select(1)]);
+    db.write_after(set(2, 7), reader_patience());
+    let Clients { mut world, owner, at, .. } = db;
     world.kill(owner);
     world.run(SECOND * 3);
     assert_lost(&world.run_step(at, txn, select_all()), "changed");

@@ -13,6 +13,8 @@ macro_rules! assert_matches {
 mod admission;
 mod backups;
 mod barrier;
+mod clients;
+mod concurrent;
 mod conditions;
 mod conflicts;
 mod copies;

@@ -1,11 +1,14 @@
 //! Resuming a lost transaction from its journal.
 
+use super::clients::{add, append, select, value_of};
 use super::*;
+use crate::sql::TransactionMode::{Concurrent, Deferred, Immediate};
 use crate::sql::{Digest, JournalStep, Origin, Reply, Resume};
 
 /// A transaction as its client records it.
 struct Recorded {
     id: TransactionId,
+    mode: TransactionMode,
     origin: Origin,
     steps: Vec<JournalStep>,
 }
@@ -13,25 +16,41 @@ struct Recorded {
 impl Recorded {
     /// Begins a transaction that may write, and runs `steps` in it.
     fn writer(world: &mut World, at: usize, steps: &[Transaction]) -> Self {
+        Self::in_mode(world, at, Immediate, steps)
+    }
+
+    fn in_mode(world: &mut World, at: usize, mode: TransactionMode, steps: &[Transaction]) -> Self {
         let origin = Origin::Session(open_session(world, at).session);
-        let id = world.begin(at, TransactionMode::Immediate);
-        let steps = steps.iter().map(|sql| record(sql, world.run_step(at, id, sql.clone())));
-        Self { id, origin, steps: steps.collect() }
+        let id = world.begin(at, mode);
+        let steps = steps.iter().map(|sql| {
+            let op = world.step_op(id);
+            let request = world.sql(at, "demo", op, sql.clone());
+            let step = record(sql, await_reply(world, at, request));
+            JournalStep { inputs: world[at].sql_inputs.get(&request).cloned(), ..step }
+        });
+        Self { id, mode, origin, steps: steps.collect() }
     }
 
     /// Begins a read-only transaction, and reads the rows 1 and 2 in separate steps.
     fn reader(world: &mut World, at: usize) -> Self {
-        let op = world.begin_op(TransactionMode::ReadOnly(Consistency::AsConfigured));
+        let mode = TransactionMode::ReadOnly(Consistency::AsConfigured);
+        let op = world.begin_op(mode);
         let first = world.query(at, "demo", op, select(1));
         let (id, origin) = (began(&first), Origin::Position(first.applied_at().unwrap()));
         let second = world.run_step(at, id, select(2));
-        Self { id, origin, steps: vec![record(&select(1), first), record(&select(2), second)] }
+        Self {
+            id,
+            mode,
+            origin,
+            steps: vec![record(&select(1), first), record(&select(2), second)],
+        }
     }
 
     fn resume(&self, world: &mut World, at: usize) -> Reply {
-        let key = world.begin_op(TransactionMode::Immediate).begins().unwrap();
+        let key = world.begin_op(self.mode).begins().unwrap();
         let journal = self.steps.clone().into();
-        let resume = Resume { key, replaces: self.id, origin: self.origin, journal };
+        let resume =
+            Resume { key, replaces: self.id, mode: self.mode, origin: self.origin, journal };
         let reply = world.query(at, "demo", Op::Resume(resume.into()), Transaction::default());
         if let Reply::Began { transaction, .. } = reply {
             world.steps.insert(transaction, self.steps.len() as u64);
@@ -41,11 +60,12 @@ impl Recorded {
 }
 
 fn record(sql: &Transaction, reply: Reply) -> JournalStep {
-    JournalStep { transaction: sql.clone(), digest: Digest::of_response(&reply.into()).unwrap() }
+    let digest = Digest::of_response(&reply.into()).unwrap();
+    JournalStep { transaction: sql.clone(), digest, inputs: None }
 }
 
-fn select(key: i64) -> Transaction {
-    sql("SELECT v FROM t WHERE k = ?", &[key])
+fn random() -> Transaction {
+    sql("SELECT random()", &[])
 }
 
 #[test]
@@ -115,4 +135,79 @@ fn any_copy_resumes_a_read_only_transaction_while_its_results_are_unchanged() {
     assert_eq!(record(&select(2), world.run_step(third, txn, select(2))), lost.steps[1]);
     assert_lost(&lost.resume(&mut world, third), "different results");
     assert_eq!(world.shard(third, log).snapshot_count(), 1);
+}
+
+#[test]
+fn resumed_transaction_gets_the_same_random_values_and_rowids() {
+    for mode in [Immediate, Deferred, Concurrent] {
+        let (mut world, log, owner, other) = owner_and_follower();
+        // This reserves the rowid 1, so the next one is not SQLite's own choice.
+        Recorded::in_mode(&mut world, other, Concurrent, &[append(0)]);
+        let lost = Recorded::in_mode(&mut world, other, mode, &[random(), append(7), random()]);
+        assert_ne!(lost.steps[0].digest, lost.steps[2].digest);
+        world.kill(owner);
+        world.run(SECOND * 3);
+        let txn = began(&lost.resume(&mut world, other));
+        assert_eq!(value_of(&world.run_step(other, txn, append(8))), Ok(Some(3)));
+        assert_done(&world.commit(other, txn, None));
+        world.run(SECOND / 10);
+        assert_eq!(keys(&world, other, log), [2, 3], "{mode:?}");
+    }
+}
+
+#[test]
+fn transaction_that_has_only_read_is_resumed_and_can_then_write() {
+    for (mode, is_changed) in [Deferred, Concurrent].map(|it| [(it, false), (it, true)]).concat() {
+        let (mut world, log, owner, other) = owner_and_follower();
+        assert_done(&write(&mut world, other, insert(1)));
+        let lost = Recorded::in_mode(&mut world, other, mode, &[select(1), random()]);
+        world.kill(owner);
+        world.run(SECOND * 3);
+        assert_done(&write(&mut world, other, add(1, is_changed.into())));
+        let reply = lost.resume(&mut world, other);
+        if is_changed {
+            assert_lost(&reply, "different results");
+            continue;
+        }
+        assert_eq!(value_of(&world.run_step(other, began(&reply), insert(2))), Ok(Some(2)));
+        assert_done(&world.commit(other, began(&reply), None));
+        world.run(SECOND / 10);
+        assert_eq!(keys(&world, other, log), [1, 2]);
+    }
+}
+
+#[test]
+fn resumed_transaction_never_takes_the_rowid_of_another() {
+    for is_committed in [true, false] {
+        let (mut world, log, owner, other) = owner_and_follower();
+        let lost = Recorded::in_mode(&mut world, other, Concurrent, &[append(7)]);
+        world.kill(owner);
+        world.run(SECOND * 3);
+        let rival = world.begin(other, if is_committed { Immediate } else { Concurrent });
+        assert_eq!(value_of(&world.run_step(other, rival, append(8))), Ok(Some(1)));
+        if is_committed {
+            assert_done(&world.commit(other, rival, None));
+        }
+        assert_lost(&lost.resume(&mut world, other), "different results");
+        if !is_committed {
+            assert_done(&world.commit(other, rival, None));
+        }
+        world.run(SECOND / 10);
+        assert_eq!(world[other].engine(log).table("t"), [(1, Value::Integer(8))].into());
+    }
+}
+
+#[test]
+fn journal_with_forged_inputs_is_refused() {
+    let forgeries: [fn(&mut [JournalStep]); 3] = [
+        |steps| Arc::make_mut(steps[0].inputs.as_mut().unwrap()).nonce = Some([0; 16]),
+        |steps| Arc::make_mut(steps[1].inputs.as_mut().unwrap()).reserved_in = None,
+        |steps| steps[1].inputs = steps[0].inputs.clone(),
+    ];
+    let (mut world, _, _, other) = owner_and_follower();
+    for forge in forgeries {
+        let mut lost = Recorded::in_mode(&mut world, other, Concurrent, &[random(), append(7)]);
+        forge(&mut lost.steps);
+        assert_lost(&lost.resume(&mut world, other), "does not come from this cluster");
+    }
 }

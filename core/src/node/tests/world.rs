@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::backups::TestStore;
@@ -11,7 +12,9 @@ use crate::configuration::{Defaults, ImportOrigin};
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Engine as _, Fault, MetadataRecord, Reader as _, SqlLimits};
 use crate::shard::{EngineCall, EngineCallKind, EngineResponse, ShardLimits, Supervision};
-use crate::sql::{Op, Position, Reply as SqlReply, Request, StepCount, Transaction, TransactionId};
+use crate::sql::{
+    Inputs, Op, Position, Reply as SqlReply, Request, StepCount, Transaction, TransactionId,
+};
 use crate::stats::Traffic;
 use crate::transfer::memory::MemoryFiles;
 use crate::transfer::{CopyCall, CopyResult};
@@ -32,6 +35,8 @@ pub(super) struct Machine {
     pub stopped: Option<StopReason>,
     pub replies: BTreeMap<CommandId, Reply>,
     pub sql_replies: BTreeMap<CommandId, SqlReply>,
+    /// The inputs that came with some of those replies.
+    pub sql_inputs: BTreeMap<CommandId, Arc<Inputs>>,
     pub sql_progress: Vec<CommandId>,
     pub permits: crate::node::ReadPermits,
     /// The probes and interrupts that the engines have received.
@@ -49,10 +54,10 @@ pub(super) struct Machine {
     pub password: &'static str,
     /// How long a write takes to become durable.
     pub sync_latency: Duration,
-    /// How long an engine call takes.
+    /// How long an engine call takes, other than a step in a workspace.
     pub engine: Duration,
-    /// How much longer a query in a snapshot takes.
-    pub snapshot_latency: Duration,
+    /// How long a step in a workspace takes.
+    pub workspace_latency: Duration,
     /// Simulates a full disk: databases open, but every write fails.
     pub disk_full: bool,
     /// Set if the disk is finite.
@@ -215,6 +220,9 @@ impl Machine {
             EngineCallKind::QuerySnapshot(id, key, transaction) => {
                 Ok(EngineResponse::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
             }
+            EngineCallKind::PrivateStep(id, key, step, options) => Ok(
+                EngineResponse::PrivateStepped(*id, Ok(engine.step_privately(*key, step, options))),
+            ),
             EngineCallKind::CloseSnapshot(_) | EngineCallKind::Supervise(_) => {
                 unreachable!("handled above")
             }
@@ -320,6 +328,7 @@ impl World {
             stopped: None,
             replies: BTreeMap::new(),
             sql_replies: BTreeMap::new(),
+            sql_inputs: BTreeMap::new(),
             sql_progress: Vec::new(),
             permits: Default::default(),
             supervision: Vec::new(),
@@ -333,7 +342,7 @@ impl World {
             engine: STEP,
             disk_full: false,
             small_disk: None,
-            snapshot_latency: Duration::ZERO,
+            workspace_latency: STEP,
             unopenable: BTreeSet::new(),
             corrupt_on_read: BTreeSet::new(),
             poisoned: None,
@@ -675,6 +684,7 @@ impl World {
                 self.machines[number].replies.insert(id, reply);
             }
             Output::SqlReply { id, response } => {
+                self.machines[number].sql_inputs.extend(response.inputs.map(|inputs| (id, inputs)));
                 let before = self.machines[number].sql_replies.insert(id, response.reply);
                 assert_eq!(before, None, "{id:?} got two replies");
             }
@@ -692,11 +702,11 @@ impl World {
             }
             Output::Engine { log, call } => {
                 self.engine_calls += 1;
-                let mut at = self.now + self.machines[number].engine;
-                if matches!(call.kind, EngineCallKind::QuerySnapshot(..)) {
-                    at = at + self.machines[number].snapshot_latency;
-                }
-                self.schedule(at, number, WorldEvent::Engine(log, call));
+                let latency = match call.kind {
+                    EngineCallKind::PrivateStep(..) => self.machines[number].workspace_latency,
+                    _ => self.machines[number].engine,
+                };
+                self.schedule(self.now + latency, number, WorldEvent::Engine(log, call));
             }
             Output::ReadLog { log, read } => self.post(number, WorldEvent::ReadLog(log, read)),
             Output::CloseEngine { log } => {

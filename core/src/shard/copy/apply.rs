@@ -133,6 +133,11 @@ impl LocalCopy {
         self.apply_state.next > index
     }
 
+    /// The copy's index once all calls in flight have completed.
+    pub(in crate::shard) fn submitted_index(&self) -> Index {
+        self.apply_state.submitted_index()
+    }
+
     /// Prepares to submit newly committed entries. `has_reads` says whether reads are waiting.
     pub(in crate::shard) fn begin_applying(&mut self, cx: &mut CopyContext, has_reads: bool) {
         if self.state == CopyState::Open {

@@ -90,10 +90,13 @@ impl LocalCopy {
             return false;
         }
         match response {
-            EngineResponse::Queried(_, Err(fault @ Fault::Corrupt(_))) => {
+            EngineResponse::Queried(_, Err(fault @ Fault::Corrupt(_)))
+            | EngineResponse::PrivateStepped(_, Err(fault @ Fault::Corrupt(_))) => {
                 self.record_corruption(env, fault.clone());
             }
-            EngineResponse::Queried(..) | EngineResponse::Hashed(..) => {}
+            EngineResponse::Queried(..)
+            | EngineResponse::PrivateStepped(..)
+            | EngineResponse::Hashed(..) => {}
             EngineResponse::Active { writer, .. } => {
                 if *writer && !self.apply_state.stalled {
                     self.apply_state.last_activity = env.now;

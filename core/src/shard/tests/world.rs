@@ -726,8 +726,10 @@ fn run_engine_call(
         EngineCallKind::Sync if host.sync_fails => return Err(Fault::Io("injected".to_owned())),
         EngineCallKind::Trim => EngineResponse::Trimmed(engine.trim()?),
         EngineCallKind::Sync => EngineResponse::Synced(engine.sync()?),
-        EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
-            unreachable!("snapshots are tested with whole nodes")
+        EngineCallKind::QuerySnapshot(..)
+        | EngineCallKind::PrivateStep(..)
+        | EngineCallKind::CloseSnapshot(_) => {
+            unreachable!("snapshots and workspaces are tested with whole nodes")
         }
         EngineCallKind::Query(..) | EngineCallKind::Hash(..) | EngineCallKind::Supervise(_) => {
             unreachable!("answered elsewhere")

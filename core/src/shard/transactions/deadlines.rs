@@ -1,22 +1,19 @@
-//! When transactions expire, and when a deferred one gives up the write lock.
+//! When transactions expire, and when they stop waiting for or holding a lock that they may not need.
 //!
-//! A deferred transaction takes the write lock when it begins, so that concurrent read-modify-write
-//! transactions queue up instead of conflicting. If it has not written, is idle and another writer
-//! waits, it is *demoted*: it releases the lock and continues on a snapshot of the state that it has
-//! read. It has no changes then, so it commits without a log entry. A later write queues for the
-//! lock again.
+//! Only the holder of the write lock is checked on every input. The others are checked when the
+//! earliest of their deadlines has come, or when the shard's [`Conditions`] change.
 
 use std::time::Duration;
 
 use super::history::End;
+use super::profiles::Prediction;
 use super::snapshots::snapshot_expired;
-use super::table::{Open, Snapshot, TransactionContext, Transactions};
+use super::table::{Action, Open, Stage, State, TransactionContext, Transactions};
+use crate::engine::WriteRights;
+use crate::ids::Term;
 use crate::marks::sometimes;
 use crate::sql::{Failover, Loss, RequestError, TransactionId};
 use crate::time::Time;
-
-/// For this long after a deferred transaction has read and then written, others are expected to.
-const UPGRADE_MEMORY: Duration = Duration::from_secs(10);
 
 /// A limit on how long a transaction stays open.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -27,71 +24,185 @@ enum Limit {
     Request,
 }
 
+/// The facts about a shard whose change can end transactions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Conditions {
+    /// The term in which this replica leads.
+    term: Option<Term>,
+    /// The epoch in which the copy is open.
+    epoch: Option<u64>,
+    rights: WriteRights,
+    is_sealed: bool,
+}
+
+impl Conditions {
+    fn of(cx: &TransactionContext) -> Self {
+        Self {
+            term: cx.raft.is_leader().then(|| cx.raft.term()),
+            epoch: cx.copy.is_open().then(|| cx.copy.epoch()),
+            rights: cx.policy.rights(),
+            is_sealed: cx.is_sealed,
+        }
+    }
+}
+
 impl Transactions {
     /// The next time at which [`Self::drive`] has work.
     pub(in crate::shard) fn next_deadline(&self, cx: &TransactionContext) -> Option<Time> {
-        let expiries = self.open.iter().filter_map(|(id, open)| self.expiry(cx, *id, open));
-        expiries.map(|(at, _)| at).chain(self.demotion_due(cx)).min()
+        if self.has_work() {
+            return Some(cx.now);
+        }
+        let holder = self.lock_holder().and_then(|id| self.deadline(cx, id));
+        holder.into_iter().chain(self.next_scan.map(|(at, _)| at)).min()
     }
 
-    /// The first limit that the transaction reaches, and when.
-    fn expiry(
+    /// Whether a transaction of the owner is about to commit, judging by its activity.
+    pub(in crate::shard) fn has_active(&self, cx: &TransactionContext) -> bool {
+        let is_active = |(id, open): (&TransactionId, &Open)| {
+            id.term().is_some() && cx.now.since(open.begun) < cx.limits.writer_patience()
+        };
+        !self.committing.is_empty() || self.open.iter().any(is_active)
+    }
+
+    pub(super) fn scan_if_due(&mut self, cx: &TransactionContext) {
+        let conditions = Conditions::of(cx);
+        if self.next_scan.is_some_and(|(at, assumed)| cx.now < at && assumed == conditions) {
+            return;
+        }
+        self.next_scan = Some((cx.now + cx.limits.abandoned_timeout, conditions));
+        for id in Vec::from_iter(self.open.keys().copied()) {
+            self.expire(cx, id);
+            self.changed.push_back(id);
+        }
+    }
+
+    /// Makes sure that the transaction is checked at its next deadline.
+    pub(super) fn schedule(&mut self, cx: &TransactionContext, id: TransactionId) {
+        if !self.holds_lock(id)
+            && let Some(deadline) = self.deadline(cx, id)
+            && let Some((at, _)) = &mut self.next_scan
+        {
+            *at = deadline.min(*at);
+        }
+    }
+
+    /// When [`Self::expire`] next has work for the transaction.
+    fn deadline(&self, cx: &TransactionContext, id: TransactionId) -> Option<Time> {
+        let open = self.open.get(&id)?;
+        let wait = match open.stage() {
+            Some(Stage::Claiming(until)) => {
+                // A holder that is running a request cannot lapse any sooner than this.
+                let holder = self.claims.awaited_by(id);
+                let lapse = holder.map(|holder| self.claims_lapse_at(cx, holder));
+                let lapse = lapse.map(|at| at.unwrap_or(cx.now + cx.limits.reader_patience()));
+                Some(lapse.map_or(until, |lapse| lapse.min(until)))
+            }
+            _ => self.tentative_until(cx, id, open),
+        };
+        let deadlines = [Some(self.expiry(cx, id, open).0), wait, Self::workspace_expiry(cx, open)];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// When the transaction gives up a lock that it holds or waits for tentatively.
+    ///
+    /// A waiter's time starts anew whenever a transaction like it writes, since it is then queued
+    /// behind its own kind and is likely to write too.
+    fn tentative_until(
         &self,
         cx: &TransactionContext,
         id: TransactionId,
         open: &Open,
-    ) -> Option<(Time, Limit)> {
-        let (limits, is_locked) = (cx.limits, self.holds_lock(id));
+    ) -> Option<Time> {
+        let has_waiters = cx.queued > 0 || cx.has_other_waiters;
+        let held_since = self.lock.filter(|lock| lock.id == id && has_waiters);
+        let first = open.private()?.first;
+        let since = match open.stage() {
+            Some(Stage::QueuedTentatively(since)) => {
+                first.and_then(|first| self.profiles.last_write(first)).unwrap_or(since).max(since)
+            }
+            _ => held_since?.tentative_since?,
+        };
+        Some(
+            since
+                + match first.map(|first| self.profiles.predict(first)) {
+                    Some(Prediction::Writer) => cx.limits.writer_patience(),
+                    _ => cx.limits.reader_patience(),
+                },
+        )
+    }
+
+    /// When an unused workspace with changes is closed, so that it takes no memory and pins no WAL.
+    fn workspace_expiry(cx: &TransactionContext, open: &Open) -> Option<Time> {
+        let private = open.private().filter(|it| it.has_written && it.workspace.is_some());
+        private.filter(|_| open.is_idle()).map(|_| open.idle_since + cx.limits.writer_patience())
+    }
+
+    /// Whether anything waits for the write lock that cannot do without it.
+    fn is_lock_needed(&self, cx: &TransactionContext) -> bool {
+        // These requests have stopped waiting, but are still in the writer's queue.
+        let leaving = self.actions.iter().filter(|it| matches!(it, Action::Dequeue(_))).count();
+        cx.queued > self.tentative_waiters + leaving || cx.has_other_waiters
+    }
+
+    /// The first limit that the transaction reaches, and when.
+    fn expiry(&self, cx: &TransactionContext, id: TransactionId, open: &Open) -> (Time, Limit) {
+        let (limits, is_locked) = (cx.limits, self.in_writer() == Some(id));
         let age = (open.begun + limits.interactive_timeout, Limit::Age(limits.interactive_timeout));
-        let idle_max = match is_locked && cx.has_waiters() && self.demotion_due(cx).is_none() {
+        let idle_max = match is_locked && self.is_lock_needed(cx) {
             true => limits.interactive_idle_timeout.min(limits.abandoned_timeout),
             false => limits.abandoned_timeout,
         };
-        let idle_until = open.idle_since + idle_max;
-        let is_idle = open.is_idle() && (is_locked || cx.now < idle_until || !cx.is_queued(id));
-        let idle = is_idle.then_some((idle_until, Limit::Idle(idle_max)));
-        // A query on a snapshot has its own deadline.
+        let idle = open.is_idle().then_some((open.idle_since + idle_max, Limit::Idle(idle_max)));
+        // Wherever else a request runs or waits, its deadline is enforced there.
         let running = open.running.iter().filter(|_| is_locked).map(|running| &running.request);
         let requests =
             running.chain(&open.waiting).map(|request| (request.deadline, Limit::Request));
-        requests.chain([age]).chain(idle).min()
+        requests.chain(idle).fold(age, Ord::min)
+    }
+
+    /// Does whatever is due for the transaction.
+    pub(super) fn expire(&mut self, cx: &TransactionContext, id: TransactionId) {
+        self.end_if_lost(cx, id);
+        let Some(open) = self.open.get(&id) else { return };
+        let is_due = |at: Option<Time>| at.is_some_and(|at| cx.now >= at);
+        if is_due(Self::workspace_expiry(cx, open)) {
+            self.close_workspace(id);
+        } else if !is_due(self.tentative_until(cx, id, open)) {
+            self.retry_claim(cx, id);
+        } else if self.lock.take_if(|lock| lock.id == id).is_some() {
+            sometimes!(TentativeLockReleased);
+            self.changed.push_back(id);
+        } else if let Some(request) = self.take_running(id) {
+            sometimes!(TentativeWaitEnded);
+            self.run_in_workspace(cx, id, request, None);
+        }
     }
 
     /// Ends the transaction if it cannot continue.
-    pub(super) fn expire(&mut self, cx: &TransactionContext, id: TransactionId) {
-        self.expire_waiting_requests(cx, id);
-        if let Some(loss) = self.loss(cx, id) {
-            return self.end(cx, id, End::Lost(loss));
-        }
-        let Some(open) = self.open.get_mut(&id) else { return };
-        if !cx.is_copy_open && open.running.is_none() && matches!(open.snapshot, Snapshot::Open(..))
-        {
-            let lost = std::mem::replace(&mut open.snapshot, Snapshot::Unavailable);
-            self.close_snapshot(lost);
-        }
-    }
-
-    /// A transaction without the lock delays no one, so it outlives a request that times out.
-    fn expire_waiting_requests(&mut self, cx: &TransactionContext, id: TransactionId) {
-        while !self.holds_lock(id)
+    pub(super) fn end_if_lost(&mut self, cx: &TransactionContext, id: TransactionId) {
+        // A transaction that is not in the writer delays no one, so it outlives a late request.
+        while self.in_writer() != Some(id)
             && let Some(open) = self.open.get_mut(&id)
             && let Some(late) = open.waiting.iter().position(|request| cx.now >= request.deadline)
             && let Some(request) = open.waiting.remove(late)
         {
             self.respond(request.id, RequestError::TimedOut);
         }
+        if let Some(loss) = self.loss(cx, id) {
+            self.end(cx, id, End::Lost(loss));
+        }
     }
 
     /// Why the transaction must end now, if it must.
     fn loss(&self, cx: &TransactionContext, id: TransactionId) -> Option<Loss> {
         let open = self.open.get(&id)?;
-        let reached = self.expiry(cx, id, open).filter(|(at, _)| cx.now >= *at);
-        let reached = reached.map(|(_, limit)| limit);
+        let (at, limit) = self.expiry(cx, id, open);
+        let reached = (cx.now >= at).then_some(limit);
         let Some(term) = id.term() else {
             let closed =
                 "its read snapshot ended because the copy was restored, resynced or reopened";
             return match reached {
-                _ if !cx.is_copy_open && matches!(open.snapshot, Snapshot::Open(..)) => {
+                _ if !cx.copy.is_open() && matches!(open.state, State::ReadOnly(_, Some(_))) => {
                     Some(Loss::aborted(closed))
                 }
                 Some(Limit::Age(limit)) => Some(snapshot_expired("age", limit)),
@@ -99,18 +210,20 @@ impl Transactions {
                 Some(Limit::Request) | None => None,
             };
         };
-        // The shard aborts the locked transaction itself when its term ends.
-        let lock = self.lock.filter(|lock| lock.id == id);
-        if lock.is_none() && (!cx.raft.is_leader() || term < cx.raft.term()) {
+        let (conditions, (epoch, rights)) = (Conditions::of(cx), open.begun_with);
+        if conditions.term != Some(term) {
             return Some(Failover::OwnerChanged.into());
+        }
+        if conditions.epoch != Some(epoch) {
+            return Some(Failover::CopyFailed.into());
         }
         if cx.is_sealed {
             return Some(Loss::aborted("the shard is being moved to another cluster"));
         }
-        if lock.is_some() && cx.raft.is_transferring() {
+        if self.holds_lock(id) && cx.raft.is_transferring() {
             return Some(Failover::OwnerTransferring.into());
         }
-        if lock.is_some_and(|lock| lock.rights != cx.rights) {
+        if rights != conditions.rights {
             return Some(Loss::aborted("the shard's static owner changed"));
         }
         Some(Loss::Aborted(match reached? {
@@ -118,42 +231,5 @@ impl Transactions {
             Limit::Idle(limit) => format!("it reached the idle limit of {} ms", limit.as_millis()),
             Limit::Request => "one of its requests timed out".to_owned(),
         }))
-    }
-
-    /// When the locked transaction's demotion next advances, if it is to be demoted.
-    ///
-    /// A demotion makes the transaction fail if it is merely slow and then writes what another has
-    /// changed. The delay is therefore longest when that is likely: if transactions have recently
-    /// read and then written, or many writers wait. It shrinks with each transaction that is already
-    /// demoted, so that a series of idle readers does not make writers time out.
-    fn demotion_due(&self, cx: &TransactionContext) -> Option<Time> {
-        let open = self.open.get(&self.lock?.id)?;
-        if open.reads.is_none() || !open.is_idle() || !cx.has_waiters() {
-            return None;
-        }
-        let demoted = self.open.keys().filter(|id| id.term().is_some()).count() - 1;
-        if demoted >= cx.limits.demoted_max {
-            return None;
-        }
-        let expects_write =
-            self.last_upgrade.is_some_and(|at| open.idle_since.since(at) < UPGRADE_MEMORY);
-        let quarters = if expects_write { 4 } else { cx.queue.len().clamp(1, 4) };
-        let delay = cx.limits.demotion_delay.min(cx.limits.interactive_idle_timeout) / 4
-            * u32::try_from(quarters).unwrap_or(4);
-        let due = open.idle_since + delay / (1 << demoted.min(5));
-        Some(match open.snapshot {
-            Snapshot::Opening(_, until) => due.max(until),
-            _ => due,
-        })
-    }
-
-    pub(super) fn demote_if_due(&mut self, cx: &TransactionContext) {
-        if let Some(lock) = self.lock
-            && self.demotion_due(cx).is_some_and(|due| cx.now >= due)
-            && !self.request_snapshot(cx, lock.id)
-        {
-            sometimes!(TransactionDemoted);
-            self.demote();
-        }
     }
 }

@@ -8,8 +8,6 @@ use crate::sql::{Failover, Home, Loss, Position, RequestError, TransactionId, Tr
 /// The state of a transaction that accepts no more steps.
 #[derive(Clone, Debug)]
 pub(super) enum End {
-    /// The engine is producing its effects.
-    Committing,
     /// Appended at this position but possibly uncommitted, or committed without changes.
     Appended(Position),
     /// Rolled back at its client's request, or after a request that was refused.
@@ -64,7 +62,6 @@ impl History {
         let known = self.ends.iter().find(|(known, _)| *known == id).map(|(_, end)| end);
         let committed_term = |index| raft.term_at(index).filter(|_| index <= raft.commit());
         RequestError::lost(match (known, id.home) {
-            (Some(End::Committing), _) => return RequestError::OutcomeUnknown,
             (Some(End::Appended(at)), _) => match committed_term(at.index) {
                 Some(term) if term == at.term => return RequestError::AlreadyDone { at: *at },
                 Some(_) => Failover::OwnerChangedAtCommit.into(),

@@ -1,4 +1,4 @@
-//! Transactions on a snapshot: read-only ones on any copy, and demoted ones at the owner.
+//! Read-only transactions, which run on a snapshot of any copy.
 //!
 //! Snapshots pin SQLite's WAL, so their number, age and idle time are limited. A snapshot ends when
 //! the copy is closed, but does not depend on terms or ownership.
@@ -6,20 +6,17 @@
 use std::time::Duration;
 
 use super::history::End;
-use super::locked::{different_results, is_query};
-use super::table::{Action, Open, Running, Snapshot, Stage, TransactionContext, Transactions};
+use super::locked::different_results;
+use super::table::{Action, Open, Running, Stage, State, TransactionContext, Transactions};
 use crate::engine::SnapshotKey;
-use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
 use crate::shard::reads::{QueryEnd, Read, SnapshotAccess};
 use crate::sql::{
-    Consistency, Digest, Loss, Op, Outcome, Reply, RequestError, Response, SqlError, SqlErrorKind,
+    Consistency, Digest, Loss, Op, Position, Reply, RequestError, Response, SqlError, SqlErrorKind,
     Transaction, TransactionId,
 };
 use crate::time::Time;
 
-/// The longest that a demotion waits for its snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// When the limit is reached, a snapshot that has been idle for this long makes room for a new one.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(15);
 const SQLITE_BUSY: i32 = 5;
@@ -42,7 +39,7 @@ pub(super) fn snapshot_expired(name: &str, limit: Duration) -> Loss {
 impl Transactions {
     /// The number of snapshots that are open or being opened.
     pub(in crate::shard) fn snapshot_count(&self) -> usize {
-        self.open.values().filter(|open| open.snapshot.key().is_some()).count()
+        self.open.values().filter(|open| matches!(open.state, State::ReadOnly(..))).count()
     }
 
     /// Whether `id` is that of a query for which [`Self::on_query`] must be called.
@@ -69,9 +66,10 @@ impl Transactions {
         let access = SnapshotAccess::Open(key);
         let consistency = request.op.consistency().unwrap_or(Consistency::Local);
         self.query(id, (request.id, request.deadline), statements, (access, consistency));
-        let snapshot = Snapshot::Opening(key, request.deadline);
-        let running = Some(Running { request, stage });
-        let previous = self.open.insert(id, Open { snapshot, running, ..Open::new(cx.now, None) });
+        let running = Some(Running::new(request, stage));
+        let open = Open { running, ..Open::new(cx, None, State::ReadOnly(key, None)) };
+        let previous = self.open.insert(id, open);
+        self.changed.push_back(id);
         assert!(previous.is_none(), "transaction ids are not reused");
     }
 
@@ -101,52 +99,19 @@ impl Transactions {
         self.actions.push_back(Action::Query(read));
     }
 
-    /// Opens a snapshot for the locked transaction `id`, which is about to be demoted. Returns false
-    /// if there is none to wait for.
-    pub(super) fn request_snapshot(&mut self, cx: &TransactionContext, id: TransactionId) -> bool {
-        let needs_one = |open: &Open| {
-            open.snapshot == Snapshot::NotRequested
-                && open.reads.as_ref().is_some_and(|reads| !reads.is_empty())
-        };
-        if !self.open.get(&id).is_some_and(needs_one) {
-            return false;
-        }
-        let key = self.allocate_snapshot(cx);
-        let until = cx.now + SNAPSHOT_TIMEOUT.min(cx.limits.demotion_delay);
-        if let Some(open) = self.open.get_mut(&id) {
-            open.snapshot = key.map_or(Snapshot::Unavailable, |key| Snapshot::Opening(key, until));
-        }
-        let Some(key) = key else { return false };
-        // Request ids count up from zero, so this one is unused.
-        let request = (RequestId(u64::MAX - key.0), cx.now + SNAPSHOT_TIMEOUT);
-        let access = (SnapshotAccess::Open(key), Consistency::Local);
-        self.query(id, request, Transaction::default(), access);
-        true
+    /// Runs a step on the transaction's snapshot.
+    pub(super) fn step_read_only(
+        &mut self,
+        id: TransactionId,
+        key: SnapshotKey,
+        request: ShardRequest,
+    ) {
+        let access = (SnapshotAccess::Existing(key), Consistency::Local);
+        self.query(id, (request.id, request.deadline), request.transaction.clone(), access);
+        self.set_running(id, Running::new(request, Stage::Executing));
     }
 
-    /// Runs a step on the transaction's snapshot, or queues it for the write lock.
-    pub(super) fn step_on_snapshot(&mut self, id: TransactionId, request: ShardRequest) {
-        let Some(open) = self.open.get_mut(&id) else { return };
-        match open.snapshot {
-            Snapshot::Open(key, _) if id.holder().is_some() || is_query(&request.transaction) => {
-                let (ids, statements) =
-                    ((request.id, request.deadline), request.transaction.clone());
-                open.running = Some(Running { request, stage: Stage::Executing });
-                self.query(
-                    id,
-                    ids,
-                    statements,
-                    (SnapshotAccess::Existing(key), Consistency::Local),
-                );
-            }
-            _ => {
-                assert!(id.term().is_some(), "a read-only transaction ends with its snapshot");
-                self.actions.push_back(Action::Enqueue(request));
-            }
-        }
-    }
-
-    /// Handles the response to [`Action::Query`].
+    /// Handles the response to [`Action::Query`], or the failure of [`Action::PrivateStep`].
     pub(in crate::shard) fn on_query(
         &mut self,
         cx: &TransactionContext,
@@ -154,64 +119,34 @@ impl Transactions {
         (end, response): (QueryEnd, Response),
     ) {
         let Some((id, key)) = self.queries.remove(&request) else { return };
-        let Some(open) = self.open.get_mut(&id).filter(|open| open.snapshot.key() == Some(key))
+        if let (Some(_), Some(error)) = (id.term(), response.reply.error()) {
+            return self.on_private_failure(cx, (id, key), error.clone());
+        }
+        let Some(Open { state: State::ReadOnly(_, opened), running, idle_since, .. }) =
+            self.open.get_mut(&id)
         else {
             return self.actions.push_back(Action::CloseSnapshot(key));
         };
-        if let (Snapshot::Opening(..), Reply::Done { at, .. }) = (open.snapshot, &response.reply) {
-            // A snapshot that was opened only after a demotion may contain another writer's changes.
-            if open.reads.as_ref().is_none_or(|reads| reads.at == *at) {
-                open.snapshot = Snapshot::Open(key, *at);
-            }
+        if let (None, Reply::Done { at, .. }) = (*opened, &response.reply) {
+            *opened = Some(*at);
         }
-        let is_intact = matches!(open.snapshot, Snapshot::Open(_, at) if end == QueryEnd::At(at));
-        let running = open.running.take_if(|running| running.request.id == request);
-        if running.is_some() {
-            open.idle_since = cx.now;
+        let intact_at = opened.filter(|at| end == QueryEnd::At(*at));
+        let Some(running) = running.take() else { return };
+        *idle_since = cx.now;
+        self.changed.push_back(id);
+        match intact_at {
+            Some(at) => self.on_read_only_query(cx, id, running, (key, at, response)),
+            None => self.on_read_only_failure(cx, id, &running.request, (end, response)),
         }
-        if id.holder().is_some() {
-            let Some(running) = running else { return };
-            return self.on_read_only_query(cx, id, running, (end, is_intact, response));
-        }
-        if !is_intact {
-            open.snapshot = Snapshot::Unavailable;
-            self.actions.push_back(Action::CloseSnapshot(key));
-        }
-        let Some(Running { request, .. }) = running else { return };
-        let result = match response.reply {
-            Reply::Done { rows, .. } if is_intact => Ok(rows),
-            // Only the writer can run a statement that the reader refuses.
-            Reply::Failed(RequestError::Sql(error))
-                if is_intact
-                    && !matches!(
-                        error.kind,
-                        SqlErrorKind::ReadOnly | SqlErrorKind::Unsupported
-                    ) =>
-            {
-                Err(error)
-            }
-            _ => return self.actions.push_back(Action::Enqueue(request)),
-        };
-        sometimes!(DemotedTransactionRead);
-        let outcome = Outcome { result, state: response.state };
-        open.steps += 1;
-        if let Some(reads) = &mut open.reads {
-            reads.record(request.transaction, &outcome, cx.limits.read_set_bytes_max);
-        }
-        self.respond(request.id, outcome.respond(|rows| Reply::Stepped { rows }));
     }
 
     fn on_read_only_query(
         &mut self,
         cx: &TransactionContext,
         id: TransactionId,
-        Running { request, stage }: Running,
-        (end, is_intact, mut response): (QueryEnd, bool, Response),
+        Running { request, stage, .. }: Running,
+        (key, at, mut response): (SnapshotKey, Position, Response),
     ) {
-        let snapshot = self.open.get(&id).map(|open| open.snapshot);
-        let (Some(Snapshot::Open(key, at)), true) = (snapshot, is_intact) else {
-            return self.on_read_only_failure(cx, id, &request, (end, response));
-        };
         if let (Op::Resume(resume), Stage::Repeating(index)) = (&request.op, stage) {
             let steps = resume.journal.steps();
             if Digest::of_response(&response) != Some(steps[index].digest) {
@@ -220,7 +155,7 @@ impl Transactions {
             }
             if let (Some(next), Some(open)) = (steps.get(index + 1), self.open.get_mut(&id)) {
                 let (ids, statements) = ((request.id, request.deadline), next.transaction.clone());
-                open.running = Some(Running { request, stage: Stage::Repeating(index + 1) });
+                open.running = Some(Running::new(request, Stage::Repeating(index + 1)));
                 let access = (SnapshotAccess::Existing(key), Consistency::Local);
                 return self.query(id, ids, statements, access);
             }
@@ -243,7 +178,7 @@ impl Transactions {
         request: &ShardRequest,
         (end, mut response): (QueryEnd, Response),
     ) {
-        let was_open = |open: &Open| matches!(open.snapshot, Snapshot::Open(..));
+        let was_open = |open: &Open| matches!(open.state, State::ReadOnly(_, Some(_)));
         let released =
             "its read snapshot was released because the WAL grew too large or a read failed";
         if self.open.get(&id).is_some_and(was_open) && end != QueryEnd::NotRun {

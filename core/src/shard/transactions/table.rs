@@ -1,15 +1,22 @@
 //! The entries of the table, and how requests enter and leave them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::claims::Claims;
+use super::deadlines::Conditions;
 use super::history::{End, History};
+use super::private::Private;
+use super::profiles::Profiles;
+use super::waits::Attempt;
 use crate::engine::{SnapshotKey, WriteRights};
+use crate::ids::Index;
 use crate::raft::Raft;
-use crate::shard::api::{RequestId, ShardLimits, ShardRequest};
+use crate::shard::api::{RequestId, ShardLimits, ShardPolicy, ShardRequest};
+use crate::shard::copy::LocalCopy;
 use crate::shard::reads::Read;
 use crate::sql::{
-    Journal, Loss, Op, Outcome, Position, Reply, RequestError, Response, StepCount, Transaction,
-    TransactionId, TransactionKey,
+    Loss, Op, Position, RequestError, Response, StepCount, Transaction, TransactionId,
+    TransactionKey,
 };
 use crate::time::Time;
 
@@ -19,29 +26,15 @@ pub(in crate::shard) struct TransactionContext<'a> {
     pub now: Time,
     pub raft: &'a Raft,
     pub limits: &'a ShardLimits,
-    /// The copy's position.
-    pub position: Position,
-    /// The rights with which this leader runs transactions.
-    pub rights: WriteRights,
-    pub is_copy_open: bool,
+    pub policy: &'a ShardPolicy,
+    pub copy: &'a LocalCopy,
     pub is_sealed: bool,
     /// Whether the engine's writer accepts another call.
     pub can_call_engine: bool,
-    /// The requests that wait for the write lock.
-    pub queue: &'a VecDeque<ShardRequest>,
+    /// The number of requests that wait for the write lock.
+    pub queued: usize,
     /// Whether a leadership transfer or a restore waits for it too.
     pub has_other_waiters: bool,
-}
-
-impl TransactionContext<'_> {
-    pub(super) fn has_waiters(&self) -> bool {
-        !self.queue.is_empty() || self.has_other_waiters
-    }
-
-    /// Whether a step of the transaction waits for the write lock.
-    pub(super) fn is_queued(&self, id: TransactionId) -> bool {
-        self.queue.iter().any(|request| matches!(request.op, Op::Step(own, _) if own == id))
-    }
 }
 
 /// What the shard must do for the table, in order and before it makes any other engine call.
@@ -58,52 +51,37 @@ pub(in crate::shard) enum Action {
     Commit(ShardRequest),
     /// Acknowledge a commit without changes, once a quorum confirms that this replica still leads.
     Confirm(ShardRequest),
-    /// Add a step to the end of the queue for the write lock.
+    /// Add a step or commit to the end of the writer's queue. If the writer refuses it, call
+    /// [`Transactions::on_refused`] instead of answering.
     Enqueue(ShardRequest),
+    /// Remove a request from that queue without answering it.
+    Dequeue(RequestId),
     /// Return a request to the head of that queue.
     Requeue(ShardRequest),
     /// Run a query on a snapshot, and pass its response to [`Transactions::on_query`].
     Query(Read),
+    /// Run a step in a workspace once the copy has applied this index. Pass its result to
+    /// [`Transactions::on_private_step`], or its failure to [`Transactions::on_query`].
+    PrivateStep(Index, Read),
+    /// Release a snapshot or a workspace.
     CloseSnapshot(SnapshotKey),
 }
 
-/// The snapshot of the state that a transaction has read.
+/// What the transactions of one copy have done since its node started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Snapshot {
-    #[default]
-    NotRequested,
-    /// A demotion waits for it until this time, and then goes ahead without it.
-    Opening(SnapshotKey, Time),
-    /// Every result is checked against this position, so the engine may release the snapshot at any
-    /// time without a client seeing different data.
-    Open(SnapshotKey, Position),
-    /// It could not be opened or was lost. Reads take the write lock instead.
-    Unavailable,
-}
-
-impl Snapshot {
-    pub(super) fn key(self) -> Option<SnapshotKey> {
-        match self {
-            Self::Opening(key, _) | Self::Open(key, _) => Some(key),
-            Self::NotRequested | Self::Unavailable => None,
-        }
-    }
-}
-
-/// The steps of a deferred transaction that has not written.
-#[derive(Debug, Default)]
-pub(super) struct ReadRecord {
-    /// The state of the copy on which all steps have the recorded results.
-    pub at: Position,
-    pub journal: Journal,
-    /// A query was too large to record, so the reads are valid only at `at`.
-    pub is_incomplete: bool,
-}
-
-impl ReadRecord {
-    pub(super) fn is_empty(&self) -> bool {
-        self.journal.steps().is_empty() && !self.is_incomplete
-    }
+pub struct TransactionCounters {
+    /// Transactions that have committed their changes without holding the write lock before.
+    pub concurrent_commits: u64,
+    /// Times that a transaction got `SQLITE_BUSY_SNAPSHOT`.
+    pub conflicts: u64,
+    /// Concurrent transactions that took the lock because similar ones kept conflicting.
+    pub conflict_escalations: u64,
+    /// Concurrent transactions that took the lock for a statement or for their size.
+    pub statement_escalations: u64,
+    /// Steps and commits that have waited for another concurrent transaction.
+    pub waits: u64,
+    /// Waits that were skipped because they would have deadlocked.
+    pub deadlocks: u64,
 }
 
 /// The request that a transaction is running.
@@ -111,17 +89,43 @@ impl ReadRecord {
 pub(super) struct Running {
     pub request: ShardRequest,
     pub stage: Stage,
+    /// An execution of the step whose result has been withheld.
+    pub attempt: Option<Box<Attempt>>,
+}
+
+impl Running {
+    pub(super) fn new(request: ShardRequest, stage: Stage) -> Self {
+        Self { request, stage, attempt: None }
+    }
 }
 
 /// How far a running request has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
+    /// It waits for the write lock, which it needs.
+    Queued,
+    /// It has waited for the write lock since this time, and can do without.
+    QueuedTentatively(Time),
+    /// It waits for other transactions' claims, until this time at most.
+    Claiming(Time),
     /// The engine is beginning the transaction.
     Locking,
-    /// The engine is repeating the step of the journal with this index.
+    /// A reader is repeating the step of the journal with this index.
     Repeating(usize),
     /// The engine is running the request's own statements.
     Executing,
+}
+
+/// Where the statements of a transaction run.
+#[derive(Debug)]
+pub(super) enum State {
+    /// On a snapshot, whose position is known once it is open. Every result is checked against that
+    /// position, so the engine may release the snapshot without a client seeing different data.
+    ReadOnly(SnapshotKey, Option<Position>),
+    /// In a workspace.
+    Private(Box<Private>),
+    /// In the engine's writer.
+    Locked,
 }
 
 /// An open transaction.
@@ -130,32 +134,44 @@ pub(super) struct Open {
     /// `None` once a request has shown that the client knows the transaction's id.
     pub unclaimed_key: Option<TransactionKey>,
     pub begun: Time,
+    /// The copy's epoch and the owner's rights at that time.
+    pub begun_with: (u64, WriteRights),
     /// When the last request completed.
     pub idle_since: Time,
     pub steps: StepCount,
     pub running: Option<Running>,
     pub waiting: VecDeque<ShardRequest>,
-    /// Set while the transaction can be demoted, or is.
-    pub reads: Option<ReadRecord>,
-    pub snapshot: Snapshot,
+    pub state: State,
 }
 
 impl Open {
-    pub(super) fn new(now: Time, unclaimed_key: Option<TransactionKey>) -> Self {
+    pub(super) fn new(cx: &TransactionContext, key: Option<TransactionKey>, state: State) -> Self {
         Self {
-            unclaimed_key,
-            begun: now,
-            idle_since: now,
+            unclaimed_key: key,
+            begun: cx.now,
+            begun_with: (cx.copy.epoch(), cx.policy.rights()),
+            idle_since: cx.now,
             steps: 0,
             running: None,
             waiting: VecDeque::new(),
-            reads: None,
-            snapshot: Snapshot::NotRequested,
+            state,
         }
     }
 
     pub(super) fn is_idle(&self) -> bool {
         self.running.is_none() && self.waiting.is_empty()
+    }
+
+    pub(super) fn stage(&self) -> Option<Stage> {
+        self.running.as_ref().map(|running| running.stage)
+    }
+
+    pub(super) fn private(&self) -> Option<&Private> {
+        if let State::Private(private) = &self.state { Some(private) } else { None }
+    }
+
+    pub(super) fn private_mut(&mut self) -> Option<&mut Private> {
+        if let State::Private(private) = &mut self.state { Some(private) } else { None }
     }
 }
 
@@ -163,21 +179,42 @@ impl Open {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lock {
     pub id: TransactionId,
-    pub rights: WriteRights,
+    /// Since when the holder has had it *tentatively*: it still reads in its workspace, and the
+    /// engine's writer has no transaction. `None` once that has one.
+    pub tentative_since: Option<Time>,
 }
 
 /// The interactive transactions of one copy. See the [module documentation](super).
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Transactions {
     pub(super) open: BTreeMap<TransactionId, Open>,
+    /// The transactions whose commit the writer has, and why one must not run it any more.
+    pub(super) committing: BTreeMap<TransactionId, (Open, Option<Loss>)>,
     pub(super) lock: Option<Lock>,
     pub(super) history: History,
-    /// The snapshot queries that have not been answered. They may outlive their transactions.
+    pub(super) claims: Claims,
+    pub(super) profiles: Profiles,
+    /// The requests that [`Action::Enqueue`] has given to the writer.
+    pub(super) enqueued: BTreeMap<RequestId, TransactionId>,
+    /// How many of them are [`Stage::QueuedTentatively`].
+    pub(super) tentative_waiters: usize,
+    /// The queries and private steps that have not been answered. They may outlive their
+    /// transactions.
     pub(super) queries: BTreeMap<RequestId, (TransactionId, SnapshotKey)>,
-    /// Numbers the owner's transactions and all snapshots.
+    /// The workspaces that have completed a step and are not closed.
+    pub(super) workspaces: BTreeSet<SnapshotKey>,
+    /// The total size of the journals of private transactions.
+    pub(super) journal_bytes: usize,
+    /// The transactions that rely on the engine's rowid marks.
+    pub(super) reserving: BTreeSet<TransactionId>,
+    pub(super) rowid_epoch: u64,
+    /// Numbers the owner's transactions, and all snapshots and workspaces.
     pub(super) count: u64,
-    /// When a deferred transaction last wrote after it had read.
-    pub(super) last_upgrade: Option<Time>,
+    /// The transactions that have changed since the last [`Self::drive`].
+    pub(super) changed: VecDeque<TransactionId>,
+    /// No transaction without the lock has a deadline before this time, under these conditions.
+    pub(super) next_scan: Option<(Time, Conditions)>,
+    pub(super) counters: TransactionCounters,
     pub(super) actions: VecDeque<Action>,
 }
 
@@ -186,8 +223,18 @@ impl Transactions {
         self.actions.pop_front()
     }
 
+    /// Whether no transaction is open, although some may be committing.
     pub(in crate::shard) fn is_empty(&self) -> bool {
         self.open.is_empty()
+    }
+
+    pub(in crate::shard) fn counters(&self) -> TransactionCounters {
+        self.counters
+    }
+
+    /// The transaction that holds the write lock.
+    pub(in crate::shard) fn lock_holder(&self) -> Option<TransactionId> {
+        self.lock.map(|lock| lock.id)
     }
 
     /// Whether a transaction holds the write lock.
@@ -197,7 +244,7 @@ impl Transactions {
 
     /// Whether a transaction is open that would not survive a change of the owner.
     pub(in crate::shard) fn needs_owner(&self) -> bool {
-        self.open.keys().any(|id| id.term().is_some())
+        !self.committing.is_empty() || self.open.keys().any(|id| id.term().is_some())
     }
 
     /// When the locked transaction began.
@@ -205,18 +252,29 @@ impl Transactions {
         Some(self.open.get(&self.lock?.id)?.begun)
     }
 
+    /// The transaction that is open in the engine's writer.
+    pub(super) fn in_writer(&self) -> Option<TransactionId> {
+        self.lock.filter(|lock| lock.tentative_since.is_none()).map(|lock| lock.id)
+    }
+
+    /// Whether the engine's writer has a transaction open for the table.
+    pub(in crate::shard) fn uses_writer(&self) -> bool {
+        self.in_writer().is_some()
+    }
+
     /// The request that the engine's writer is running for the locked transaction.
     pub(in crate::shard) fn locked_request(&self) -> Option<RequestId> {
-        Some(self.open.get(&self.lock?.id)?.running.as_ref()?.request.id)
+        Some(self.open.get(&self.in_writer()?)?.running.as_ref()?.request.id)
     }
 
     /// Like [`Self::locked_request`], to extend its deadline.
     pub(in crate::shard) fn locked_request_mut(&mut self) -> Option<&mut ShardRequest> {
-        Some(&mut self.open.get_mut(&self.lock?.id)?.running.as_mut()?.request)
+        let id = self.in_writer()?;
+        Some(&mut self.open.get_mut(&id)?.running.as_mut()?.request)
     }
 
     pub(super) fn holds_lock(&self, id: TransactionId) -> bool {
-        self.lock.is_some_and(|lock| lock.id == id)
+        self.lock_holder() == Some(id)
     }
 
     /// The error for `op` in a transaction that is not open.
@@ -226,47 +284,14 @@ impl Transactions {
         id: TransactionId,
         op: &Op,
     ) -> RequestError {
+        if self.committing.contains_key(&id) {
+            return RequestError::OutcomeUnknown;
+        }
         self.history.error(raft, id, matches!(op, Op::Commit(_, _, None)))
     }
 
     pub(super) fn respond(&mut self, id: RequestId, response: impl Into<Response>) {
         self.actions.push_back(Action::Respond(id, response.into()));
-    }
-
-    /// Handles a `Begin` or `Resume` at the owner. Returns it if it must queue for the write lock.
-    pub(in crate::shard) fn offer_begin(
-        &mut self,
-        cx: &TransactionContext,
-        request: ShardRequest,
-    ) -> Option<ShardRequest> {
-        if let Op::Resume(resume) = &request.op
-            && resume.replaces.term().is_some()
-        {
-            self.roll_back(cx, resume.replaces);
-        }
-        let key = request.op.begins();
-        let same =
-            self.open.iter_mut().find(|(_, open)| key.is_some() && open.unclaimed_key == key);
-        let reply = match same {
-            // The response to an earlier attempt has not reached the client.
-            Some((id, open)) if open.running.is_none() => {
-                open.idle_since = cx.now;
-                Reply::Began { transaction: *id, at: Position::ZERO, rows: Vec::new() }
-            }
-            // The earlier attempt has not finished. This makes the sender try again shortly.
-            Some(_) => Reply::Failed(RequestError::NotOwner { owner: None }),
-            None if key.is_some_and(|key| self.history.is_used(key)) => {
-                Reply::Failed(Self::abandoned_error())
-            }
-            None => return Some(request),
-        };
-        self.respond(request.id, reply);
-        None
-    }
-
-    /// The error for a `Begin` that its client no longer awaits.
-    pub(in crate::shard) fn abandoned_error() -> RequestError {
-        RequestError::lost(Loss::aborted("its client no longer waits for it to begin"))
     }
 
     /// Queues a step or commit in its transaction. Returns it if that is not open.
@@ -276,106 +301,97 @@ impl Transactions {
         id: TransactionId,
         request: ShardRequest,
     ) -> Option<ShardRequest> {
-        self.expire(cx, id);
-        self.claim(cx, id);
+        self.end_if_lost(cx, id);
+        self.claim_key(cx, id);
         let Some(open) = self.open.get_mut(&id) else { return Some(request) };
         if open.waiting.len() < cx.limits.queued_steps_max {
             open.waiting.push_back(request);
+            self.changed.push_back(id);
         } else {
             self.respond(request.id, RequestError::Busy);
         }
         None
     }
 
-    fn claim(&mut self, cx: &TransactionContext, id: TransactionId) {
-        if let Some(key) = self.open.get_mut(&id).and_then(|open| open.unclaimed_key.take()) {
-            self.history.use_key(key, cx.limits.ended_transactions_max);
-        }
-    }
-
     /// Rolls back a transaction at its client's request, if it is open.
     pub(in crate::shard) fn roll_back(&mut self, cx: &TransactionContext, id: TransactionId) {
-        self.claim(cx, id);
+        self.claim_key(cx, id);
+        self.learn_outcome(cx, id, false);
         self.end(cx, id, End::RolledBack);
     }
 
-    /// Rolls back a transaction whose id could not be delivered. Its `Begin` may be repeated.
-    pub(in crate::shard) fn discard_unclaimed(
-        &mut self,
-        cx: &TransactionContext,
-        id: TransactionId,
-    ) {
-        self.end(cx, id, End::RolledBack);
-    }
-
-    /// Rolls back the transaction that began with `key`, and keeps any other from doing so.
-    pub(in crate::shard) fn abandon(&mut self, cx: &TransactionContext, key: TransactionKey) {
-        self.history.use_key(key, cx.limits.ended_transactions_max);
-        let begun = self.open.iter().find(|(_, open)| open.unclaimed_key == Some(key));
-        if let Some((&id, _)) = begun {
-            self.end(cx, id, End::RolledBack);
-        }
-    }
-
-    /// Rolls back the locked transaction, if any.
+    /// Rolls back the transaction that holds the write lock, if any.
     pub(in crate::shard) fn abort_locked(&mut self, cx: &TransactionContext, loss: Loss) {
         if let Some(lock) = self.lock {
             self.end(cx, lock.id, End::Lost(loss));
         }
     }
 
-    /// Ends the locked transaction, if any, because the engine has already lost it.
+    /// Ends the transaction that holds the write lock, if any, because the engine has lost it.
     pub(in crate::shard) fn forget_locked(&mut self, cx: &TransactionContext, loss: Loss) {
         if let Some(lock) = self.lock.take() {
             self.end(cx, lock.id, End::Lost(loss));
         }
     }
 
-    /// Removes the locked transaction, whose commit the shard is about to submit to the engine.
-    pub(in crate::shard) fn start_commit(&mut self, cx: &TransactionContext) {
-        let lock = self.lock.take();
-        let lock = lock.unwrap_or_else(|| unreachable!("only a locked transaction commits"));
-        self.end(cx, lock.id, End::Committing);
-    }
-
-    /// Records the outcome of a commit that was appended at `at`, or needed no entry.
-    pub(in crate::shard) fn record_commit(
-        &mut self,
-        limits: &ShardLimits,
-        id: TransactionId,
-        (outcome, at): (&Outcome, Position),
-    ) {
-        let end = match outcome.error() {
-            None => End::Appended(at),
-            Some(error) => End::Lost(Loss::Aborted(format!("the commit failed: {error}"))),
-        };
-        self.history.record(id, end, limits.ended_transactions_max);
-    }
-
-    /// Records that a committing transaction was rolled back before it was appended to the log.
-    pub(in crate::shard) fn record_loss(
-        &mut self,
-        limits: &ShardLimits,
-        id: TransactionId,
-        loss: Loss,
-    ) {
-        debug_assert!(!self.open.contains_key(&id), "only a commit can lose an ended transaction");
-        self.history.record(id, End::Lost(loss), limits.ended_transactions_max);
+    /// Rolls back all transactions of the owner, including those whose commit has not run yet.
+    pub(in crate::shard) fn abort_all(&mut self, cx: &TransactionContext, loss: &Loss) {
+        for (_, refusal) in self.committing.values_mut() {
+            refusal.get_or_insert_with(|| loss.clone());
+        }
+        for id in Vec::from_iter(self.open.keys().copied().filter(|id| id.term().is_some())) {
+            self.end(cx, id, End::Lost(loss.clone()));
+        }
     }
 
     /// Removes an open transaction, releases what it holds and answers its requests.
     pub(super) fn end(&mut self, cx: &TransactionContext, id: TransactionId, end: End) {
-        let Some(open) = self.open.remove(&id) else { return };
-        if self.lock.take_if(|lock| lock.id == id).is_some() {
+        let running = self.take_running(id);
+        let Some(mut open) = self.open.remove(&id) else { return };
+        if self.lock.take_if(|lock| lock.id == id).is_some_and(|it| it.tentative_since.is_none()) {
             self.actions.push_back(Action::Rollback);
         }
-        self.close_snapshot(open.snapshot);
+        match &mut open.state {
+            State::ReadOnly(key, _) => self.close_snapshot(Some(*key)),
+            State::Private(private) => self.close_snapshot(private.workspace.take()),
+            State::Locked => {}
+        }
         let is_failover = matches!(end, End::Lost(Loss::Failover(_)));
+        self.retire(cx.limits, id, &open, end);
+        self.dismiss(cx, id, running.into_iter().chain(open.waiting), is_failover);
+    }
+
+    /// Forgets a transaction that has left the table, apart from its end.
+    pub(super) fn retire(
+        &mut self,
+        limits: &ShardLimits,
+        id: TransactionId,
+        open: &Open,
+        end: End,
+    ) {
+        self.journal_bytes -= open.private().map_or(0, |private| private.journal.bytes());
+        self.reserving.remove(&id);
+        let has_written = open.private().is_none_or(|private| private.has_written);
+        let changed = match end {
+            End::Appended(at) if has_written => Some(at.index),
+            _ => None,
+        };
+        self.claims.release(id, changed, limits.claims_remembered_max);
         // Closed snapshots are frequent, and no client asks about them.
         if id.term().is_some() || matches!(end, End::Lost(_)) {
-            self.history.record(id, end, cx.limits.ended_transactions_max);
+            self.history.record(id, end, limits.ended_transactions_max);
         }
-        for request in open.running.map(|running| running.request).into_iter().chain(open.waiting) {
+    }
+
+    /// Answers or reroutes the requests of a transaction that is no longer open.
+    pub(super) fn dismiss(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        requests: impl Iterator<Item = ShardRequest>,
+        is_failover: bool,
+    ) {
+        for request in requests {
             let is_repeatable = match &request.op {
                 // The client has seen nothing of this transaction.
                 Op::Begin(..) => id.term().is_some(),
@@ -394,35 +410,69 @@ impl Transactions {
         }
     }
 
-    /// Releases a snapshot, unless a query may still open it. It is then released after that query.
-    pub(super) fn close_snapshot(&mut self, snapshot: Snapshot) {
-        if let Some(key) = snapshot.key()
-            && self.queries.values().all(|(_, used)| *used != key)
-        {
+    /// Takes the request that a transaction is running out of whatever it waits for.
+    pub(super) fn take_running(&mut self, id: TransactionId) -> Option<ShardRequest> {
+        let Running { request, stage, attempt } = self.open.get_mut(&id)?.running.take()?;
+        self.changed.push_back(id);
+        if self.enqueued.remove(&request.id).is_some() {
+            self.actions.push_back(Action::Dequeue(request.id));
+        }
+        match stage {
+            Stage::QueuedTentatively(_) => self.tentative_waiters -= 1,
+            Stage::Claiming(_) => self.claims.stop_waiting(id),
+            _ => {}
+        }
+        self.close_snapshot(attempt.and_then(|attempt| attempt.workspace));
+        Some(request)
+    }
+
+    pub(super) fn set_running(&mut self, id: TransactionId, running: Running) {
+        let Some(open) = self.open.get_mut(&id) else { unreachable!("{id} is open") };
+        assert!(open.running.is_none(), "a transaction runs one request at a time");
+        open.running = Some(running);
+        self.changed.push_back(id);
+    }
+
+    /// Releases a snapshot or workspace, unless a query may still open it. It is then released after
+    /// that query.
+    pub(super) fn close_snapshot(&mut self, key: Option<SnapshotKey>) {
+        let Some(key) = key else { return };
+        self.workspaces.remove(&key);
+        if self.queries.values().all(|(_, used)| *used != key) {
             self.actions.push_back(Action::CloseSnapshot(key));
         }
     }
 
-    /// Ends what has expired, starts the next requests, and demotes the locked transaction if due.
+    /// Whether [`Self::drive`] has work that is due at once.
+    pub(in crate::shard) fn has_work(&self) -> bool {
+        !self.open.is_empty() && (!self.changed.is_empty() || self.claims.has_changed())
+    }
+
+    /// Ends what has expired, and starts the requests that can run. Takes constant time if no
+    /// transaction has changed or reached a deadline.
     pub(in crate::shard) fn drive(&mut self, cx: &TransactionContext) {
-        let ids: Vec<TransactionId> = self.open.keys().copied().collect();
-        for id in ids {
-            if self.holds_lock(id) {
-                self.demote_if_due(cx);
-            }
+        self.scan_if_due(cx);
+        if let Some(id) = self.lock_holder() {
             self.expire(cx, id);
             self.start_next_request(cx, id);
         }
+        self.retry_claims(cx);
+        while let Some(id) = self.changed.pop_front() {
+            self.start_next_request(cx, id);
+            self.schedule(cx, id);
+        }
+        self.evict_workspaces(cx);
         debug_assert!(self.lock.is_none_or(|lock| self.open.contains_key(&lock.id)));
     }
 
     fn start_next_request(&mut self, cx: &TransactionContext, id: TransactionId) {
-        let is_locked = self.holds_lock(id);
+        // The lock holder's next request waits until the shard has taken or refused its commit.
+        let is_committing = || self.actions.iter().any(|it| matches!(it, Action::Commit(_)));
+        let can_start = !self.holds_lock(id) || cx.can_call_engine && !is_committing();
         let Some(open) = self.open.get_mut(&id) else { return };
-        let is_ready = open.running.is_none()
-            && !open.waiting.is_empty()
-            && if is_locked { cx.can_call_engine } else { !cx.is_queued(id) };
+        let is_ready = open.running.is_none() && can_start;
         let Some(request) = open.waiting.pop_front_if(|_| is_ready) else { return };
+        self.changed.push_back(id);
         let (Op::Step(_, steps) | Op::Commit(_, steps, _)) = request.op else {
             unreachable!("only steps and commits wait in a transaction");
         };
@@ -431,14 +481,12 @@ impl Transactions {
             return self.respond(request.id, RequestError::OutOfOrder);
         }
         open.idle_since = cx.now;
-        match (matches!(request.op, Op::Commit(..)), is_locked) {
-            (false, true) => self.step_locked(cx, id, request),
-            (false, false) => self.step_on_snapshot(id, request),
-            (true, true) => self.actions.push_back(Action::Commit(request)),
-            (true, false) => {
-                self.end(cx, id, End::Appended(cx.position));
-                self.actions.push_back(Action::Confirm(request));
-            }
+        match (matches!(request.op, Op::Commit(..)), &open.state) {
+            (false, State::Locked) => self.step_locked(id, request),
+            (false, State::Private(_)) => self.step_private(cx, id, request),
+            (false, &State::ReadOnly(key, _)) => self.step_read_only(id, key, request),
+            (true, State::Locked) => self.actions.push_back(Action::Commit(request)),
+            (true, _) => self.commit_private(cx, id, request),
         }
     }
 }

@@ -171,7 +171,10 @@ impl Writer {
         if batch.outcomes.iter().any(ran_out) && cx.env.disks.disk(me).is_some() {
             lacking.push(me);
         }
-        let finishes = batch.writes.iter().any(|write| matches!(write.op, Op::Commit(..)));
+        let finishes = batch
+            .writes
+            .iter()
+            .any(|write| matches!(write.op, Op::Commit(..)) && !write.is_concurrent_commit());
         if !lacking.is_empty() && batch.writes.len() > 1 {
             self.admission.singles = batch.writes.len();
             cx.copy.rollback_if(bytes > 0);

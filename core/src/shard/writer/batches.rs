@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::interactive::is_held_back;
 use super::{ExecutedBatch, ExecutingBatch, Writer, WriterAction, WriterContext};
 use crate::backup::Stamp;
 use crate::configuration::QuorumRule;
@@ -41,7 +42,7 @@ impl Writer {
         self.on_lock_taken(cx);
         self.served = cx.env.now;
         let batch = self.schema_gate.filter_batch(&writes, cx.env.policy.ddl_refusal.as_deref());
-        let call = EngineCallKind::Execute(batch, self.sql_limits(cx.env, &writes));
+        let call = EngineCallKind::Execute(batch, Self::sql_limits(cx, &writes));
         self.execute(cx, writes, time, call);
         None
     }
@@ -104,36 +105,30 @@ impl Writer {
         }
         self.refuse_unrecordable_writes(cx);
         // Only writes that can share a batch gain from waiting.
-        let shares = |write: &ShardRequest| matches!(write.op, Op::Write | Op::IdempotentWrite(_));
+        let shares = |write: &ShardRequest| {
+            matches!(write.op, Op::Write | Op::IdempotentWrite(_)) || write.is_concurrent_commit()
+        };
         self.queue.front().is_some_and(|first| {
             !shares(first) || self.commit_delay.is_over(cx.env.now, self.queue.len())
         })
     }
 
     /// The limits for a batch.
-    fn sql_limits(&self, env: &Environment, writes: &[ShardRequest]) -> SqlLimits {
+    fn sql_limits(cx: &WriterContext, writes: &[ShardRequest]) -> SqlLimits {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let defaults = self.base_sql_limits(env);
-        let time_ms = ms(match writes {
-            [_] => env.limits.statement_timeout,
-            _ => env.limits.statement_timeout.min(SHARED_BATCH_TIMEOUT),
-        });
-        let batch_ms = ms(env.limits.batch_time);
-        SqlLimits { time_ms, batch_ms, ..defaults }
+        let base = Self::base_sql_limits(cx);
+        let time_ms = match writes {
+            [_] => base.time_ms,
+            _ => base.time_ms.min(ms(SHARED_BATCH_TIMEOUT)),
+        };
+        SqlLimits { time_ms, batch_ms: ms(cx.env.limits.batch_time), ..base }
     }
 
-    /// The rights and size limits of every transaction.
-    pub(super) fn base_sql_limits(&self, env: &Environment) -> SqlLimits {
-        let (defaults, cap) = (SqlLimits::default(), env.limits.transaction_bytes_max);
-        let entry_bytes = env.limits.entry_bytes_max;
-        let effect_bytes = usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes));
-        SqlLimits {
-            rights: env.policy.rights(),
-            effect_bytes,
-            spool_bytes: cap,
-            measures_footprint: env.disks.needs_footprints(),
-            ..defaults
-        }
+    /// The rights and limits of a transaction that has the engine's writer to itself.
+    pub(super) fn base_sql_limits(cx: &WriterContext) -> SqlLimits {
+        let epoch = cx.transactions.rowid_epoch(cx.raft);
+        let measures_footprint = cx.env.disks.needs_footprints();
+        SqlLimits { measures_footprint, ..cx.env.limits.sql_limits(&cx.env.policy, epoch) }
     }
 
     /// The leader's log time in milliseconds.
@@ -162,17 +157,26 @@ impl Writer {
                     opens += 1;
                     picked.push(write);
                 }
-                Op::IdempotentWrite(key) => {
-                    if self.is_new_request(cx, &write, time) {
-                        if claimed.insert((key.session, key.sequence)) {
-                            picked.push(write);
-                        } else {
-                            sometimes!(DuplicateInBatch);
-                            deferred.push_back(write);
-                        }
+                Op::Commit(txn, ..) if !write.is_concurrent_commit() => {
+                    self.commit_ended(cx, &write, txn, time);
+                }
+                Op::IdempotentWrite(_) | Op::Commit(..) => {
+                    let is_admitted = match write.op.transaction() {
+                        Some(txn) => self.admit_commit(cx, (txn, &write), time),
+                        None => self.is_new_request(cx, &write, time),
+                    };
+                    if !is_admitted {
+                        continue;
+                    }
+                    let key = write.op.idempotency_key();
+                    if key.is_none_or(|key| claimed.insert((key.session, key.sequence))) {
+                        picked.push(write);
+                    } else {
+                        sometimes!(DuplicateInBatch);
+                        deferred.push_back(write);
                     }
                 }
-                Op::Commit(txn, ..) => self.commit_ended(cx, &write, txn, time),
+                _ if is_held_back(cx.handover, &write) => deferred.push_back(write),
                 // The others take the lock for an interactive transaction.
                 _ => {
                     self.queue.push_front(write);
@@ -314,9 +318,7 @@ impl Writer {
         };
         let ExecutedBatch { writes, outcomes, answered, .. } = batch;
         for (write, outcome) in writes.iter().zip(&outcomes) {
-            if let Op::Commit(id, ..) = write.op {
-                cx.transactions.record_commit(&cx.env.limits, id, (outcome, at));
-            }
+            cx.transactions.record_commit(cx.env, write, (outcome, at));
         }
         let mut results = results(&writes, outcomes, || self.owner_only_error(cx.raft, cx.env));
         results.retain(|result| !answered.contains(&result.id));

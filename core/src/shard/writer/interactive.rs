@@ -2,15 +2,38 @@
 //! The [transaction table](crate::shard::transactions) holds their state.
 
 use super::{Writer, WriterContext};
-use crate::engine::{SqlLimits, StepResult};
+use crate::engine::StepResult;
 use crate::shard::api::{EngineCallKind, RequestId, ShardRequest};
 use crate::shard::batch::WriteLock;
 use crate::shard::copy::PendingEngineCall;
 use crate::shard::environment::not_owner;
+use crate::shard::handover::Handover;
 use crate::shard::transactions::Transactions;
 use crate::sql::{
-    Failover, Loss, Op, Origin, RequestError, Transaction, TransactionId, TransactionKey,
+    Failover, Loss, Op, Origin, RequestError, StatementKind, Transaction, TransactionId,
+    TransactionKey,
 };
+
+/// Whether a queued request would begin a transaction that a leadership transfer has to wait for.
+/// Other requests pass it, because the transfer waits for the open transactions that they finish.
+pub(super) fn is_held_back(handover: &Handover, request: &ShardRequest) -> bool {
+    handover.is_transfer_pending() && request.op.begins().is_some()
+}
+
+/// Why `op` cannot resume its transaction at log time `time`, if it is such a request.
+fn resume_refusal(cx: &WriterContext, op: &Op, time: u64) -> Option<String> {
+    let Op::Resume(resume) = op else { return None };
+    if !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains(session, time))
+    {
+        return Some("its database was restored or dropped, or its session expired".to_owned());
+    }
+    let mut statements = resume.journal.steps().iter().flat_map(|it| it.transaction.statements());
+    cx.env
+        .policy
+        .ddl_refusal
+        .clone()
+        .filter(|_| statements.any(|it| it.kind() == StatementKind::Ddl))
+}
 
 impl Writer {
     /// Queues a `Begin` or `Resume` for the write lock.
@@ -53,20 +76,14 @@ impl Writer {
         cx: &mut WriterContext,
         time: u64,
     ) -> Option<ShardRequest> {
-        let locks = |request: &mut ShardRequest| {
-            matches!(request.op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
-        };
-        while !cx.handover.is_transfer_pending()
-            && self.lock(cx.transactions) == WriteLock::Free
-            && let Some(request) = self.queue.pop_front_if(locks)
+        while self.lock(cx.transactions) == WriteLock::Free
+            && let Some(next) = self.queue.iter().position(|it| !is_held_back(cx.handover, it))
+            && matches!(self.queue[next].op, Op::Begin(..) | Op::Resume(_) | Op::Step(..))
+            && let Some(request) = self.queue.remove(next)
         {
-            if let Op::Resume(resume) = &request.op
-                && !matches!(resume.origin, Origin::Session(session) if cx.copy.sessions().contains(session, time))
-            {
-                let reason = "its database was restored or dropped, or its session expired";
-                self.fail(request.id, RequestError::lost(Loss::aborted(reason)));
-            } else {
-                return Some(request);
+            match resume_refusal(cx, &request.op, time) {
+                Some(reason) => self.fail(request.id, RequestError::lost(Loss::aborted(reason))),
+                None => return Some(request),
             }
         }
         None
@@ -79,9 +96,7 @@ impl Writer {
             WriteLock::Transaction,
             "a transaction begins under the lock"
         );
-        let time_ms =
-            u64::try_from(cx.env.limits.statement_timeout.as_millis()).unwrap_or(u64::MAX);
-        let limits = SqlLimits { time_ms, ..self.base_sql_limits(cx.env) };
+        let limits = Self::base_sql_limits(cx);
         cx.copy.submit(PendingEngineCall::Begin(id), EngineCallKind::Begin(limits));
     }
 
@@ -134,6 +149,26 @@ impl Writer {
         true
     }
 
+    /// Whether the commit of the concurrent transaction `id` may join a batch at log time `time`.
+    /// Otherwise answers it.
+    pub(super) fn admit_commit(
+        &mut self,
+        cx: &mut WriterContext,
+        (id, commit): (TransactionId, &ShardRequest),
+        time: u64,
+    ) -> bool {
+        if let Some(loss) = cx.transactions.commit_refusal(cx.raft, id) {
+            cx.transactions.record_loss(&cx.env.limits, commit, loss.clone());
+            self.fail(commit.id, RequestError::lost(loss));
+            return false;
+        }
+        let is_new = self.is_new_request(cx, commit, time);
+        if !is_new {
+            cx.transactions.reopen(&cx.env.limits, id, commit.id);
+        }
+        is_new
+    }
+
     /// Handles a commit of a transaction that is not open.
     pub(in crate::shard) fn queue_ended_commit(
         &mut self,
@@ -178,7 +213,7 @@ impl Writer {
                 true => Failover::OwnerChangedAtCommit.into(),
                 false => Loss::aborted("it could not be appended to the shard's log"),
             };
-            cx.transactions.record_loss(&cx.env.limits, id, loss);
+            cx.transactions.record_loss(&cx.env.limits, request, loss);
         }
     }
 }

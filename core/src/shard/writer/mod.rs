@@ -136,9 +136,14 @@ impl Writer {
         }
     }
 
-    /// The requests that wait for the write lock.
-    pub(super) fn queue(&self) -> &VecDeque<ShardRequest> {
-        &self.queue
+    /// The number of requests that wait for the write lock.
+    pub(super) fn queued(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// Removes a request from the queue without answering it.
+    pub(super) fn dequeue(&mut self, id: RequestId) {
+        self.queue.retain(|request| request.id != id);
     }
 
     fn is_executing(&self) -> bool {
@@ -227,7 +232,7 @@ impl Writer {
     ) -> bool {
         copy.pending_calls().iter().any(|call| match call {
             PendingEngineCall::Execute => self.executing_writes().is_empty(),
-            PendingEngineCall::Step(..) => !transactions.is_locked(),
+            PendingEngineCall::Step(..) => !transactions.uses_writer(),
             _ => false,
         })
     }
@@ -251,7 +256,9 @@ impl Writer {
     /// Returns writes that were not appended to the head of the queue.
     fn requeue(&mut self, cx: &mut WriterContext, writes: Vec<ShardRequest>) {
         for write in writes.into_iter().rev() {
-            self.record_rolled_back(cx, &write);
+            if !write.is_concurrent_commit() {
+                self.record_rolled_back(cx, &write);
+            }
             self.queue.push_front(write);
         }
     }

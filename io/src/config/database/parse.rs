@@ -18,9 +18,10 @@ const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
 const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
 #[rustfmt::skip]
-const KEYS: [&str; 12] = [
+const KEYS: [&str; 13] = [
     "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
     "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
+    "concurrentTransactions",
 ];
 
 /// A JSON value with its path in the file.
@@ -41,6 +42,7 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
             "readQuorum" => config.read_quorum = quorum(&field, &mut local_dc_uses, notes)?,
             "writeQuorum" => config.write_quorum = quorum(&field, &mut local_dc_uses, notes)?,
             "readYourWrites" => config.read_your_writes = field.bool()?,
+            "concurrentTransactions" => config.concurrent_transactions = field.bool()?,
             "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
             "servers" => config.servers = roles(&field)?,
             "dataCenters" => config.data_centers = data_centers(&field, notes)?,

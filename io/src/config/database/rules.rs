@@ -26,6 +26,7 @@ impl DatabaseConfig {
             write_quorum: quorum(wildcard.write_quorum.unwrap_or(self.write_quorum)),
             read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),
             read_your_writes: wildcard.read_your_writes.unwrap_or(self.read_your_writes),
+            concurrent_transactions: self.concurrent_transactions,
             execution_mode: self.execution_mode,
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),

@@ -22,6 +22,9 @@ pub struct DatabaseConfig {
     pub write_quorum: QuorumRule,
     /// `readYourWrites` (true).
     pub read_your_writes: bool,
+    /// `concurrentTransactions` (false): whether `BEGIN` and `BEGIN IMMEDIATE` act as
+    /// `BEGIN CONCURRENT`. This key is a Quorate extension.
+    pub concurrent_transactions: bool,
     /// `newNodeStrategy` (static).
     pub new_node_strategy: Registration,
     /// `servers`: the role of each server by name, with `*` for all others (master). A server
@@ -89,6 +92,7 @@ impl Default for DatabaseConfig {
             read_quorum: QuorumRule::Count(1),
             write_quorum: QuorumRule::Majority,
             read_your_writes: true,
+            concurrent_transactions: false,
             new_node_strategy: Registration::Static,
             servers: BTreeMap::from([("*".to_owned(), Role::Master)]),
             data_centers: BTreeMap::new(),

@@ -236,3 +236,11 @@ fn converted_rules_match_the_effective_rules() {
         assert_eq!(format!("{write:?}"), format!("{:?}", effective.write_quorum), "{name}");
     }
 }
+
+#[test]
+fn concurrent_transactions_are_off_unless_the_file_turns_them_on() {
+    for (json, expected) in [("{}", false), (r#"{"concurrentTransactions": true}"#, true)] {
+        let (config, notes) = read(json);
+        assert_eq!((config.concurrent_transactions, notes.len()), (expected, 0), "{json}");
+    }
+}

@@ -1,5 +1,7 @@
 //! Tests of the engine threads: recovery from panics, concurrent reads and WAL truncation.
 
+mod workspaces;
+
 use bytes::Bytes;
 use quorate_core::engine::{Effect, Fault};
 use quorate_core::shard::RequestId;
@@ -84,8 +86,10 @@ fn start(dir: &TempDir) -> (Engines, UnboundedReceiver<TaggedResponse>) {
 }
 
 fn send(engines: &mut Engines, call: EngineCall) {
-    if let Dispatch::Job(job) = engines.call(LOG, call) {
-        engines.pool().submit(job);
+    match engines.call(LOG, call) {
+        Dispatch::Job(job) => engines.pool().submit(job),
+        Dispatch::Brief(call) => call.run(),
+        Dispatch::Queued | Dispatch::Response(_) => {}
     }
 }
 

@@ -11,8 +11,10 @@ use super::counters::Counters;
 use super::statement::StatementCache;
 use super::temp_schema::TempSchema;
 use super::watch::StatementWatch;
+use super::workspace::PrivateMode;
 use crate::lock;
 use crate::sqlite::errors::fault;
+use crate::sqlite::ffi::inputs::SharedMarks;
 use crate::sqlite::ffi::preupdate::ObservedConnection;
 use crate::sqlite::files::open::{self, ConnectionRole};
 use crate::sqlite::replicate::capture::{Capture, CaptureMode};
@@ -50,11 +52,18 @@ pub(crate) struct Executor {
     pub(crate) temp: TempSchema,
     /// Whether a statement of the open batch ran with `ignore_check_constraints`.
     pub(crate) ignored_checks: bool,
+    pub(crate) marks: SharedMarks,
+    /// Set if this is the connection of a workspace.
+    pub(crate) private: Option<PrivateMode>,
 }
 
 impl Executor {
-    pub(crate) fn open(path: &Path, foreign_keys: bool) -> Result<Self, Fault> {
-        let mut conn = open::connect(path, ConnectionRole::Executor)?;
+    pub(crate) fn open(
+        path: &Path,
+        role: ConnectionRole,
+        foreign_keys: bool,
+    ) -> Result<Self, Fault> {
+        let mut conn = open::connect(path, role)?;
         let watch = StatementWatch::install(&mut conn)?;
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch), dir.to_owned())));
@@ -85,6 +94,8 @@ impl Executor {
             vacuum: VacuumState::default(),
             temp: TempSchema::default(),
             ignored_checks: false,
+            marks: SharedMarks::default(),
+            private: None,
         };
         executor.set_foreign_keys(foreign_keys).map_err(fault)?;
         Ok(executor)
@@ -162,9 +173,13 @@ impl Executor {
     }
 
     pub(crate) fn detect_virtual_tables(&mut self) -> rusqlite::Result<()> {
-        let sql = "SELECT 1 FROM sqlite_schema WHERE rootpage = 0 AND type = 'table'";
-        let found = self.conn.prepare(sql)?.exists([])?;
-        self.has_virtual_tables = found;
+        let sql = "SELECT name FROM sqlite_schema WHERE rootpage = 0 AND type = 'table'";
+        let name = |row: &rusqlite::Row<'_>| Ok(row.get(0).unwrap_or_default());
+        let names: rusqlite::Result<Vec<String>> =
+            self.conn.prepare(sql)?.query_map([], name)?.collect();
+        let names = names?;
+        self.has_virtual_tables = !names.is_empty();
+        self.capture().virtual_tables = names;
         Ok(())
     }
 

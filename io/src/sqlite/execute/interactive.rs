@@ -8,9 +8,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_core::engine::{Fault, SqlLimits, StepResult};
+use quorate_core::engine::{Fault, InputSource, SqlLimits, StepResult};
 use quorate_core::sql::{
-    ConnectionState, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
+    ConnectionState, Inputs, Outcome, Rows, SavepointCommand, SqlError, SqlErrorKind, StateChange,
     Statement, Transaction,
 };
 
@@ -20,8 +20,8 @@ use super::statement::ResultBudget;
 use super::temp_schema::TempLifetime;
 use super::transaction::{BatchOutput, TransactionFlags};
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::ffi::has_deferred_violations;
 use crate::sqlite::ffi::memory::MemoryBudget;
+use crate::sqlite::ffi::{has_deferred_violations, inputs};
 use crate::sqlite::files::open::{RELEASE, ROLLBACK_TO, SAVEPOINT};
 use crate::sqlite::replicate::capture::{CaptureMark, CaptureMode};
 use crate::sqlite::replicate::fts_merge::{SavedMergeSettings, with_fts_advice};
@@ -36,11 +36,31 @@ pub(crate) struct InteractiveState {
     /// The result size budget of the current call.
     results: ResultBudget,
     pub(crate) memory: MemoryBudget,
-    flags: TransactionFlags,
+    pub(super) flags: TransactionFlags,
     /// The number of statements that have succeeded.
     pub(crate) count: usize,
     merge_settings: Vec<SavedMergeSettings>,
     pub(crate) savepoints: Vec<Savepoint>,
+}
+
+impl InteractiveState {
+    pub(super) fn new(limits: &SqlLimits) -> Self {
+        Self {
+            limits: *limits,
+            started: Instant::now(),
+            results: ResultBudget::new(limits, None),
+            memory: MemoryBudget::new(limits.memory_bytes),
+            flags: TransactionFlags::default(),
+            count: 0,
+            merge_settings: Vec::new(),
+            savepoints: Vec::new(),
+        }
+    }
+
+    /// Replaces the limits, and starts a new memory budget.
+    pub(super) fn set_limits(&mut self, limits: &SqlLimits) {
+        (self.limits, self.memory) = (*limits, MemoryBudget::new(limits.memory_bytes));
+    }
 }
 
 /// The executor's state before a statement or savepoint.
@@ -61,40 +81,75 @@ impl Executor {
         self.update_length_limit(limits)?;
         self.capture().start(limits);
         self.begin()?;
-        let started = Instant::now();
-        let merge_settings = self.merge_pending(started, limits)?;
+        let merge_settings = self.merge_pending(Instant::now(), limits)?;
         self.counters.load(Some(ConnectionState::default()));
-        Ok(InteractiveState {
-            limits: *limits,
-            started,
-            results: ResultBudget::new(limits, None),
-            memory: MemoryBudget::new(limits.memory_bytes),
-            flags: TransactionFlags::default(),
-            count: 0,
-            merge_settings,
-            savepoints: Vec::new(),
-        })
+        Ok(InteractiveState { merge_settings, ..InteractiveState::new(limits) })
     }
 
-    /// Runs statements until one fails. If [`StepResult::lost`] is set, SQLite rolled back the
-    /// transaction.
+    /// Repeats the step's journal, if any, and runs its statements until one fails. If
+    /// [`StepResult::lost`] is set, the transaction has been rolled back.
     pub(crate) fn step(
         &mut self,
         txn: &mut InteractiveState,
         step: &Transaction,
     ) -> Result<StepResult, Fault> {
-        txn.results = ResultBudget::new(&txn.limits, step.inline_bytes);
+        if let Some(journal) = step.journal()
+            && let Err(error) = self.repeat(txn, journal, None)?
+        {
+            return self.rollback().map(|()| StepResult::lost(error));
+        }
+        self.own_step(txn, step, None)
+    }
+
+    /// Runs the statements of a step for its client, with `earlier` inputs as far as they last.
+    pub(super) fn own_step(
+        &mut self,
+        txn: &mut InteractiveState,
+        step: &Transaction,
+        earlier: Option<Arc<Inputs>>,
+    ) -> Result<StepResult, Fault> {
         txn.started = Instant::now();
+        let (outcome, inputs) = self.run_step(txn, step, earlier, true)?;
+        Ok(StepResult {
+            lost: outcome.result.is_err() && self.conn.is_autocommit(),
+            changed: txn.flags.writes || txn.flags.schema || !self.capture().is_empty(),
+            outcome,
+            inputs,
+        })
+    }
+
+    /// Runs the statements of a step. If it `records`, also returns the inputs that they used.
+    pub(super) fn run_step(
+        &mut self,
+        txn: &mut InteractiveState,
+        step: &Transaction,
+        earlier: Option<Arc<Inputs>>,
+        records: bool,
+    ) -> Result<(Outcome, Option<Arc<Inputs>>), Fault> {
+        let source = InputSource::new(earlier, &txn.limits, self.private.is_some());
+        let (marks, epoch) = (Arc::clone(&self.marks), txn.limits.rowid_epoch);
+        let (outcome, source) =
+            inputs::with_inputs((&marks, epoch), Some(source), || self.step_statements(txn, step));
+        Ok((outcome?, source.filter(|_| records).and_then(|source| source.finish(step))))
+    }
+
+    fn step_statements(
+        &mut self,
+        txn: &mut InteractiveState,
+        step: &Transaction,
+    ) -> Result<Outcome, Fault> {
+        txn.results = ResultBudget::new(&txn.limits, step.inline_bytes);
         let state = step.state.as_ref();
         self.override_foreign_keys(state.and_then(|state| state.foreign_keys)).map_err(fault)?;
         if let Some(state) = state {
             self.counters.load(Some(state.clone()));
             if let Some(error) = self.adopt_temp_schema(txn, state)? {
-                return Ok(StepResult { outcome: Err(error).into(), lost: true, changed: false });
+                return Ok(Err(error).into());
             }
         }
         let (mut results, mut failure) = (Vec::new(), None);
         for (number, statement) in step.statements().iter().enumerate() {
+            inputs::begin_statement();
             match self.run_in_savepoint(txn, statement)? {
                 Ok(rows) => results.push(rows),
                 Err(error) => {
@@ -109,11 +164,7 @@ impl Executor {
             deferred_violation: has_deferred_violations(&self.conn),
             ..self.counters.current().report()
         });
-        Ok(StepResult {
-            lost: failure.is_some() && self.conn.is_autocommit(),
-            changed: txn.flags.writes || txn.flags.schema || !self.capture().is_empty(),
-            outcome: Outcome { result: failure.map_or(Ok(results), Err), state },
-        })
+        Ok(Outcome { result: failure.map_or(Ok(results), Err), state })
     }
 
     /// Restores the client's temporary objects at its first step. A failure ends the transaction.
@@ -154,7 +205,7 @@ impl Executor {
         self.statements.authorizer.set_enforcing(true);
         let mut flags = TransactionFlags::default();
         let InteractiveState { limits, results, memory, .. } = txn;
-        let result = memory.limited(|| self.run_step(statement, limits, results, &mut flags));
+        let result = memory.limited(|| self.step_statement(statement, limits, results, &mut flags));
         self.statements.authorizer.set_enforcing(false);
         self.set_capture_mode(CaptureMode::Off);
         self.watch.end();
@@ -183,7 +234,7 @@ impl Executor {
     }
 
     /// Runs one statement. The inner error is that of a statement whose changes are kept.
-    fn run_step(
+    fn step_statement(
         &mut self,
         statement: &Statement,
         limits: &SqlLimits,

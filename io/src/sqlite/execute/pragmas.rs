@@ -151,6 +151,7 @@ mod tests {
 
     /// A pragma that a new version of SQLite adds must not be ignored as unknown.
     #[test]
+    #[cfg_attr(feature = "sqlite-debug", ignore = "a debug build has further pragmas")]
     fn every_pragma_of_sqlite_is_classified() {
         let conn = open_plain(":memory:");
         let mut list = conn.prepare("PRAGMA pragma_list").unwrap();

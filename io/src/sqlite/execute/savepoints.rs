@@ -60,6 +60,14 @@ impl Executor {
         }
     }
 
+    /// Releases the savepoints that the client has left open.
+    pub(super) fn release_savepoints(&self, txn: &mut InteractiveState) -> Result<(), Fault> {
+        match std::mem::take(&mut txn.savepoints).is_empty() {
+            true => Ok(()),
+            false => txn.memory.unlimited(|| self.run_savepoint_sql("RELEASE", 0)),
+        }
+    }
+
     fn set_savepoint(&mut self, txn: &mut InteractiveState, name: String) -> Result<(), ExecError> {
         let depth = txn.savepoints.len();
         if name.len() > NAME_BYTES_MAX {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::{Fault, SqlLimits, WriteRights};
+use quorate_core::sql::StatementKind::{Ddl, Vacuum};
 use quorate_core::sql::{
     ConnectionState, Outcome, Rows, SqlError, SqlErrorKind, StateChange, Statement, Transaction,
 };
@@ -14,8 +15,9 @@ use super::conflict::kept_changes;
 use super::executor::Executor;
 use super::statement::{ResultBudget, bind, set_length_limit};
 use super::temp_schema::{TempLifetime, TempSchema};
+use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
-use crate::sqlite::ffi::{has_deferred_violations, memory};
+use crate::sqlite::ffi::{has_deferred_violations, inputs, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
 };
@@ -79,8 +81,10 @@ impl Executor {
         let mut last_error = None;
         // After a full rollback, rerun only the transactions before the one that caused it. That
         // one gets its error, and later transactions are deferred to the next call.
+        let marks = Arc::clone(&self.marks);
         let outcomes = loop {
-            match self.run_pass(&transactions[..count], limits)? {
+            let pass = || self.run_pass(&transactions[..count], limits);
+            match inputs::with_inputs((&marks, limits.rowid_epoch), None, pass).0? {
                 PassResult::Done(mut outcomes) => {
                     if let Some(error) = last_error
                         && outcomes.len() == count
@@ -240,7 +244,10 @@ impl Executor {
             let merge_disabled = self.disable_auto_merge(merge_disabled)?;
             self.statements.authorizer.set_enforcing(true);
             self.open_temp_schema(lifetime)?;
-            let rows = self.run_statements(transaction, limits)?;
+            let rows = match transaction.journal() {
+                Some(journal) => self.run_journal(journal, limits).map(|()| Vec::new())?,
+                None => self.run_statements(transaction, limits)?,
+            };
             self.restore_auto_merge(&merge_disabled)?;
             Ok(rows)
         });
@@ -259,6 +266,12 @@ impl Executor {
             }
             Err(ExecError::Fault(fault)) => return Err(fault),
             Err(ExecError::Sql(_)) if self.capture().needs_own_batch() => None,
+            // The effects of the failed step are gone already, so the capture cannot tell.
+            Err(ExecError::Sql(SqlError { kind: SqlErrorKind::TooLarge, .. }))
+                if !is_first && transaction.journal().is_some() =>
+            {
+                None
+            }
             Err(ExecError::Sql(error)) => Some(error),
         };
         let rolled_back = self.conn.is_autocommit();
@@ -370,6 +383,9 @@ impl Executor {
         if statement.describe {
             return self.statements.describe(&self.conn, &statement.sql, limits);
         }
+        if self.private.is_some() && matches!(statement.kind(), Ddl | Vacuum) {
+            return Err(needs_lock());
+        }
         if let Some(alter) = AlterColumn::parse(&statement.sql) {
             flags.schema = true;
             return self.alter_column(&alter);
@@ -388,6 +404,7 @@ impl Executor {
                 "only the shard's static owner may insert rows",
             ));
         }
+        self.check_private((&prepared, &statement.sql), &info)?;
         bind(&mut prepared, statement, limits)?;
         if let Some(reply) = &info.pragma_reply {
             return Ok(reply.to_rows());

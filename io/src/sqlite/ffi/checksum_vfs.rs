@@ -1,4 +1,5 @@
-//! The VFS through which every copy is opened. It seals and verifies pages.
+//! The VFS through which every copy is opened. It seals and verifies pages, and supplies
+//! [inputs](super::inputs).
 //!
 //! SQLite is patched (`io/sqlite/build.rs`) to announce each page that it has read or is about to
 //! write, in the database file or the WAL, through a file control on the database file. Other VFSs
@@ -12,7 +13,7 @@ use std::sync::OnceLock;
 
 use rusqlite::{Connection, ffi};
 
-use super::{cached_reads, check, memory};
+use super::{cached_reads, check, inputs, memory};
 use crate::sqlite::checksum::{self, damage, wal_mark::WalMark};
 
 /// The name of the VFS.
@@ -23,6 +24,8 @@ const SEAL: c_int = 0x5155_0001;
 const VERIFY: c_int = 0x5155_0002;
 const CHECKPOINT: c_int = 0x5155_0003;
 const READ_PAGE: c_int = 0x5155_0004;
+const NEW_ROWID: c_int = 0x5155_0005;
+const MAKE_PRIVATE: c_int = 0x5155_0006;
 
 /// The argument of [`SEAL`], [`VERIFY`] and [`CHECKPOINT`].
 #[repr(C)]
@@ -64,10 +67,11 @@ fn register() -> bool {
         pNext: std::ptr::null_mut(),
         zName: NAME.as_ptr(),
         xOpen: Some(open),
+        xCurrentTimeInt64: Some(inputs::current_time),
         ..*default
     };
     // SAFETY: the structure is leaked. Its functions are SQLite's own, which rely only on the
-    // copied fields, plus one that forwards to the default VFS.
+    // copied fields, plus two that forward to the default VFS.
     unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 0) == ffi::SQLITE_OK }
 }
 
@@ -87,6 +91,14 @@ pub(crate) fn read_page(conn: &Connection, mut number: u32) -> rusqlite::Result<
     check(unsafe {
         ffi::sqlite3_file_control(conn.handle(), c"main".as_ptr(), READ_PAGE, argument)
     })
+}
+
+/// Makes the connection's write transactions private: they take no lock and can never be committed.
+/// Fails unless the connection has read the database in WAL mode.
+pub(crate) fn make_private(conn: &Connection) -> rusqlite::Result<()> {
+    let (main, argument) = (c"main".as_ptr(), std::ptr::null_mut());
+    // SAFETY: the handle is open while `conn` is borrowed, and this opcode takes no argument.
+    check(unsafe { ffi::sqlite3_file_control(conn.handle(), main, MAKE_PRIVATE, argument) })
 }
 
 /// Limits the connection's integrity checks to what a copy stores for itself. They then skip
@@ -149,6 +161,10 @@ unsafe extern "C" fn file_control(
     op: c_int,
     argument: *mut c_void,
 ) -> c_int {
+    if op == NEW_ROWID {
+        // SAFETY: the patch passes a request with this opcode, and does not use it during the call.
+        return unsafe { inputs::new_rowid(&mut *argument.cast()) };
+    }
     if !matches!(op, SEAL | VERIFY | CHECKPOINT) {
         let inner = METHODS.get().and_then(|methods| methods.inner.xFileControl);
         // SAFETY: forwards SQLite's arguments to the file's original method.

@@ -9,6 +9,9 @@ use rusqlite::{Connection, ffi};
 
 use super::{check, error};
 
+/// SQLite's VFS expects reads of at most one page of the largest size.
+const READ_BYTES_MAX: usize = 64 * 1024;
+
 /// The number of frames in the connection's WAL (0 if it has none) and how many of them are
 /// checkpointed. Unlike the PRAGMA, this reads no database page.
 pub(crate) fn wal_frames(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
@@ -50,6 +53,11 @@ pub(crate) fn sync(conn: &Connection) -> rusqlite::Result<()> {
 
 /// Fills `into` from the database file at offset `at`, or returns SQLite's error code.
 pub(crate) fn read(conn: &Connection, at: u64, into: &mut [u8]) -> Result<(), c_int> {
+    let mut parts = into.chunks_mut(READ_BYTES_MAX).zip((at..).step_by(READ_BYTES_MAX));
+    parts.try_for_each(|(part, at)| read_part(conn, at, part))
+}
+
+fn read_part(conn: &Connection, at: u64, into: &mut [u8]) -> Result<(), c_int> {
     let offset = i64::try_from(at).map_err(|_| ffi::SQLITE_TOOBIG)?;
     let bytes = c_int::try_from(into.len()).map_err(|_| ffi::SQLITE_TOOBIG)?;
     let file = main_file(conn)?;

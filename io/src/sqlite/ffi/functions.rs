@@ -1,4 +1,5 @@
-//! Registers the string functions of [`crate::sqlite::execute::functions`] with SQLite.
+//! Registers the string functions of [`crate::sqlite::execute::functions`] with SQLite, and
+//! random functions that draw from a step's [inputs](super::inputs).
 
 use std::ffi::{CStr, c_int};
 use std::ptr;
@@ -30,14 +31,28 @@ const UTF8: u8 = ffi::SQLITE_UTF8 as u8;
 
 /// Registers the functions on `conn`.
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
-    FUNCTIONS.into_iter().try_for_each(|(name, arg_count, function)| {
+    register(conn, &FUNCTIONS, FLAGS)
+}
+
+/// Replaces `random()` and `randomblob()` on `conn`. They stay usable in defaults and triggers.
+pub(crate) fn install_random(conn: &Connection) -> rusqlite::Result<()> {
+    let functions: [(_, _, Function); 2] = [(c"random", 0, random), (c"randomblob", 1, randomblob)];
+    register(conn, &functions, ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS)
+}
+
+fn register(
+    conn: &Connection,
+    functions: &[(&CStr, c_int, Function)],
+    flags: c_int,
+) -> rusqlite::Result<()> {
+    functions.iter().try_for_each(|&(name, arg_count, function)| {
         let (name, data, function) = (name.as_ptr(), ptr::null_mut(), Some(function));
         // SAFETY: the handle is open while `conn` is borrowed, the name is NUL-terminated, and the
         // callback is a static function without user data.
         super::check(unsafe {
             let db = conn.handle();
             ffi::sqlite3_create_function_v2(
-                db, name, arg_count, FLAGS, data, function, None, None, None,
+                db, name, arg_count, flags, data, function, None, None, None,
             )
         })
     })
@@ -180,6 +195,28 @@ unsafe fn slice<'v>(bytes: *const u8, length: c_int) -> &'v [u8] {
         },
         _ => &[],
     }
+}
+
+unsafe extern "C" fn random(context: Context, _: c_int, _: Arguments) {
+    let mut bytes = [0; 8];
+    super::inputs::fill_random(&mut bytes);
+    // Like SQLite's, it never returns the one integer whose `abs()` overflows.
+    let number = i64::from_le_bytes(bytes).max(-i64::MAX);
+    // SAFETY: the context is valid during the call.
+    unsafe { ffi::sqlite3_result_int64(context, number) }
+}
+
+unsafe extern "C" fn randomblob(context: Context, _: c_int, values: Arguments) {
+    let call = FunctionCall { context, values };
+    // SAFETY: the value is valid during the call.
+    let length = unsafe { ffi::sqlite3_value_int64(call.value(0)) }.max(1);
+    let Some(mut blob) = call.allocate(usize::try_from(length).unwrap_or(usize::MAX)) else {
+        return;
+    };
+    super::inputs::fill_random(blob.bytes());
+    let (start, free) = (blob.into_raw().cast(), Some(ffi::sqlite3_free as _));
+    // SAFETY: SQLite takes ownership of the buffer, which came from its allocator.
+    unsafe { ffi::sqlite3_result_blob64(context, start, length.unsigned_abs(), free) }
 }
 
 unsafe extern "C" fn instr(context: Context, _: c_int, values: Arguments) {

@@ -10,6 +10,7 @@ pub(super) mod collation;
 pub(super) mod counters;
 pub(super) mod file;
 pub(super) mod functions;
+pub(super) mod inputs;
 pub(super) mod like;
 pub(super) mod memory;
 pub(super) mod preupdate;

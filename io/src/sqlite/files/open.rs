@@ -45,6 +45,7 @@ pub(crate) const READ_META: &str =
     "SELECT position_index, position_term, foreign_keys FROM _quorate_meta";
 pub(crate) const WRITE_META: &str =
     "UPDATE _quorate_meta SET position_index = ?1, position_term = ?2, foreign_keys = ?3";
+pub(crate) const READ_SCHEMA_VERSION: &str = "PRAGMA main.schema_version -- internal";
 const READ_RECORDS: &str = "SELECT key, value FROM _quorate_notes ORDER BY key";
 const PUT_RECORD: &str = "INSERT INTO _quorate_notes VALUES(?1, ?2) \
                         ON CONFLICT(key) DO UPDATE SET value = excluded.value";
@@ -96,6 +97,8 @@ pub(crate) struct Meta {
 pub(crate) enum ConnectionRole {
     /// Runs transactions and captures what they change.
     Executor,
+    /// Like an executor, but takes no lock and never commits.
+    Workspace,
     /// Applies effects.
     Applier,
     /// Only reads.
@@ -173,7 +176,7 @@ pub(crate) fn connect_with_checksums(path: &Path, access: OpenFlags) -> Result<C
 pub(crate) fn connect_unconfigured(path: &Path, role: ConnectionRole) -> Result<Connection, Fault> {
     let access = match role {
         ConnectionRole::Reader => OpenFlags::SQLITE_OPEN_READ_ONLY,
-        ConnectionRole::Executor | ConnectionRole::Applier => OpenFlags::SQLITE_OPEN_READ_WRITE,
+        _ => OpenFlags::SQLITE_OPEN_READ_WRITE,
     };
     let conn = connect_with_checksums(path, access)?;
     if role != ConnectionRole::Reader {
@@ -199,8 +202,13 @@ pub(super) fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Re
     conn.set_limit(Limit::SQLITE_LIMIT_WORKER_THREADS, 0)?;
     conn.set_prepared_statement_cache_capacity(CACHED_MAX);
     match role {
-        ConnectionRole::Executor => {
-            conn.execute_batch(&cache_size_sql(share()))?;
+        ConnectionRole::Executor | ConnectionRole::Workspace => {
+            let is_private = role == ConnectionRole::Workspace;
+            conn.execute_batch(&cache_size_sql(if is_private { WORKSPACE_KIB } else { share() }))?;
+            if is_private {
+                checksum_vfs::make_private(conn)?;
+            }
+            functions::install_random(conn)?;
             conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
             // Forbid direct writes to shadow tables and the schema.
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
@@ -230,6 +238,9 @@ const CACHE_MEMORY_DIVISOR: u64 = 4;
 const CACHE_KIB: RangeInclusive<u64> = 1024..=32 * 1024;
 /// The maximum cache size of a read-only connection.
 const READER_KIB: u64 = 8 * 1024;
+
+/// The cache size of a workspace, which also limits the pages that its transaction can change.
+const WORKSPACE_KIB: u64 = 1024;
 
 /// The number of open copies.
 static OPEN_COPIES: AtomicU64 = AtomicU64::new(0);

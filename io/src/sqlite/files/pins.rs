@@ -17,6 +17,9 @@ use super::wal_limit::WalLimit;
 use crate::lock;
 use crate::sqlite::summary::SqlSummary;
 
+/// How long the writer waits for running statements when it asks readers to yield.
+const YIELD_WAIT: Duration = Duration::from_millis(1);
+
 /// The pins of all open copies. Readers know a copy only by its path.
 static COPIES: Mutex<BTreeMap<PathBuf, Weak<WalPins>>> = Mutex::new(BTreeMap::new());
 
@@ -44,6 +47,17 @@ struct Pin {
     state: Mutex<PinState>,
     /// Makes the reader end its transaction. Called repeatedly on the writer's thread.
     release: Box<dyn Fn() + Send + Sync>,
+    /// Asks the reader to end its transaction if that does no harm.
+    try_yield: Option<Box<dyn Fn() -> Yielded + Send + Sync>>,
+}
+
+/// Whether a reader has voluntarily ended its transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Yielded {
+    Yes,
+    No,
+    /// It is running a statement.
+    NotYet,
 }
 
 /// A reader that was ended because it pinned the WAL.
@@ -89,6 +103,27 @@ impl WalPins {
         self.all().iter().any(is_task)
     }
 
+    /// Ends the transactions of the readers that do not mind.
+    pub(super) fn ask_to_yield(&self) {
+        let (mut pins, start) = (self.all(), Instant::now());
+        pins.retain(|pin| pin.try_yield.is_some());
+        while !pins.is_empty() && start.elapsed() < YIELD_WAIT {
+            pins.retain(|pin| {
+                // The reader cannot begin another transaction while the state is locked.
+                let mut state = lock(&pin.state);
+                let (PinState::Reading(..), Some(try_yield)) = (&*state, &pin.try_yield) else {
+                    return false;
+                };
+                let yielded = try_yield();
+                if yielded == Yielded::Yes {
+                    *state = PinState::Idle;
+                }
+                yielded == Yielded::NotYet
+            });
+            std::thread::yield_now();
+        }
+    }
+
     /// Ends the readers that have reached `age_max`, and passes each to `on_end`. Returns whether
     /// any reader may still have a transaction open.
     pub(super) fn end_readers(
@@ -130,7 +165,25 @@ impl WalPin {
     /// Registers a reader of the copy at `path`. `release` must interrupt the reader or close its
     /// connection, without waiting for it.
     pub(crate) fn new(path: &Path, release: impl Fn() + Send + Sync + 'static) -> Self {
-        let pin = Arc::new(Pin { state: Mutex::new(PinState::Idle), release: Box::new(release) });
+        Self::register(path, Box::new(release), None)
+    }
+
+    /// Like [`Self::new`], for a reader that `try_yield` asks to step aside for a checkpoint. That
+    /// must not block either.
+    pub(crate) fn yielding(
+        path: &Path,
+        release: impl Fn() + Send + Sync + 'static,
+        try_yield: impl Fn() -> Yielded + Send + Sync + 'static,
+    ) -> Self {
+        Self::register(path, Box::new(release), Some(Box::new(try_yield)))
+    }
+
+    fn register(
+        path: &Path,
+        release: Box<dyn Fn() + Send + Sync>,
+        try_yield: Option<Box<dyn Fn() -> Yielded + Send + Sync>>,
+    ) -> Self {
+        let pin = Arc::new(Pin { state: Mutex::new(PinState::Idle), release, try_yield });
         let copy = WalPins::of(path);
         let mut pins = lock(&copy.pins);
         pins.retain(|pin| pin.strong_count() > 0);

@@ -151,6 +151,8 @@ impl Syncer {
             if i64::from(frames.saturating_sub(checkpointed)) < CHECKPOINT_PAGES {
                 return self.checkpoint("PASSIVE").map(drop);
             }
+            // A reader has held it up, and would hold up the next one too.
+            self.pins.ask_to_yield();
         }
         if frames < self.background_frames {
             self.background_frames = 0;
@@ -169,7 +171,8 @@ impl Syncer {
     /// Checkpoints and syncs until few pages are pending, while the writer adds more.
     fn catch_up(&mut self) -> Result<(), Fault> {
         for _ in 0..BACKGROUND_PASSES {
-            let (in_wal, checkpointed) = self.checkpoint("PASSIVE")?;
+            let mode = if self.has_space_to_checkpoint()? { "PASSIVE" } else { "NOOP" };
+            let (in_wal, checkpointed) = self.run_checkpoint(mode)?;
             // SQLite syncs the file only after a complete checkpoint.
             file::sync(&self.conn).map_err(fault)?;
             let is_blocked_by_readers = in_wal - checkpointed >= CHECKPOINT_PAGES;
@@ -307,6 +310,19 @@ impl Syncer {
             self.join_background()?;
         }
         let mode = if mode == "NOOP" || self.has_space_to_checkpoint()? { mode } else { "NOOP" };
+        if mode == "NOOP" {
+            return self.run_checkpoint(mode);
+        }
+        // The snapshots of concurrent transactions overlap, so the WAL would never restart. Those
+        // that begin during the checkpoint use the WAL too, and those after it no longer do.
+        self.pins.ask_to_yield();
+        let pages = self.run_checkpoint(mode);
+        self.pins.ask_to_yield();
+        pages
+    }
+
+    /// Like [`Self::checkpoint`], without regard to space or to other threads.
+    fn run_checkpoint(&self, mode: &str) -> Result<(i64, i64), Fault> {
         let sql = format!("PRAGMA wal_checkpoint({mode})");
         self.conn.query_row(&sql, [], |row| Ok((row.get(1)?, row.get(2)?))).map_err(fault)
     }

@@ -15,6 +15,7 @@ mod fts4;
 mod functions;
 mod generated;
 mod interactive;
+mod journals;
 mod large;
 mod lexer;
 mod limits;
@@ -30,6 +31,7 @@ mod vacuum;
 mod vector_index;
 mod visible_schema;
 mod wal_limit;
+mod workspaces;
 
 use bytes::Bytes;
 use quorate_core::engine::{Effect, Engine, ExecuteResult, Fault, Pace, Reader, SqlLimits};
@@ -48,6 +50,13 @@ const ENDLESS: &str =
 
 /// The result of each statement of a transaction, or the error of the one that failed.
 type SqlResult = Result<Vec<Rows>, SqlError>;
+
+/// The default limits, with more time if SQLite checks its assertions.
+fn default_limits() -> SqlLimits {
+    let (limits, slowdown) =
+        (SqlLimits::default(), if cfg!(feature = "sqlite-debug") { 20 } else { 1 });
+    SqlLimits { time_ms: limits.time_ms * slowdown, ..limits }
+}
 
 fn int(value: i64) -> Value {
     Value::Integer(value)
@@ -72,7 +81,7 @@ impl Copies {
         let dir = TempDir::new().unwrap();
         let owner = SqliteEngine::create(&dir.path().join("owner.db")).unwrap();
         let follower = SqliteEngine::create(&dir.path().join("follower.db")).unwrap();
-        Self { dir, owner, follower, log: Vec::new(), limits: SqlLimits::default() }
+        Self { dir, owner, follower, log: Vec::new(), limits: default_limits() }
     }
 
     /// Creates the copies and runs a first transaction.
@@ -95,7 +104,7 @@ impl Copies {
         super::adopt(&paths[0], true).unwrap();
         std::fs::copy(&paths[0], &paths[1]).unwrap();
         let [owner, follower] = paths.map(|path| SqliteEngine::open(&path).unwrap());
-        Self { dir, owner, follower, log: Vec::new(), limits: SqlLimits::default() }
+        Self { dir, owner, follower, log: Vec::new(), limits: default_limits() }
     }
 
     /// Executes a transaction on the owner without committing it.
@@ -244,7 +253,7 @@ fn read(copy: &SqliteEngine, statements: &[&str]) -> SqlResult {
 }
 
 fn read_request(copy: &SqliteEngine, request: &Transaction) -> SqlResult {
-    copy.reader().unwrap().query(request, &SqlLimits::default()).unwrap().1.result
+    copy.reader().unwrap().query(request, &default_limits()).unwrap().1.result
 }
 
 /// Describes a statement on a new reader of the copy.

@@ -5,6 +5,7 @@ mod backup;
 mod conditions;
 mod peers;
 mod storage;
+mod transactions;
 
 use std::fmt;
 use std::fmt::Debug;
@@ -34,6 +35,7 @@ pub(crate) async fn serve(State(app): State<App>) -> Result<Response, Response> 
     conditions::condition_metrics(&mut metrics, &view.conditions);
     peers::peer_metrics(&mut metrics, configuration.as_deref(), &stats);
     storage::storage_metrics(&mut metrics, &usage);
+    transactions::transaction_metrics(&mut metrics, &usage);
     if let Some(backup) = &view.backup {
         backup::backup_metrics(&mut metrics, backup);
     }

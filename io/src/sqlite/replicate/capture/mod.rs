@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_core::engine::SqlLimits;
+use quorate_core::engine::{Fingerprint, SqlLimits};
 use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -27,7 +27,8 @@ use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
 use crate::sqlite::files::temp::data_space_shortage;
 use row::{
-    encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
+    encoded, fingerprint, old_value, put_delete, put_insert, put_update, replaces_stale_value,
+    stored_checksum,
 };
 
 /// Once effects are being spooled, they are written in blocks of this size.
@@ -104,6 +105,11 @@ pub(crate) struct Capture {
     /// The tables whose `…_data` or `…_segments` table the current transaction wrote. FTS5 and FTS4
     /// store their segments there.
     fts_tables: Vec<String>,
+    /// In a workspace: the rows that the current step has updated or deleted.
+    changed_rows: Option<Vec<Fingerprint>>,
+    /// The names of the virtual tables. All writers change the same rows of their shadow tables,
+    /// and no client sees those.
+    pub(crate) virtual_tables: Vec<String>,
     scratch: Vec<u8>,
     needs_normalizing: bool,
 }
@@ -261,6 +267,30 @@ impl Capture {
         std::mem::take(&mut self.inserted)
     }
 
+    /// Starts to note the rows that are updated or deleted.
+    pub(crate) fn track_changed_rows(&mut self) {
+        self.changed_rows = Some(Vec::new());
+    }
+
+    /// The rows that have been noted since the last call.
+    pub(crate) fn take_changed_rows(&mut self) -> Vec<Fingerprint> {
+        self.changed_rows.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    fn note_changed_row(&mut self, row: &RowChange<'_>, table: &TableInfo) {
+        let is_shadow = || {
+            let owner = row.table.rsplit_once('_').map(|(owner, _)| owner);
+            self.virtual_tables.iter().any(|name| Some(name.as_str()) == owner)
+        };
+        if let Some(rows) = &mut self.changed_rows
+            && row.change != ChangeKind::Insert
+            && rows.len() < Fingerprint::ROWS_MAX
+            && !is_shadow()
+        {
+            rows.extend(fingerprint(row, table).ok());
+        }
+    }
+
     /// Drops cached table information because the schema may have changed.
     pub(crate) fn forget_tables(&mut self) {
         self.tables.clear();
@@ -331,6 +361,7 @@ impl Capture {
             self.record_blob_write(&conn)?;
         }
         let table = self.table(row)?;
+        self.note_changed_row(row, &table);
         if let Some(index) = row.table.strip_suffix("_data").or(row.table.strip_suffix("_segments"))
             && !self.fts_tables.iter().any(|known| known == index)
         {

@@ -30,7 +30,10 @@ pub(super) fn storage_metrics(metrics: &mut Metrics, usage: &Usage) {
 }
 
 /// Sums `value` over the shards of each database.
-fn by_database(usage: &Usage, value: fn(&CopyUsage) -> Option<u64>) -> Samples<u64> {
+pub(super) fn by_database(
+    usage: &Usage,
+    value: impl Fn(&CopyUsage) -> Option<u64>,
+) -> Samples<u64> {
     let mut sums = BTreeMap::<&str, u64>::new();
     for copy in &usage.copies {
         if let Some(value) = value(copy) {
@@ -58,6 +61,7 @@ mod tests {
             bytes: number,
             apply_lag: 0,
             replication_lag: None,
+            transactions: Default::default(),
         };
         let usage = Usage { copies: (0..2000).map(copy).collect(), disk: None };
         let samples = by_database(&usage, |copy| Some(copy.bytes));

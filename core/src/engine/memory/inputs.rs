@@ -1,0 +1,58 @@
+//! Rowids and random numbers for the in-memory engine.
+
+use std::sync::Arc;
+
+use crate::engine::{InputSource, NewRowid, RowidMarks, SqlLimits};
+use crate::sql::{Inputs, Transaction};
+
+/// What the writer and the workspaces of a copy share.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sources {
+    marks: RowidMarks,
+    /// The number of nonces drawn.
+    nonces: u64,
+}
+
+/// The inputs of one step or transaction.
+pub(super) struct Generator<'a> {
+    sources: &'a mut Sources,
+    inputs: InputSource,
+    term: u64,
+}
+
+impl Sources {
+    pub(super) fn generator(
+        &mut self,
+        earlier: Option<Arc<Inputs>>,
+        limits: &SqlLimits,
+        is_private: bool,
+    ) -> Generator<'_> {
+        let inputs = InputSource::new(earlier, limits, is_private);
+        Generator { sources: self, inputs, term: limits.rowid_epoch.term.0 }
+    }
+
+    /// The generator for statements that are never repeated.
+    pub(super) fn unrecorded(&mut self, limits: &SqlLimits) -> Generator<'_> {
+        self.generator(None, limits, false)
+    }
+}
+
+impl Generator<'_> {
+    pub(super) fn rowid(&mut self, table: &str, natural: i64) -> Option<i64> {
+        let new = NewRowid { table, natural, is_autoincrement: false };
+        self.inputs.rowid(&mut self.sources.marks, new).ok()
+    }
+
+    pub(super) fn random(&mut self) -> i64 {
+        let mut bytes = [0; 8];
+        self.inputs.fill_random(&mut bytes, || {
+            self.sources.nonces += 1;
+            (u128::from(self.term) << 64 | u128::from(self.sources.nonces)).to_le_bytes()
+        });
+        i64::from_le_bytes(bytes)
+    }
+
+    pub(super) fn finish(self, step: &Transaction) -> Option<Arc<Inputs>> {
+        self.inputs.finish(step)
+    }
+}

@@ -1,0 +1,74 @@
+//! The interface of *workspaces*, in which transactions run without the write lock.
+//!
+//! A workspace is a snapshot of the copy plus the changes of one transaction, which no one else sees
+//! and which are never committed. It is only a cache of the transaction's
+//! [`Journal`](crate::sql::Journal): an engine that does not have the workspace opens one on the
+//! current state and repeats the journal there, before it runs the step.
+
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::Arc;
+
+use super::{SqlLimits, StepResult};
+use crate::sql::{Digest, Inputs, SqlError};
+
+/// How a step runs in a workspace.
+#[derive(Clone, PartialEq, Debug)]
+pub struct PrivateOptions {
+    /// The limits. Changes beyond [`SqlLimits::effect_bytes`] need the lock.
+    pub limits: SqlLimits,
+    /// Whether the step may change rows.
+    pub may_write: bool,
+    /// Whether the transaction is expected to write. Its workspace may then be dropped whenever that
+    /// helps, because a journal that no longer repeats could not commit either. This is also true
+    /// of any workspace with changes.
+    pub is_writer: bool,
+    /// The inputs of an earlier execution of the step, whose result was discarded.
+    pub inputs: Option<Arc<Inputs>>,
+}
+
+/// What became of a step in a workspace.
+#[derive(Clone, PartialEq, Debug)]
+pub enum PrivateResult {
+    /// It has run.
+    Ran(PrivateStep),
+    /// The journal could not be repeated, usually because of a conflict. No workspace is left.
+    Diverged(SqlError),
+    /// Only the writer can run it. The workspace has none of its changes.
+    NeedsLock,
+}
+
+/// A step that has run in a workspace.
+#[derive(Clone, PartialEq, Debug)]
+pub struct PrivateStep {
+    /// Its result.
+    pub result: StepResult,
+    /// The digest of its outcome.
+    pub digest: Digest,
+    /// The rows that it has updated or deleted; at most [`Fingerprint::ROWS_MAX`].
+    pub rows: Vec<Fingerprint>,
+}
+
+/// A hash of a row's table and key, or of a statement. A collision can only cause a needless wait.
+/// The values mean nothing to another process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Fingerprint(u64);
+
+impl Fingerprint {
+    /// The number of changed rows that are tracked per transaction.
+    pub const ROWS_MAX: usize = 128;
+
+    /// The fingerprint of `value`.
+    #[must_use]
+    pub fn of(value: impl Hash) -> Self {
+        Self::build(|hasher| value.hash(hasher))
+    }
+
+    /// The fingerprint of what `write` passes to the hasher.
+    #[must_use]
+    pub fn build(write: impl FnOnce(&mut DefaultHasher)) -> Self {
+        // Unlike the hashers of a `HashMap`, this one has fixed keys.
+        let mut hasher = DefaultHasher::new();
+        write(&mut hasher);
+        Self(hasher.finish())
+    }
+}

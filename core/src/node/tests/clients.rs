@@ -1,0 +1,253 @@
+//! Clients that run interactive transactions side by side.
+
+use super::*;
+use crate::engine::SnapshotKey;
+use crate::shard::TransactionCounters;
+use crate::sql::{Reply, SqlError};
+
+/// The first value or the new rowid in a reply, or the code of its SQL error.
+pub(super) type Answer = Result<Option<i64>, i32>;
+
+/// Chooses a transaction's next step from the values that it has seen. `None` commits.
+pub(super) type Script = fn(&[Option<i64>]) -> Option<Transaction>;
+
+pub(super) const CONFLICT: Answer = Err(SqlError::SQLITE_BUSY_SNAPSHOT);
+/// Enough for a few requests that do not wait, and well below any patience.
+pub(super) const MOMENT: Duration = Duration::from_millis(50);
+
+pub(super) fn select(key: i64) -> Transaction {
+    sql("SELECT v FROM t WHERE k = ?", &[key])
+}
+
+pub(super) fn set(key: i64, value: i64) -> Transaction {
+    sql("UPDATE t SET v = ? WHERE k = ?", &[value, key])
+}
+
+pub(super) fn add(key: i64, amount: i64) -> Transaction {
+    sql("UPDATE t SET v = v + ? WHERE k = ?", &[amount, key])
+}
+
+/// Inserts a row with a generated key.
+pub(super) fn append(value: i64) -> Transaction {
+    sql("INSERT INTO t (v) VALUES (?)", &[value])
+}
+
+/// The [`Script`] that reads row 1 and writes it back, one greater.
+pub(super) fn read_then_write(seen: &[Option<i64>]) -> Option<Transaction> {
+    match seen {
+        [] => Some(select(1)),
+        [value] => Some(set(1, value.unwrap() + 1)),
+        _ => None,
+    }
+}
+
+#[track_caller]
+fn integer(value: &Value) -> i64 {
+    let Value::Integer(integer) = value else { panic!("{value:?}") };
+    *integer
+}
+
+#[track_caller]
+pub(super) fn value_of(reply: &Reply) -> Answer {
+    match reply {
+        Reply::Failed(RequestError::Sql(error)) => Err(error.code),
+        Reply::Failed(error) => Err(error.conflict().unwrap_or_else(|| panic!("{error:?}")).code),
+        _ => Ok(reply.rows().first().and_then(|result| {
+            result.rows.first().map(|row| integer(&row[0])).or(result.last_insert_rowid)
+        })),
+    }
+}
+
+/// Three servers whose table has the rows (1, 1) and (2, 1).
+pub(super) struct Clients {
+    pub world: World,
+    pub log: LogId,
+    pub owner: usize,
+    /// The server that the clients use. It is not the owner.
+    pub at: usize,
+}
+
+/// One of the clients of [`Clients::run_scripts`].
+struct Scripted {
+    request: CommandId,
+    txn: Option<TransactionId>,
+    seen: Vec<Option<i64>>,
+    rounds_left: usize,
+}
+
+impl Clients {
+    pub(super) fn new() -> Self {
+        Self::with(&Settings::default(), |_| {})
+    }
+
+    pub(super) fn with(settings: &Settings, limit: impl Fn(&mut ShardLimits)) -> Self {
+        let mut world = machines(3, &Defaults::default());
+        world.machines.iter_mut().for_each(|it| limit(it.config.shards.as_mut().unwrap()));
+        start_members(&mut world, &[0, 1, 2], &[0, 1, 2]);
+        create_demo_with_table(&mut world, 2, settings);
+        insert_keys(&mut world, 0, 1..3);
+        world.run(SECOND * 3);
+        let log = log(&world, 0, "demo");
+        let owner = owner(&world, log);
+        Self { world, log, owner, at: (owner + 1) % 3 }
+    }
+
+    #[track_caller]
+    pub(super) fn begin(&mut self, mode: TransactionMode) -> TransactionId {
+        self.world.begin(self.at, mode)
+    }
+
+    /// Begins a transaction, and runs `steps` in it, which must succeed.
+    #[track_caller]
+    pub(super) fn begin_with(
+        &mut self,
+        mode: TransactionMode,
+        steps: &[Transaction],
+    ) -> TransactionId {
+        let txn = self.begin(mode);
+        for step in steps {
+            self.step(txn, step.clone()).unwrap();
+        }
+        txn
+    }
+
+    pub(super) fn send(&mut self, op: Op, sql: Transaction) -> CommandId {
+        self.world.sql(self.at, "demo", op, sql)
+    }
+
+    pub(super) fn send_step(&mut self, txn: TransactionId, sql: Transaction) -> CommandId {
+        let op = self.world.step_op(txn);
+        self.send(op, sql)
+    }
+
+    pub(super) fn send_commit(&mut self, txn: TransactionId) -> CommandId {
+        self.send(self.world.commit_op(txn, None), Transaction::default())
+    }
+
+    pub(super) fn reply(&mut self, request: CommandId) -> Reply {
+        await_reply(&mut self.world, self.at, request)
+    }
+
+    /// Whether `request` is still unanswered after `time`.
+    pub(super) fn waits(&mut self, request: CommandId, time: Duration) -> bool {
+        !self.world.until(time, |w| w[self.at].sql_replies.contains_key(&request))
+    }
+
+    /// The answer to `request`, which must take about this long from now.
+    #[track_caller]
+    pub(super) fn answer_after(&mut self, request: CommandId, expected: Duration) -> Answer {
+        let start = self.world.now;
+        let answer = value_of(&self.reply(request));
+        let time = self.world.now.since(start);
+        assert!(time.abs_diff(expected) <= MOMENT, "{answer:?} took {time:?}, not {expected:?}");
+        answer
+    }
+
+    /// The answer to `request`, which must not wait for anything.
+    #[track_caller]
+    pub(super) fn answer(&mut self, request: CommandId) -> Answer {
+        self.answer_after(request, Duration::ZERO)
+    }
+
+    /// Runs a step that must not wait.
+    #[track_caller]
+    pub(super) fn step(&mut self, txn: TransactionId, sql: Transaction) -> Answer {
+        let request = self.send_step(txn, sql);
+        self.answer(request)
+    }
+
+    /// Runs a commit that must succeed without waiting.
+    #[track_caller]
+    pub(super) fn commit(&mut self, txn: TransactionId) {
+        let request = self.send_commit(txn);
+        assert_eq!(self.answer(request), Ok(None));
+    }
+
+    #[track_caller]
+    pub(super) fn roll_back(&mut self, txn: TransactionId) {
+        let request = self.send(Op::Rollback(txn), Transaction::default());
+        assert_eq!(self.answer(request), Ok(None));
+    }
+
+    /// Runs a write outside any transaction, which must succeed after about this long.
+    #[track_caller]
+    pub(super) fn write_after(&mut self, sql: Transaction, expected: Duration) -> Option<i64> {
+        let request = self.send(Op::Write, sql);
+        self.answer_after(request, expected).unwrap()
+    }
+
+    #[track_caller]
+    pub(super) fn write(&mut self, sql: Transaction) -> Option<i64> {
+        self.write_after(sql, Duration::ZERO)
+    }
+
+    /// The rows in the copy of the clients' server, once that has caught up.
+    pub(super) fn rows(&mut self) -> Vec<(i64, i64)> {
+        self.world.run(SECOND / 5);
+        let table = self.world[self.at].engine(self.log).table("t");
+        table.iter().map(|(key, value)| (*key, integer(value))).collect()
+    }
+
+    pub(super) fn lock_holder(&self) -> Option<TransactionId> {
+        self.world.shard(self.owner, self.log).lock_holder()
+    }
+
+    pub(super) fn counters(&self) -> TransactionCounters {
+        self.world.shard(self.owner, self.log).transaction_counters()
+    }
+
+    /// The number of workspaces in the owner's engine, once its calls have completed.
+    pub(super) fn workspaces(&mut self) -> usize {
+        self.world.run(STEP * 5);
+        let mut engine = self.world[self.owner].engine(self.log).clone();
+        (0..10_000).filter(|key| engine.close_snapshot(SnapshotKey(*key))).count()
+    }
+
+    fn send_begin(&mut self, mode: TransactionMode) -> CommandId {
+        let op = self.world.begin_op(mode);
+        self.send(op, Transaction::default())
+    }
+
+    /// Lets 16 clients run `script` 10 times each, all at once. No request may fail.
+    pub(super) fn run_scripts(&mut self, mode: TransactionMode, script: Script) {
+        let mut clients = Vec::from_iter((0..16).map(|_| Scripted {
+            request: self.send_begin(mode),
+            txn: None,
+            seen: Vec::new(),
+            rounds_left: 10,
+        }));
+        while !clients.is_empty() {
+            self.world.run(STEP);
+            clients.retain_mut(|client| self.advance(client, mode, script));
+        }
+    }
+
+    /// Sends the client's next request if it has a reply. Returns whether the client goes on.
+    fn advance(&mut self, client: &mut Scripted, mode: TransactionMode, script: Script) -> bool {
+        match self.world[self.at].sql_replies.get(&client.request) {
+            None => return true,
+            Some(Reply::Began { transaction, .. }) => client.txn = Some(*transaction),
+            Some(reply @ Reply::Stepped { .. }) => client.seen.push(value_of(reply).unwrap()),
+            Some(reply) => {
+                assert_done(reply);
+                (client.txn, client.seen) = (None, Vec::new());
+                client.rounds_left -= 1;
+            }
+        }
+        client.request = match (client.txn, script(&client.seen)) {
+            _ if client.rounds_left == 0 => return false,
+            (None, _) => self.send_begin(mode),
+            (Some(txn), Some(sql)) => self.send_step(txn, sql),
+            (Some(txn), None) => self.send_commit(txn),
+        };
+        true
+    }
+}
+
+pub(super) fn reader_patience() -> Duration {
+    ShardLimits::default().reader_patience()
+}
+
+pub(super) fn writer_patience() -> Duration {
+    ShardLimits::default().writer_patience()
+}

@@ -1,0 +1,158 @@
+//! Commits, from the request until the writer has appended or given up the transaction.
+//!
+//! A committing transaction stays in the table, so that no other request can be told that it was
+//! rolled back while the writer may still commit it.
+
+use std::sync::Arc;
+
+use super::claims::Purpose;
+use super::history::End;
+use super::table::{Action, Running, Stage, TransactionContext, Transactions};
+use crate::marks::sometimes;
+use crate::raft::Raft;
+use crate::shard::api::{RequestId, ShardLimits, ShardRequest};
+use crate::shard::environment::Environment;
+use crate::sql::{Failover, Loss, Op, Outcome, Position, RequestError, Transaction, TransactionId};
+
+impl Transactions {
+    /// Commits a transaction that is not in the engine's writer.
+    pub(super) fn commit_private(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        request: ShardRequest,
+    ) {
+        let written = self.private_mut(id).filter(|private| private.has_written);
+        let Some(rows) = written.map(|private| private.rows.clone()) else {
+            self.learn_outcome(cx, id, false);
+            self.end(cx, id, End::Appended(cx.copy.position()));
+            return self.actions.push_back(Action::Confirm(request));
+        };
+        self.close_workspace(id);
+        let until = self.wait_limit(cx, &request, true);
+        self.set_running(id, Running::new(request, Stage::Claiming(until)));
+        let acquired = self.acquire(cx, id, &rows, Purpose::Commit);
+        self.counters.waits += u64::from(acquired.is_err());
+        self.on_claims(cx, id, acquired);
+    }
+
+    /// Gives the writer a commit that repeats the transaction's journal in a batch.
+    pub(super) fn submit_commit(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        request: ShardRequest,
+    ) {
+        let Some(private) = self.private_mut(id) else { return };
+        assert!(!private.is_incomplete, "a transaction with changes has a complete journal");
+        let transaction = Transaction::default().after(Arc::clone(&private.journal));
+        self.enqueued.insert(request.id, id);
+        self.actions.push_back(Action::Enqueue(ShardRequest { transaction, ..request }));
+        self.set_committing(cx, id);
+    }
+
+    /// Takes the lock from its transaction, whose commit the shard has submitted to the engine.
+    pub(in crate::shard) fn start_commit(&mut self, cx: &TransactionContext) {
+        let lock = self.lock.take();
+        let lock = lock.unwrap_or_else(|| unreachable!("only a locked transaction commits"));
+        self.set_committing(cx, lock.id);
+    }
+
+    fn set_committing(&mut self, cx: &TransactionContext, id: TransactionId) {
+        let Some(mut open) = self.open.remove(&id) else { return };
+        let waiting = std::mem::take(&mut open.waiting);
+        self.committing.insert(id, (open, None));
+        self.dismiss(cx, id, waiting.into_iter(), false);
+    }
+
+    /// Why a commit from [`Self::submit_commit`] must not run any more, if it must not.
+    pub(in crate::shard) fn commit_refusal(&self, raft: &Raft, id: TransactionId) -> Option<Loss> {
+        let Some((_, refusal)) = self.committing.get(&id) else {
+            unreachable!("a transaction is committing for as long as the writer has its commit");
+        };
+        let is_over = id.term() != Some(raft.term());
+        refusal.clone().or(is_over.then_some(Failover::OwnerChangedAtCommit.into()))
+    }
+
+    /// Opens a transaction again, because the writer has answered `commit` without running it.
+    pub(in crate::shard) fn reopen(
+        &mut self,
+        limits: &ShardLimits,
+        id: TransactionId,
+        commit: RequestId,
+    ) {
+        self.enqueued.remove(&commit);
+        match self.committing.remove(&id) {
+            Some((open, None)) => {
+                self.claims.release(id, None, limits.claims_remembered_max);
+                self.open.insert(id, open);
+                self.next_scan = None;
+                self.changed.push_back(id);
+            }
+            Some((open, Some(loss))) => self.retire(limits, id, &open, End::Lost(loss)),
+            None => {}
+        }
+    }
+
+    /// Handles the writer's error for a commit from [`Self::submit_commit`].
+    pub(super) fn on_commit_refused(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        commit: RequestId,
+        mut error: RequestError,
+    ) {
+        // Such a commit has missed its deadline, but continues.
+        if error != RequestError::OutcomeUnknown {
+            self.reopen(cx.limits, id, commit);
+            self.end_if_lost(cx, id);
+            // The next owner could not tell that it has not committed.
+            if !self.open.contains_key(&id) {
+                error = self.history.error(cx.raft, id, false);
+            }
+        }
+        self.respond(commit, error);
+    }
+
+    /// Records the outcome of a commit that was appended at `at`, or needed no entry.
+    pub(in crate::shard) fn record_commit(
+        &mut self,
+        env: &Environment,
+        commit: &ShardRequest,
+        (outcome, at): (&Outcome, Position),
+    ) {
+        let Op::Commit(id, ..) = commit.op else { return };
+        let conflict = outcome.error().filter(|error| error.is_conflict());
+        if let Some(private) = self.committing.get(&id).and_then(|(open, _)| open.private()) {
+            sometimes!(outcome.result.is_ok(), ConcurrentCommitted);
+            sometimes!(conflict.is_some(), ConflictAtCommit);
+            self.profiles.record_validation(private, conflict, (env.now, &env.limits));
+            self.counters.concurrent_commits += u64::from(outcome.result.is_ok());
+            self.counters.conflicts += u64::from(conflict.is_some());
+        }
+        let end = match outcome.error() {
+            None => End::Appended(at),
+            Some(error) if error.is_conflict() => End::Lost(Loss::Conflict(error.clone())),
+            Some(error) => End::Lost(Loss::Aborted(format!("the commit failed: {error}"))),
+        };
+        self.finish_commit(&env.limits, commit, end);
+    }
+
+    /// Records that a commit was rolled back before it was appended to the log.
+    pub(in crate::shard) fn record_loss(
+        &mut self,
+        limits: &ShardLimits,
+        commit: &ShardRequest,
+        loss: Loss,
+    ) {
+        self.finish_commit(limits, commit, End::Lost(loss));
+    }
+
+    fn finish_commit(&mut self, limits: &ShardLimits, commit: &ShardRequest, end: End) {
+        let Op::Commit(id, ..) = commit.op else { return };
+        self.enqueued.remove(&commit.id);
+        if let Some((open, _)) = self.committing.remove(&id) {
+            self.retire(limits, id, &open, end);
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! What the owner has learned about transactions, by the *shape* of a statement: its text without
+//! literals.
+//!
+//! Applications run a few kinds of transaction again and again, and the first statement usually tells
+//! them apart. Its profile says whether such transactions write, and whether they keep conflicting.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::Hash as _;
+use std::time::Duration;
+
+use super::private::Private;
+use crate::engine::Fingerprint;
+use crate::shard::api::ShardLimits;
+use crate::sql::lexer::{Token, Tokens};
+use crate::sql::{SqlError, Transaction};
+use crate::time::Time;
+
+/// Only this many bytes at the start of a step count towards its shape.
+const SHAPE_BYTES_MAX: usize = 8 * 1024;
+/// Transactions take the lock once this many of their last 16 validations have failed.
+const CONFLICTS_MAX: u32 = 4;
+/// They do so for this long at first, and twice as long each time that the conflicts return.
+const LOCKED_PERIOD_MIN: Duration = Duration::from_secs(1);
+const LOCKED_PERIOD_MAX: Duration = Duration::from_secs(32);
+/// A statement takes no claims after this many waits in a row have not changed its result.
+const VAIN_WAITS_MAX: u8 = 3;
+
+/// The shape of a step.
+pub(super) fn shape_of(step: &Transaction) -> Fingerprint {
+    Fingerprint::build(|hasher| {
+        let mut left = SHAPE_BYTES_MAX;
+        for sql in step.statements().iter().map(|statement| statement.sql.as_str()) {
+            let start = &sql[..sql.floor_char_boundary(left)];
+            for token in Tokens(start) {
+                match token {
+                    Token::Word(word) if !word.as_bytes()[0].is_ascii_digit() => word.hash(hasher),
+                    Token::Quoted(name) if !name.starts_with('\'') => name.hash(hasher),
+                    _ => {}
+                }
+            }
+            left = left.saturating_sub(sql.len().max(1));
+            if left == 0 {
+                break;
+            }
+        }
+    })
+}
+
+/// Whether a transaction will write, judging by the last eight with the same first statement.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Prediction {
+    /// None of them did, and there were at least two.
+    Reader,
+    /// All of them did.
+    Writer,
+    Unknown,
+}
+
+/// The bit sets hold one bit per transaction, with the latest in the lowest.
+#[derive(Debug)]
+struct Profile {
+    writers: u8,
+    readers: u8,
+    last_write: Option<Time>,
+    conflicts: u16,
+    /// Until when concurrent transactions take the lock, and the length of that period.
+    locked: Option<(Time, Duration)>,
+    vain_waits: u8,
+}
+
+impl Default for Profile {
+    fn default() -> Self {
+        // Two readers shift these bits out.
+        let writers = 0b1100_0000;
+        Self { writers, readers: 0, last_write: None, conflicts: 0, locked: None, vain_waits: 0 }
+    }
+}
+
+/// The profiles of the most recently introduced shapes.
+#[derive(Debug, Default)]
+pub(super) struct Profiles {
+    by_shape: BTreeMap<Fingerprint, Profile>,
+    /// Oldest first.
+    shapes: VecDeque<Fingerprint>,
+    /// Whether any statement has reached [`VAIN_WAITS_MAX`].
+    has_vain_waits: bool,
+}
+
+impl Profiles {
+    fn profile(&mut self, shape: Fingerprint, max: usize) -> &mut Profile {
+        if !self.by_shape.contains_key(&shape) {
+            if self.shapes.len() >= max
+                && let Some(oldest) = self.shapes.pop_front()
+            {
+                self.by_shape.remove(&oldest);
+            }
+            self.shapes.push_back(shape);
+        }
+        self.by_shape.entry(shape).or_default()
+    }
+
+    pub(super) fn predict(&self, first: Fingerprint) -> Prediction {
+        match self.by_shape.get(&first) {
+            Some(Profile { writers: 0, .. }) => Prediction::Reader,
+            Some(Profile { readers: 0, last_write: Some(_), .. }) => Prediction::Writer,
+            _ => Prediction::Unknown,
+        }
+    }
+
+    /// When a transaction that began with this shape last started to write.
+    pub(super) fn last_write(&self, first: Fingerprint) -> Option<Time> {
+        self.by_shape.get(&first)?.last_write
+    }
+
+    /// Records that a transaction has started to write at this time, or has ended without writing.
+    pub(super) fn record_outcome(&mut self, first: Fingerprint, wrote: Option<Time>, max: usize) {
+        let profile = self.profile(first, max);
+        profile.writers = profile.writers << 1 | u8::from(wrote.is_some());
+        profile.readers = profile.readers << 1 | u8::from(wrote.is_none());
+        profile.last_write = wrote.or(profile.last_write);
+    }
+
+    /// Whether concurrent transactions that begin with this shape should take the lock.
+    pub(super) fn keeps_conflicting(&self, first: Fingerprint, now: Time) -> bool {
+        self.by_shape.get(&first).and_then(|it| it.locked).is_some_and(|(until, _)| now < until)
+    }
+
+    /// Records whether the journal of a concurrent transaction has repeated.
+    pub(super) fn record_validation(
+        &mut self,
+        private: &Private,
+        conflict: Option<&SqlError>,
+        (now, limits): (Time, &ShardLimits),
+    ) {
+        let Some(first) = private.first.filter(|_| private.is_concurrent) else { return };
+        let step = conflict.and_then(|error| private.journal.steps().get(error.statement));
+        if let Some(step) = step {
+            self.record_wait(shape_of(&step.transaction), true, limits.profiles_max);
+        }
+        let profile = self.profile(first, limits.profiles_max);
+        profile.conflicts = profile.conflicts << 1 | u16::from(conflict.is_some());
+        if conflict.is_none() || profile.conflicts.count_ones() < CONFLICTS_MAX {
+            return;
+        }
+        let period = match profile.locked {
+            Some((until, _)) if now < until => return,
+            Some((until, last)) if now.since(until) < last => (last * 2).min(LOCKED_PERIOD_MAX),
+            _ => LOCKED_PERIOD_MIN,
+        };
+        profile.locked = Some((now + period, period));
+    }
+
+    /// Records whether waiting for another transaction's commit changes a statement's result.
+    pub(super) fn record_wait(&mut self, shape: Fingerprint, helps: bool, max: usize) {
+        let profile = self.profile(shape, max);
+        profile.vain_waits = if helps { 0 } else { profile.vain_waits.saturating_add(1) };
+        let is_vain = profile.vain_waits >= VAIN_WAITS_MAX;
+        self.has_vain_waits |= is_vain;
+    }
+
+    /// Whether `step` gains nothing from claims, like a query of data that rarely changes.
+    pub(super) fn waits_in_vain(&self, step: &Transaction) -> bool {
+        self.has_vain_waits
+            && self.by_shape.get(&shape_of(step)).is_some_and(|it| it.vain_waits >= VAIN_WAITS_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::{Journal, Statement};
+
+    fn shape(sql: &str) -> Fingerprint {
+        shape_of(&Transaction::new(vec![Statement::new(sql)]))
+    }
+
+    #[test]
+    fn shape_ignores_literals_but_not_names() {
+        let query = shape("SELECT v FROM t WHERE k = 1 AND w = 'a'");
+        assert_eq!(query, shape("SELECT v  FROM t WHERE k = -2.5 AND w = 'it''s' -- note"));
+        assert_ne!(query, shape("SELECT v FROM u WHERE k = 1 AND w = 'a'"));
+        assert_ne!(shape("SELECT \"a\" FROM t"), shape("SELECT \"b\" FROM t"));
+    }
+
+    #[test]
+    fn one_writer_outweighs_seven_readers() {
+        let (mut profiles, first) = (Profiles::default(), shape("SELECT 1"));
+        let mut after = |wrote: bool| {
+            profiles.record_outcome(first, wrote.then_some(Time::ZERO), 1);
+            profiles.predict(first)
+        };
+        assert_eq!([after(false), after(false)], [Prediction::Unknown, Prediction::Reader]);
+        assert_eq!(after(true), Prediction::Unknown);
+        assert!((0..7).all(|_| after(false) == Prediction::Unknown));
+        assert_eq!(after(false), Prediction::Reader);
+        assert_eq!([true; 8].map(after)[6..], [Prediction::Unknown, Prediction::Writer]);
+    }
+
+    #[test]
+    fn conflicts_that_return_double_the_time_under_the_lock() {
+        let (mut profiles, first, limits) =
+            (Profiles::default(), shape("a"), ShardLimits::default());
+        let private = Private { first: Some(first), ..Private::new(true, Journal::default()) };
+        let (conflict, at) =
+            (SqlError::unrecorded_conflict(), |s| Time::ZERO + Duration::from_secs(s));
+        for (second, count, locked_seconds) in
+            [(0, 3, 0), (0, 9, 1), (1, 1, 2), (3, 1, 4), (99, 1, 1)]
+        {
+            for _ in 0..count {
+                profiles.record_validation(&private, Some(&conflict), (at(second), &limits));
+            }
+            let locked = (second..).take_while(|s| profiles.keeps_conflicting(first, at(*s)));
+            assert_eq!(locked.count(), locked_seconds);
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Makes concurrent transactions wait for each other's [claims](super::claims).
+//!
+//! The rows that a step changes are known only once it has run. If it needs claims that are taken,
+//! or that another transaction has committed under since the snapshot, its result is withheld. Once
+//! it has the claims, the journal and the step are repeated on a new snapshot.
+
+use std::hash::Hash as _;
+
+use super::claims::{Blocked, Purpose};
+use super::profiles::{Prediction, shape_of};
+use super::table::{Running, Stage, TransactionContext, Transactions};
+use crate::engine::{Fingerprint, PrivateStep, SnapshotKey};
+use crate::ids::Index;
+use crate::marks::sometimes;
+use crate::shard::api::ShardRequest;
+use crate::sql::{Op, Position, Transaction, TransactionId, Value};
+use crate::time::Time;
+
+/// A step is repeated at most this often. Each repetition may change other rows.
+const REPETITIONS_MAX: u8 = 3;
+/// A larger query gets no claim, because hashing it would delay the node.
+const QUERY_BYTES_MAX: usize = 16 * 1024;
+
+/// An execution of a step whose result has been withheld.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub at: Position,
+    pub step: PrivateStep,
+    /// The claims that it needs.
+    keys: Vec<Fingerprint>,
+    /// The index that the next snapshot must include.
+    pub needed: Index,
+    /// During the repetition: the workspace of this execution, if it has no changes. The transaction
+    /// returns to it if its journal does not repeat, because it may never write.
+    pub workspace: Option<SnapshotKey>,
+    repetitions_left: u8,
+}
+
+/// Identifies a query by its text and arguments.
+fn query_key(step: &Transaction) -> Fingerprint {
+    Fingerprint::build(|hasher| {
+        for statement in step.statements() {
+            statement.sql.hash(hasher);
+            for value in statement.args.iter().chain(statement.named.iter().map(|(_, it)| it)) {
+                match value {
+                    Value::Null => 0_u8.hash(hasher),
+                    Value::Integer(integer) => integer.hash(hasher),
+                    Value::Real(real) => real.to_bits().hash(hasher),
+                    Value::Text(text) => text.hash(hasher),
+                    Value::Blob(blob) => blob.hash(hasher),
+                }
+            }
+        }
+    })
+}
+
+impl Transactions {
+    /// Answers a step that has run in the workspace, unless it has to wait and run again.
+    pub(super) fn accept_or_wait(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        (request, earlier): (ShardRequest, Option<Box<Attempt>>),
+        (at, step): (Position, PrivateStep),
+    ) {
+        if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.needed > earlier.at.index)
+        {
+            let (shape, has_helped) =
+                (shape_of(&request.transaction), earlier.step.digest != step.digest);
+            self.profiles.record_wait(shape, has_helped, cx.limits.profiles_max);
+        }
+        let repetitions_left = earlier.map_or(REPETITIONS_MAX, |it| it.repetitions_left);
+        let keys = self.keys_of(id, &request.transaction, &step);
+        if keys.is_empty() || repetitions_left == 0 {
+            return self.accept(cx, id, request, (at, step));
+        }
+        let acquired = self.acquire(cx, id, &keys, Purpose::Observe);
+        if acquired.is_ok_and(|changed| changed <= at.index) {
+            return self.accept(cx, id, request, (at, step));
+        }
+        let is_writer = self.private_mut(id).is_some_and(|private| private.is_writer());
+        let until = self.wait_limit(cx, &request, is_writer || step.result.changed);
+        if step.result.changed {
+            self.close_workspace(id);
+        }
+        let attempt =
+            Attempt { at, step, keys, needed: Index::ZERO, workspace: None, repetitions_left };
+        let (stage, attempt) = (Stage::Claiming(until), Some(Box::new(attempt)));
+        self.set_running(id, Running { request, stage, attempt });
+        self.counters.waits += u64::from(acquired.is_err());
+        self.on_claims(cx, id, acquired);
+    }
+
+    /// The claims that protect the result of a step: none unless it returns rows.
+    fn keys_of(
+        &self,
+        id: TransactionId,
+        step: &Transaction,
+        ran: &PrivateStep,
+    ) -> Vec<Fingerprint> {
+        let Some(private) = self.open.get(&id).and_then(|open| open.private()) else {
+            return Vec::new();
+        };
+        let mut results = ran.result.outcome.result.iter().flatten();
+        let observes = results.any(|rows| !rows.columns.is_empty() && rows.description.is_none());
+        let may_write = ran.result.changed || private.prediction != Prediction::Reader;
+        let may_wait = private.is_concurrent && !private.is_incomplete && !self.holds_lock(id);
+        if !(observes && may_write && may_wait) || self.profiles.waits_in_vain(step) {
+            return Vec::new();
+        }
+        let query = (step.is_query() && step.bytes() <= QUERY_BYTES_MAX).then(|| query_key(step));
+        private.rows.iter().chain(&ran.rows).copied().chain(query).collect()
+    }
+
+    /// When a request that begins to wait for claims now goes ahead without them.
+    pub(super) fn wait_limit(
+        &self,
+        cx: &TransactionContext,
+        request: &ShardRequest,
+        is_writer: bool,
+    ) -> Time {
+        let half = request.deadline.since(cx.now) / 2;
+        cx.now + if is_writer { half } else { half.min(cx.limits.reader_patience()) }
+    }
+
+    /// When the claims of `holder` lapse unless it sends a request. `None` while it runs one.
+    pub(super) fn claims_lapse_at(
+        &self,
+        cx: &TransactionContext,
+        holder: TransactionId,
+    ) -> Option<Time> {
+        let open = self.open.get(&holder).filter(|open| open.is_idle())?;
+        Some(open.idle_since + cx.limits.reader_patience())
+    }
+
+    pub(super) fn acquire(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        keys: &[Fingerprint],
+        purpose: Purpose,
+    ) -> Result<Index, Blocked> {
+        let mut claims = std::mem::take(&mut self.claims);
+        let is_active = |holder| self.claims_lapse_at(cx, holder).is_none_or(|at| cx.now < at);
+        let acquired = claims.acquire(id, keys, purpose, is_active);
+        self.claims = claims;
+        acquired
+    }
+
+    /// Lets the waiting transactions try again, oldest first, if claims have been released.
+    pub(super) fn retry_claims(&mut self, cx: &TransactionContext) {
+        for id in self.claims.take_waiters_to_retry() {
+            self.retry_claim(cx, id);
+        }
+    }
+
+    /// Continues a transaction that waits for claims, if it can have them or has waited long enough.
+    pub(super) fn retry_claim(&mut self, cx: &TransactionContext, id: TransactionId) {
+        let Some(open) = self.open.get(&id) else { return };
+        let (Some(Running { stage: Stage::Claiming(_), attempt, .. }), Some(private)) =
+            (&open.running, open.private())
+        else {
+            return;
+        };
+        let (keys, purpose) = match attempt {
+            Some(attempt) => (attempt.keys.clone(), Purpose::Observe),
+            None => (private.rows.clone(), Purpose::Commit),
+        };
+        let acquired = self.acquire(cx, id, &keys, purpose);
+        self.on_claims(cx, id, acquired);
+    }
+
+    /// Acts on an attempt to acquire the claims of the running request.
+    pub(super) fn on_claims(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        acquired: Result<Index, Blocked>,
+    ) {
+        let Some(open) = self.open.get_mut(&id) else { return };
+        let Some(Stage::Claiming(until)) = open.stage() else { return };
+        match acquired {
+            Ok(_) => {}
+            // Claims are advisory, so one of the transactions can simply go ahead. If they really
+            // depend on each other, exactly one of them then has a conflict.
+            Err(Blocked::Deadlock) => {
+                sometimes!(ClaimDeadlock);
+                self.counters.deadlocks += 1;
+            }
+            Err(Blocked::Waiting) if cx.now >= until => {}
+            Err(Blocked::Waiting) => return self.changed.push_back(id),
+        }
+        let attempt = open.running.as_mut().and_then(|running| running.attempt.take());
+        let Some(request) = self.take_running(id) else { return };
+        let Some(mut attempt) = attempt else {
+            debug_assert!(matches!(request.op, Op::Commit(..)));
+            return self.submit_commit(cx, id, request);
+        };
+        sometimes!(acquired.is_ok(), StepRepeatedUnderClaims);
+        attempt.needed = acquired.unwrap_or(Index::ZERO);
+        attempt.repetitions_left = if acquired.is_ok() { attempt.repetitions_left - 1 } else { 0 };
+        attempt.workspace = self.private_mut(id).and_then(|private| private.workspace.take());
+        self.run_in_workspace(cx, id, request, Some(attempt));
+    }
+}

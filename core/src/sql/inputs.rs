@@ -1,0 +1,107 @@
+//! What a step's results depend on besides the data: the time, random numbers and generated rowids.
+//!
+//! A step that is repeated gets the same inputs again. They pass through the failover client, which
+//! runs in the application's process, so the engine signs them. The random numbers derive from a
+//! nonce and the cluster's secret, and the nonce alone reveals nothing about them.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use super::value::Transaction;
+use crate::ids::{ClusterSecret, Term};
+
+const TAG_CONTEXT: &str = "quorate 2026-12-27 step inputs";
+const RANDOM_CONTEXT: &str = "quorate 2026-12-27 step randomness";
+
+/// Identifies one lifetime of an owner's [`RowidMarks`](crate::engine::RowidMarks).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct RowidEpoch {
+    /// The owner's term.
+    pub term: Term,
+    /// Increases whenever no transaction needs the marks.
+    pub number: u64,
+}
+
+/// The inputs that one step has used.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Inputs {
+    /// The time of each statement that asked for it, in milliseconds since the Julian epoch.
+    pub(crate) times: Vec<i64>,
+    /// Set if a statement asked for random bytes.
+    pub(crate) nonce: Option<[u8; 16]>,
+    /// The generated rowids of each table, in order.
+    pub(crate) rowids: BTreeMap<String, Vec<RangeInclusive<i64>>>,
+    /// The epoch in which no other transaction can be given these rowids, if they are reserved.
+    pub(crate) reserved_in: Option<RowidEpoch>,
+    tag: [u8; 32],
+}
+
+impl Inputs {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.times.is_empty() && self.nonce.is_none() && self.rowids.is_empty()
+    }
+
+    /// Approximate memory size in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let table = |(name, runs): (&String, &Vec<_>)| 64 + name.len() + size_of_val(&runs[..]);
+        size_of::<Self>()
+            + size_of_val(&self.times[..])
+            + self.rowids.iter().map(table).sum::<usize>()
+    }
+
+    /// Marks the inputs as drawn by an engine for the statements of `step`.
+    pub(crate) fn sign(&mut self, secret: ClusterSecret, step: &Transaction) {
+        self.tag = self.expected_tag(secret, step).into();
+    }
+
+    pub(crate) fn is_signed(&self, secret: ClusterSecret, step: &Transaction) -> bool {
+        // This comparison takes constant time.
+        self.expected_tag(secret, step) == self.tag
+    }
+
+    fn expected_tag(&self, secret: ClusterSecret, step: &Transaction) -> blake3::Hash {
+        let Self { times, nonce, rowids, reserved_in, tag: _ } = self;
+        let inputs = postcard::to_allocvec(&(times, nonce, rowids, reserved_in));
+        let inputs = inputs.unwrap_or_else(|error| unreachable!("inputs always encode: {error}"));
+        let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
+        hasher.update(&secret.0.to_le_bytes()).update(&inputs);
+        for statement in step.statements() {
+            let length = statement.sql.len() as u64;
+            hasher.update(&length.to_le_bytes()).update(statement.sql.as_bytes());
+        }
+        hasher.finalize()
+    }
+}
+
+/// The endless stream of random bytes for `nonce`.
+pub(crate) fn random_stream(secret: ClusterSecret, nonce: [u8; 16]) -> blake3::OutputReader {
+    let mut hasher = blake3::Hasher::new_derive_key(RANDOM_CONTEXT);
+    hasher.update(&secret.0.to_le_bytes()).update(&nonce).finalize_xof()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql::Statement;
+
+    #[test]
+    fn signature_covers_the_inputs_the_statements_and_the_secret() {
+        let step = |sql| Transaction::new(vec![Statement::new(sql)]);
+        let (secret, signed_step) = (ClusterSecret(1), step("SELECT random()"));
+        let mut inputs = Inputs { nonce: Some([1; 16]), times: vec![5], ..Inputs::default() };
+        inputs.sign(secret, &signed_step);
+        assert!(inputs.is_signed(secret, &signed_step));
+        assert!(!inputs.is_signed(ClusterSecret(2), &signed_step));
+        assert!(!inputs.is_signed(secret, &step("SELECT randomblob(99)")));
+        for altered in [
+            Inputs { nonce: Some([2; 16]), ..inputs.clone() },
+            Inputs { times: vec![6], ..inputs.clone() },
+            Inputs { rowids: [("t".to_owned(), vec![1..=1])].into(), ..inputs.clone() },
+            Inputs { reserved_in: Some(RowidEpoch::default()), ..inputs.clone() },
+        ] {
+            assert!(!altered.is_signed(secret, &signed_step), "{altered:?}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The workspaces of a copy: which transaction has which connection, and the unused ones.
+//!
+//! The core makes one call at a time for a workspace, so a connection is simply taken out of the map
+//! while it is in use.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, SnapshotKey};
+use quorate_core::sql::{Position, Transaction};
+
+use crate::lock;
+use crate::spool::Spooler;
+use crate::sqlite::{
+    ReadPurpose, SharedMarks, SqlSummary, WalPin, Workspace, Yielded, catch_panic, panic_to_fault,
+};
+
+/// A connection that no transaction has used for this long is closed.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A workspace and its registration with the copy's WAL.
+pub(super) struct Connection {
+    /// The epoch in which it was opened. A later epoch may use a different file.
+    epoch: u64,
+    /// Shared with the writer, which ends transactions that keep the WAL from restarting.
+    workspace: Arc<Mutex<Workspace>>,
+    pin: WalPin,
+}
+
+impl Connection {
+    pub(super) fn open(
+        (path, epoch): (&Path, u64),
+        marks: SharedMarks,
+        (closing, spooler): (Arc<AtomicBool>, Spooler),
+    ) -> Result<Self, Fault> {
+        let mut workspace = Workspace::open(path, marks)?;
+        workspace.attach(closing, spooler);
+        let interrupt = workspace.interrupt_handle();
+        let workspace = Arc::new(Mutex::new(workspace));
+        let shared = Arc::downgrade(&workspace);
+        let close = move |only_dispensable: bool| {
+            let Some(workspace) = shared.upgrade() else { return Yielded::Yes };
+            let Ok(mut workspace) = workspace.try_lock() else { return Yielded::NotYet };
+            if only_dispensable && !workspace.is_dispensable() {
+                return Yielded::No;
+            }
+            // If this fails, the next step replaces the connection.
+            if workspace.close().is_ok() { Yielded::Yes } else { Yielded::No }
+        };
+        let force = close.clone();
+        let release = move || {
+            if force(false) == Yielded::NotYet {
+                interrupt.interrupt();
+            }
+        };
+        let pin = WalPin::yielding(path, release, move || close(true));
+        Ok(Self { epoch, workspace, pin })
+    }
+
+    pub(super) fn workspace(&self) -> MutexGuard<'_, Workspace> {
+        lock(&self.workspace)
+    }
+
+    pub(super) fn is_usable(&self, epoch: u64) -> bool {
+        self.epoch == epoch && self.pin.check().is_ok() && !self.workspace().has_failed()
+    }
+
+    /// Runs `work` on the workspace, and keeps the pin in step with its transaction.
+    fn pinned<T>(&self, step: &Transaction, work: impl FnOnce(&mut Workspace) -> T) -> T {
+        let mut workspace = self.workspace();
+        if !workspace.is_open() || !workspace.is_dispensable() {
+            self.pin.begin(ReadPurpose::Snapshot(SqlSummary::of(step)));
+        }
+        let result = work(&mut workspace);
+        if !workspace.is_open() {
+            self.pin.finish();
+        }
+        result
+    }
+
+    /// See [`Workspace::step`].
+    pub(super) fn step(
+        &self,
+        step: &Transaction,
+        options: &PrivateOptions,
+    ) -> Result<(Position, PrivateResult), Fault> {
+        let result =
+            self.pinned(step, |workspace| panic_to_fault(|| workspace.step(step, options)));
+        self.pin.check().and(result)
+    }
+
+    /// See [`Workspace::step_briefly`].
+    pub(super) fn step_briefly(
+        &self,
+        step: &Transaction,
+        options: &PrivateOptions,
+    ) -> Option<(Position, PrivateResult)> {
+        let result = self.pinned(step, |it| catch_panic(|| it.step_briefly(step, options)));
+        result.ok().flatten().filter(|_| self.pin.check().is_ok())
+    }
+
+    /// Rolls back its transaction, `briefly` if the thread must not wait for the disk.
+    pub(super) fn close(&self, briefly: bool) {
+        let mut workspace = self.workspace();
+        match briefly {
+            true => workspace.close_briefly(),
+            // A workspace that has failed is not used again.
+            false => _ = workspace.close(),
+        }
+        self.pin.finish();
+    }
+}
+
+/// The workspaces of one copy.
+#[derive(Default)]
+pub(super) struct Workspaces {
+    assigned: Mutex<BTreeMap<SnapshotKey, Connection>>,
+    /// With the time of their last use; the most recent is last.
+    unused: Mutex<VecDeque<(Connection, Instant)>>,
+}
+
+impl Workspaces {
+    /// Takes the connection that holds the workspace `key`.
+    pub(super) fn take(&self, key: SnapshotKey) -> Option<Connection> {
+        lock(&self.assigned).remove(&key)
+    }
+
+    /// Like [`Self::take`], or else takes any unused connection.
+    pub(super) fn take_or_reuse(&self, key: SnapshotKey) -> Option<Connection> {
+        self.take(key).or_else(|| lock(&self.unused).pop_back().map(|(connection, _)| connection))
+    }
+
+    pub(super) fn assign(&self, key: SnapshotKey, connection: Connection) {
+        lock(&self.assigned).insert(key, connection);
+    }
+
+    /// Keeps a connection without a transaction for reuse, if it is usable in the current `epoch`.
+    /// Returns a connection for the caller to drop, which may block.
+    pub(super) fn recycle(
+        &self,
+        connection: Connection,
+        epoch: impl Fn() -> u64,
+    ) -> Option<Connection> {
+        let (now, mut unused) = (Instant::now(), lock(&self.unused));
+        if !connection.is_usable(epoch()) {
+            return Some(connection);
+        }
+        unused.push_back((connection, now));
+        unused.pop_front_if(|(_, since)| now - *since >= UNUSED_TIMEOUT).map(|(oldest, _)| oldest)
+    }
+
+    pub(super) fn has_unused(&self) -> bool {
+        !lock(&self.unused).is_empty()
+    }
+
+    pub(super) fn close_unused(&self) {
+        let connections = std::mem::take(&mut *lock(&self.unused));
+        drop(connections);
+    }
+}

@@ -1,0 +1,308 @@
+//! Workspaces: connections that run a transaction without the write lock.
+//!
+//! A workspace is an [`Executor`] whose connection SQLite treats as *private* (see the patches in
+//! `io/sqlite/build.rs`). Its write transactions take no lock and never reach the WAL. Their changes
+//! stay in the page cache, over an ordinary read snapshot, until they are rolled back. Statements
+//! therefore run through the same code as when the writer repeats them.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use quorate_core::engine::{Fault, PrivateOptions, PrivateResult, PrivateStep, SqlLimits};
+use quorate_core::sql::{Digest, Position, SqlError, SqlErrorKind, StatementKind, Transaction};
+use rusqlite::{InterruptHandle, Statement};
+
+use super::authorizer::StatementInfo;
+use super::describe::writes;
+use super::executor::Executor;
+use super::interactive::InteractiveState;
+use super::reader::{BRIEF_MEMORY_BYTES, BRIEF_PAGES, BRIEF_RESULT_BYTES, checks_integrity};
+use super::temp_schema::TempSchema;
+use super::watch::StatementWatch;
+use crate::spool::Spooler;
+use crate::sqlite::SqliteReader;
+use crate::sqlite::checksum::damage::DamageWatch;
+use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::inputs::SharedMarks;
+use crate::sqlite::ffi::{cached_reads, memory};
+use crate::sqlite::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
+
+/// The time limit of a [brief](Workspace::step_briefly) step.
+const BRIEF_TIME_MS: u64 = 2;
+/// A workspace whose steps have taken longer than this is worth keeping.
+const REBUILD_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// What the statements of a workspace may do.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PrivateMode {
+    may_write: bool,
+    is_brief: bool,
+}
+
+/// The error for a statement that only the writer can run. SQLite reports the same kind when the
+/// changes no longer fit in the page cache.
+pub(super) fn needs_lock() -> ExecError {
+    refusal(SqlErrorKind::ReadOnly, "the statement needs the write lock")
+}
+
+impl Executor {
+    /// In a workspace, fails unless this compiled statement may run there.
+    pub(super) fn check_private(
+        &self,
+        (statement, sql): (&Statement<'_>, &str),
+        info: &StatementInfo,
+    ) -> Result<(), ExecError> {
+        let Some(mode) = self.private else { return Ok(()) };
+        let changes_more = info.changes_schema
+            || info.analyzes
+            || info.writes_statistics
+            || info.writes_sequences
+            || self.temp.in_use;
+        let is_allowed = mode.may_write && info.writes && !changes_more;
+        // The check does not refresh what FTS5 has cached; see `SqliteReader`.
+        let is_misled = self.has_virtual_tables && checks_integrity(sql);
+        if writes(statement, info) && !is_allowed || is_misled {
+            return Err(needs_lock());
+        }
+        if self.statements.authorizer.is_costly(info) && mode.is_brief {
+            return Err(refusal(SqlErrorKind::TooLarge, "the statement is not brief"));
+        }
+        Ok(())
+    }
+}
+
+/// The transaction in a workspace.
+struct OpenTransaction {
+    txn: InteractiveState,
+    /// The position of its snapshot.
+    at: Position,
+    /// Whether it has written or is expected to.
+    is_writer: bool,
+    /// How long its steps have taken.
+    cost: Duration,
+}
+
+/// A private connection to a copy. It holds one transaction at a time, and is reused for others.
+pub struct Workspace {
+    executor: Executor,
+    open: Option<OpenTransaction>,
+    /// The version of the schema that the executor has cached.
+    schema_version: Option<i64>,
+    has_failed: bool,
+}
+
+impl Workspace {
+    /// Opens a connection to the copy at `path`, whose engine uses `marks`.
+    pub(crate) fn open(path: &Path, marks: SharedMarks) -> Result<Self, Fault> {
+        let mut executor = Executor::open(path, ConnectionRole::Workspace, true)?;
+        (executor.marks, executor.private) = (marks, Some(PrivateMode::default()));
+        executor.capture().track_changed_rows();
+        Ok(Self { executor, open: None, schema_version: None, has_failed: false })
+    }
+
+    /// Interrupts running statements once `closing` is set, and lets them spool large results.
+    pub(crate) fn attach(&mut self, closing: Arc<AtomicBool>, spooler: Spooler) {
+        self.executor.watch.interrupt_on(closing);
+        self.executor.statements.spooler = Some(spooler);
+    }
+
+    pub(crate) fn interrupt_handle(&self) -> InterruptHandle {
+        self.executor.conn.get_interrupt_handle()
+    }
+
+    pub(crate) fn watch(&self) -> Arc<StatementWatch> {
+        Arc::clone(&self.executor.watch)
+    }
+
+    /// Whether it holds a transaction.
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Whether a fault has made it unusable.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Whether little is lost if it is closed now. A reader would lose its snapshot.
+    pub(crate) fn is_dispensable(&self) -> bool {
+        self.open.as_ref().is_none_or(|open| open.is_writer && open.cost < REBUILD_TIME_MAX)
+    }
+
+    /// Runs a step. If no transaction is open, first begins one and repeats the step's journal.
+    ///
+    /// # Errors
+    /// A [`Fault`]. The workspace must then be dropped.
+    pub fn step(
+        &mut self,
+        step: &Transaction,
+        options: &PrivateOptions,
+    ) -> Result<(Position, PrivateResult), Fault> {
+        self.checked(|workspace| workspace.run(step, options, (options.limits, false)))
+    }
+
+    /// Like [`Self::step`], for a thread that must not be held up. Returns `None` if the step needs
+    /// more than a little time or memory, or a page that is not cached. It has then not run.
+    pub(crate) fn step_briefly(
+        &mut self,
+        step: &Transaction,
+        options: &PrivateOptions,
+    ) -> Option<(Position, PrivateResult)> {
+        let has_journal = step.journal().is_some_and(|journal| !journal.steps().is_empty());
+        // A refused read ends SQLite's transaction, and a reader must not lose its snapshot.
+        let may_try = match &self.open {
+            Some(open) => open.is_writer || options.may_write && step.writes(),
+            None => !has_journal,
+        };
+        if !may_try || !SqliteReader::may_be_brief(step) {
+            return None;
+        }
+        let limits = SqlLimits {
+            time_ms: BRIEF_TIME_MS,
+            memory_bytes: BRIEF_MEMORY_BYTES,
+            result_bytes: BRIEF_RESULT_BYTES,
+            ..options.limits
+        };
+        memory::take_refusal();
+        let started = Instant::now();
+        let spooler = self.executor.statements.spooler.take();
+        let result = self.briefly(|workspace| workspace.run(step, options, (limits, true)));
+        self.executor.statements.spooler = spooler;
+        let lacked_memory = memory::take_refusal();
+        let (at, PrivateResult::Ran(ran)) = result? else { return None };
+        let error = ran.result.outcome.error();
+        // The time limit also interrupts the queries of virtual tables and of the capture, which
+        // report that as an error of their own.
+        let is_late = started.elapsed() >= Duration::from_millis(BRIEF_TIME_MS);
+        if !lacked_memory && error.is_none_or(|error| !error.is_transient() && !is_late) {
+            return Some((at, PrivateResult::Ran(ran)));
+        }
+        // Only a statement that failed has been rolled back, and with `OR FAIL` not even that.
+        if error.is_none_or(|error| error.statement > 0 || !error.is_transient()) {
+            self.close_briefly();
+        }
+        None
+    }
+
+    /// Rolls back the transaction, if any.
+    ///
+    /// # Errors
+    /// A [`Fault`]. The workspace must then be dropped.
+    pub fn close(&mut self) -> Result<(), Fault> {
+        self.checked(Self::roll_back)
+    }
+
+    /// Like [`Self::close`], but fails instead of waiting for the disk.
+    pub(crate) fn close_briefly(&mut self) {
+        self.briefly(Self::roll_back);
+    }
+
+    fn briefly<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Option<T> {
+        let (result, was_refused) = cached_reads::only_cached(BRIEF_PAGES, || self.checked(work));
+        self.has_failed |= was_refused;
+        result.ok().filter(|_| !was_refused)
+    }
+
+    fn checked<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Result<T, Fault> {
+        if std::mem::replace(&mut self.has_failed, true) {
+            let state = "the workspace has failed and must be reopened";
+            return Err(Fault::Misuse { call: "step", state });
+        }
+        let result = DamageWatch::start().check(work(self));
+        self.has_failed = result.is_err();
+        result
+    }
+
+    fn roll_back(&mut self) -> Result<(), Fault> {
+        self.open = None;
+        self.executor.rollback()?;
+        self.executor.reset_after_rollback(self.executor.foreign_keys)
+    }
+
+    fn begin(&mut self, limits: &SqlLimits) -> Result<OpenTransaction, Fault> {
+        let executor = &mut self.executor;
+        executor.update_length_limit(limits)?;
+        executor.capture().start(limits);
+        executor.run_internal(BEGIN_IMMEDIATE).map_err(fault)?;
+        executor.temp = TempSchema::default();
+        executor.counters.load(Some(Default::default()));
+        let meta = read_meta(&executor.conn).map_err(fault)?;
+        let version = executor.conn.prepare_cached(READ_SCHEMA_VERSION);
+        let version =
+            version.and_then(|mut it| it.query_row([], |row| row.get(0))).map_err(fault)?;
+        if self.schema_version.replace(version) != Some(version) {
+            executor.forget_schema();
+            executor.detect_virtual_tables().map_err(fault)?;
+        }
+        if executor.foreign_keys != meta.foreign_keys {
+            executor.set_foreign_keys(meta.foreign_keys).map_err(fault)?;
+        }
+        let txn = InteractiveState::new(limits);
+        Ok(OpenTransaction { txn, at: meta.at, is_writer: false, cost: Duration::ZERO })
+    }
+
+    fn run(
+        &mut self,
+        step: &Transaction,
+        options: &PrivateOptions,
+        (limits, is_brief): (SqlLimits, bool),
+    ) -> Result<(Position, PrivateResult), Fault> {
+        let (started, is_new) = (Instant::now(), self.open.is_none());
+        let mut open = self.open.take().map_or_else(|| self.begin(&options.limits), Ok)?;
+        open.txn.set_limits(&limits);
+        if let Some(journal) = step.journal().filter(|_| is_new) {
+            // The journal of a transaction that may not write any more still has to be repeated.
+            let may_write = options.may_write || options.is_writer;
+            self.executor.private = Some(PrivateMode { may_write, is_brief });
+            if let Err(error) = self.executor.repeat(&mut open.txn, journal, None)? {
+                self.roll_back()?;
+                let diverged = !is_for_writer(&error, true);
+                let result = if diverged {
+                    PrivateResult::Diverged(error)
+                } else {
+                    PrivateResult::NeedsLock
+                };
+                return Ok((open.at, result));
+            }
+        }
+        self.executor.private = Some(PrivateMode { may_write: options.may_write, is_brief });
+        self.executor.capture().take_changed_rows();
+        let mut result = self.executor.own_step(&mut open.txn, step, options.inputs.clone())?;
+        let (at, rows) = (open.at, self.executor.capture().take_changed_rows());
+        let needs_lock = match (&mut result.outcome.result, step.journal()) {
+            (Err(error), Some(journal)) if error.is_conflict() => {
+                *error = journal.conflict(journal.steps().len(), step);
+                false
+            }
+            (Err(error), _) => {
+                // `WITH` counts as a query, but can start a write.
+                let has_with = step.statements().iter().any(|it| it.kind() == StatementKind::With);
+                let may_write = !step.is_query() || has_with && options.may_write;
+                is_for_writer(error, may_write && !is_brief)
+            }
+            (Ok(_), _) => false,
+        };
+        // The step may also have set a savepoint, and a pragma takes effect when it is compiled.
+        if result.lost || needs_lock && (result.changed || !step.is_query()) {
+            self.roll_back()?;
+        } else {
+            let (is_writer, cost) =
+                (options.is_writer || result.changed, open.cost + started.elapsed());
+            self.open = Some(OpenTransaction { is_writer, cost, ..open });
+        }
+        if needs_lock {
+            return Ok((at, PrivateResult::NeedsLock));
+        }
+        let digest = Digest::of_outcome(&result.outcome);
+        Ok((at, PrivateResult::Ran(PrivateStep { result, digest, rows })))
+    }
+}
+
+/// Whether a step should run on the writer because of `error`. If it `may_write`, that includes the
+/// limits, which are higher there.
+fn is_for_writer(error: &SqlError, may_write: bool) -> bool {
+    error.kind == SqlErrorKind::ReadOnly
+        || may_write && error.is_transient() && error.kind != SqlErrorKind::Timeout
+}

@@ -1,0 +1,294 @@
+//! The writer repeats the journal of a workspace with the same time, random bytes and rowids.
+
+use quorate_core::engine::PrivateResult;
+use quorate_core::sql::ConnectionState;
+
+use super::workspaces::Concurrent;
+use super::*;
+use crate::test_util::TestRng;
+
+#[track_caller]
+fn assert_conflict(result: Result<(), SqlError>, statement: &str) {
+    let error = result.expect_err("the transaction should conflict");
+    assert!(error.is_conflict() && error.message.contains(statement), "{error:?}");
+}
+
+#[test]
+fn increments_commute_and_a_changed_result_conflicts_alone() {
+    let mut copies = Copies::with(&["CREATE TABLE t(n)", "INSERT INTO t VALUES(0)"]);
+    let mut txns = [(); 4].map(|()| Concurrent::new(&copies));
+    for txn in &mut txns {
+        txn.run("SAVEPOINT open");
+        txn.run("UPDATE t SET n = n + 1");
+    }
+    txns[1].run("SELECT n FROM t");
+    txns[3].run("SELECT n FROM t");
+    let mut results = copies.batch(&[0, 1, 2].map(|index| txns[index].finish()));
+    assert_conflict(results.remove(1).map(drop), "statement 3 (SELECT n FROM t)");
+    assert_eq!(results, [Ok(vec![]), Ok(vec![])]);
+
+    // The same happens on a new snapshot, and when the transaction takes the lock.
+    txns[3].workspace.close().unwrap();
+    let PrivateResult::Diverged(error) = txns[3].try_step(&["SELECT 1"]) else { panic!() };
+    assert_conflict(Err(error), "SELECT n");
+    copies.begin();
+    let stepped = copies.owner.step(&txns[3].continued(&["DELETE FROM t"])).unwrap();
+    assert!(stepped.lost);
+    assert_conflict(stepped.outcome.result.map(drop), "SELECT n");
+    assert_eq!(query(&copies.follower, "SELECT n FROM t"), [[int(2)]]);
+    copies.finish();
+}
+
+#[test]
+fn rows_keep_their_ids_in_any_order_of_commits() {
+    for key in ["k INTEGER PRIMARY KEY", "k INTEGER PRIMARY KEY AUTOINCREMENT", "k"] {
+        let mut copies = Copies::with(&[&format!("CREATE TABLE t({key}, a UNIQUE)")]);
+        let [mut first, mut second] = [(); 2].map(|()| Concurrent::new(&copies));
+        first.run("INSERT INTO t(a) VALUES(1), (2)");
+        second.run("INSERT INTO t(a) VALUES(3)");
+        copies.run(&["INSERT INTO t(a) VALUES(4)"]);
+        first.run("INSERT INTO t(a) SELECT 5");
+        second.commit(&mut copies).unwrap();
+        first.commit(&mut copies).unwrap();
+        let rows = query(&copies.follower, "SELECT count(*) FROM t WHERE rowid = a");
+        assert_eq!(rows, [[int(5)]], "{key}");
+        copies.finish();
+    }
+}
+
+#[test]
+fn taken_rowid_is_a_conflict_and_never_overwrites_a_row() {
+    for (key, insert) in [
+        ("k INTEGER PRIMARY KEY", "INSERT INTO t(a) VALUES('mine')"),
+        ("k INTEGER PRIMARY KEY", "REPLACE INTO t VALUES(NULL, 'mine')"),
+        ("k INTEGER PRIMARY KEY AUTOINCREMENT", "INSERT OR IGNORE INTO t(a) VALUES('mine')"),
+        ("k", "INSERT INTO t(a) VALUES('mine')"),
+        ("k", "INSERT INTO v VALUES('mine')"),
+    ] {
+        let mut copies = Copies::with(&[
+            &format!("CREATE TABLE t({key}, a)"),
+            "CREATE VIEW v AS SELECT a FROM t",
+            "CREATE TRIGGER g INSTEAD OF INSERT ON v BEGIN INSERT INTO t(a) VALUES(new.a); END",
+        ]);
+        let mut txn = Concurrent::new(&copies);
+        txn.run(insert);
+        copies.run(&["INSERT INTO t(rowid, a) VALUES(1, 'theirs')"]);
+        assert_conflict(txn.commit(&mut copies), insert);
+        assert_eq!(query(&copies.owner, "SELECT rowid, a FROM t"), [[int(1), text("theirs")]]);
+        copies.finish();
+    }
+}
+
+#[test]
+fn sequence_never_goes_back_and_no_id_is_reused() {
+    let mut copies = Copies::with(&["CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT)"]);
+    let insert = "INSERT INTO t DEFAULT VALUES RETURNING k";
+    let sequence = |copies: &Copies| query(&copies.follower, "SELECT seq FROM sqlite_sequence");
+    let [mut first, mut second] = [(); 2].map(|()| Concurrent::new(&copies));
+    assert_eq!([first.run(insert), second.run(insert)], [[[int(1)]], [[int(2)]]]);
+    second.commit(&mut copies).unwrap();
+    assert_eq!(sequence(&copies), [[int(2)]]);
+    copies.run(&["DELETE FROM t"]);
+    first.commit(&mut copies).unwrap();
+    assert_eq!(sequence(&copies), [[int(2)]]);
+
+    // A new owner knows nothing of the reservation, and the row that it gave the id to is gone.
+    assert_eq!(first.run(insert), [[int(3)]]);
+    copies.swap();
+    copies.limits.rowid_epoch.term.0 += 1;
+    assert_eq!(copies.run(&[insert, "DELETE FROM t"])[0].rows, [[int(3)]]);
+    assert_conflict(first.commit(&mut copies), insert);
+    assert_eq!(copies.run(&[insert])[0].rows, [[int(4)]]);
+    copies.finish();
+}
+
+#[test]
+fn time_and_random_values_repeat_in_defaults_and_triggers() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(a, b DEFAULT CURRENT_TIMESTAMP, c DEFAULT (random()),
+                        d DEFAULT (randomblob(16)))",
+        "CREATE TRIGGER g AFTER INSERT ON t WHEN new.a NOT NULL BEGIN
+           INSERT INTO t VALUES(NULL, unixepoch('subsec'), random(), randomblob(100));
+         END",
+    ]);
+    let (mut txn, all) = (Concurrent::new(&copies), "SELECT rowid, * FROM t");
+    let insert = "INSERT INTO t(a) VALUES(datetime('now', 'subsec'))";
+    txn.outcome(&[insert, insert]).unwrap();
+    txn.run(insert);
+    let seen = txn.run(all);
+    let now = || query(&copies.owner, "SELECT CURRENT_TIMESTAMP").remove(0).remove(0);
+    while seen.iter().any(|row| row[2] == now()) {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    txn.workspace.close().unwrap();
+    assert_eq!(txn.run(all), seen);
+    txn.commit(&mut copies).unwrap();
+    assert_eq!(query(&copies.follower, all), seen);
+
+    txn.run(insert);
+    let distinct = "SELECT count(DISTINCT c), count(DISTINCT d), max(a) > min(a) FROM t";
+    assert_eq!(txn.run(distinct), [[int(8), int(8), int(1)]]);
+}
+
+#[test]
+fn replaced_random_functions_treat_arguments_like_sqlite() {
+    let mut copies = Copies::new();
+    let sql = "SELECT typeof(random()), typeof(randomblob(3)), length(randomblob(3)),
+               length(randomblob(0)), length(randomblob(-1)), length(randomblob(NULL)),
+               length(randomblob('5x')), random() = random()";
+    assert_eq!(copies.run(&[sql])[0].rows, plain_rows(&open_plain(":memory:"), sql).rows);
+    copies.rejects(&["SELECT randomblob(1 << 40)"], TooLarge, "");
+}
+
+#[test]
+fn failed_statements_and_savepoints_repeat() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a UNIQUE)", "INSERT INTO t VALUES(0)"]);
+    let (mut txn, all) = (Concurrent::new(&copies), "SELECT rowid, a FROM t WHERE a < 100");
+    txn.state = Some(ConnectionState::default());
+    txn.outcome(&["INSERT INTO t VALUES(1)", "INSERT INTO t VALUES(2), (0)"]).unwrap_err();
+    txn.outcome(&["INSERT OR FAIL INTO t VALUES(3), (0)"]).unwrap_err();
+    txn.outcome(&["SELECT nothing FROM nowhere"]).unwrap_err();
+    txn.outcome(&["SAVEPOINT a", "INSERT INTO t VALUES(4)", "SAVEPOINT b"]).unwrap();
+    txn.outcome(&["DELETE FROM t WHERE a < 2", "ROLLBACK TO a", "INSERT INTO t VALUES(5)"])
+        .unwrap();
+    txn.outcome(&["RELEASE b"]).unwrap_err();
+    let seen = txn.run(all);
+    assert_eq!(Vec::from_iter(seen.iter().map(|row| row[1].clone())), [0, 1, 3, 5].map(int));
+    let others = [100, 101].map(|a| transaction(&[&format!("INSERT INTO t VALUES({a})")]));
+    let results = copies.batch(&[others[0].clone(), txn.finish(), others[1].clone()]);
+    assert!(results.len() == 3 && results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(query(&copies.follower, all), seen);
+
+    // A statement that failed must fail again.
+    txn.outcome(&["INSERT INTO t VALUES(0)"]).unwrap_err();
+    copies.run(&["DELETE FROM t"]);
+    assert_conflict(txn.commit(&mut copies), "VALUES(0)");
+    copies.finish();
+}
+
+#[test]
+fn conflict_that_rolls_back_the_batch_spares_the_other_transactions() {
+    let mut copies = Copies::with(&["CREATE TABLE t(a UNIQUE)"]);
+    let mut txns = [(); 2].map(|()| Concurrent::new(&copies));
+    for (a, txn) in (1..).zip(&mut txns) {
+        txn.run("INSERT OR ROLLBACK INTO t VALUES(0)");
+        txn.run(&format!("INSERT INTO t VALUES({a})"));
+    }
+    let mut results = copies.batch(&txns.each_mut().map(Concurrent::finish));
+    assert_conflict(results.remove(1).map(drop), "OR ROLLBACK");
+    assert_eq!(query(&copies.follower, "SELECT a FROM t"), [[int(0)], [int(1)]]);
+    copies.finish();
+}
+
+#[test]
+fn deferred_constraint_is_checked_at_commit() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE p(k PRIMARY KEY)",
+        "CREATE TABLE c(k REFERENCES p DEFERRABLE INITIALLY DEFERRED)",
+        "INSERT INTO p VALUES(1)",
+    ]);
+    let mut txn = Concurrent::new(&copies);
+    txn.run("INSERT INTO c VALUES(1)");
+    copies.run(&["DELETE FROM p"]);
+    assert_kind(&txn.commit(&mut copies).unwrap_err(), Constraint, "FOREIGN KEY");
+    assert_eq!(query(&copies.owner, "SELECT count(*) FROM c"), [[int(0)]]);
+}
+
+const INDEXED: [&str; 7] = [
+    "CREATE TABLE p(k INTEGER PRIMARY KEY AUTOINCREMENT, name UNIQUE, n DEFAULT 0)",
+    "CREATE TABLE c(p REFERENCES p ON DELETE CASCADE, a DEFAULT (random()))",
+    "CREATE VIRTUAL TABLE ft USING fts5(name)",
+    "CREATE VIRTUAL TABLE old USING fts4(name)",
+    "CREATE VIRTUAL TABLE box USING rtree(k, low, high)",
+    "CREATE TRIGGER added AFTER INSERT ON p BEGIN
+       INSERT INTO c(p) VALUES(new.k);
+       INSERT INTO ft VALUES(new.name);
+       INSERT INTO old VALUES(new.name);
+       INSERT INTO box VALUES(NULL, new.k, new.k + 1);
+     END",
+    "CREATE TRIGGER removed AFTER DELETE ON p BEGIN DELETE FROM ft WHERE name = old.name; END",
+];
+
+#[test]
+fn triggers_and_virtual_tables_repeat_after_other_commits() {
+    let mut copies = Copies::with(&INDEXED);
+    let mut txns = [(); 3].map(|()| Concurrent::new(&copies));
+    let seen_by = |name| {
+        format!(
+            "SELECT p.k, c.rowid, c.a, ft.rowid, old.rowid, box.k FROM p, c, ft, old, box
+             WHERE p.name LIKE '{name} %' AND c.p = p.k AND ft MATCH p.name AND old MATCH p.name
+               AND box.low = p.k ORDER BY p.k"
+        )
+    };
+    for round in 0..3 {
+        let mut seen = Vec::new();
+        for (number, txn) in txns.iter_mut().enumerate() {
+            // These rows split nodes of the R-tree.
+            let name = format!("r{round}t{number}");
+            txn.run(&format!(
+                "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 60)
+                 INSERT INTO p(name) SELECT '{name} {name}w' || i FROM n"
+            ));
+            let sql = seen_by(name);
+            seen.push((txn.run(&sql), sql));
+        }
+        for (txn, (rows, sql)) in txns.iter_mut().zip(seen).rev() {
+            txn.commit(&mut copies).unwrap();
+            assert_eq!((rows.len(), query(&copies.follower, &sql)), (60, rows));
+        }
+    }
+    copies.finish();
+}
+
+fn random_statement(rng: &mut TestRng) -> String {
+    let sql = rng.pick(&[
+        "INSERT INTO p(name) VALUES(?) RETURNING k",
+        "INSERT INTO p(name) VALUES(?) ON CONFLICT DO UPDATE SET n = n + 1",
+        "INSERT INTO p(name) VALUES(hex(randomblob(8))), (?)",
+        "INSERT INTO c(p) SELECT k FROM p WHERE name = ?",
+        "UPDATE p SET n = n + 1 WHERE name = ?",
+        "DELETE FROM p WHERE name = ?",
+        "SELECT k, n, c.rowid, a FROM p JOIN c ON c.p = k WHERE name = ? ORDER BY 3",
+        "SELECT rowid FROM ft(?)",
+        "SAVEPOINT s",
+        "ROLLBACK TO s",
+    ]);
+    sql.replace('?', &format!("'n{}'", rng.below(12)))
+}
+
+#[test]
+fn random_transactions_conflict_only_if_they_overlap_and_replicate() {
+    let (mut copies, mut rng) = (Copies::with(&INDEXED), TestRng(1));
+    // With each transaction, the length of the log at its first step.
+    let mut txns = [(); 4].map(|()| (Concurrent::new(&copies), None));
+    let (mut overlapping_commits, mut conflicts) = (0, 0);
+    for _ in 0..2000 {
+        let (txn, began) = &mut txns[rng.below(4)];
+        let overlaps = *began.get_or_insert(copies.log.len()) < copies.log.len();
+        if rng.one_in(8) {
+            txn.workspace.close().unwrap();
+        }
+        let result = match rng.one_in(4) {
+            true => copies.batch(&[txn.finish()]).remove(0).map(drop),
+            false => match txn.try_step(&[&random_statement(&mut rng)]) {
+                PrivateResult::Ran(_) => continue,
+                PrivateResult::Diverged(error) => Err(error),
+                PrivateResult::NeedsLock => panic!("no statement needs the lock"),
+            },
+        };
+        match result {
+            Ok(()) => overlapping_commits += u32::from(overlaps),
+            Err(error) => {
+                assert!(overlaps && error.is_conflict(), "{error:?}");
+                conflicts += 1;
+            }
+        }
+        txn.finish();
+        *began = None;
+    }
+    assert!(overlapping_commits > 100 && conflicts > 10, "{overlapping_commits}, {conflicts}");
+    assert!(query(&copies.follower, "PRAGMA foreign_key_check").is_empty());
+    let unindexed = "SELECT name FROM p WHERE (SELECT count(*) FROM ft(p.name)) <> 1";
+    assert!(query(&copies.follower, unindexed).is_empty());
+    copies.finish();
+}
