@@ -53,6 +53,9 @@ SLICE_CPU_SECONDS = 60 * JOBS
 MEMORY_BYTES = (4 << 30) * JOBS
 MODEL_STATES = 6_000_000
 
+# The fault profile for the mutants of a file. All others use "swarm".
+PROFILES = {"transactions.toml": "transaction"}
+
 # The body of a function that spans several lines, as rustfmt lays it out.
 FUNCTION = re.compile(
     r"^( *)(?:pub.*? )?(?:async )?fn (?:.*[^;{}\n]\n)*.*\{\n(?P<body>(?:.*\n)*?)\1\}$", re.MULTILINE
@@ -74,6 +77,7 @@ class Mutant:
     files: dict[str, str] = field(default_factory=dict)
     world: str | None = None
     edits: list[dict] = field(default_factory=list)
+    profile: str = "swarm"
 
 
 def handwritten_mutants():
@@ -82,6 +86,7 @@ def handwritten_mutants():
     for path in sorted(HERE.glob("*.toml")):
         for name, entry in tomllib.loads(path.read_text()).items():
             mutant = mutants.setdefault(name, Mutant())
+            mutant.profile = PROFILES.get(path.name, mutant.profile)
             mutant.world = entry.get("world", mutant.world)
             for edit in entry.get("edits", [entry]):
                 file, old = edit["file"], edit["old"]
@@ -184,11 +189,11 @@ def limit_resources():
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def find_failure(simulator, seeds):
+def find_failure(simulator, profile, seeds):
     """Runs `seeds`. Returns None, or the range of seeds that has a failure and its description."""
     text = f"{seeds.start}..{seeds.stop}"
     campaign = subprocess.run(
-        [*simulator, "campaign", "--jobs", str(JOBS), "--seeds", text],
+        [*simulator, "campaign", "--jobs", str(JOBS), "--profile", profile, "--seeds", text],
         preexec_fn=limit_resources,
         capture_output=True,
         text=True,
@@ -204,12 +209,13 @@ def find_failure(simulator, seeds):
     return range(seed, seed + 1), f"{failure[1]} in seed {seed}"
 
 
-def simulate(simulator, original, count):
+def simulate(simulator, original, profile, count):
     """Describes how `simulator` fails within `count` seeds, or returns None."""
     for start in range(0, count, SLICE_SEEDS):
-        if failure := find_failure(simulator, range(start, min(start + SLICE_SEEDS, count))):
+        seeds = range(start, min(start + SLICE_SEEDS, count))
+        if failure := find_failure(simulator, profile, seeds):
             seeds, description = failure
-            if unrelated := find_failure(original, seeds):
+            if unrelated := find_failure(original, profile, seeds):
                 sys.exit(f"the simulator fails without a mutant: {unrelated[1]}")
             return description
     return None
@@ -270,7 +276,7 @@ def main():
             results = ["compiles"]
         else:
             simulators = command(name, "quorate-sim"), command("", "quorate-sim")
-            results = [simulate(*simulators, arguments.seeds)]
+            results = [simulate(*simulators, mutant.profile, arguments.seeds)]
             if mutant.world:
                 results.append(check_model(command(name, "quorate-model"), mutant.world))
         print(f"{name}: {', '.join(result or 'SURVIVED' for result in results)}", flush=True)

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::engine::memory::MemoryEngine;
+use quorate_core::engine::memory::{MemoryEngine, RowChange};
 use quorate_core::engine::{ContentHash, Effect, Engine as _};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::shard::{LogAction, LogDecoder, StageId};
 use quorate_core::sql::{Position, Value};
 use quorate_core::{Index, Term, shard};
 
+use super::row_history::RowHistory;
 use super::sessions::SessionModel;
-use super::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};
+use super::workloads::{APPENDS, BANK, COUNTERS, GENERATED, REGISTERS};
 use crate::outcome::{CheckResult, Violation, ensure};
 
 /// Files staged for a restore, keyed by the stage id that the restore entry refers to.
@@ -37,6 +38,7 @@ pub(crate) struct ShardContent {
     sums: Vec<(Index, Option<i64>)>,
     /// The value of each register, from each index on.
     registers: BTreeMap<i64, Vec<(Index, Option<Value>)>>,
+    pub(super) rows: RowHistory,
     /// The expected session records, which copies store with the content.
     pub sessions: SessionModel,
     decoder: LogDecoder,
@@ -49,6 +51,7 @@ impl ShardContent {
     /// - `committed-effects-inapplicable`: the entry's effects do not apply to the preceding
     ///   content.
     /// - `balance-not-conserved`: the total balance of the accounts changed.
+    /// - `generated-id-replaces-row`: a row with a generated id was overwritten.
     /// - `restore-of-unstaged-file`: the entry restores a file that was never staged.
     /// - Any violation of the session invariants.
     pub(crate) fn apply_entry(&mut self, entry: &Entry, stages: &StagedFiles) -> CheckResult {
@@ -76,9 +79,11 @@ impl ShardContent {
             Payload::Data(data) => shard::records(data),
             Payload::Empty | Payload::Membership(_) => None,
         };
-        self.last
-            .apply(&[Effect { at, effects }], &[])
-            .map_err(|fault| inapplicable(fault.to_string()))?;
+        let effect = Effect { at, effects };
+        let changes =
+            RowChange::decode(&effect).map_err(|fault| inapplicable(fault.to_string()))?;
+        self.record_changes(at, changes)?;
+        self.last.apply(&[effect], &[]).map_err(|fault| inapplicable(fault.to_string()))?;
         self.last.sync().map_err(|fault| inapplicable(fault.to_string()))?;
         if let Some(records) = records {
             self.sessions.apply_records(at, &records)?;
@@ -86,6 +91,17 @@ impl ShardContent {
         self.sessions.check_counters(at, self.last.rows(COUNTERS))?;
         self.record_position(at);
         self.check_balance_conserved(at)
+    }
+
+    fn record_changes(&mut self, at: Position, changes: Vec<RowChange>) -> CheckResult {
+        self.rows.append(at.index, changes);
+        let replaced = self.rows.states_in(at.index).find_map(|(state, changes)| {
+            let RowChange { table, key, .. } = &changes[0];
+            (table == GENERATED && self.rows.row(state, table, *key).is_some()).then_some(key)
+        });
+        ensure(replaced.is_none(), "generated-id-replaces-row", || {
+            format!("entry {} overwrites row {replaced:?}", at.index)
+        })
     }
 
     /// Whether any table has rows, or had rows before a restore. No workload deletes rows.
@@ -104,6 +120,7 @@ impl ShardContent {
         };
         let before = std::mem::replace(&mut self.last, staged.with_position(at, &[]));
         self.pre_restore.push((at.index, before));
+        self.rows.replace(at.index, self.last.all_rows());
         self.sessions.reset(at, self.last.rows(COUNTERS));
         self.record_position(at);
         self.sums.push((at.index, self.last.rows(BANK).map(|rows| sum_integers(rows.values()))));
@@ -148,8 +165,11 @@ impl ShardContent {
         });
         let mut sessions = SessionModel::default();
         sessions.reset(at, last.rows(COUNTERS));
+        let mut rows = RowHistory::default();
+        rows.replace(at.index, last.all_rows());
         Self {
             sessions,
+            rows,
             registers: registers.collect(),
             hashes: BTreeMap::from([(at.index, (at.term, last.hash().hash))]),
             sums: self.sums.last().map(|(_, sum)| (at.index, *sum)).into_iter().collect(),

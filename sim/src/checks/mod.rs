@@ -16,6 +16,7 @@ mod ledger;
 pub(crate) mod linearizability;
 mod messages;
 pub(crate) mod quorum;
+mod row_history;
 pub(crate) mod session_guarantees;
 #[cfg(test)]
 mod session_tests;
@@ -24,6 +25,7 @@ mod storage_ops;
 mod sweep;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transactions;
 pub(crate) mod workloads;
 
 pub(crate) use backup::{Location, StoredTimeline};

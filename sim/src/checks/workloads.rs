@@ -24,6 +24,8 @@ use crate::outcome::{CheckResult, Violation, ensure};
 pub(crate) const APPENDS: &str = "a";
 /// The table of bank accounts, whose total balance is constant.
 pub(crate) const BANK: &str = "b";
+/// The table whose keys the engine generates. It is created with [`BANK`].
+pub(crate) const GENERATED: &str = "g";
 /// The table of registers.
 pub(crate) const REGISTERS: &str = "r";
 /// The table of counters, which clients increment in sessions.
@@ -38,6 +40,8 @@ pub(crate) enum Operation {
     Append(i64),
     /// Transfers money between two accounts.
     Transfer,
+    /// Inserts a row with a generated key.
+    Generate,
     /// Reads all accounts.
     ReadBank(Consistency),
     /// Sets a register to a unique value.
@@ -69,6 +73,8 @@ pub(crate) enum Operation {
     /// One of several attempts to commit an interactive transaction, with the key that it inserted,
     /// if any.
     RepeatedFinish(Option<i64>),
+    /// Commits an interactive transaction that has not written.
+    FinishRead,
     /// Rolls back an interactive transaction, with the key that it inserted, if any.
     Abandon(Option<i64>),
 }
@@ -83,7 +89,11 @@ impl Operation {
     pub(crate) fn is_interactive(&self) -> bool {
         matches!(
             self,
-            Self::Step | Self::Finish { .. } | Self::RepeatedFinish(_) | Self::Abandon(_)
+            Self::Step
+                | Self::Finish { .. }
+                | Self::RepeatedFinish(_)
+                | Self::FinishRead
+                | Self::Abandon(_)
         )
     }
 }
@@ -236,6 +246,9 @@ impl Checks {
             }
             (Operation::Abandon(key), Reply::Done { .. } | Reply::Failed(_)) => {
                 check_failed_write(clients, ledger, *key, request, reply)
+            }
+            (Operation::FinishRead, Reply::Done { at, .. }) => {
+                check_committed(ledger, request, *at, reply)
             }
             (Operation::Finish { late: true, .. }, Reply::Done { .. }) => {
                 Err(bad_reply("committed-after-timeout", request, reply))
@@ -528,7 +541,10 @@ fn check_write_result(
 ) -> CheckResult {
     let affected: u64 = rows.iter().map(|rows| rows.affected).sum();
     let is_valid = match &request.operation {
-        Operation::Append(_) | Operation::Set(..) | Operation::Increment(_) => affected == 1,
+        Operation::Append(_)
+        | Operation::Generate
+        | Operation::Set(..)
+        | Operation::Increment(_) => affected == 1,
         Operation::Transfer => affected == 2,
         // Values are unique, so two swaps cannot replace the same one unless a restore brought it
         // back.

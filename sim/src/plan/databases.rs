@@ -161,25 +161,28 @@ impl DatabasePlan {
         }
     }
 
-    /// Adds clients whose interactive transactions contend for one table, so that deferred ones are
-    /// often demoted and then find their data changed.
+    /// Adds clients whose interactive transactions contend for one table, so that they often wait
+    /// for each other and find their data changed.
     pub(super) fn add_contention(&mut self, rng: &mut SimRng, small_limits: &mut SmallLimits) {
         let client = ClientPlan {
             workload: ClientWorkload::Bank,
             database: 0,
             shard: MAIN,
-            every_ms: 50,
+            every_ms: rng.pick(&[5, 10, 50]),
             timeout_ms: 2_000,
             sticky: true,
             home: 0,
             sessions: None,
         };
-        self.clients.extend(std::iter::repeat_n(client, 3));
-        self.limits.demotion_delay = Duration::from_millis(rng.pick(&[0, 20]));
-        self.busy_readers_ppm = rng.pick(&[100_000, 500_000]);
+        self.clients.extend(std::iter::repeat_n(client, 4));
+        self.busy_readers_ppm = rng.pick(&[0, 20_000, 100_000, 500_000]);
         self.has_long_readers = true;
-        if !rng.one_in(3) {
-            small_limits.extend(knobs::draw_one(rng, "shard.read_set_bytes_max"));
+        if !rng.one_in(4) {
+            self.limits.interactive_timeout = Duration::from_secs(5);
+            self.limits.queue_max = ShardLimits::default().queue_max;
+        }
+        if rng.one_in(3) {
+            small_limits.extend(knobs::draw_one(rng, "shard.journal_bytes_max"));
         }
     }
 
@@ -242,11 +245,6 @@ pub(super) fn draw(rng: &mut SimRng, hosts: &[HostPlan]) -> Option<DatabasePlan>
         queue_max: rng.pick(&[2, defaults.queue_max, defaults.queue_max]),
         interactive_timeout: rng.pick(&[Duration::from_millis(400), Duration::from_secs(5)]),
         interactive_idle_timeout: rng.pick(&[Duration::from_millis(150), Duration::from_secs(2)]),
-        demotion_delay: rng.pick(&[
-            Duration::ZERO,
-            Duration::from_millis(20),
-            defaults.demotion_delay,
-        ]),
         scrub_interval: rng.pick(&[
             Duration::from_secs(2),
             Duration::from_secs(8),
@@ -401,6 +399,7 @@ pub(super) fn rules(rng: &mut SimRng, hosts: &[HostPlan]) -> DatabaseRules {
         roles,
         placements,
         owner,
+        concurrent_transactions: rng.one_in(2),
         ..Settings::default()
     };
     let mut shards = BTreeMap::new();

@@ -3,10 +3,12 @@
 use std::fmt;
 use std::str::FromStr;
 
+use quorate_core::configuration::MAIN;
+use quorate_core::shard::ShardLimits;
 use serde::{Deserialize, Serialize};
 
 use super::case::disable_random_fault;
-use super::{DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
+use super::{AppWorkload, DatabasePlan, FailoverPlan, FaultPlan, OperatorPlan, Plan};
 use crate::random::{RngStream, SimRng};
 
 /// The category of faults in a run. The rest of the seed's plan is unchanged.
@@ -23,6 +25,8 @@ pub enum Profile {
     Churn,
     /// Failover clients and the faults that affect them.
     Client,
+    /// Contending transactions under crashes, partitions, restores and resyncs.
+    Transaction,
     /// Each seed enables a random subset of all faults.
     #[default]
     Swarm,
@@ -30,12 +34,13 @@ pub enum Profile {
 
 impl Profile {
     /// All profiles with their names.
-    pub const ALL: [(Self, &'static str); 6] = [
+    pub const ALL: [(Self, &'static str); 7] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
         (Self::Disk, "disk"),
         (Self::Churn, "churn"),
         (Self::Client, "client"),
+        (Self::Transaction, "transaction"),
         (Self::Swarm, "swarm"),
     ];
 
@@ -51,6 +56,7 @@ impl Profile {
             Self::Disk => "crash crash-at-write wipe restore clone disk-failure slow-disk",
             Self::Churn => "crash pause",
             Self::Client => "isolate crash long-pause reset clock",
+            Self::Transaction => "isolate crash pause reset",
         };
         let faults: Vec<&str> = faults.split(' ').collect();
         let engine_faults: &[&str] = if self == Self::Disk { &DatabasePlan::FAULTS } else { &[] };
@@ -73,12 +79,15 @@ impl Profile {
             plan.workload.every_ms = plan.workload.every_ms.max(200);
             restrict_to(&OperatorPlan::KINDS, &mut plan.workload.weights, &OperatorPlan::KINDS);
         }
-        if is(&[Self::Client]) {
+        if is(&[Self::Client, Self::Transaction]) {
             plan = if plan.databases.is_none() { plan.with_database() } else { plan };
             if let (None, Some(databases)) = (&plan.failover, &mut plan.databases) {
                 let mut rng = SimRng::new(seed ^ 0xc11e, RngStream::Failover);
                 plan.failover = Some(FailoverPlan::draw(&mut rng, databases, &plan.hosts));
             }
+        }
+        if is(&[Self::Transaction]) {
+            focus_on_transactions(&mut plan);
         }
         if let Some(databases) = &mut plan.databases {
             restrict_to(&DatabasePlan::FAULTS, &mut databases.fault_weights, engine_faults);
@@ -86,7 +95,7 @@ impl Profile {
                 databases.request_every_ms = 0;
                 databases.isolated_hosts.clear();
             }
-            if !is(&[Self::Churn, Self::Disk]) {
+            if !is(&[Self::Churn, Self::Disk, Self::Transaction]) {
                 (databases.restore_every_ms, databases.sync_every_ms) = (0, 0);
             }
             if !is(&[Self::Disk]) {
@@ -98,13 +107,36 @@ impl Profile {
         }
         let disabled: &[&str] = match self {
             Self::Partition => &["disk-hiccups", "sudden-deaths", "engine-faults"],
-            Self::Client => &["sudden-deaths", "engine-faults"],
+            Self::Client | Self::Transaction => &["sudden-deaths", "engine-faults"],
             Self::Swarm | Self::Crash | Self::Churn | Self::Disk => {
                 &["loss", "doubles", "reordering", "mangling", "replays", "client-faults"]
             }
         };
         disabled.iter().for_each(|name| disable_random_fault(&mut plan, name));
         plan
+    }
+}
+
+/// Makes most clients contend for one table, and removes the limits that would refuse their requests.
+fn focus_on_transactions(plan: &mut Plan) {
+    let (Some(databases), Some(failover)) = (&mut plan.databases, &mut plan.failover) else {
+        return;
+    };
+    let mut rng = SimRng::new(plan.seed ^ 0x7a45, RngStream::Contention);
+    plan.small_limits.retain(|name, _| name.starts_with("shard."));
+    databases.request_memory = None;
+    databases.clients.retain(|client| client.database == 0 && client.shard == MAIN);
+    if !databases.has_long_readers {
+        databases.add_contention(&mut rng, &mut plan.small_limits);
+    }
+    databases.clients.extend(DatabasePlan::fault_free().clients);
+    if !rng.one_in(4) {
+        let defaults = ShardLimits::default();
+        databases.limits.entry_bytes_max = defaults.entry_bytes_max;
+        databases.limits.run_chunk_bytes = defaults.run_chunk_bytes;
+    }
+    for app in failover.apps.iter_mut().filter(|app| app.database == 0 && app.shard == MAIN) {
+        app.workload = AppWorkload::Bank;
     }
 }
 

@@ -7,10 +7,13 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use quorate_core::connection::{Connection, ConnectionError, Transport};
-use quorate_core::sql::{Op, Response, Rows, Statement, Transaction, TransactionKey};
+use quorate_core::sql::{
+    Op, Response, Rows, Statement, Transaction, TransactionKey, TransactionMode,
+};
 
 use super::workload::append;
 use crate::outcome::{CheckResult, ensure};
+use crate::random::SimRng;
 
 /// Statements in progress on a connection.
 #[derive(Clone, Debug)]
@@ -61,6 +64,10 @@ impl Call {
         Self { connection, statements, key, responses: Vec::new() }
     }
 
+    pub(super) fn statements(&self) -> Vec<Statement> {
+        self.statements.clone()
+    }
+
     pub(super) fn state(&self) -> CallState {
         let mut connection = self.connection.clone();
         let responses = self.responses.iter();
@@ -81,8 +88,14 @@ impl Call {
 }
 
 /// The statement that begins a transaction.
-pub(super) fn begin(is_deferred: bool) -> Vec<Statement> {
-    vec![Statement::new(if is_deferred { "BEGIN DEFERRED" } else { "BEGIN IMMEDIATE" })]
+pub(super) fn begin(mode: TransactionMode) -> Vec<Statement> {
+    vec![Statement::new(format!("BEGIN {mode:?}"))]
+}
+
+/// Draws the mode of a transaction that may write.
+pub(super) fn draw_mode(rng: &mut SimRng) -> TransactionMode {
+    use TransactionMode::{Concurrent, Deferred, Exclusive, Immediate};
+    rng.pick(&[Deferred, Deferred, Immediate, Exclusive, Concurrent, Concurrent, Concurrent])
 }
 
 /// The statement that ends a transaction.

@@ -373,7 +373,8 @@ impl World {
         self.check_space_refusal(&request, reply)?;
         self.check_refusal(&request, reply)?;
         let log = request.record.log;
-        let ack_kind = request.op.as_ref().map_or(AckKind::Write, AckKind::of);
+        let transfers = &self.clients.transactions;
+        let ack_kind = request.op.as_ref().map_or(AckKind::Write, |op| transfers.ack_kind(op));
         self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
         if let Some(op) = &request.op {
             self.clients.transactions.check_step_runs_once(op, reply)?;
@@ -445,7 +446,7 @@ impl World {
                         client.last_read.insert(*key, value);
                     }
                 }
-                Operation::ReadBank(_) | Operation::Abandon(_) => {}
+                Operation::ReadBank(_) | Operation::FinishRead | Operation::Abandon(_) => {}
                 _ => client.last_write = Some((request.log, *at)),
             },
             Reply::Failed(RequestError::Sql(error)) => {

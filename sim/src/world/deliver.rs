@@ -108,7 +108,8 @@ impl World {
         ensure(host_state.spins <= SPINS_MAX, "node-busy-loop", || {
             format!("host {host} keeps setting an expired timer at {} ns", self.now)
         })?;
-        self.deliver(host, Input::Timer, false)
+        self.deliver(host, Input::Timer, false)?;
+        self.check_workspaces(host)
     }
 
     /// Schedules a host's timer for its node's next timeout, plus a small delay.

@@ -5,12 +5,13 @@ use std::collections::VecDeque;
 
 use quorate_core::configuration::Configuration;
 use quorate_core::engine::memory::{Flaw, MemoryEngine};
-use quorate_core::engine::{Engine as _, Fault, Reader as _, SqlLimits};
+use quorate_core::engine::{Engine as _, Fault, Reader as _, SnapshotKey, SqlLimits};
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::sql::Position;
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
 use super::outputs::DeferredCheck;
+use super::workspaces::Workspaces;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::Ledger;
 use crate::counts::{Count, Counts};
@@ -35,6 +36,7 @@ pub(crate) struct SimEngine {
     failed_epoch: u64,
     /// The term in which the open transaction was executed, if one is open.
     pub transaction: Option<Term>,
+    pub workspaces: Workspaces,
 }
 
 impl World {
@@ -58,6 +60,7 @@ impl World {
         }
         let wait = self.draw_engine_latency(host);
         if call.kind.is_for_readers() {
+            self.track_workspace(host, log, &call.kind);
             let wait = wait + self.draw_wait_for_reader(&call.kind);
             self.queue
                 .push(self.now + wait, SimEvent::Query { process, log, call: Box::new(call) });
@@ -110,7 +113,8 @@ impl World {
     fn draw_wait_for_reader(&mut self, kind: &EngineCallKind) -> u64 {
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.busy_readers_ppm);
         let may_wait =
-            matches!(kind, EngineCallKind::QuerySnapshot(..)) && self.fault_free.is_none();
+            matches!(kind, EngineCallKind::QuerySnapshot(..) | EngineCallKind::PrivateStep(..))
+                && self.fault_free.is_none();
         if may_wait && self.rng.engine.chance(ppm) { self.rng.engine.below(200 * MS) } else { 0 }
     }
 
@@ -403,9 +407,24 @@ impl World {
             return Ok(());
         };
         let open = self.open_generation(process.host, log);
-        let (id, snapshot, transaction) = match call.kind {
-            EngineCallKind::Query(id, transaction) => (id, None, transaction),
-            EngineCallKind::QuerySnapshot(id, key, transaction) => (id, Some(key), transaction),
+        let answer = match call.kind {
+            EngineCallKind::Query(id, transaction) => {
+                let copy = self.copy_for_reader(dir, log, (open, None));
+                let result = copy.and_then(|copy| copy.query(&transaction, &SqlLimits::default()));
+                EngineResponse::Queried(id, result)
+            }
+            EngineCallKind::QuerySnapshot(id, key, transaction) => {
+                let copy = self.copy_for_reader(dir, log, (open, Some(key)));
+                let limits = SqlLimits::default();
+                let result = copy.and_then(|copy| copy.snapshot(key).query(&transaction, &limits));
+                EngineResponse::Queried(id, result)
+            }
+            EngineCallKind::PrivateStep(id, key, step, options) => {
+                let copy = self.copy_for_reader(dir, log, (open, Some(key)));
+                let result = copy.map(|copy| copy.step_privately(key, &step, &options));
+                self.on_private_step((process.host, log), key, &result);
+                EngineResponse::PrivateStepped(id, result)
+            }
             EngineCallKind::CloseSnapshot(key) => {
                 if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
                     copy.close_snapshot(key);
@@ -421,27 +440,31 @@ impl World {
             }
             _ => return Ok(()),
         };
+        self.fingerprint.word(0x400 + process.host as u64);
+        self.deliver(process.host, Input::Engine { log, epoch: call.epoch, answer }, false)
+    }
+
+    /// The copy on which a call runs that may use the snapshot or workspace `key`, or its fault.
+    fn copy_for_reader(
+        &mut self,
+        dir: DirId,
+        log: LogId,
+        (open, key): (Option<Generation>, Option<SnapshotKey>),
+    ) -> Result<&mut MemoryEngine, Fault> {
         let fails = self.draw_io_failure();
         let is_corrupt = self.meets_bad_page(dir, log, open);
-        let files = self.disks.get_mut(dir).files(log);
-        let result = match open.and_then(|g| files.copy(g)) {
+        match open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
             None => Err(Fault::Io("the database is closed".to_owned())),
             Some(_) if is_corrupt => Err(Fault::Corrupt("malformed".to_owned())),
             Some(_) if fails => Err(Fault::Io("disk I/O error".to_owned())),
-            Some(mut copy) => {
-                if let Some(key) = snapshot {
-                    // The real engine releases snapshots when the WAL grows too large.
-                    if self.rng.engine.one_in(8) {
-                        copy.close_snapshot(key);
-                    }
-                    copy = copy.snapshot(key);
+            Some(copy) => {
+                // The real engine releases snapshots when the WAL grows too large.
+                if let Some(key) = key.filter(|_| self.rng.engine.one_in(8)) {
+                    copy.close_snapshot(key);
                 }
-                copy.query(&transaction, &SqlLimits::default())
+                Ok(copy)
             }
-        };
-        self.fingerprint.word(0x400 + process.host as u64);
-        let answer = EngineResponse::Queried(id, result);
-        self.deliver(process.host, Input::Engine { log, epoch: call.epoch, answer }, false)
+        }
     }
 
     /// Checks that an owner executes transactions only on a copy that has applied all content from
@@ -566,7 +589,9 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
         EngineCallKind::Open { .. } => {
             EngineResponse::Opened(memory.position(), memory.metadata()?)
         }
-        EngineCallKind::QuerySnapshot(..) | EngineCallKind::CloseSnapshot(_) => {
+        EngineCallKind::QuerySnapshot(..)
+        | EngineCallKind::PrivateStep(..)
+        | EngineCallKind::CloseSnapshot(_) => {
             unreachable!("snapshot calls go to the readers")
         }
         EngineCallKind::Supervise(_) => unreachable!("supervision bypasses the queue of calls"),

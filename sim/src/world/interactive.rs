@@ -4,10 +4,13 @@
 //! isolation would change the total balance. If the table for keys exists, the transfer also
 //! inserts a unique key that shows whether it was committed.
 //!
-//! Half of the transfers are deferred, so they may be demoted between any two steps. Each reads its
-//! accounts again in the step that writes them: a different balance would be a lost update. Half
-//! of the transfers also read the whole table with each account, and it must not change in between.
-//! In runs with long readers, nearly all transfers do both, and they repeat their first read.
+//! A transfer reads its accounts again in the step that writes them: a different balance would be a
+//! lost update. Half of the transfers also read the whole table with each account, and it must not
+//! change in between. In runs with long readers, nearly all transfers do that and are deferred, and
+//! they repeat their first read.
+//!
+//! Other transactions follow a [script](draw_script) instead. The [`Transcript`] of every transaction
+//! is checked when it ends.
 //!
 //! Half of the transfers run on a [`Connection`] behind a load balancer, so each statement goes to a
 //! random node. The others build their own requests, and vanish after an error.
@@ -19,19 +22,24 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::connection::{Connection, ConnectionError};
+use quorate_core::shard::ShardLimits;
 use quorate_core::sql::{
-    Consistency, Op, Reply, Request, RequestError, Response, Rows, Statement, StepCount,
+    Consistency, Loss, Op, Reply, Request, RequestError, Response, Rows, Statement, StepCount,
     Transaction, TransactionId, TransactionKey, TransactionMode,
 };
 
 use super::World;
 use super::call::{self, Call, CallState};
-use super::workload::{append, draw_transfer, read_balances, read_bank, write_balances};
+use super::clients::AckKind;
+use super::outputs::DeferredCheck;
+use super::workload::{self, append, draw_transfer, read_balances, read_bank, write_balances};
 use crate::checks::ShardKey;
+use crate::checks::transactions::{Ending, Transcript};
 use crate::checks::workloads::{Operation, first_integer};
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::plan::ClientWorkload;
+use crate::random::SimRng;
 
 /// The number of a client's latest requests that may be sent again.
 const DUPLICABLE_MAX: usize = 3;
@@ -42,9 +50,35 @@ enum Stage {
     Begin,
     Read,
     Write,
+    /// The next statement of its script.
+    Script,
     AddKey,
     Commit,
     Rollback,
+}
+
+/// Draws the statements of a transaction that does not compute balances itself, last first. The
+/// first kind is *blind*: its results depend on no row.
+fn draw_script(rng: &mut SimRng, [from, to]: [i64; 2], amount: i64) -> (Vec<Statement>, bool) {
+    let (_, mut increments) = workload::transfer(from, to, amount);
+    let (_, table) = read_bank(Consistency::Local);
+    let kind = rng.below(3);
+    let mut script = match kind {
+        0 => increments,
+        1 => {
+            increments.iter_mut().for_each(|increment| increment.sql.push_str(" RETURNING v"));
+            // The owner expects a transaction that begins with this read not to write.
+            let read = if rng.one_in(8) { table } else { Vec::new() };
+            [read, increments, vec![workload::random()]].concat()
+        }
+        _ if rng.one_in(3) => [read_balances([from, to]), table].concat(),
+        _ => [table, read_balances([from, to])].concat(),
+    };
+    if kind < 2 {
+        script.extend((0..rng.below(3)).map(|_| workload::generate(amount)));
+    }
+    script.reverse();
+    (script, kind == 0)
 }
 
 /// The state of a client's unfinished transfer.
@@ -62,7 +96,15 @@ struct Transfer {
     amount: i64,
     /// The balances that were read.
     balances: Vec<i64>,
-    is_deferred: bool,
+    mode: TransactionMode,
+    /// The rest of its script, last first.
+    script: Vec<Statement>,
+    is_blind: bool,
+    transcript: Transcript,
+    /// Whether a step has failed without ending the transaction.
+    has_failed_step: bool,
+    /// How it has ended, as far as the client knows.
+    ending: Ending,
     /// Whether each read includes the whole table.
     reads_table: bool,
     /// How many more times the first read is repeated.
@@ -75,6 +117,8 @@ struct Transfer {
     /// When the client learned that the transaction had begun.
     begun_at: u64,
     has_duplicates: bool,
+    /// Whether its last request is a commit.
+    is_committing: bool,
     /// The commit, once it has been sent.
     commit: Option<Operation>,
 }
@@ -87,7 +131,8 @@ impl Transfer {
     /// The statements of the next step.
     fn statements(&self) -> Vec<Statement> {
         match self.stage {
-            Stage::Begin => call::begin(self.is_deferred),
+            Stage::Begin => call::begin(self.mode),
+            Stage::Script => Vec::from_iter(self.script.last().cloned()),
             Stage::Read => {
                 let account = read_balances(self.accounts).swap_remove(self.balances.len());
                 let table = self.reads_table.then(|| read_bank(Consistency::Local).1);
@@ -114,13 +159,10 @@ impl Transfer {
             return Some((op, statements));
         }
         let op = match self.stage {
-            Stage::Begin if self.is_deferred => {
-                Op::Begin(self.transaction_key(), TransactionMode::Deferred)
-            }
-            Stage::Begin => Op::Begin(self.transaction_key(), TransactionMode::Immediate),
+            Stage::Begin => Op::Begin(self.transaction_key(), self.mode),
             Stage::Commit => Op::Commit(self.transaction?, self.steps, None),
             Stage::Rollback => Op::Rollback(self.transaction?),
-            Stage::Read | Stage::Write | Stage::AddKey => {
+            Stage::Read | Stage::Write | Stage::Script | Stage::AddKey => {
                 let op = Op::Step(self.transaction?, self.steps);
                 return Some((op, Transaction::new(self.statements())));
             }
@@ -156,6 +198,8 @@ pub(super) struct Transfers {
     /// The requests that each client may still send without waiting for their replies.
     extra: BTreeMap<usize, VecDeque<(ShardKey, Operation, Request)>>,
     with_duplicates: BTreeSet<TransactionId>,
+    /// The transactions that commit without having written.
+    read_only: BTreeSet<TransactionId>,
     /// The steps that are known to have run, including those of failover clients.
     completed_steps: BTreeSet<(TransactionId, StepCount)>,
 }
@@ -168,6 +212,14 @@ impl Transfers {
 
     pub(super) fn has_duplicates(&self, id: TransactionId) -> bool {
         self.with_duplicates.contains(&id)
+    }
+
+    /// The kind of write that a successful reply to `op` acknowledges.
+    pub(super) fn ack_kind(&self, op: &Op) -> AckKind {
+        match op.transaction().is_some_and(|id| self.read_only.contains(&id)) {
+            true => AckKind::NoWrite,
+            false => AckKind::of(op),
+        }
     }
 
     /// Reports `step-ran-twice` if an earlier request has completed the same step.
@@ -190,11 +242,13 @@ impl World {
         if open.is_some_and(|transfer| transfer.shard != id) {
             self.drop_transfer(client_index);
         }
+        self.check_lock_is_free(client_index)?;
         if !self.clients.transactions.open.contains_key(&client_index) {
             let client = &self.clients.all[client_index];
             let plain =
                 client.plan.workload == ClientWorkload::Bank && client.plan.sessions.is_none();
-            if !plain || client.lacks_table || !self.rng.client.one_in(3) {
+            let is_contended = self.plan.databases.as_ref().is_some_and(|it| it.has_long_readers);
+            if !plain || client.lacks_table || self.rng.client.one_in(3) == is_contended {
                 return Ok(None);
             }
             self.begin_transfer(client_index, id);
@@ -207,10 +261,15 @@ impl World {
             self.drop_transfer(client_index);
             return Ok(None);
         };
+        transfer.is_committing = matches!(op, Op::Commit(..));
         let key = transfer.key_inserted.then_some(transfer.key);
         let operation = match op {
             Op::Begin(..) | Op::Step(..) => Operation::Step,
             Op::Rollback(_) => Operation::Abandon(key.filter(|_| transfer.commit.is_none())),
+            Op::Commit(id, ..) if !transfer.transcript.has_written() => {
+                self.clients.transactions.read_only.insert(id);
+                transfer.commit.insert(Operation::FinishRead).clone()
+            }
             Op::Commit(..) => {
                 // Allow twice the limit, because clocks drift.
                 let limit =
@@ -230,11 +289,38 @@ impl World {
         Ok(Some((operation, op, statements)))
     }
 
+    /// Reports `idle-transaction-blocks-writers` if the client's transaction holds the write lock,
+    /// although it is concurrent and has no reason to escalate.
+    fn check_lock_is_free(&self, client_index: usize) -> CheckResult {
+        let transfer = self.clients.transactions.open.get(&client_index);
+        let (Some(transfer), Some(plan)) = (transfer, &self.plan.databases) else { return Ok(()) };
+        let sizes = |it: &ShardLimits| {
+            let journals = (it.journal_bytes_max, it.all_journals_bytes_max);
+            (journals, it.workspace_bytes_max, it.entry_bytes_max, it.transaction_bytes_max)
+        };
+        let may_lock = transfer.mode != TransactionMode::Concurrent
+            || !transfer.is_blind
+            || sizes(&plan.limits) != sizes(&ShardLimits::default());
+        let Some(id) = transfer.transaction.filter(|_| !may_lock) else { return Ok(()) };
+        let shard = |host| self.node(host)?.shard(transfer.shard.1);
+        let is_free =
+            (0..self.hosts.len()).filter_map(shard).all(|it| it.lock_holder() != Some(id));
+        ensure(is_free, "idle-transaction-blocks-writers", || format!("{transfer:?}"))
+    }
+
     fn begin_transfer(&mut self, client_index: usize, shard: ShardKey) {
         let (accounts, amount) = draw_transfer(&mut self.rng.client);
         let has_long_readers =
             self.plan.databases.as_ref().is_some_and(|plan| plan.has_long_readers);
-        let is_long = has_long_readers && !self.rng.client.one_in(8);
+        let (script, is_blind) = match !self.rng.client.one_in(3) {
+            true => draw_script(&mut self.rng.client, accounts, amount),
+            false => (Vec::new(), false),
+        };
+        let is_long = has_long_readers && script.is_empty() && !self.rng.client.one_in(8);
+        let mode = match !script.is_empty() && self.rng.client.one_in(2) {
+            true => TransactionMode::Concurrent,
+            false => call::draw_mode(&mut self.rng.client),
+        };
         let transfer = Transfer {
             shard,
             stage: Stage::Begin,
@@ -245,7 +331,12 @@ impl World {
             accounts,
             amount,
             balances: Vec::new(),
-            is_deferred: is_long || self.rng.client.one_in(2),
+            mode: if is_long { TransactionMode::Deferred } else { mode },
+            script,
+            is_blind,
+            transcript: Transcript::new(self.checks.shard_progress(shard.0, shard.1)),
+            has_failed_step: false,
+            ending: Ending::Other,
             reads_table: is_long || self.rng.client.one_in(2),
             repeats: if is_long { self.rng.client.pick(&[0, 2, 5]) } else { 0 },
             table: None,
@@ -253,6 +344,7 @@ impl World {
             key_inserted: false,
             begun_at: 0,
             has_duplicates: self.rng.client.one_in(3),
+            is_committing: false,
             commit: None,
         };
         self.clients.transactions.open.insert(client_index, transfer);
@@ -315,10 +407,20 @@ impl World {
         match response.map(|response| &response.reply) {
             Some(&Reply::Began { transaction, .. }) => {
                 transfer.transaction = Some(transaction);
+                let progress = self.checks.shard_progress(transfer.shard.0, transfer.shard.1);
+                transfer.transcript.record_begin(transaction.term(), progress);
                 transfers.with_duplicates.extend(transfer.has_duplicates.then_some(transaction));
             }
-            Some(Reply::Failed(RequestError::TransactionLost { .. })) => {
+            Some(&Reply::Done { at, .. }) if transfer.is_committing => {
+                transfer.ending = Ending::Committed(at);
+            }
+            Some(Reply::Failed(RequestError::TransactionLost { reason })) => {
                 self.counts.add(Count::InteractiveLost);
+                // A duplicate can learn of a conflict with a batch that has not been committed yet.
+                if matches!(reason, Loss::Conflict(_)) && !transfer.has_duplicates {
+                    let is_blind = transfer.is_blind && !transfer.has_failed_step;
+                    transfer.ending = Ending::Conflict { is_blind };
+                }
             }
             _ => {}
         }
@@ -365,8 +467,14 @@ impl World {
         }
         let is_open = transfer.connection.as_ref().is_none_or(Connection::in_transaction);
         match (transfer.stage, &result) {
+            (Stage::Begin | Stage::Commit | Stage::Rollback, _) => {}
+            (_, Ok(rows)) => transfer.transcript.record(transfer.statements(), rows),
+            (_, Err(_)) => transfer.has_failed_step = true,
+        }
+        match (transfer.stage, &result) {
             (Stage::Begin, Ok(_)) => {
-                (transfer.stage, transfer.begun_at) = (Stage::Read, self.now);
+                let stage = if transfer.script.is_empty() { Stage::Read } else { Stage::Script };
+                (transfer.stage, transfer.begun_at) = (stage, self.now);
                 self.counts.add(Count::InteractiveBegun);
             }
             (Stage::Read, Ok(rows)) => return transfer.on_read(rows),
@@ -379,6 +487,13 @@ impl World {
                     )
                 })?;
                 transfer.stage = Stage::AddKey;
+            }
+            (Stage::Script, Ok(_)) => {
+                transfer.script.pop();
+                if transfer.script.is_empty() {
+                    let has_written = transfer.transcript.has_written();
+                    transfer.stage = if has_written { Stage::AddKey } else { Stage::Commit };
+                }
             }
             // The insertion fails if the table for keys does not exist.
             (Stage::AddKey, Ok(_) | Err(ConnectionError::Request(RequestError::Sql(_))))
@@ -393,7 +508,7 @@ impl World {
                 return Ok(false);
             }
             (Stage::Begin | Stage::Commit | Stage::Rollback, _) => return Ok(false),
-            (Stage::Read | Stage::Write | Stage::AddKey, _) => {
+            (Stage::Read | Stage::Write | Stage::Script | Stage::AddKey, _) => {
                 let Some(connection) = &transfer.connection else { return Ok(false) };
                 call::check_failed_connection(connection)?;
                 transfer.stage = Stage::Rollback;
@@ -408,5 +523,7 @@ impl World {
         if transfer.commit.is_none() {
             self.checks.record_uncommitted_key(transfer.shard, transfer.key);
         }
+        let transcript = Box::new(transfer.transcript);
+        self.defer(DeferredCheck::Transaction(transfer.shard, transcript, transfer.ending));
     }
 }

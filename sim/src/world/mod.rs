@@ -39,6 +39,7 @@ mod streams;
 mod triggers;
 mod wall_clocks;
 mod workload;
+mod workspaces;
 
 pub(crate) use event::{ProcessId, SimEvent};
 pub(crate) use probes::Probe;

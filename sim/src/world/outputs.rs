@@ -22,6 +22,7 @@ use super::owner_commands::{is_owner_command, restore_as_write};
 use super::{ProcessId, SimEvent, World};
 use crate::checks::ShardKey;
 use crate::checks::copies::OnlineGrant;
+use crate::checks::transactions::{Ending, Transcript};
 use crate::checks::workloads::RequestRecord;
 use crate::checks::{DIALS_MAX, PENDING_MAX, RequestKey, check_bound};
 use crate::counts::Count;
@@ -53,6 +54,8 @@ pub(super) enum DeferredCheck {
     /// A request that was issued at this time and needs a quorum's confirmation has succeeded.
     Confirmed(LogId, u64),
     ClientReply(Box<RequestRecord>, quorate_core::sql::Reply),
+    /// An interactive transaction of a direct client has ended.
+    Transaction(ShardKey, Box<Transcript>, Ending),
     /// A session request received a final reply.
     SessionReply(ShardKey, RequestKey, quorate_core::sql::Reply),
     /// A session request that was sent only once is reported as not executed.
@@ -562,6 +565,9 @@ impl World {
                 DeferredCheck::ClientReply(request, reply) => {
                     self.checks.check_reply(&request, &reply)?
                 }
+                DeferredCheck::Transaction(shard, transcript, ending) => {
+                    self.checks.check_transcript(shard, &transcript, ending)?
+                }
                 DeferredCheck::SessionReply(shard, key, reply) => {
                     self.checks.check_session_reply(shard, key, &reply)?
                 }
@@ -710,7 +716,8 @@ impl World {
             Packet::SqlReply { id, response: quorate_core::sql::Response { reply, .. } } => {
                 let request = self.clients.take_forwarded(link.id(1 - side), *id);
                 if let Some((log, op, at)) = request {
-                    self.defer(DeferredCheck::WriteQuorum(log, AckKind::of(&op), reply.clone()));
+                    let ack_kind = self.clients.transactions.ack_kind(&op);
+                    self.defer(DeferredCheck::WriteQuorum(log, ack_kind, reply.clone()));
                     self.expect_confirmation((log, op, at), reply);
                 }
             }

@@ -4,7 +4,7 @@ use quorate_core::LogId;
 use quorate_core::sql::{Consistency, Statement, Value};
 
 use super::World;
-use crate::checks::workloads::{APPENDS, BANK, COUNTERS, Operation, REGISTERS};
+use crate::checks::workloads::{APPENDS, BANK, COUNTERS, GENERATED, Operation, REGISTERS};
 use crate::plan::ClientWorkload;
 use crate::random::SimRng;
 
@@ -26,8 +26,9 @@ pub(super) fn statement(sql: String, args: &[i64]) -> Statement {
 
 /// Builds the operation that creates a table with its initial rows.
 pub(super) fn create_table(name: &'static str) -> SqlOperation {
-    let mut statements =
-        vec![statement(format!("CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)"), &[])];
+    let create = |name| statement(format!("CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)"), &[]);
+    let mut statements = vec![create(name)];
+    statements.extend((name == BANK).then(|| create(GENERATED)));
     let rows = match name {
         BANK => (0..ACCOUNTS).map(|account| [account, INITIAL_BALANCE]).collect(),
         REGISTERS => (0..REGISTERS_MAX).map(|register| [register, 0]).collect(),
@@ -44,6 +45,15 @@ pub(super) fn create_table(name: &'static str) -> SqlOperation {
 pub(super) fn append(key: i64) -> SqlOperation {
     let sql = format!("INSERT INTO {APPENDS} (k, v) VALUES (?, ?)");
     (Operation::Append(key), vec![statement(sql, &[key, 1])])
+}
+
+/// Inserts a row with a generated key.
+pub(super) fn generate(value: i64) -> Statement {
+    statement(format!("INSERT INTO {GENERATED} (v) VALUES (?)"), &[value])
+}
+
+pub(super) fn random() -> Statement {
+    Statement::new("SELECT random()")
 }
 
 /// Draws two different accounts and an amount for an interactive transfer.
@@ -121,6 +131,9 @@ impl World {
         match workload {
             ClientWorkload::Appends => append(self.clients.unique()),
             ClientWorkload::Bank if rng.one_in(3) => read_bank(consistency),
+            ClientWorkload::Bank if rng.one_in(4) => {
+                (Operation::Generate, vec![generate(self.clients.unique())])
+            }
             ClientWorkload::Bank => {
                 transfer(rng.integer(ACCOUNTS), rng.integer(ACCOUNTS), 1 + rng.integer(9))
             }

@@ -364,7 +364,7 @@ impl World {
         }
         let Some(at) = reply.applied_at() else { return Ok(()) };
         if let Some(transfer) = &pending.transfer {
-            self.check_transfer_origin(transfer, (cluster, log), at.index)?;
+            self.check_committed_transfer(transfer, (cluster, log), at)?;
         }
         let model = self.checks.shard(cluster, log).map(|ledger| &ledger.content);
         let Some(failover) = &mut self.failover else { return Ok(()) };

@@ -2,7 +2,8 @@
 //!
 //! A transfer reads two accounts, writes the new balances, inserts a unique key, and then commits
 //! or rolls back. A lack of isolation would change the total balance. The key shows whether the
-//! transaction was committed.
+//! transaction was committed. Half of the transfers also use a random number and a generated id, which
+//! a replay must reproduce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,18 +11,23 @@ use std::time::Duration;
 use quorate_core::Index;
 use quorate_core::client::{Input, TicketId};
 use quorate_core::connection::{Connection, ConnectionError};
-use quorate_core::sql::{Op, Reply, RequestError, Response, Rows, Transaction, TransactionId};
+use quorate_core::sql::{
+    Op, Position, Reply, RequestError, Response, Rows, Transaction, TransactionId,
+};
 
 use super::World;
 use super::app::{AppRequest, OPERATION_ID_BIT, request};
 use crate::checks::ShardKey;
+use crate::checks::transactions::{Ending, Transcript};
 use crate::checks::workloads::{Operation, ShardProgress, first_integer};
 use crate::counts::Count;
 use crate::outcome::{CheckResult, Violation, ensure};
 use crate::trace::trace_event;
 use crate::view::{Lane, RequestRef, TraceEvent};
 use crate::world::call::{self, Call, CallState};
-use crate::world::workload::{append, draw_transfer, read_balances, write_balances};
+use crate::world::workload::{
+    append, draw_transfer, generate, random, read_balances, write_balances,
+};
 
 /// The step of a transfer that was requested last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +51,7 @@ pub(super) struct Transfer {
     amount: i64,
     key: i64,
     key_inserted: bool,
+    transcript: Transcript,
     /// The progress of each shard when the application learned that the transaction had begun.
     begun: BTreeMap<ShardKey, ShardProgress>,
 }
@@ -54,15 +61,16 @@ impl World {
     pub(super) fn begin_app_transfer(&mut self, app_index: usize) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let (accounts, amount) = draw_transfer(&mut failover.rng);
-        let (key, is_deferred) = (failover.unique(), failover.rng.one_in(3));
+        let (key, mode) = (failover.unique(), call::draw_mode(&mut failover.rng));
         let transfer = Transfer {
             stage: Stage::Begin,
-            call: Call::new(Connection::default(), call::begin(is_deferred), key),
+            call: Call::new(Connection::default(), call::begin(mode), key),
             transaction: None,
             accounts,
             amount,
             key,
             key_inserted: false,
+            transcript: Transcript::default(),
             begun: BTreeMap::new(),
         };
         self.continue_app_transfer(app_index, transfer)
@@ -148,6 +156,9 @@ impl World {
             Reply::Began { transaction, .. } => {
                 transfer.transaction = Some(transaction);
                 transfer.begun = self.checks.all_shard_progress();
+                let before =
+                    pending.before.get(&(transaction.shard.cluster, transaction.shard.log));
+                transfer.transcript = Transcript::new(before.copied().unwrap_or_default());
             }
             Reply::Failed(RequestError::TransactionLost { .. }) => {
                 self.counts.add(Count::ClientTransactionsLost);
@@ -172,10 +183,17 @@ impl World {
     ) -> CheckResult {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let balances: Vec<i64> = result.iter().flatten().filter_map(first_integer).collect();
+        if let (Stage::Read | Stage::Write | Stage::AddKey, Ok(rows)) = (transfer.stage, result) {
+            transfer.transcript.record(transfer.call.statements(), rows);
+        }
         let (stage, statements) = match (transfer.stage, result) {
             (Stage::Begin, Ok(_)) => (Stage::Read, read_balances(transfer.accounts)),
             (Stage::Read, Ok(_)) if balances.len() == transfer.accounts.len() => {
-                (Stage::Write, write_balances(transfer.accounts, &balances, transfer.amount))
+                let mut writes = write_balances(transfer.accounts, &balances, transfer.amount);
+                if failover.rng.one_in(2) {
+                    writes.extend([random(), generate(transfer.key)]);
+                }
+                (Stage::Write, writes)
             }
             // One of the accounts does not exist.
             (Stage::Read, Ok(_)) => (Stage::Rollback, call::end(false)),
@@ -207,14 +225,15 @@ impl World {
         self.continue_app_transfer(app_index, transfer)
     }
 
-    /// Checks a transfer that committed at index `at` of `shard`.
+    /// Checks a transfer that committed at `position` of `shard`.
     /// Reports `replayed-across-restore` if it began on another shard or before a restore.
-    pub(super) fn check_transfer_origin(
+    pub(super) fn check_committed_transfer(
         &self,
         transfer: &Transfer,
         shard: ShardKey,
-        at: Index,
+        position: Position,
     ) -> CheckResult {
+        let at = position.index;
         let origin = transfer.transaction.map(|id| (id.shard.cluster, id.shard.log));
         let ledger = self.checks.shard(shard.0, shard.1);
         let restored = ledger.map_or(Index::ZERO, |ledger| ledger.content.last_restore_at(at));
@@ -224,7 +243,8 @@ impl World {
                 "a transaction of {origin:?} that began by index {begun} committed at index {at} \
                  of {shard:?}, which was last restored at index {restored}"
             )
-        })
+        })?;
+        self.checks.check_transcript(shard, &transfer.transcript, Ending::Committed(position))
     }
 
     /// Records that a transfer will never be committed, so its key must stay absent.
