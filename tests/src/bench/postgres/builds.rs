@@ -15,8 +15,12 @@ use super::workload::{self, Acknowledged, Workload};
 use super::{Deployment as _, Load, Variant, selected};
 
 /// One turn. It is shorter than an election timeout, so a frozen cluster keeps its leaders.
-const TURN: Load =
-    Load { warm_up: Duration::from_millis(50), duration: Duration::from_millis(250), clients: 16 };
+const TURN: Load = Load {
+    warm_up: Duration::from_millis(50),
+    duration: Duration::from_millis(250),
+    clients: 16,
+    client_delay: Duration::from_millis(1),
+};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {

@@ -28,7 +28,7 @@ pub(super) fn render(results: &Results) -> String {
     bars.retain(|bar| bar.variant != Variant::Sqlite);
     let groups = Vec::from_iter(bars.chunk_by(|a, b| a.workload == b.workload));
     // A title above the bars, and an empty row below.
-    let group_height = (groups.first().map_or(0, |group| group.len()) + 2) * ROW_HEIGHT;
+    let group_height = (groups.iter().map(|group| group.len()).max().unwrap_or(0) + 2) * ROW_HEIGHT;
     let width = GRID_COLUMNS * GROUP_WIDTH;
     let height = groups.len().div_ceil(GRID_COLUMNS) * group_height + ROW_HEIGHT;
     let mut svg = format!(

@@ -4,12 +4,20 @@
 //! It shares the machine with the servers, so it fills in prepared request texts and uses no HTTP
 //! client library.
 
+use std::cell::Cell;
 use std::io::Write as _;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -23,49 +31,54 @@ use crate::writers::{Error, connect};
 const MARK: char = '@';
 const BATON: &str = "baton";
 
-/// Runs `workload` against the database `bench` at `address`.
+/// Runs `workload` against the database `bench` at `address`. Its transactions start with `begin`,
+/// and are retried after a conflict.
 ///
 /// # Panics
-/// If a request or any of its statements fails.
+/// If a request or any of its statements fails otherwise.
 pub(super) fn run(
-    address: &str,
-    token: &str,
-    workload: Workload,
+    (address, token): (&str, &str),
+    (workload, begin): (Workload, &str),
     load: Load,
     servers: &[u32],
 ) -> Measurement {
-    let templates = templates(workload);
+    let (templates, conflicts) = (templates(workload, begin), Cell::new(0));
     block_on(async {
-        let open = (0..load.clients).map(|_| Connection::open(address, token));
-        let connections = join_all(open).await;
+        let open = |_| Connection::open(address, token, load.delay_of(workload));
+        let connections = join_all((0..load.clients).map(open)).await;
         let recorder = Recorder::start(load, servers);
         let client = async |connection: Result<Connection, Error>| {
             let mut connection = connection.expect("connect");
             while let Some(began) = recorder.begin() {
-                if let Err(error) = connection.run_operation(&templates).await {
+                let mut arguments = Arguments::random();
+                while let Err(error) = connection.run_operation(&templates, &mut arguments).await {
+                    // A conflict has ended the transaction, so its stream can be left as it is.
                     let response = String::from_utf8_lossy(&connection.response);
-                    panic!("{} failed: {error}\n{response}", workload.label());
+                    let is_conflict = response.contains("SQLITE_BUSY_SNAPSHOT");
+                    assert!(is_conflict, "{} failed: {error}\n{response}", workload.label());
+                    conflicts.set(conflicts.get() + 1);
                 }
                 recorder.complete(began);
             }
         };
         join_all(connections.into_iter().map(client)).await;
-        recorder.finish()
+        Measurement { conflicts: conflicts.get(), ..recorder.finish() }
     })
 }
 
 /// Returns the requests of one operation.
-fn templates(workload: Workload) -> Vec<Template> {
+fn templates(workload: Workload, begin: &str) -> Vec<Template> {
     let statements = workload.statements();
     let close = json!({ "type": "close" });
-    let control = |sql| json!({ "sql": sql, "args": [], "named_args": [], "want_rows": false });
+    let control =
+        |sql: &str| json!({ "sql": sql, "args": [], "named_args": [], "want_rows": false });
     let store = |id: usize| json!({ "type": "store_sql", "sql_id": id, "sql": statements[id].sql });
     let stored = |id: usize| statement_json(&statements[id], "sql_id", id.into());
     let execute = |stmt: Value| json!({ "type": "execute", "stmt": stmt });
     let batch = |steps: Vec<Value>| json!({ "type": "batch", "batch": { "steps": steps } });
     let ok = |step: usize| json!({ "type": "ok", "step": step });
     let after = |step: usize, stmt: Value| json!({ "condition": ok(step), "stmt": stmt });
-    let begin = json!({ "stmt": control("BEGIN IMMEDIATE") });
+    let begin = json!({ "stmt": control(begin) });
     let ids = 0..statements.len();
     let pipelines = match workload {
         Workload::Read | Workload::Insert => {
@@ -80,7 +93,7 @@ fn templates(workload: Workload) -> Vec<Template> {
             steps.push(json!({ "condition": not_committed, "stmt": control("ROLLBACK") }));
             vec![ids.map(store).chain([batch(steps), close]).collect()]
         }
-        Workload::Interactive => {
+        Workload::Interactive | Workload::Distant | Workload::Returning | Workload::Counter => {
             let step = |id| vec![store(id), batch(vec![json!({ "stmt": stored(id) })])];
             let mut pipelines = vec![vec![store(0), batch(vec![begin, after(0, stored(0))])]];
             pipelines.extend(ids.skip(1).map(step));
@@ -142,8 +155,9 @@ impl Template {
         Self { parts: body.to_string().split(MARK).enumerate().map(part).collect(), expected_rows }
     }
 
-    /// Checks that every statement succeeded, and returns the next baton.
-    fn check(&self, body: &[u8]) -> Result<Option<String>, Error> {
+    /// Checks that every statement succeeded, and returns the next baton. Keeps the value of the
+    /// counter in `arguments`.
+    fn check(&self, body: &[u8], arguments: &mut Arguments) -> Result<Option<String>, Error> {
         let PipelineResponse { baton, results } = serde_json::from_slice(body)?;
         let mut expected_rows = self.expected_rows.iter();
         for outcome in results.iter().filter_map(|result| result.response.result.as_ref()) {
@@ -158,6 +172,9 @@ impl Template {
                 if expected.is_some_and(|expected| rows != expected) {
                     return Err(format!("a statement returned or changed {rows} rows").into());
                 }
+                if let Some([only]) = statement.rows.first().map(Vec::as_slice) {
+                    arguments.set_count(only.value.ok_or("a NULL result")?.parse()?);
+                }
             }
         }
         if expected_rows.next().is_some() {
@@ -168,35 +185,66 @@ impl Template {
 }
 
 #[derive(Deserialize)]
-struct PipelineResponse {
+struct PipelineResponse<'a> {
     baton: Option<String>,
-    results: Vec<StreamResult>,
+    #[serde(borrow)]
+    results: Vec<StreamResult<'a>>,
 }
 
 /// A successful result. An error has no `response`, and so fails to parse.
 #[derive(Deserialize)]
-struct StreamResult {
-    response: StreamResponse,
+struct StreamResult<'a> {
+    #[serde(borrow)]
+    response: StreamResponse<'a>,
 }
 
 #[derive(Deserialize)]
-struct StreamResponse {
-    result: Option<Outcome>,
+struct StreamResponse<'a> {
+    #[serde(borrow)]
+    result: Option<Outcome<'a>>,
 }
 
 /// The result of a statement or of a batch.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Outcome {
-    rows: Vec<IgnoredAny>,
+struct Outcome<'a> {
+    #[serde(borrow)]
+    rows: Vec<Vec<Field<'a>>>,
     affected_row_count: usize,
-    step_results: Vec<Option<Outcome>>,
+    step_results: Vec<Option<Outcome<'a>>>,
     step_errors: Vec<Option<IgnoredAny>>,
+}
+
+/// A value of a row. The workloads return only integers, plain text and NULL.
+#[derive(Deserialize)]
+struct Field<'a> {
+    value: Option<&'a str>,
+}
+
+/// A fixed delay. Tokio's timers would round it up to whole milliseconds.
+struct Delay(AsyncFd<OwnedFd>, Timespec);
+
+impl Delay {
+    fn new(duration: Duration) -> Result<Self, Error> {
+        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
+        #[expect(deprecated, reason = "its replacement is unsafe, and an `OwnedFd` stays valid")]
+        let timer = AsyncFd::new(timer)?;
+        Ok(Self(timer, duration.try_into()?))
+    }
+
+    async fn wait(&self) -> Result<(), Error> {
+        let once = Itimerspec { it_interval: Timespec::default(), it_value: self.1 };
+        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
+        // Setting the timer has reset it, so it need not be read.
+        self.0.readable().await?.clear_ready();
+        Ok(())
+    }
 }
 
 /// A persistent HTTP/1.1 connection and its reusable buffers.
 struct Connection {
     stream: TcpStream,
+    delay: Option<Delay>,
     /// The request head, up to the value of `content-length`.
     head: String,
     body: Vec<u8>,
@@ -205,21 +253,28 @@ struct Connection {
 }
 
 impl Connection {
-    async fn open(address: &str, token: &str) -> Result<Self, Error> {
+    async fn open(address: &str, token: &str, delay: Option<Duration>) -> Result<Self, Error> {
         let head = format!(
             "POST /db/bench/v2/pipeline HTTP/1.1\r\nhost: {address}\r\n\
              authorization: Bearer {token}\r\ncontent-type: application/json\r\ncontent-length: "
         );
         let (stream, response) = (connect(address).await?, Vec::with_capacity(8192));
-        Ok(Self { stream, head, body: Vec::new(), request: Vec::new(), response })
+        let delay = delay.map(Delay::new).transpose()?;
+        Ok(Self { stream, delay, head, body: Vec::new(), request: Vec::new(), response })
     }
 
-    async fn run_operation(&mut self, templates: &[Template]) -> Result<(), Error> {
-        let arguments = Arguments::random();
+    async fn run_operation(
+        &mut self,
+        templates: &[Template],
+        arguments: &mut Arguments,
+    ) -> Result<(), Error> {
         let mut baton = None;
         for template in templates {
-            self.send(template, &arguments, baton.as_deref()).await?;
-            baton = template.check(self.receive().await?)?;
+            if let Some(delay) = &self.delay {
+                delay.wait().await?;
+            }
+            self.send(template, arguments, baton.as_deref()).await?;
+            baton = template.check(self.receive().await?, arguments)?;
         }
         Ok(())
     }

@@ -16,6 +16,8 @@ const TICK_US: u64 = 10_000;
 pub(super) struct Measurement {
     /// All completed operations, including those of the warm-up.
     pub(super) acknowledged: u64,
+    /// The attempts that had a conflict and were retried, including those of the warm-up.
+    pub(super) conflicts: u64,
     /// Operations per second.
     pub(super) rate: f64,
     pub(super) p50_ms: f64,
@@ -43,6 +45,7 @@ impl Measurement {
             (end.system_us - start.system_us).saturating_sub(servers_us + client_us);
         Self {
             acknowledged,
+            conflicts: 0,
             rate: operations / seconds,
             p50_ms: latency_ms.median(),
             p99_ms: latency_ms.percentile(99),

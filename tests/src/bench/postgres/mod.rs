@@ -38,6 +38,9 @@ pub(crate) struct Options {
     /// Number of connections, each with one operation in flight
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=90))]
     clients: u32,
+    /// Time that a distant client waits before each round trip, in microseconds
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
+    client_delay_us: u64,
     /// Number of measurements per result, each on a newly loaded system; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
@@ -63,6 +66,14 @@ struct Load {
     duration: Duration,
     /// The number of connections, each with one operation in flight.
     clients: u32,
+    /// How long a distant client waits before each round trip.
+    client_delay: Duration,
+}
+
+impl Load {
+    fn delay_of(self, workload: Workload) -> Option<Duration> {
+        workload.is_distant().then_some(self.client_delay)
+    }
 }
 
 /// A system and the way in which clients reach it.
@@ -72,6 +83,8 @@ enum Variant {
     Postgres,
     /// Quorate at the shard's owner
     Owner,
+    /// Quorate at the owner, with transactions that hold the write lock
+    Locked,
     /// Quorate through another node
     NonOwner,
     /// Quorate through `quorate proxy`
@@ -89,6 +102,7 @@ impl Variant {
         match self {
             Self::Postgres => "PostgreSQL",
             Self::Owner => "Quorate, owner",
+            Self::Locked => "Quorate, owner, lock",
             Self::NonOwner => "Quorate, non-owner",
             Self::Proxy => "Quorate, proxy",
             Self::PostgresDelayed => "PostgreSQL, 2 ms",
@@ -105,10 +119,24 @@ impl Variant {
         }
     }
 
+    /// Whether its interactive transactions are concurrent ones.
+    fn is_concurrent(self) -> bool {
+        matches!(self, Self::Owner | Self::NonOwner | Self::Proxy | Self::OwnerDelayed)
+    }
+
+    /// Whether `workload` shows anything new about this variant.
+    fn runs(self, workload: Workload) -> bool {
+        match self {
+            Self::Postgres | Self::Owner => true,
+            Self::Locked => workload.is_interactive(),
+            _ => workload <= Workload::Interactive,
+        }
+    }
+
     /// Variants with the same value are measured on the same servers.
     fn deployment(self) -> Self {
         match self {
-            Self::NonOwner | Self::Proxy => Self::Owner,
+            Self::Locked | Self::NonOwner | Self::Proxy => Self::Owner,
             other => other,
         }
     }
@@ -119,7 +147,7 @@ impl Variant {
             Self::Postgres | Self::PostgresDelayed => {
                 Box::new(postgresql::Cluster::start(lab, delayed))
             }
-            Self::Owner | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
+            Self::Owner | Self::Locked | Self::NonOwner | Self::Proxy | Self::OwnerDelayed => {
                 Box::new(quorate::Cluster::start(lab, lab.nodes(3), delayed))
             }
             Self::Sqlite => Box::new(sqlite::Database::create(lab)),
@@ -147,7 +175,12 @@ trait Deployment {
 pub(crate) fn run(options: &Options) {
     let (variants, workloads) = (selected(&options.variants), selected(&options.workloads));
     let [warm_up, duration] = [1, options.seconds].map(Duration::from_secs);
-    let load = Load { warm_up, duration, clients: options.clients };
+    let load = Load {
+        warm_up,
+        duration,
+        clients: options.clients,
+        client_delay: Duration::from_micros(options.client_delay_us),
+    };
     let mut results = Results::new(describe(options, &variants));
     for round in 1..=options.rounds {
         eprintln!("round {round} of {}", options.rounds);
@@ -185,7 +218,7 @@ fn measure_all(
     // Flush the loaded data, so that its writeback does not slow down the first measurement.
     rustix::fs::sync();
     for &variant in variants {
-        for &workload in workloads {
+        for &workload in workloads.iter().filter(|workload| variant.runs(**workload)) {
             let measurement = deployment.measure(variant, workload, load);
             eprintln!(
                 "  {:<21} {:<30} {:>7.0}/s, background load {:.2} cores",
@@ -205,7 +238,7 @@ fn measure_all(
 
 /// Describes the conditions of the run, one sentence per item.
 fn describe(options: &Options, variants: &[Variant]) -> Vec<String> {
-    let Options { rounds, seconds, clients, .. } = options;
+    let Options { rounds, seconds, clients, client_delay_us, .. } = options;
     let cores = std::thread::available_parallelism().expect("the number of cores");
     let mut versions = vec![System::Quorate.describe().expect("Quorate's version")];
     if variants.iter().any(|variant| *variant == variant.baseline()) {
@@ -216,6 +249,7 @@ fn describe(options: &Options, variants: &[Variant]) -> Vec<String> {
     let mut conditions = vec![
         format!("Versions: {}.", versions.join(", ")),
         format!("Load: {clients} clients, median of {rounds} × {seconds} s."),
+        format!("A distant client waits {client_delay_us} µs before each round trip."),
         format!(
             "Machine: {cores} cores; a 4 KiB append and `fdatasync` take {fdatasync_us:.0} µs."
         ),

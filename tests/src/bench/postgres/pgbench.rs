@@ -29,7 +29,7 @@ pub(super) fn run(
     servers: &[u32],
 ) -> Measurement {
     let (script_path, log_prefix) = (dir.join("script.sql"), dir.join("latency"));
-    fs::write(&script_path, script(workload)).expect("write the script");
+    fs::write(&script_path, script(workload, load)).expect("write the script");
     // On two cores, a second thread makes reads about 10% faster and writes about 10% slower.
     let (threads, sampling_rate) = if workload == Workload::Read { (2, 0.1) } else { (1, 0.5) };
     pgbench.args(["--no-vacuum", "--protocol=prepared", "--log"]);
@@ -95,7 +95,7 @@ fn latencies_ms(log: &str, since: SystemTime) -> Samples {
 }
 
 /// Returns a script with as many round trips as the workload takes over Hrana.
-fn script(workload: Workload) -> String {
+fn script(workload: Workload, load: Load) -> String {
     let statements = Vec::from_iter(workload.statements().iter().map(with_variables));
     let (first, rest) = (&statements[0], statements[1..].concat());
     let body = match workload {
@@ -104,14 +104,22 @@ fn script(workload: Workload) -> String {
             format!("\\startpipeline\nBEGIN;\n{first}{rest}COMMIT;\n\\endpipeline\n")
         }
         // The libSQL driver also sends `BEGIN` together with the first statement.
-        Workload::Interactive => {
-            format!("\\startpipeline\nBEGIN;\n{first}\\endpipeline\n{rest}COMMIT;\n")
+        Workload::Interactive | Workload::Distant | Workload::Returning => {
+            let begin = format!("\\startpipeline\nBEGIN;\n{first}\\endpipeline\n");
+            let trips = [&[begin], &statements[1..], &["COMMIT;\n".to_owned()]].concat();
+            let delay =
+                load.delay_of(workload).map(|it| format!("\\sleep {} us\n", it.as_micros()));
+            trips.iter().map(|trip| delay.clone().unwrap_or_default() + trip).collect()
+        }
+        // A pipeline cannot store a result, so `BEGIN` takes a round trip of its own.
+        Workload::Counter => {
+            format!("BEGIN;\n{}{rest}COMMIT;\n", first.replace(';', " FOR UPDATE \\gset"))
         }
     };
     let mut script = String::new();
     for parameter in Parameter::ALL {
         let (name, range) = (parameter.name(), parameter.range());
-        if body.contains(&format!(":{name}")) {
+        if range.start() < range.end() && body.contains(&format!(":{name}")) {
             let _ = writeln!(script, "\\set {name} random({}, {})", range.start(), range.end());
         }
     }

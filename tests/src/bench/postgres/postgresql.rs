@@ -100,12 +100,14 @@ impl<'a> Cluster<'a> {
         run("pgbench", primary, &format!("--initialize --fillfactor=95 -s {}", workload::SCALE));
         for sql in [
             workload::POSTGRES_EVENTS,
+            workload::COUNTER_SETUP[0],
+            workload::COUNTER_SETUP[1],
             "CREATE EXTENSION pg_prewarm",
             "SELECT pg_prewarm('pgbench_accounts'), pg_prewarm('pgbench_accounts_pkey')",
         ] {
             cluster.psql(primary, sql).expect("prepare the tables");
         }
-        cluster.await_row(workload::COUNT_ROWS, &[0, 0]);
+        cluster.await_row(workload::COUNT_ROWS, &[0; 3]);
         cluster
     }
 

@@ -16,12 +16,13 @@ use crate::report::Samples;
 const SECTION_START: &str = "<!-- bench postgres: start -->\n";
 const SECTION_END: &str = "<!-- bench postgres: end -->\n";
 
-const COLUMNS: [&str; 9] = [
+const COLUMNS: [&str; 10] = [
     "Workload",
     "System",
     "ops/s",
     "Spread",
     "Ratio",
+    "Conflicts",
     "p50 ms",
     "p99 ms",
     "Server µs",
@@ -74,12 +75,18 @@ impl Results {
         let rates = samples(|run| run.rate);
         let spread = (rates.count() > 1.0).then(|| (rates.max() - rates.min()) / rate * 100.0);
         let servers_us = samples(|run| run.servers_us).median();
+        let has_conflicts = workload.is_interactive() && variant.is_concurrent();
+        let percent = |run: &Measurement| {
+            100.0 * run.conflicts as f64 / (run.conflicts + run.acknowledged) as f64
+        };
+        let conflicts = samples(percent).max();
         [
             if starts_group { workload.label().to_owned() } else { String::new() },
             variant.label().to_owned(),
             with_separators(rate),
             spread.map_or_else(String::new, |percent| format!("{percent:.0}%")),
             ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
+            if has_conflicts { format!("{conflicts:.2}%") } else { String::new() },
             format!("{:.3}", samples(|run| run.p50_ms).median()),
             format!("{:.3}", samples(|run| run.p99_ms).median()),
             if variant == Variant::Sqlite { String::new() } else { format!("{servers_us:.1}") },

@@ -27,7 +27,7 @@ impl Database {
     }
 
     fn run_operation(&self, workload: Workload) -> rusqlite::Result<()> {
-        let (statements, arguments) = (workload.statements(), Arguments::random());
+        let (statements, mut arguments) = (workload.statements(), Arguments::random());
         let is_transaction = statements.len() > 1;
         if is_transaction {
             self.0.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
@@ -35,8 +35,9 @@ impl Database {
         for statement in statements {
             let mut prepared = self.0.prepare_cached(statement.sql)?;
             let values = params_from_iter(statement.parameters.iter().map(|p| arguments.get(*p)));
-            if prepared.readonly() {
-                prepared.query_row(values, |row| row.get::<_, i64>(0))?;
+            if prepared.column_count() > 0 {
+                let first = prepared.query_row(values, |row| row.get(0))?;
+                arguments.set_count(first);
             } else {
                 assert_eq!(prepared.execute(values)?, 1, "{}", statement.sql);
             }

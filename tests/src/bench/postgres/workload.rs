@@ -16,17 +16,20 @@ pub(super) struct Statement {
     pub(super) parameters: &'static [Parameter],
 }
 
-/// A random integer that is drawn once per operation.
+/// An integer that is drawn at random once per operation.
 #[derive(Clone, Copy)]
 pub(super) enum Parameter {
     Account,
     Teller,
     Branch,
     Delta,
+    /// Not random: the value that the operation has read from the counter.
+    Count,
 }
 
 impl Parameter {
-    pub(super) const ALL: [Self; 4] = [Self::Account, Self::Teller, Self::Branch, Self::Delta];
+    pub(super) const ALL: [Self; 5] =
+        [Self::Account, Self::Teller, Self::Branch, Self::Delta, Self::Count];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -34,6 +37,7 @@ impl Parameter {
             Self::Teller => "tid",
             Self::Branch => "bid",
             Self::Delta => "delta",
+            Self::Count => "n",
         }
     }
 
@@ -43,6 +47,7 @@ impl Parameter {
             Self::Teller => 1..=TELLERS,
             Self::Branch => 1..=SCALE,
             Self::Delta => -5_000..=5_000,
+            Self::Count => 0..=0,
         }
     }
 }
@@ -57,6 +62,10 @@ impl Arguments {
 
     pub(super) fn get(&self, parameter: Parameter) -> i64 {
         self.0[parameter as usize]
+    }
+
+    pub(super) fn set_count(&mut self, count: i64) {
+        self.0[Parameter::Count as usize] = count;
     }
 }
 
@@ -91,6 +100,28 @@ const TPCB: [Statement; 5] = [
     },
 ];
 
+const TPCB_RETURNING: [Statement; 5] = [
+    Statement {
+        sql: "UPDATE pgbench_accounts SET abalance = abalance + ? WHERE aid = ? RETURNING *",
+        parameters: TPCB[0].parameters,
+    },
+    READ,
+    Statement {
+        sql: "UPDATE pgbench_tellers SET tbalance = tbalance + ? WHERE tid = ? RETURNING *",
+        parameters: TPCB[2].parameters,
+    },
+    Statement {
+        sql: "UPDATE pgbench_branches SET bbalance = bbalance + ? WHERE bid = ? RETURNING *",
+        parameters: TPCB[3].parameters,
+    },
+    Statement { sql: TPCB[4].sql, parameters: TPCB[4].parameters },
+];
+
+const COUNTER: [Statement; 2] = [
+    Statement { sql: "SELECT n FROM counter WHERE id = 1", parameters: &[] },
+    Statement { sql: "UPDATE counter SET n = ? + 1 WHERE id = 1", parameters: &[Parameter::Count] },
+];
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(super) enum Workload {
     /// Read one account by its primary key
@@ -101,6 +132,12 @@ pub(super) enum Workload {
     Batch,
     /// The TPC-B transaction with one round trip per statement
     Interactive,
+    /// The same with the client delay before each round trip
+    Distant,
+    /// The same with `RETURNING *` in each update
+    Returning,
+    /// Read one counter, and write it back incremented
+    Counter,
 }
 
 impl Workload {
@@ -110,7 +147,20 @@ impl Workload {
             Self::Insert => "Single-row insert",
             Self::Batch => "TPC-B, one batch",
             Self::Interactive => "TPC-B, statement by statement",
+            Self::Distant => "The same, distant client",
+            Self::Returning => "Distant client, RETURNING *",
+            Self::Counter => "Read and write one counter",
         }
+    }
+
+    /// Whether each statement of the transaction takes a round trip.
+    pub(super) fn is_interactive(self) -> bool {
+        self >= Self::Interactive
+    }
+
+    /// Whether the client waits before each round trip.
+    pub(super) fn is_distant(self) -> bool {
+        matches!(self, Self::Distant | Self::Returning)
     }
 
     /// The statements of one operation, without `BEGIN` and `COMMIT`. Each returns or changes
@@ -119,12 +169,18 @@ impl Workload {
         match self {
             Self::Read => &[READ],
             Self::Insert => &[INSERT],
-            Self::Batch | Self::Interactive => &TPCB,
+            Self::Batch | Self::Interactive | Self::Distant => &TPCB,
+            Self::Returning => &TPCB_RETURNING,
+            Self::Counter => &COUNTER,
         }
     }
 }
 
-/// The table that PostgreSQL needs in addition to those of `pgbench --initialize`.
+/// Creates and fills the counter.
+pub(super) const COUNTER_SETUP: [&str; 2] =
+    ["CREATE TABLE counter (id INTEGER PRIMARY KEY, n INT)", "INSERT INTO counter VALUES (1, 0)"];
+
+/// The other table that PostgreSQL needs in addition to those of `pgbench --initialize`.
 pub(super) const POSTGRES_EVENTS: &str =
     "CREATE TABLE events (id bigserial PRIMARY KEY, aid int, delta int, mtime timestamp)";
 
@@ -146,6 +202,7 @@ pub(super) fn sqlite_setup() -> Vec<String> {
         )
     };
     let mut statements = Vec::from(tables.map(|table| format!("CREATE TABLE {table}")));
+    statements.extend(COUNTER_SETUP.map(str::to_owned));
     statements.push(fill("pgbench_branches", 1, SCALE, "0, NULL"));
     statements.push(fill("pgbench_tellers", 1, TELLERS, "(n - 1) / 10 + 1, 0, NULL"));
     // PostgreSQL pads the accounts' filler with spaces, so the rows have the same size.
@@ -157,8 +214,8 @@ pub(super) fn sqlite_setup() -> Vec<String> {
 }
 
 /// Returns [`Acknowledged::row_counts`].
-pub(super) const COUNT_ROWS: &str =
-    "SELECT (SELECT count(*) FROM events), (SELECT count(*) FROM pgbench_history)";
+pub(super) const COUNT_ROWS: &str = "SELECT (SELECT count(*) FROM events), (SELECT count(*) FROM pgbench_history), n \
+     FROM counter";
 
 /// Returns [`BALANCED`] if no account is missing, and the balances of the accounts, the tellers and
 /// the branches each add up to the sum of the history.
@@ -175,6 +232,7 @@ pub(super) const BALANCED: [i64; 4] = [ACCOUNTS, 0, 0, 0];
 pub(super) struct Acknowledged {
     inserts: u64,
     transactions: u64,
+    increments: u64,
 }
 
 impl Acknowledged {
@@ -182,11 +240,12 @@ impl Acknowledged {
         match workload {
             Workload::Read => {}
             Workload::Insert => self.inserts += operations,
-            Workload::Batch | Workload::Interactive => self.transactions += operations,
+            Workload::Counter => self.increments += operations,
+            _ => self.transactions += operations,
         }
     }
 
-    pub(super) fn row_counts(&self) -> [i64; 2] {
-        [self.inserts, self.transactions].map(u64::cast_signed)
+    pub(super) fn row_counts(&self) -> [i64; 3] {
+        [self.inserts, self.transactions, self.increments].map(u64::cast_signed)
     }
 }
