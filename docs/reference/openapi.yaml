@@ -579,7 +579,7 @@ components:
         name: { type: string }
         id: { type: string }
         awaited_from: { type: string }
-        config: { type: object, description: OrientDB's JSON format. }
+        config: { type: object, description: "OrientDB's JSON format, plus the boolean `concurrentTransactions`." }
         shards:
           type: object
           additionalProperties:
