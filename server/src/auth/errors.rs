@@ -50,6 +50,11 @@ pub(super) enum AuthError {
     )]
     InvalidCredentials,
     #[error(
+        "cannot authenticate: this node does not know these credentials, and cannot reach the \
+         coordinator to learn of new ones; retry later or use another node"
+    )]
+    UsersOutdated,
+    #[error(
         "token '{token}' of user '{user}' has expired; an admin can create a new one with \
          `quorate user token add {user}`"
     )]
@@ -100,7 +105,9 @@ impl From<&AuthError> for AuthRejection {
     fn from(error: &AuthError) -> Self {
         let (status, retry_after) = match error {
             AuthError::NotLocal | AuthError::BrowserPassword => (StatusCode::FORBIDDEN, None),
-            AuthError::NotInCluster | AuthError::Busy => (StatusCode::SERVICE_UNAVAILABLE, None),
+            AuthError::NotInCluster | AuthError::UsersOutdated | AuthError::Busy => {
+                (StatusCode::SERVICE_UNAVAILABLE, None)
+            }
             AuthError::RateLimited { seconds } => (StatusCode::TOO_MANY_REQUESTS, Some(*seconds)),
             _ => (StatusCode::UNAUTHORIZED, None),
         };

@@ -322,6 +322,11 @@ impl Authenticator {
     }
 }
 
+/// Whether this node's list of users may be outdated, as it is just after a start.
+fn is_behind(app: &App) -> bool {
+    app.handle.layout().coordinator.is_none()
+}
+
 /// Whether the request is authorized without a slow password verification.
 pub(crate) fn is_authorized_now(
     app: &App,
@@ -374,9 +379,7 @@ pub(crate) fn authenticate_client(
         AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
     tracing::debug!(peer = %peer.ip, %error, "client authentication failed");
-    // A node that has just started may have an outdated user list.
-    let behind = app.handle.layout().coordinator.is_none();
-    let is_node_specific = behind
+    let is_node_specific = is_behind(app)
         || matches!(
             error,
             AuthError::NotInCluster | AuthError::RateLimited { .. } | AuthError::Busy
@@ -437,6 +440,9 @@ pub(crate) async fn authorize(
         },
     };
     match principal {
+        Err(AuthError::InvalidCredentials) if is_behind(app) => {
+            Err(AuthRejection::from(&AuthError::UsersOutdated))
+        }
         Err(error) => {
             tracing::debug!(peer = %peer.ip, %error, "authentication failed");
             Err(AuthRejection::from(&error))

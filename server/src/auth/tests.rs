@@ -280,6 +280,7 @@ fn each_error_has_status_and_advice() {
     let cases = [
         (AuthError::NotLocal, 403, "quorate user add"),
         (AuthError::NotInCluster, 503, "use another node"),
+        (AuthError::UsersOutdated, 503, "use another node"),
         (AuthError::MissingCredentials, 401, "Authorization: Bearer"),
         (AuthError::MalformedHeader, 401, "base64"),
         (AuthError::UntrustedHost, 401, "localhost"),
