@@ -32,11 +32,6 @@ impl DirectReads {
         Self { is_supported: crate::sqlite::supports_cached_reads(file), table: RwLock::default() }
     }
 
-    /// Whether SQLite can run on a thread that serves clients.
-    pub(super) fn is_supported(&self) -> bool {
-        self.is_supported
-    }
-
     /// Applies an update. `engine` finds the engine of a copy that gets a permit.
     pub(super) fn apply(
         &self,

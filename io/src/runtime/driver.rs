@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::direct_reads::DirectReads;
 use super::disk::{self, DiskGauge};
-use super::engines::{BriefCall, Dispatch, Engines, TaggedResponse};
+use super::engines::{Dispatch, Engines, TaggedResponse};
 use super::event_logger::EventLogger;
 use super::handle::{LayoutPublisher, NodeRequest, ProgressListener, SnapshotError, Stopped};
 use super::log_reader::EntryReader;
@@ -57,7 +57,6 @@ struct Wakeups {
     outboxes: Vec<Outbox>,
     store: bool,
     jobs: Vec<Job>,
-    brief_calls: Vec<BriefCall>,
     replies: Vec<(PendingSql, Response)>,
 }
 
@@ -154,14 +153,13 @@ impl SharedDriver {
         Some((result, wakeups))
     }
 
-    fn wake(&self, Wakeups { outboxes, store, jobs, brief_calls, replies }: Wakeups) {
+    fn wake(&self, Wakeups { outboxes, store, jobs, replies }: Wakeups) {
         let Some((pool, store_waker)) = self.threads.get() else { return };
         outboxes.iter().for_each(Outbox::flush);
         if store {
             store_waker.wake();
         }
         jobs.into_iter().for_each(|job| pool.submit(job));
-        brief_calls.into_iter().for_each(BriefCall::defer);
         for (pending, response) in replies {
             _ = pending.reply_tx.send(response);
         }
@@ -177,10 +175,7 @@ impl SharedDriver {
         };
         let ((), mut wakeups) = self.run_locked(start, std::iter::empty()).unwrap_or_default();
         let links = UnflushedLinks(std::mem::take(&mut wakeups.outboxes));
-        let may_run_here = self.direct_reads.is_supported();
-        let brief_calls = may_run_here.then(|| std::mem::take(&mut wakeups.brief_calls));
         self.wake(wakeups);
-        brief_calls.into_iter().flatten().for_each(BriefCall::run);
         StartedSql { links, response }
     }
 
@@ -435,7 +430,6 @@ impl Driver {
                     match self.engines.call(log, call) {
                         Dispatch::Queued => {}
                         Dispatch::Job(job) => wakeups.jobs.push(job),
-                        Dispatch::Brief(call) => wakeups.brief_calls.push(call),
                         Dispatch::Response((log, epoch, answer)) => {
                             self.inputs.push_back(Input::Engine { log, epoch, answer });
                         }

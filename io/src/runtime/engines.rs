@@ -22,7 +22,6 @@ use super::direct_reads::Backoff;
 use super::file_budget::{ENGINE_FILES, FileBudget, FileUser};
 use super::pool::{Job, WorkerPool};
 use super::readers::{Query, QueueNeeds, Readers};
-use super::workspaces::Connection;
 use super::writer::Writer;
 use crate::snapshot::CopyFiles;
 use crate::spool::Spooler;
@@ -82,7 +81,6 @@ pub(super) struct CopyEngine {
     worker: Arc<Mutex<Option<Worker>>>,
     readers: Readers,
     direct_reads: Backoff,
-    brief_steps: Backoff,
     last_used: Mutex<Instant>,
     has_pending_vacuum: AtomicBool,
     /// Whether the last [`WriterJob::Suspend`] has closed all files.
@@ -125,58 +123,8 @@ pub(super) enum Dispatch {
     Queued,
     /// The caller must submit this job to [`Engines::pool`].
     Job(Job),
-    /// The caller must run or defer this call, after it has released the node's lock.
-    Brief(BriefCall),
     /// The call was answered immediately.
     Response(TaggedResponse),
-}
-
-/// A call to a workspace. Most take less time than handing them to another thread would.
-pub(super) struct BriefCall(Arc<CopyEngine>, BriefWork);
-
-enum BriefWork {
-    Step(Query),
-    Close(Connection),
-}
-
-impl BriefCall {
-    /// Runs the call on this thread if that takes little time, and otherwise on the pool.
-    pub(super) fn run(self) {
-        let Self(engine, work) = self;
-        match work {
-            BriefWork::Step(query) => match engine.step_briefly(&query) {
-                Some(response) => {
-                    let epoch = query.epoch;
-                    // The core can then extend the journal without copying it.
-                    drop(query);
-                    (engine.shared.respond)((engine.log, epoch, response));
-                }
-                None => return Self(engine, BriefWork::Step(query)).defer(),
-            },
-            BriefWork::Close(connection) => {
-                if let Some(connection) = engine.readers.recycle(connection, true) {
-                    // The engine is kept too, so that `EngineClosed` waits for this connection.
-                    let held = (connection, Arc::clone(&engine));
-                    engine.shared.pool.submit(Box::new(move || drop(held)));
-                }
-            }
-        }
-        engine.release();
-    }
-
-    /// Runs the call on the pool.
-    pub(super) fn defer(self) {
-        let Self(engine, work) = self;
-        let job = match work {
-            BriefWork::Step(query) => engine.serve_queries(engine.readers.enqueue(query)),
-            BriefWork::Close(connection) => {
-                let engine = Arc::clone(&engine);
-                Some(Box::new(move || drop(engine.readers.recycle(connection, false))) as Job)
-            }
-        };
-        job.into_iter().for_each(|job| engine.shared.pool.submit(job));
-        engine.release();
-    }
 }
 
 impl From<Option<Job>> for Dispatch {
@@ -229,27 +177,29 @@ impl Engines {
             *lock(&engine.last_used) = queued_at;
         }
         let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
-        let query = |id, transaction, (snapshot, private)| {
+        let query = |id, transaction, snapshot, private| {
             let path = Arc::clone(&copy.path);
-            Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at }
+            let query =
+                Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at };
+            engine.serve_queries(engine.readers.enqueue(query))
         };
-        let enqueue = |query| engine.serve_queries(engine.readers.enqueue(query));
-        let brief = |work| Dispatch::Brief(BriefCall(Arc::clone(engine), work));
         let job = match kind {
-            EngineCallKind::Query(id, transaction) => enqueue(query(id, transaction, (None, None))),
+            EngineCallKind::Query(id, transaction) => query(id, transaction, None, None),
             EngineCallKind::QuerySnapshot(id, snapshot, transaction) => {
-                enqueue(query(id, transaction, (Some(engine.readers.snapshot(snapshot)), None)))
+                query(id, transaction, Some(engine.readers.snapshot(snapshot)), None)
             }
             EngineCallKind::PrivateStep(id, key, step, options) => {
-                return brief(BriefWork::Step(query(id, step, (None, Some((key, options))))));
+                query(id, step, None, Some((key, options)))
             }
             EngineCallKind::CloseSnapshot(snapshot) => {
-                if let Some(connection) = engine.readers.remove_workspace(snapshot) {
-                    return brief(BriefWork::Close(connection));
-                }
                 // The engine is kept too, so that `EngineClosed` waits for this connection.
-                let held = (engine.readers.remove_snapshot(snapshot), Arc::clone(engine));
-                Some(Box::new(move || drop(held)) as Job)
+                let engine = Arc::clone(engine);
+                let workspace = engine.readers.remove_workspace(snapshot);
+                let snapshot = engine.readers.remove_snapshot(snapshot);
+                Some(Box::new(move || {
+                    drop(snapshot);
+                    workspace.into_iter().for_each(|it| engine.readers.recycle(it));
+                }) as Job)
             }
             EngineCallKind::Supervise(Supervision::Probe) => {
                 let writer = lock(&engine.worker).as_mut().is_some_and(Worker::is_active);
@@ -368,7 +318,6 @@ impl CopyEntry {
                 Arc::clone(&closing),
             ),
             direct_reads: Backoff::default(),
-            brief_steps: Backoff::default(),
             closing,
             last_used: Mutex::new(Instant::now()),
             has_pending_vacuum: AtomicBool::default(),
@@ -407,12 +356,6 @@ impl CopyEngine {
             let (at, outcome) = self.readers.run_briefly(read, transaction, close)?;
             read.finish(at, outcome)
         })
-    }
-
-    fn step_briefly(&self, query: &Query) -> Option<EngineResponse> {
-        let (key, options) = query.private.as_ref()?;
-        let result = self.brief_steps.run(|| self.readers.step_briefly(query, (*key, options)))?;
-        Some(EngineResponse::PrivateStepped(query.id, Ok(result)))
     }
 
     /// Drops a reference on a thread that must not block, as closing the connections may.

@@ -288,28 +288,15 @@ impl Readers {
         result
     }
 
-    /// Runs a [brief](crate::sqlite::Workspace::step_briefly) step, if a connection is open for it.
-    pub(super) fn step_briefly(
-        &self,
-        query: &Query,
-        (key, options): (SnapshotKey, &PrivateOptions),
-    ) -> Option<(Position, PrivateResult)> {
-        let connection = self.workspaces.take_or_reuse(key)?;
-        let is_usable = connection.is_usable(query.epoch);
-        let result = is_usable.then(|| connection.step_briefly(&query.transaction, options));
-        self.workspaces.assign(key, connection);
-        result.flatten()
-    }
-
     /// Takes the connection of a workspace that has been closed, for [`Self::recycle`].
     pub(super) fn remove_workspace(&self, key: SnapshotKey) -> Option<Connection> {
         self.workspaces.take(key)
     }
 
-    /// Ends a connection's transaction and keeps it for another. Returns a connection to drop.
-    pub(super) fn recycle(&self, connection: Connection, briefly: bool) -> Option<Connection> {
-        connection.close(briefly);
-        self.workspaces.recycle(connection, || self.epoch())
+    /// Ends a connection's transaction and keeps it for another.
+    pub(super) fn recycle(&self, connection: Connection) {
+        connection.close();
+        drop(self.workspaces.recycle(connection, || self.epoch()));
     }
 
     /// Opens a connection for `query`.

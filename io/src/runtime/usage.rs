@@ -23,7 +23,7 @@ pub struct CopyUsage {
     pub apply_lag: u64,
     /// On the owner: committed entries that the slowest member has not acknowledged.
     pub replication_lag: Option<u64>,
-    /// What its transactions have done.
+    /// The counters of its transactions.
     pub transactions: TransactionCounters,
 }
 

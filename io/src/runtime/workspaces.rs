@@ -15,7 +15,7 @@ use quorate_core::sql::{Position, Transaction};
 use crate::lock;
 use crate::spool::Spooler;
 use crate::sqlite::{
-    ReadPurpose, SharedMarks, SqlSummary, WalPin, Workspace, Yielded, catch_panic, panic_to_fault,
+    ReadPurpose, SharedMarks, SqlSummary, WalPin, Workspace, Yielded, panic_to_fault,
 };
 
 /// A connection that no transaction has used for this long is closed.
@@ -68,48 +68,29 @@ impl Connection {
         self.epoch == epoch && self.pin.check().is_ok() && !self.workspace().has_failed()
     }
 
-    /// Runs `work` on the workspace, and keeps the pin in step with its transaction.
-    fn pinned<T>(&self, step: &Transaction, work: impl FnOnce(&mut Workspace) -> T) -> T {
-        let mut workspace = self.workspace();
-        if !workspace.is_open() || !workspace.is_dispensable() {
-            self.pin.begin(ReadPurpose::Snapshot(SqlSummary::of(step)));
-        }
-        let result = work(&mut workspace);
-        if !workspace.is_open() {
-            self.pin.finish();
-        }
-        result
-    }
-
-    /// See [`Workspace::step`].
+    /// Runs [a step](Workspace::step), and holds the pin while its transaction is open.
     pub(super) fn step(
         &self,
         step: &Transaction,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
-        let result =
-            self.pinned(step, |workspace| panic_to_fault(|| workspace.step(step, options)));
+        let mut workspace = self.workspace();
+        if !workspace.is_open() || !workspace.is_dispensable() {
+            self.pin.begin(ReadPurpose::Snapshot(SqlSummary::of(step)));
+        }
+        let result = panic_to_fault(|| workspace.step(step, options));
+        if !workspace.is_open() {
+            self.pin.finish();
+        }
+        drop(workspace);
         self.pin.check().and(result)
     }
 
-    /// See [`Workspace::step_briefly`].
-    pub(super) fn step_briefly(
-        &self,
-        step: &Transaction,
-        options: &PrivateOptions,
-    ) -> Option<(Position, PrivateResult)> {
-        let result = self.pinned(step, |it| catch_panic(|| it.step_briefly(step, options)));
-        result.ok().flatten().filter(|_| self.pin.check().is_ok())
-    }
-
-    /// Rolls back its transaction, `briefly` if the thread must not wait for the disk.
-    pub(super) fn close(&self, briefly: bool) {
+    /// Rolls back its transaction.
+    pub(super) fn close(&self) {
         let mut workspace = self.workspace();
-        match briefly {
-            true => workspace.close_briefly(),
-            // A workspace that has failed is not used again.
-            false => _ = workspace.close(),
-        }
+        // A workspace that has failed is not used again.
+        _ = workspace.close();
         self.pin.finish();
     }
 }

@@ -86,10 +86,8 @@ fn start(dir: &TempDir) -> (Engines, UnboundedReceiver<TaggedResponse>) {
 }
 
 fn send(engines: &mut Engines, call: EngineCall) {
-    match engines.call(LOG, call) {
-        Dispatch::Job(job) => engines.pool().submit(job),
-        Dispatch::Brief(call) => call.run(),
-        Dispatch::Queued | Dispatch::Response(_) => {}
+    if let Dispatch::Job(job) = engines.call(LOG, call) {
+        engines.pool().submit(job);
     }
 }
 

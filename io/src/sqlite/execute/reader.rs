@@ -37,11 +37,11 @@ use quorate_core::sql::lexer::{Tokens, first_word};
 // The budget of a brief query. SQLite checks the time only between instructions. The limits on pages
 // and memory bound a single one, such as `count(*)`, as long as it calls no costly function.
 const BRIEF_TIME: Duration = Duration::from_micros(500);
-pub(super) const BRIEF_PAGES: u32 = 128;
+const BRIEF_PAGES: u32 = 128;
 const BRIEF_REQUEST_BYTES: usize = 16 * 1024;
-pub(super) const BRIEF_RESULT_BYTES: usize = 64 * 1024;
+const BRIEF_RESULT_BYTES: usize = 64 * 1024;
 /// Less than the size at which SQLite moves a sort to a file.
-pub(super) const BRIEF_MEMORY_BYTES: u64 = 1024 * 1024;
+const BRIEF_MEMORY_BYTES: u64 = 1024 * 1024;
 
 /// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
 /// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to

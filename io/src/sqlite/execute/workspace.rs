@@ -18,27 +18,22 @@ use super::authorizer::StatementInfo;
 use super::describe::writes;
 use super::executor::Executor;
 use super::interactive::InteractiveState;
-use super::reader::{BRIEF_MEMORY_BYTES, BRIEF_PAGES, BRIEF_RESULT_BYTES, checks_integrity};
+use super::reader::checks_integrity;
 use super::temp_schema::TempSchema;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
-use crate::sqlite::SqliteReader;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
 use crate::sqlite::ffi::inputs::SharedMarks;
-use crate::sqlite::ffi::{cached_reads, memory};
 use crate::sqlite::files::open::{BEGIN_IMMEDIATE, ConnectionRole, READ_SCHEMA_VERSION, read_meta};
 
-/// The time limit of a [brief](Workspace::step_briefly) step.
-const BRIEF_TIME_MS: u64 = 2;
 /// A workspace whose steps have taken longer than this is worth keeping.
 const REBUILD_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// What the statements of a workspace may do.
+/// The rights of the statements in a workspace.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PrivateMode {
     may_write: bool,
-    is_brief: bool,
 }
 
 /// The error for a statement that only the writer can run. SQLite reports the same kind when the
@@ -65,9 +60,6 @@ impl Executor {
         let is_misled = self.has_virtual_tables && checks_integrity(sql);
         if writes(statement, info) && !is_allowed || is_misled {
             return Err(needs_lock());
-        }
-        if self.statements.authorizer.is_costly(info) && mode.is_brief {
-            return Err(refusal(SqlErrorKind::TooLarge, "the statement is not brief"));
         }
         Ok(())
     }
@@ -140,50 +132,7 @@ impl Workspace {
         step: &Transaction,
         options: &PrivateOptions,
     ) -> Result<(Position, PrivateResult), Fault> {
-        self.checked(|workspace| workspace.run(step, options, (options.limits, false)))
-    }
-
-    /// Like [`Self::step`], for a thread that must not be held up. Returns `None` if the step needs
-    /// more than a little time or memory, or a page that is not cached. It has then not run.
-    pub(crate) fn step_briefly(
-        &mut self,
-        step: &Transaction,
-        options: &PrivateOptions,
-    ) -> Option<(Position, PrivateResult)> {
-        let has_journal = step.journal().is_some_and(|journal| !journal.steps().is_empty());
-        // A refused read ends SQLite's transaction, and a reader must not lose its snapshot.
-        let may_try = match &self.open {
-            Some(open) => open.is_writer || options.may_write && step.writes(),
-            None => !has_journal,
-        };
-        if !may_try || !SqliteReader::may_be_brief(step) {
-            return None;
-        }
-        let limits = SqlLimits {
-            time_ms: BRIEF_TIME_MS,
-            memory_bytes: BRIEF_MEMORY_BYTES,
-            result_bytes: BRIEF_RESULT_BYTES,
-            ..options.limits
-        };
-        memory::take_refusal();
-        let started = Instant::now();
-        let spooler = self.executor.statements.spooler.take();
-        let result = self.briefly(|workspace| workspace.run(step, options, (limits, true)));
-        self.executor.statements.spooler = spooler;
-        let lacked_memory = memory::take_refusal();
-        let (at, PrivateResult::Ran(ran)) = result? else { return None };
-        let error = ran.result.outcome.error();
-        // The time limit also interrupts the queries of virtual tables and of the capture, which
-        // report that as an error of their own.
-        let is_late = started.elapsed() >= Duration::from_millis(BRIEF_TIME_MS);
-        if !lacked_memory && error.is_none_or(|error| !error.is_transient() && !is_late) {
-            return Some((at, PrivateResult::Ran(ran)));
-        }
-        // Only a statement that failed has been rolled back, and with `OR FAIL` not even that.
-        if error.is_none_or(|error| error.statement > 0 || !error.is_transient()) {
-            self.close_briefly();
-        }
-        None
+        self.checked(|workspace| workspace.run(step, options))
     }
 
     /// Rolls back the transaction, if any.
@@ -192,17 +141,6 @@ impl Workspace {
     /// A [`Fault`]. The workspace must then be dropped.
     pub fn close(&mut self) -> Result<(), Fault> {
         self.checked(Self::roll_back)
-    }
-
-    /// Like [`Self::close`], but fails instead of waiting for the disk.
-    pub(crate) fn close_briefly(&mut self) {
-        self.briefly(Self::roll_back);
-    }
-
-    fn briefly<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Option<T> {
-        let (result, was_refused) = cached_reads::only_cached(BRIEF_PAGES, || self.checked(work));
-        self.has_failed |= was_refused;
-        result.ok().filter(|_| !was_refused)
     }
 
     fn checked<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Result<T, Fault> {
@@ -247,15 +185,14 @@ impl Workspace {
         &mut self,
         step: &Transaction,
         options: &PrivateOptions,
-        (limits, is_brief): (SqlLimits, bool),
     ) -> Result<(Position, PrivateResult), Fault> {
         let (started, is_new) = (Instant::now(), self.open.is_none());
         let mut open = self.open.take().map_or_else(|| self.begin(&options.limits), Ok)?;
-        open.txn.set_limits(&limits);
+        open.txn.set_limits(&options.limits);
         if let Some(journal) = step.journal().filter(|_| is_new) {
             // The journal of a transaction that may not write any more still has to be repeated.
             let may_write = options.may_write || options.is_writer;
-            self.executor.private = Some(PrivateMode { may_write, is_brief });
+            self.executor.private = Some(PrivateMode { may_write });
             if let Err(error) = self.executor.repeat(&mut open.txn, journal, None)? {
                 self.roll_back()?;
                 let diverged = !is_for_writer(&error, true);
@@ -267,7 +204,7 @@ impl Workspace {
                 return Ok((open.at, result));
             }
         }
-        self.executor.private = Some(PrivateMode { may_write: options.may_write, is_brief });
+        self.executor.private = Some(PrivateMode { may_write: options.may_write });
         self.executor.capture().take_changed_rows();
         let mut result = self.executor.own_step(&mut open.txn, step, options.inputs.clone())?;
         let (at, rows) = (open.at, self.executor.capture().take_changed_rows());
@@ -280,7 +217,7 @@ impl Workspace {
                 // `WITH` counts as a query, but can start a write.
                 let has_with = step.statements().iter().any(|it| it.kind() == StatementKind::With);
                 let may_write = !step.is_query() || has_with && options.may_write;
-                is_for_writer(error, may_write && !is_brief)
+                is_for_writer(error, may_write)
             }
             (Ok(_), _) => false,
         };

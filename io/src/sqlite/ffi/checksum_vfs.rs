@@ -1,5 +1,5 @@
 //! The VFS through which every copy is opened. It seals and verifies pages, and supplies
-//! [inputs](super::inputs).
+//! [inputs].
 //!
 //! SQLite is patched (`io/sqlite/build.rs`) to announce each page that it has read or is about to
 //! write, in the database file or the WAL, through a file control on the database file. Other VFSs

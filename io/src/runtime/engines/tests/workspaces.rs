@@ -1,4 +1,4 @@
-//! The pool of workspaces, their brief steps, and their hold on the WAL.
+//! The pool of workspaces, and their hold on the WAL.
 
 use quorate_core::engine::{PrivateOptions, PrivateResult, SnapshotKey};
 use quorate_core::sql::{Journal, JournalStep, Transaction, Value};
@@ -52,27 +52,6 @@ impl Concurrent {
 }
 
 #[test]
-fn step_that_is_not_brief_runs_once() {
-    let mut fixture = Fixture::new();
-    fixture.run(&["CREATE TABLE t(a)"]);
-    let values = [
-        "(WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 100000)
-          SELECT count(*) FROM n)",
-        "length(hex(zeroblob(2000000)))",
-        "replace('a', 'a', 'b')",
-    ];
-    for (round, value) in (1..).zip(values) {
-        let mut txn = Concurrent::new(1, true);
-        // Successful steps end the pause that follows a failed attempt.
-        (0..5).for_each(|_| _ = txn.run(&mut fixture, "INSERT INTO t VALUES(0)"));
-        txn.run(&mut fixture, &format!("INSERT INTO t VALUES(1), ({value})"));
-        let (_, rows) = txn.run(&mut fixture, "SELECT count(*) FROM t");
-        assert_eq!(rows, [[Value::Integer(7 * round)]], "{value}");
-        txn.commit(&mut fixture);
-    }
-}
-
-#[test]
 fn overlapping_workspaces_do_not_keep_the_wal_from_restarting() {
     let mut fixture = Fixture::new();
     fixture.run(&["CREATE TABLE t(a)"]);
@@ -110,6 +89,8 @@ fn idle_workspace_does_not_keep_the_wal_from_restarting_between_syncs() {
     Concurrent::new(1, true).run(&mut fixture, "INSERT INTO t VALUES(1)");
     let before = header();
     assert!((0..600).any(|_| {
+        // The background checkpoint must be able to catch up.
+        std::thread::sleep(Duration::from_millis(20));
         fixture.run(&["INSERT INTO t VALUES(zeroblob(100000))"]);
         header() != before
     }));
