@@ -26,7 +26,7 @@ pub struct PrivateOptions {
     pub inputs: Option<Arc<Inputs>>,
 }
 
-/// What became of a step in a workspace.
+/// The outcome of a step in a workspace.
 #[derive(Clone, PartialEq, Debug)]
 pub enum PrivateResult {
     /// It has run.

@@ -393,7 +393,7 @@ impl Shard {
         self.transactions.snapshot_count()
     }
 
-    /// What the copy's transactions have done since this node started.
+    /// The counters of the copy's transactions since this node started.
     #[must_use]
     pub fn transaction_counters(&self) -> TransactionCounters {
         self.transactions.counters()

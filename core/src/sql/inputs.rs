@@ -1,4 +1,4 @@
-//! What a step's results depend on besides the data: the time, random numbers and generated rowids.
+//! The inputs of a step besides the data: the time, random numbers and generated rowids.
 //!
 //! A step that is repeated gets the same inputs again. They pass through the failover client, which
 //! runs in the application's process, so the engine signs them. The random numbers derive from a

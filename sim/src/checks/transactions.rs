@@ -13,7 +13,7 @@ use super::workloads::{GENERATED, ShardProgress};
 use super::{Checks, ShardKey};
 use crate::outcome::{CheckResult, ensure};
 
-/// What a client has seen of a transaction.
+/// The steps of a transaction, with the results that its client has seen.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transcript {
     /// The shard's progress before `BEGIN` was sent.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::engine::{InputSource, NewRowid, RowidMarks, SqlLimits};
 use crate::sql::{Inputs, Transaction};
 
-/// What the writer and the workspaces of a copy share.
+/// The sources of inputs, which the writer and the workspaces of a copy share.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sources {
     marks: RowidMarks,

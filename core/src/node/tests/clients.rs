@@ -222,7 +222,7 @@ impl Clients {
         }
     }
 
-    /// Sends the client's next request if it has a reply. Returns whether the client goes on.
+    /// Sends the client's next request if it has a reply. Returns whether the client continues.
     fn advance(&mut self, client: &mut Scripted, mode: TransactionMode, script: Script) -> bool {
         match self.world[self.at].sql_replies.get(&client.request) {
             None => return true,

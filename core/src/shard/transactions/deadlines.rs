@@ -105,7 +105,7 @@ impl Transactions {
 
     /// When the transaction gives up a lock that it holds or waits for tentatively.
     ///
-    /// A waiter's time starts anew whenever a transaction like it writes, since it is then queued
+    /// A waiter's time restarts whenever a transaction like it writes, since it is then queued
     /// behind its own kind and is likely to write too.
     fn tentative_until(
         &self,

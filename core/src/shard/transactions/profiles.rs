@@ -1,5 +1,4 @@
-//! What the owner has learned about transactions, by the *shape* of a statement: its text without
-//! literals.
+//! The owner's statistics on transactions, by the *shape* of a statement: its text without literals.
 //!
 //! Applications run a few kinds of transaction again and again, and the first statement usually tells
 //! them apart. Its profile says whether such transactions write, and whether they keep conflicting.

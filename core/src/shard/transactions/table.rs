@@ -67,7 +67,7 @@ pub(in crate::shard) enum Action {
     CloseSnapshot(SnapshotKey),
 }
 
-/// What the transactions of one copy have done since its node started.
+/// Counts events in the transactions of one copy since its node started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TransactionCounters {
     /// Transactions that have committed their changes without holding the write lock before.
