@@ -51,7 +51,7 @@ pub use node::{Node, log_field};
 pub use process::{Piped, Process};
 pub use proxy::{Proxy, exchange};
 pub use pty::Pty;
-pub use resource_usage::{ResourceUsage, resident_kb, system_busy_us};
+pub use resource_usage::{ResourceUsage, peak_resident_kb, resident_kb, system_busy_us};
 pub use view::{Server, View};
 pub use wait::{Running, StopOnDrop, eventually, holds_for, measure, under_load};
 pub use watchdog::Watchdog;

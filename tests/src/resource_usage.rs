@@ -44,9 +44,19 @@ impl ResourceUsage {
 /// If the process is not running.
 #[must_use]
 pub fn resident_kb(process: u32) -> u64 {
+    status_kb(process, "VmRSS:")
+}
+
+/// The largest [`resident_kb`] that a process has had.
+#[must_use]
+pub fn peak_resident_kb(process: u32) -> u64 {
+    status_kb(process, "VmHWM:")
+}
+
+fn status_kb(process: u32, field: &str) -> u64 {
     let status =
         fs::read_to_string(format!("/proc/{process}/status")).expect("the process is running");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a line");
+    let line = status.lines().find(|line| line.starts_with(field)).expect("a line");
     line.split_whitespace().nth(1).and_then(|kb| kb.parse().ok()).expect("a number")
 }
 

@@ -7,6 +7,8 @@ use quorate_tests::drivers::{Language, application};
 use quorate_tests::{CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, await_rows, await_verified};
 use serde_json::{Value, json};
 
+use super::concurrent::{COMMITS, await_total};
+
 /// A copy of an example, and a cluster with its empty database `blog`.
 struct Example {
     nodes: Vec<Node>,
@@ -63,6 +65,14 @@ impl Example {
         sql[0].as_str().expect("text").to_owned()
     }
 
+    /// Runs `app.js` with concurrent transactions turned on, and checks that it used one.
+    fn run_concurrently(&self, expected: &str) {
+        self.nodes[0].run_ok(&["db", "config", "blog", "--concurrent-transactions", "on", "--yes"]);
+        self.lab.await_cluster(&self.nodes);
+        self.run("node app.js").assert(0, &[expected]);
+        await_total(&self.nodes, COMMITS, 1);
+    }
+
     /// Checks that a migration has kept all rows and left no other table behind.
     fn assert_data_is_intact(&self) {
         let sql = "SELECT count(*), sum(name = 'Name ' || id), (SELECT count(*) FROM posts), \
@@ -91,13 +101,14 @@ fn drizzle_pushes_alters_and_rebuilds() {
 }
 
 #[test]
-fn drizzle_runs_generated_migrations() {
+fn drizzle_runs_generated_migrations_and_concurrent_transactions() {
     let app = Example::start(Language::JavaScript, "examples/drizzle");
     app.run("drizzle-kit generate").assert(0, &[]);
     app.edit("schema.js", "name: text()", "name: text().notNull()");
     let output = app.run("drizzle-kit generate && drizzle-kit migrate").assert(0, &[]);
     let column = "SELECT \"notnull\" FROM pragma_table_info('users') WHERE name = 'name'";
     assert_eq!(app.row(column), json!([1]), "{output}");
+    app.run_concurrently("Ada: 1 post(s)");
 }
 
 #[test]
@@ -114,6 +125,7 @@ fn prisma_runs_transactions_with_pauses() {
     let pause = "await new Promise((done) => setTimeout(done, 3000));\n  await tx.post.create";
     app.edit("app.js", "await tx.post.create", pause);
     app.run("node app.js").assert(0, &["ada@example.org: 2 post(s)"]);
+    app.run_concurrently("ada@example.org: 3 post(s)");
 }
 
 #[test]

@@ -15,7 +15,7 @@ const ENDLESS: &str = "WITH RECURSIVE n(i) AS (VALUES (4711) UNION ALL SELECT i 
                        SELECT count(*) FROM n, t";
 const COUNT: &str = "SELECT count(*) FROM t";
 const ENDED: &str = "ended a reader that pinned the WAL";
-const MIB: u64 = 1 << 20;
+pub(super) const MIB: u64 = 1 << 20;
 
 /// Starts nodes whose table `t` has 250 rows of one page each. A write changes few bytes of a page,
 /// so that the WAL grows much faster than the log.
@@ -28,14 +28,14 @@ fn start(lab: &Lab, count: usize) -> Vec<Node> {
     nodes
 }
 
-fn insert_pages(table: &str, count: u32) -> String {
+pub(super) fn insert_pages(table: &str, count: u32) -> String {
     format!(
         "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < {count}) \
          INSERT INTO {table} SELECT zeroblob(3900), 2 FROM n"
     )
 }
 
-fn wal_bytes(node: &Node) -> u64 {
+pub(super) fn wal_bytes(node: &Node) -> u64 {
     let files = files_under(&node.data.join("shards"));
     let wals = files.iter().filter(|file| file.ends_with("copy.sqlite-wal"));
     wals.map(|wal| wal.metadata().map_or(0, |wal| wal.len())).sum()
@@ -43,7 +43,7 @@ fn wal_bytes(node: &Node) -> u64 {
 
 /// Adds 1 MiB to each WAL `count` times, and checks that none exceeds `limit` MiB.
 #[track_caller]
-fn rewrite(nodes: &[Node], count: u64, limit: u64) {
+pub(super) fn rewrite(nodes: &[Node], count: u64, limit: u64) {
     for _ in 0..count {
         let update = || nodes[0].execute("demo", "UPDATE t SET number = number + 1");
         eventually("the rows are rewritten", SETTLE_TIMEOUT, update);

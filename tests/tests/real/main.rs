@@ -12,6 +12,7 @@ mod client_strategies;
 mod clients;
 mod command_completion;
 mod commands;
+mod concurrent;
 mod conditions;
 mod config_files;
 mod conflicts;

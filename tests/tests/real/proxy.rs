@@ -185,16 +185,19 @@ fn transaction_is_replayed_after_owner_failure_unless_its_results_differ() {
     };
     let mut acknowledged = BTreeSet::new();
     for id in [1_i64, 2] {
-        // The application sees a random value in the first round only.
-        let returning = if id == 1 { "number" } else { "id" };
-        let insert = format!("INSERT INTO t VALUES ({id}, 0, random()) RETURNING {returning}");
-        let response = request(&Value::Null, &["BEGIN", &insert]);
-        assert_eq!(codes(&response), ["ok", "ok"]);
+        let insert = format!("INSERT INTO t VALUES ({id}, 0, random()) RETURNING number");
+        let read = "SELECT count(*) FROM t WHERE id = 21";
+        let response = request(&Value::Null, &["BEGIN", read, &insert]);
+        assert_eq!(codes(&response), ["ok", "ok", "ok"]);
         // Other streams do not see uncommitted rows.
         let other = request(&Value::Null, &[&format!("SELECT count(*) FROM t WHERE id = {id}")]);
         assert_eq!(other["results"][0]["response"]["result"]["rows"][0][0]["value"], "0");
         let owner = owner(&mut nodes);
         owner.kill();
+        // Another stream gets ahead of the replay. In the first round it changes what was read.
+        let other = request(&Value::Null, &[&format!("INSERT INTO t VALUES ({}, 0, 0)", id + 20)]);
+        assert_eq!(codes(&other), ["ok"], "{other}");
+        acknowledged.insert(id + 20);
         let response = request(&response["baton"], &["COMMIT"]);
         if id == 1 {
             assert_eq!(codes(&response), ["TRANSACTION_LOST"], "{response}");

@@ -28,3 +28,12 @@ fn drivers_get_deferred_transactions_savepoints_and_primary_error_codes() {
         cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
     }
 }
+
+#[test]
+fn plain_begin_takes_the_lock_for_writers_and_not_for_known_readers() {
+    let (program, script) = script(Language::JavaScript, "predictions.mjs");
+    let cluster = Cluster::start_with(["--idle-lock-timeout=1200", "--request-timeout=30"]);
+    let addresses = cluster.addresses();
+    let args = [script.to_str().unwrap(), &cluster.writer, &addresses[2], &addresses[3]];
+    cluster.lab.run_program(1, &program, &args).assert(0, &["all done"]);
+}

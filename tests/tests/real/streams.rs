@@ -24,8 +24,14 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn start() -> Self {
+        Self::start_with([])
+    }
+
+    /// Like [`Cluster::start`], with extra `flags` for every node.
+    pub(super) fn start_with<const N: usize>(flags: [&str; N]) -> Self {
         let lab = Lab::loopback();
-        let nodes = lab.cluster(3);
+        let mut nodes = lab.nodes_with(3, flags);
+        lab.start(&mut nodes);
         let [_, writer, reader] = ["admin", "writer", "reader"]
             .map(|role| add_user_with_token(&nodes[0], &format!("{role}1"), role));
         // Consecutive statements of a transaction reach the cluster through different nodes.
@@ -61,8 +67,7 @@ impl Cluster {
     }
 
     fn stream(&self, address: &str) -> Stream<'_> {
-        let (lab, token) = (&self.lab, &self.writer);
-        Stream { lab, token, address: address.to_owned(), baton: Value::Null }
+        Stream::to(&self.lab, address, &self.writer)
     }
 }
 
@@ -77,7 +82,12 @@ pub(super) struct Stream<'c> {
 impl<'c> Stream<'c> {
     /// A new stream on the database `demo` at `node`.
     pub(super) fn at(lab: &'c Lab, node: &Node, token: &'c str) -> Self {
-        Self { lab, token, address: node.http().expect("an HTTP port"), baton: Value::Null }
+        Self::to(lab, &node.http().expect("an HTTP port"), token)
+    }
+
+    /// Like [`Stream::at`], for the address of a node or a proxy.
+    pub(super) fn to(lab: &'c Lab, address: &str, token: &'c str) -> Self {
+        Self { lab, token, address: address.to_owned(), baton: Value::Null }
     }
 
     /// Sends one request. Errors have the form `CODE: message`.
@@ -129,7 +139,7 @@ impl<'c> Stream<'c> {
     }
 
     #[track_caller]
-    fn assert_fails(&mut self, sql: &str, expected: &str) {
+    pub(super) fn assert_fails(&mut self, sql: &str, expected: &str) {
         let error = self.run(sql).expect_err(sql);
         assert!(error.contains(expected), "{sql}: {error}");
     }

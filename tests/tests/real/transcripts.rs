@@ -16,7 +16,8 @@ use tungstenite::{ClientRequestBuilder, Message, WebSocket};
 
 use super::proxy::seed_url;
 
-const FILES: [&str; 7] = ["http", "hrana", "batches", "connection", "locks", "websocket", "shell"];
+const FILES: [&str; 8] =
+    ["http", "hrana", "batches", "connection", "locks", "concurrent", "websocket", "shell"];
 /// Where a transcript runs. The other places are recorded only where they differ from the first.
 const PLACES: [&str; 3] = ["owner", "replica", "proxy"];
 /// Keeps requests from timing out on a busy machine.

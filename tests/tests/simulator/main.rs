@@ -32,7 +32,7 @@ fn simulation_is_deterministic() {
 /// A profile restricts the kinds of fault; all invariants still apply.
 #[test]
 fn single_profile_campaigns_are_clean() {
-    for profile in ["crash", "partition", "disk", "churn", "client"] {
+    for profile in ["crash", "partition", "disk", "churn", "client", "transaction"] {
         let (code, output) =
             run(simulator(), &["campaign", "--seeds", "0..60", "--profile", profile]);
         assert_eq!(code, 0, "{profile}: {output}");

@@ -23,7 +23,7 @@ async function idleReadersDoNotBlockEachOther(db) {
     assert.equal(await value(db, 1), 40);
 }
 
-async function demotedTransactionWritesAfterUnrelatedChange(db) {
+async function readerWritesAfterUnrelatedChange(db) {
     const x = await db.transaction("deferred");
     await x.execute("SAVEPOINT s");
     const n = await value(x, 1);
@@ -35,14 +35,37 @@ async function demotedTransactionWritesAfterUnrelatedChange(db) {
     assert.deepEqual([await value(db, 1), await value(db, 2)], [n + 1, 0]);
 }
 
-async function concurrentIncrementsAllSucceed(db) {
-    const increment = async () => {
-        const x = await db.transaction("deferred");
-        await x.execute(`UPDATE a SET n = ${(await value(x, 2)) + 1} WHERE id = 2`);
-        await x.commit();
+async function readerDoesNotEndAnIdleWriter(db) {
+    const writer = await db.transaction("deferred");
+    await writer.execute("INSERT INTO a VALUES (6, 6)");
+    const reader = await db.transaction("deferred");
+    assert.equal(await value(reader, 6), undefined);
+    await writer.commit();
+    assert.equal(await value(reader, 6), undefined);
+    await reader.commit();
+    assert.equal(await value(db, 6), 6);
+}
+
+async function busyReaderDoesNotStopWriters(db) {
+    const reader = await db.transaction("deferred");
+    assert.equal(await value(reader, 7), undefined);
+    let isWritten = false;
+    const read = async () => {
+        while (!isWritten) assert.equal(await value(reader, 7), undefined);
     };
-    await Promise.all(Array.from({ length: 16 }, increment));
-    assert.equal(await value(db, 2), 16);
+    await Promise.all([read(), db.execute("INSERT INTO a VALUES (7, 7)").finally(() => (isWritten = true))]);
+    await reader.commit();
+}
+
+async function savepointKeepsAnOutdatedSnapshot(db) {
+    const reader = await db.transaction("deferred");
+    assert.equal(await value(reader, 7), 7);
+    await db.execute("UPDATE a SET n = 8 WHERE id = 7");
+    for (const sql of ["SAVEPOINT s", "ROLLBACK TO s", "RELEASE s"]) {
+        await reader.execute(sql);
+        assert.equal(await value(reader, 7), 7);
+    }
+    await reader.commit();
 }
 
 async function pauseIsHarmlessIfNothingWaits(db) {
@@ -79,8 +102,10 @@ for (const [scheme, address] of [["http", node], ["ws", proxy]]) {
         CREATE TABLE a (id INTEGER PRIMARY KEY, n INTEGER);
         INSERT INTO a VALUES (1, 50), (2, 50)`);
     await idleReadersDoNotBlockEachOther(db);
-    await demotedTransactionWritesAfterUnrelatedChange(db);
-    await concurrentIncrementsAllSucceed(db);
+    await readerWritesAfterUnrelatedChange(db);
+    await readerDoesNotEndAnIdleWriter(db);
+    await busyReaderDoesNotStopWriters(db);
+    await savepointKeepsAnOutdatedSnapshot(db);
     await implicitRollbackCommitsNothing(db);
     await savepointBeginsTransaction(db, address);
     if (address === proxy) {
