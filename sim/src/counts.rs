@@ -184,6 +184,8 @@ counts! {
     ClientBusy = "client-busy",
     /// A failover client's write was committed on fewer copies than its write quorum.
     ClientBelowQuorum = "client-below-quorum",
+    /// A failover client's transaction had a conflict with another.
+    ClientConflicts = "client-conflicts",
     /// A failover client's request failed for another reason.
     ClientFailed = "client-failed",
     /// A host accepted a client connection.

@@ -22,6 +22,10 @@ fn simulate(seed: u64, script: Vec<ScheduledAction>) -> Report {
     assert!(report.counts["histories-judged"] > 5, "seed {seed}: {:?}", report.counts);
     // Each client may fail once because its table already exists, and once because it does not.
     assert!(report.counts["client-failed"] <= 10, "seed {seed}: {:?}", report.counts);
+    // A transfer that runs without the write lock may conflict, with or without a fault.
+    let (conflicts, committed) =
+        (report.counts["client-conflicts"], report.counts["client-transactions-done"]);
+    assert!(conflicts * 10 < committed, "seed {seed}: {:?}", report.counts);
     for counter in ["client-unknown", "client-timed-out", "client-busy"] {
         assert_eq!(report.counts[counter], 0, "seed {seed}: {counter}");
     }

@@ -254,6 +254,7 @@ impl World {
             Some(RequestError::GaveUp(_)) => Count::ClientTimedOut,
             Some(RequestError::Busy) => Count::ClientBusy,
             Some(RequestError::CommittedBelowQuorum { .. }) => Count::ClientBelowQuorum,
+            Some(error) if error.conflict().is_some() => Count::ClientConflicts,
             Some(_) => Count::ClientFailed,
         });
         let shard = shard.map(|shard| (shard.cluster, shard.log));
