@@ -18,6 +18,8 @@ use crate::time::Time;
 pub(super) struct Losses {
     snapshots: BTreeSet<SnapshotName>,
     segments: BTreeSet<SegmentName>,
+    /// A damaged segment that has been reported again, although the owner has bypassed it.
+    repeated: Option<SegmentName>,
     /// Whether the store must be listed again.
     needs_listing: bool,
     /// The index that the store had reached before the latest loss.
@@ -39,6 +41,12 @@ impl Losses {
 
     /// Removes the damaged segments from a new listing, and forgets the objects that are gone.
     pub(super) fn apply_to(&mut self, catalog: &mut Catalog) {
+        // An audit names only one of the damaged segments around a gap, so suspect them all.
+        if let Some(known) = self.repeated.take() {
+            let overlaps =
+                |it: &&SegmentName| it.first <= known.last.index && known.first <= it.last.index;
+            self.segments.extend(catalog.segments.iter().filter(overlaps));
+        }
         self.segments.retain(|segment| catalog.segments.remove(segment));
         self.snapshots.retain(|snapshot| catalog.snapshots.contains(snapshot));
     }
@@ -52,7 +60,7 @@ impl Losses {
             Loss::MissingSnapshot(name) | Loss::DamagedSnapshot(name) => {
                 self.snapshots.insert(name);
             }
-            Loss::DamagedSegment(name) => _ = self.segments.insert(name),
+            Loss::DamagedSegment(name) => self.repeated = self.segments.replace(name),
             Loss::MissingEntry(_) => {}
         }
     }
