@@ -18,6 +18,9 @@ use super::{
 use crate::marks::sometimes;
 use crate::time::Time;
 
+/// The most entries that [`Raft::retain_entry`] keeps.
+const RETAINED_MAX: usize = 64;
+
 /// A durable entry cannot be read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("log entry {index} cannot be read from disk")]
@@ -55,6 +58,8 @@ pub(super) struct Fetches {
     unreadable: Option<Index>,
     /// The highest unreadable index whose entry was reconstructed.
     rebuilt: Option<Index>,
+    /// The entries from [`Raft::retain_entry`], oldest first.
+    retained: VecDeque<Entry>,
     /// An unreadable index that has not been reported yet.
     unreported: Option<Index>,
     /// The result of the local copy's read.
@@ -146,6 +151,18 @@ impl Raft {
         self.fetches.unreported.take()
     }
 
+    /// Keeps a small committed entry in memory in case it becomes unreadable, and forgets those up to
+    /// `covered`. No snapshot can replace an entry that lies beyond the content of every copy.
+    pub(crate) fn retain_entry(&mut self, entry: Entry, covered: Index) {
+        debug_assert!(entry.index <= self.commit, "only committed entries never change");
+        let retained = &mut self.fetches.retained;
+        retained.retain(|kept| covered < kept.index && kept.index < entry.index);
+        if retained.len() == RETAINED_MAX {
+            retained.pop_front();
+        }
+        retained.push_back(entry);
+    }
+
     /// Evicts entries from memory until the window is within its limits.
     pub(super) fn trim_window(&mut self) {
         if self.settings.snapshot_data == SnapshotData::External {
@@ -183,7 +200,9 @@ impl Raft {
         });
         if let Err(UnreadableEntry { index }) = result {
             debug_assert!(index <= self.commit, "uncommitted entries must be in memory");
-            if let Some(entry) = self.log.reconstruct(index).filter(|_| index == from) {
+            let retained = self.fetches.retained.iter().find(|entry| entry.index == index);
+            let entry = self.log.reconstruct(index).or_else(|| retained.cloned());
+            if let Some(entry) = entry.filter(|_| index == from) {
                 sometimes!(EntryRebuilt);
                 if self.fetches.rebuilt.is_none_or(|known| known < index) {
                     self.fetches.rebuilt = Some(index);

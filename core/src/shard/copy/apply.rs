@@ -302,6 +302,8 @@ impl LocalCopy {
                 LogAction::Mark(_) | LogAction::Restore(_) if !apply.is_empty() => break,
                 LogAction::Restore(stage) => return ApplyStep::Restore(at, stage),
                 LogAction::Mark(mark) => {
+                    let entry = Entry { index, term: at.term, payload };
+                    cx.raft.retain_entry(entry, self.position().index);
                     self.on_mark_entry(cx.env, mark);
                     self.apply_state.next = index.next();
                     continue;

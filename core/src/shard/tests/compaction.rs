@@ -90,8 +90,8 @@ fn peer_missing_an_unreadable_empty_entry_gets_a_full_sync() {
     write(&mut world, owner, 0..5);
     let copy_index = world.shard(owner).log().commit();
     world.isolate(other);
-    // Entries without content, more than fit in memory.
-    for _ in 0..6 {
+    // Entries without content, more than are kept in memory.
+    for _ in 0..70 {
         world.mark(owner);
         world.settle();
     }
@@ -99,7 +99,8 @@ fn peer_missing_an_unreadable_empty_entry_gets_a_full_sync() {
     let lost = copy_index.next().next();
     world.host(owner).unreadable = Some(lost);
     world.cut.clear();
-    world.run(1000);
+    // The lost appends have filled the window, which the leader notices only after a while.
+    world.run(10_000);
     assert_eq!(world.shard(other).log().snapshot_needed(), Some(lost));
     assert!(!world.full_sync(other), "no copy has reached that position");
     for _ in 0..3 {
@@ -111,6 +112,24 @@ fn peer_missing_an_unreadable_empty_entry_gets_a_full_sync() {
     world.run(1000);
     assert_eq!(world.shard(other).applied(), last.next());
     assert_eq!(world.keys(other).len(), 5);
+}
+
+#[test]
+fn unreadable_recent_mark_is_sent_from_memory() {
+    let (mut world, owner) = with_small_window();
+    let other = world.other_than(owner);
+    write(&mut world, owner, 0..5);
+    let lost = world.shard(owner).log().commit().next().next();
+    world.isolate(other);
+    for _ in 0..6 {
+        world.mark(owner);
+        world.settle();
+    }
+    world.host(owner).unreadable = Some(lost);
+    world.cut.clear();
+    world.run(1000);
+    assert_eq!(world.with(owner, |shard, _| shard.take_unreadable()), Some(lost));
+    assert_eq!(world.shard(other).applied(), world.shard(owner).log().commit());
 }
 
 #[test]
