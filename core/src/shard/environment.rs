@@ -3,7 +3,8 @@
 use super::api::{ShardLimits, ShardPolicy};
 use super::disks::DiskSpace;
 use crate::backup::Stamp;
-use crate::ids::{Index, Term};
+use crate::configuration::QuorumRule;
+use crate::ids::{Index, NodeId, Term};
 use crate::raft::Raft;
 use crate::space::SpaceLevel;
 use crate::sql::RequestError;
@@ -47,6 +48,32 @@ impl Environment {
 /// The error that sends a request to the owner.
 pub(super) fn not_owner(raft: &Raft) -> RequestError {
     RequestError::NotOwner { owner: raft.leader().filter(|leader| *leader != raft.node()) }
+}
+
+/// Returns an error if too few voters are reachable for the write quorum. Writes that could not
+/// be acknowledged are not run.
+pub(super) fn write_quorum_error(
+    raft: &Raft,
+    policy: &ShardPolicy,
+    now: Time,
+) -> Option<RequestError> {
+    let membership = raft.membership();
+    let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
+    let active = |node: &NodeId| raft.is_active(now, *node);
+    let rule = policy.write_quorum;
+    for voter_set in voter_sets {
+        // A majority is one of the voters. The other rules refer to the masters.
+        let away = policy.away_masters.iter().filter(|_| rule != QuorumRule::Majority);
+        let absent = away.filter(|node| !membership.is_voter(**node));
+        let voters = voter_set.voters.len() + absent.clone().count();
+        let needed = rule.copies(voters);
+        if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
+            let inactive = voter_set.voters.iter().filter(|v| !active(v));
+            let missing = inactive.chain(absent).copied().collect();
+            return Some(RequestError::NoQuorum { missing, needed, voters });
+        }
+    }
+    None
 }
 
 /// The term of a *committed* entry, or of the log's snapshot index.

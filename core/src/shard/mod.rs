@@ -1384,6 +1384,10 @@ impl Shard {
         let Self { raft, env, copy, writer, transactions, handover, .. } = self;
         let result = call(writer, &mut WriterContext { raft, env, copy, transactions, handover });
         while let Some(action) = self.writer.next_action() {
+            // This error also tells the client that its write has taken effect.
+            if let WriterAction::Fail(_, RequestError::CommittedBelowQuorum { at }) = action {
+                self.reads.record_acknowledged(at.index);
+            }
             match action {
                 WriterAction::Fail(id, error) if self.transactions.awaits_writer(id) => {
                     self.with_transactions(|table, cx| table.on_refused(cx, id, error));
@@ -1458,6 +1462,7 @@ impl Shard {
                 }
                 Action::Query(read) => self.with_reads(|reads, cx| reads.queue_read(cx, read)),
                 Action::PrivateStep(index, read) => self.reads.wait_for(index, read),
+                Action::Withdraw(id) => self.reads.withdraw(id),
                 Action::CloseSnapshot(key) => self.copy.call(EngineCallKind::CloseSnapshot(key)),
             }
         }

@@ -269,6 +269,13 @@ impl Reads {
         self.waiting.insert((index, read.id), read);
     }
 
+    /// Fails a read that waits for the copy or for a reader, because its result is not needed.
+    pub(super) fn withdraw(&mut self, id: RequestId) {
+        if self.waiting.extract_if(.., |(_, waiting), _| *waiting == id).next().is_some() {
+            self.fail_read(id, RequestError::TimedOut);
+        }
+    }
+
     /// Queues a batch without changes. It is answered once a quorum confirms that this replica was
     /// still the leader when the batch ran.
     pub(super) fn confirm_leadership_for(&mut self, batch: WriteBatch) {

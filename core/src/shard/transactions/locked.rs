@@ -7,6 +7,7 @@ use super::table::{Action, Lock, Running, Stage, State, TransactionContext, Tran
 use crate::engine::StepResult;
 use crate::marks::sometimes;
 use crate::shard::api::{RequestId, ShardRequest};
+use crate::shard::environment::write_quorum_error;
 use crate::sql::{
     Journal, Loss, Reply, RequestError, Response, ShardId, SqlError, Transaction, TransactionId,
 };
@@ -91,7 +92,11 @@ impl Transactions {
     ) {
         self.learn_outcome(cx, id, true);
         if self.holds_lock(id) {
-            return self.enter_writer(id, request);
+            // The writer's queue checked this when it granted the lock, which may be long ago.
+            return match write_quorum_error(cx.raft, cx.policy, cx.now) {
+                None => self.enter_writer(id, request),
+                Some(error) => self.end_during(cx, id, request, Loss::Aborted(error.to_string())),
+            };
         }
         if request.op.begins().is_some() {
             return self.end_during(cx, id, request, different_results());

@@ -226,7 +226,7 @@ impl Transactions {
         request: RequestId,
         (at, result): (Position, PrivateResult),
     ) {
-        let Some((id, key)) = self.queries.remove(&request) else { return };
+        let Some((id, key)) = self.finish_query(request) else { return };
         let Some((request, mut attempt)) = self.take_answered(id, key) else { return };
         self.workspaces.insert(key);
         let Some(private) = self.private_mut(id) else { return };
@@ -349,7 +349,7 @@ impl Transactions {
         self.end_during(cx, id, request, loss);
     }
 
-    /// Closes the least valuable workspaces while there are too many. Their transactions go on.
+    /// Closes the least valuable workspaces while there are too many. Their transactions continue.
     pub(super) fn evict_workspaces(&mut self, cx: &TransactionContext) {
         while self.workspaces.len() > cx.limits.workspaces_max {
             let unused =

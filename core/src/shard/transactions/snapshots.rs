@@ -118,7 +118,7 @@ impl Transactions {
         request: RequestId,
         (end, response): (QueryEnd, Response),
     ) {
-        let Some((id, key)) = self.queries.remove(&request) else { return };
+        let Some((id, key)) = self.finish_query(request) else { return };
         if let (Some(_), Some(error)) = (id.term(), response.reply.error()) {
             return self.on_private_failure(cx, (id, key), error.clone());
         }

@@ -63,6 +63,8 @@ pub(in crate::shard) enum Action {
     /// Run a step in a workspace once the copy has applied this index. Pass its result to
     /// [`Transactions::on_private_step`], or its failure to [`Transactions::on_query`].
     PrivateStep(Index, Read),
+    /// Fail this query if it has not reached the engine.
+    Withdraw(RequestId),
     /// Release a snapshot or a workspace.
     CloseSnapshot(SnapshotKey),
 }
@@ -201,6 +203,9 @@ pub(in crate::shard) struct Transactions {
     /// The queries and private steps that have not been answered. They may outlive their
     /// transactions.
     pub(super) queries: BTreeMap<RequestId, (TransactionId, SnapshotKey)>,
+    /// Requests that start again once their query has been answered. A second query with the same id
+    /// could receive the result of the first.
+    retries: BTreeMap<RequestId, ShardRequest>,
     /// The workspaces that have completed a step and are not closed.
     pub(super) workspaces: BTreeSet<SnapshotKey>,
     /// The total size of the journals of private transactions.
@@ -402,6 +407,8 @@ impl Transactions {
             };
             if request.op.begins().is_some() && cx.now >= request.deadline {
                 self.respond(request.id, RequestError::TimedOut);
+            } else if is_repeatable && self.awaits_query(request.id) {
+                self.retries.insert(request.id, request);
             } else if is_repeatable {
                 self.actions.push_back(Action::Requeue(request));
             } else {
@@ -433,14 +440,20 @@ impl Transactions {
         self.changed.push_back(id);
     }
 
-    /// Releases a snapshot or workspace, unless a query may still open it. It is then released after
-    /// that query.
+    /// Forgets a query that has been answered. Returns its transaction and its snapshot.
+    pub(super) fn finish_query(&mut self, id: RequestId) -> Option<(TransactionId, SnapshotKey)> {
+        self.actions.extend(self.retries.remove(&id).map(Action::Requeue));
+        self.queries.remove(&id)
+    }
+
+    /// Releases a snapshot or workspace, unless a query may still open it. It is then released once
+    /// that query has been withdrawn or answered.
     pub(super) fn close_snapshot(&mut self, key: Option<SnapshotKey>) {
         let Some(key) = key else { return };
         self.workspaces.remove(&key);
-        if self.queries.values().all(|(_, used)| *used != key) {
-            self.actions.push_back(Action::CloseSnapshot(key));
-        }
+        let query = self.queries.iter().find(|(_, (_, used))| *used == key);
+        let action = query.map_or(Action::CloseSnapshot(key), |(id, _)| Action::Withdraw(*id));
+        self.actions.push_back(action);
     }
 
     /// Whether [`Self::drive`] has work that is due at once.

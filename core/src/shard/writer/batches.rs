@@ -8,16 +8,15 @@ use bytes::Bytes;
 use super::interactive::is_held_back;
 use super::{ExecutedBatch, ExecutingBatch, Writer, WriterAction, WriterContext};
 use crate::backup::Stamp;
-use crate::configuration::QuorumRule;
 use crate::engine::{ExecuteResult, SqlLimits};
-use crate::ids::{Index, NodeId};
+use crate::ids::Index;
 use crate::marks::sometimes;
-use crate::raft::{ProposeError, Raft};
+use crate::raft::ProposeError;
 use crate::shard::api::{EngineCallKind, ShardRequest, WriteOutcome};
 use crate::shard::batch::{ExecutedWrite, WriteBatch, WriteLock};
 use crate::shard::copy::PendingEngineCall;
 use crate::shard::entry;
-use crate::shard::environment::{Environment, not_owner};
+use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::session::DedupResult;
 use crate::shard::types::SessionRecords;
 use crate::sql::{Op, Outcome, Position, RequestError, SqlErrorKind};
@@ -96,7 +95,7 @@ impl Writer {
         if !idle || !complete || cx.raft.is_transferring() {
             return false;
         }
-        if let Some(error) = self.write_quorum_error(cx.raft, cx.env) {
+        if let Some(error) = write_quorum_error(cx.raft, &cx.env.policy, cx.env.now) {
             // A new leader may not have heard from all reachable voters yet.
             if !cx.env.is_new_leader(cx.raft) {
                 self.fail_queued(&error);
@@ -212,32 +211,6 @@ impl Writer {
             }
         }
         false
-    }
-
-    /// Returns an error if too few voters are reachable for the write quorum. Writes that could not
-    /// be acknowledged are not run.
-    pub(super) fn write_quorum_error(
-        &self,
-        raft: &Raft,
-        env: &Environment,
-    ) -> Option<RequestError> {
-        let membership = raft.membership();
-        let voter_sets = std::iter::once(&membership.incoming).chain(&membership.outgoing);
-        let active = |node: &NodeId| raft.is_active(env.now, *node);
-        let rule = env.policy.write_quorum;
-        for voter_set in voter_sets {
-            // A majority is one of the voters. The other rules refer to the masters.
-            let away = env.policy.away_masters.iter().filter(|_| rule != QuorumRule::Majority);
-            let absent = away.filter(|node| !membership.is_voter(**node));
-            let voters = voter_set.voters.len() + absent.clone().count();
-            let needed = rule.copies(voters);
-            if voter_set.voters.iter().filter(|v| active(v)).count() < needed {
-                let inactive = voter_set.voters.iter().filter(|v| !active(v));
-                let missing = inactive.chain(absent).copied().collect();
-                return Some(RequestError::NoQuorum { missing, needed, voters });
-            }
-        }
-        None
     }
 
     /// Proposes the effects of an executed batch, or rolls it back.

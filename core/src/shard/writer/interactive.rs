@@ -6,7 +6,7 @@ use crate::engine::StepResult;
 use crate::shard::api::{EngineCallKind, RequestId, ShardRequest};
 use crate::shard::batch::WriteLock;
 use crate::shard::copy::PendingEngineCall;
-use crate::shard::environment::not_owner;
+use crate::shard::environment::{not_owner, write_quorum_error};
 use crate::shard::handover::Handover;
 use crate::shard::transactions::Transactions;
 use crate::sql::{
@@ -141,7 +141,7 @@ impl Writer {
         if !self.is_new_request(cx, &request, time) {
             return false;
         }
-        if let Some(error) = self.write_quorum_error(cx.raft, cx.env) {
+        if let Some(error) = write_quorum_error(cx.raft, &cx.env.policy, cx.env.now) {
             self.fail(request.id, error);
             return false;
         }

@@ -8,7 +8,7 @@ use crate::raft::{Membership, Raft};
 use crate::shard::api::{ShardRequest, WriteOutcome};
 use crate::shard::batch::{ExecutedWrite, WriteBatch};
 use crate::shard::copy::{DISPUTED_MESSAGE, LocalCopy};
-use crate::shard::environment::{Environment, not_owner};
+use crate::shard::environment::{Environment, not_owner, write_quorum_error};
 use crate::sql::{Outcome, Position, RequestError};
 use crate::time::Time;
 
@@ -130,7 +130,7 @@ impl Writer {
         if env.sealed {
             return unavailable("the database is being moved to another cluster");
         }
-        if let Some(error) = self.write_quorum_error(raft, env) {
+        if let Some(error) = write_quorum_error(raft, &env.policy, env.now) {
             return Some(error);
         }
         if let Some(fault) = copy.broken().or(copy.write_fault(env)) {
