@@ -83,11 +83,7 @@ impl StatementKind {
         }
         let rest: Vec<Token<'_>> =
             tokens.take_while(|token| *token != Token::Semicolon).take(8).collect();
-        let is_plain = match rest.as_slice() {
-            [] => true,
-            [word] => word.is("transaction"),
-            _ => false,
-        };
+        let is_plain = is_transaction_clause(&rest);
         match first {
             _ if first.is("pragma") => foreign_keys(&rest).map_or(Self::Pragma, Self::ForeignKeys),
             _ if first.is("begin") => begin(&rest).map_or(Self::Other, Self::Begin),
@@ -145,6 +141,10 @@ impl SavepointCommand {
         words.retain(|word| word.token != Token::Semicolon);
         // The last word is the name, even if it looks like a keyword.
         let name = words.pop().filter(Lexeme::is_name)?.name().into_owned();
+        // SQLite ignores the name of a transaction.
+        if words.len() > 3 && words[1].token.is("transaction") && words[3].token.is("to") {
+            words.remove(2);
+        }
         let are = |keywords: &str| {
             let keywords = keywords.split(' ');
             keywords.clone().count() == words.len()
@@ -166,6 +166,18 @@ impl SavepointCommand {
     }
 }
 
+/// Whether `words` are `[TRANSACTION [name]]`. SQLite ignores the name.
+fn is_transaction_clause(words: &[Token<'_>]) -> bool {
+    match words {
+        [] => true,
+        [word] => word.is("transaction"),
+        [word, name @ (Token::Word(_) | Token::Quoted(_))] => {
+            word.is("transaction") && !name.is("to")
+        }
+        _ => false,
+    }
+}
+
 /// Parses what follows `BEGIN`: a mode and `TRANSACTION`, both optional and in either order.
 fn begin(words: &[Token<'_>]) -> Option<BeginMode> {
     const MODES: [(&str, BeginMode); 5] = [
@@ -177,10 +189,9 @@ fn begin(words: &[Token<'_>]) -> Option<BeginMode> {
     ];
     let mode = |word: &Token<'_>| MODES.iter().find(|(name, _)| word.is(name)).map(|found| found.1);
     match words {
-        [] => Some(BeginMode::Deferred),
-        [word] if word.is("transaction") => Some(BeginMode::Deferred),
-        [word] => mode(word),
-        [word, other] | [other, word] if other.is("transaction") => mode(word),
+        [first, word] if first.is("transaction") && mode(word).is_some() => mode(word),
+        _ if is_transaction_clause(words) => Some(BeginMode::Deferred),
+        [word, rest @ ..] if is_transaction_clause(rest) => mode(word),
         _ => None,
     }
 }
@@ -236,6 +247,11 @@ mod tests {
             ("begin concurrent", Begin(BeginMode::Concurrent)),
             ("BEGIN TRANSACTION READONLY", Begin(BeginMode::ReadOnly)),
             ("BEGIN READONLY", Begin(BeginMode::ReadOnly)),
+            ("BEGIN TRANSACTION a", Begin(BeginMode::Deferred)),
+            ("BEGIN CONCURRENT TRANSACTION 'a'", Begin(BeginMode::Concurrent)),
+            ("COMMIT TRANSACTION a", Commit),
+            ("ROLLBACK TRANSACTION a", Rollback),
+            ("ROLLBACK TRANSACTION a TO b", Savepoint),
             ("BEGIN SOMETHING", Other),
             ("BEGIN (1)", Other),
             ("COMMIT", Commit),
@@ -281,7 +297,7 @@ mod tests {
     fn savepoint_statements_are_parsed() {
         use SavepointCommand::{Release, RollbackTo, Set};
         type Constructor = fn(String) -> SavepointCommand;
-        let cases: [(&str, Option<Constructor>); 20] = [
+        let cases: [(&str, Option<Constructor>); 21] = [
             ("SAVEPOINT a", Some(Set)),
             (" savepoint -- one\n a;", Some(Set)),
             ("SAVEPOINT \"a\"", Some(Set)),
@@ -293,6 +309,7 @@ mod tests {
             ("ROLLBACK TO SAVEPOINT a", Some(RollbackTo)),
             ("rollback transaction to a;", Some(RollbackTo)),
             ("ROLLBACK TRANSACTION TO SAVEPOINT a", Some(RollbackTo)),
+            ("ROLLBACK TRANSACTION b TO a", Some(RollbackTo)),
             ("ROLLBACK", None),
             ("ROLLBACK TRANSACTION", None),
             ("ROLLBACK a", None),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::engine::SqlLimits;
-use quorate_core::sql::{Column, Rows, SqlErrorKind, Statement, Value};
+use quorate_core::sql::{Column, Rows, SqlErrorKind, Statement, StatementKind, Value};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};
@@ -329,10 +329,15 @@ fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
         // Compiling would recurse once per statement, and one text can hold many thousands.
         return Err(refusal(SqlErrorKind::Statement, MULTIPLE_STATEMENTS));
     }
+    let first = lexer::first_word(sql);
+    // SQLite would call the authorizer, which refuses BEGIN, before it finds the syntax error.
+    if first.eq_ignore_ascii_case("begin") && StatementKind::of(sql) == StatementKind::Other {
+        let message = "syntax error: the modes of BEGIN are DEFERRED, IMMEDIATE, EXCLUSIVE, \
+                       CONCURRENT and READONLY";
+        return Err(refusal(SqlErrorKind::Statement, message));
+    }
     // SQLite does not call the authorizer for VACUUM.
-    if quorate_core::sql::lexer::first_word(sql).eq_ignore_ascii_case("vacuum")
-        && lexer::Tokens(sql).any(|token| token.is("into"))
-    {
+    if first.eq_ignore_ascii_case("vacuum") && lexer::Tokens(sql).any(|token| token.is("into")) {
         let message = "VACUUM INTO is not supported because it would write a file on the server; \
                        use `quorate backup`";
         return Err(refusal(SqlErrorKind::Unsupported, message));

@@ -73,6 +73,7 @@ fn invalid_statements_fail_to_be_described() {
         ("SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
         ("VACUUM INTO 'x'", Unsupported, "VACUUM"),
         ("COMMIT", Unsupported, "COMMIT"),
+        ("BEGIN CONCURRENTLY", SqlErrorKind::Statement, "syntax error"),
         ("SELECT * FROM _quorate_meta", Unsupported, "is reserved for Quorate"),
         ("DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),
     ] {
