@@ -58,7 +58,7 @@ const PATCHES: &[(&str, &str)] = &[
     (
         "SQLITE_PRIVATE int sqlite3OsRead(sqlite3_file *id, void *pBuf, int amt, i64 offset){",
         "enum { QUORATE_SEAL = 0x51550001, QUORATE_VERIFY, QUORATE_CHECKPOINT, QUORATE_READ_PAGE,
-                QUORATE_NEW_ROWID, QUORATE_MAKE_PRIVATE };
+                QUORATE_NEW_ROWID, QUORATE_MAKE_PRIVATE, QUORATE_RANDOM_ROWID };
          static int quorateEvent(
            sqlite3_file *pDb, int op, const char *zFile, void *pData, u32 szPage, u32 iNumber
          ){
@@ -216,6 +216,14 @@ const PATCHES: &[(&str, &str)] = &[
              }
            }
          }
+        ",
+    ),
+    // A table that holds the largest possible rowid gets random ones, which a replay must repeat.
+    // Test: `random_rowids_are_repeated`.
+    (
+        "v &= (MAX_ROWID>>1); v++;",
+        "sqlite3OsFileControlHint(
+           sqlite3PagerFile(sqlite3BtreePager(db->aDb[0].pBt)), QUORATE_RANDOM_ROWID, &v);
         ",
     ),
 ];

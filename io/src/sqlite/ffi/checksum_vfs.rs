@@ -26,6 +26,7 @@ const CHECKPOINT: c_int = 0x5155_0003;
 const READ_PAGE: c_int = 0x5155_0004;
 const NEW_ROWID: c_int = 0x5155_0005;
 const MAKE_PRIVATE: c_int = 0x5155_0006;
+const RANDOM_ROWID: c_int = 0x5155_0007;
 
 /// The argument of [`SEAL`], [`VERIFY`] and [`CHECKPOINT`].
 #[repr(C)]
@@ -164,6 +165,11 @@ unsafe extern "C" fn file_control(
     if op == NEW_ROWID {
         // SAFETY: the patch passes a request with this opcode, and does not use it during the call.
         return unsafe { inputs::new_rowid(&mut *argument.cast()) };
+    }
+    if op == RANDOM_ROWID {
+        // SAFETY: the patch passes an initialized 64-bit integer with this opcode.
+        inputs::fill_random(unsafe { &mut *argument.cast::<[u8; 8]>() });
+        return ffi::SQLITE_OK;
     }
     if !matches!(op, SEAL | VERIFY | CHECKPOINT) {
         let inner = METHODS.get().and_then(|methods| methods.inner.xFileControl);

@@ -80,6 +80,22 @@ fn taken_rowid_is_a_conflict_and_never_overwrites_a_row() {
 }
 
 #[test]
+fn random_rowids_are_repeated() {
+    let mut copies = Copies::with(&[
+        "CREATE TABLE t(k INTEGER PRIMARY KEY, a)",
+        "INSERT INTO t VALUES(9223372036854775807, 'last')",
+    ]);
+    let [mut first, mut second] = [(); 2].map(|()| Concurrent::new(&copies));
+    let insert = "INSERT INTO t(a) VALUES('new'), ('new') RETURNING k";
+    let given = [first.run(insert), second.run(insert)].concat();
+    second.commit(&mut copies).unwrap();
+    first.commit(&mut copies).unwrap();
+    let stored = query(&copies.follower, "SELECT k FROM t WHERE a = 'new'");
+    assert!(stored.len() == 4 && given.iter().all(|id| stored.contains(id)), "{stored:?}");
+    copies.finish();
+}
+
+#[test]
 fn sequence_never_goes_back_and_no_id_is_reused() {
     let mut copies = Copies::with(&["CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT)"]);
     let insert = "INSERT INTO t DEFAULT VALUES RETURNING k";
