@@ -36,14 +36,14 @@ pub enum ConnectionError {
     DeferredViolation,
     /// A statement in a transaction that has been aborted.
     #[error(
-        "the transaction is lost: {0}. No changes were made; send ROLLBACK, then retry the \
-         transaction from BEGIN"
+        "{}{}. No changes were made; send ROLLBACK, then retry the transaction from BEGIN",
+        unless_conflict(.0, "the transaction is lost: "), .0
     )]
     Lost(Loss),
     /// `COMMIT` of a transaction that has been aborted.
     #[error(
-        "cannot commit, the transaction is lost: {0}. No changes were made; retry the transaction \
-         from BEGIN"
+        "{}{}. No changes were made; retry the transaction from BEGIN",
+        unless_conflict(.0, "cannot commit, the transaction is lost: "), .0
     )]
     LostAtCommit(Loss),
     /// The transaction has gone on without this copy of the connection, which is outdated.
@@ -52,4 +52,9 @@ pub enum ConnectionError {
          a commit, check whether it was applied; otherwise send ROLLBACK"
     )]
     Outdated,
+}
+
+/// A conflict starts with SQLite's own "database is locked".
+fn unless_conflict(loss: &Loss, prefix: &'static str) -> &'static str {
+    if matches!(loss, Loss::Conflict(_)) { "" } else { prefix }
 }
