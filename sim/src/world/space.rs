@@ -41,6 +41,8 @@ pub(crate) struct HostSpace {
     delivered: Option<(u32, DiskSpace)>,
     /// When the disk last lacked room for reasons other than retention.
     last_tight: Option<u64>,
+    /// When the process first found the disk full, if it started so and has not reclaimed space yet.
+    full_at_start: Option<u64>,
     /// The log whose engine reply directly follows the measurement that is being delivered.
     reply_follows: Option<LogId>,
 }
@@ -96,6 +98,9 @@ impl World {
         let Some(space) = self.measure(host) else { return Ok(()) };
         let state = &mut self.hosts[host];
         let delivered = Some((state.boot, space));
+        if state.space.delivered.is_none_or(|(boot, _)| boot != state.boot) {
+            state.space.full_at_start = (space.spare() < space.reserve()).then_some(self.now);
+        }
         if !state.is_up() || std::mem::replace(&mut state.space.delivered, delivered) == delivered {
             return Ok(());
         }
@@ -155,7 +160,7 @@ impl World {
     pub(super) fn finish_reclaiming(&mut self, process: ProcessId) -> CheckResult {
         self.measure(process.host);
         let state = &mut self.hosts[process.host].space;
-        state.store_bytes = state.entry_bytes;
+        (state.store_bytes, state.full_at_start) = (state.entry_bytes, None);
         let Some(space) = self.measure(process.host) else { return Ok(()) };
         self.hosts[process.host].space.delivered = Some((process.boot, space));
         self.deliver(process.host, Input::SpaceReclaimed(space), false)
@@ -191,10 +196,15 @@ impl World {
         );
         let space = creates_file.then(|| self.measure(host)).flatten()?;
         // The new file is assumed to be as large as the largest copy of the shard.
+        let (log, written) = match call {
+            CopyCall::Import { origin, .. } => (origin.log, 0),
+            CopyCall::Write { len, .. } => (log, u64::from(*len)),
+            _ => (log, 0),
+        };
         let files = self.disks.iter().filter_map(|(_, directory)| directory.copy_files.get(&log));
         let copies = files.flat_map(|files| files.store.generations.values());
         let bytes = copies.map(|copy| copy.disk_bytes() - copy.wal_bytes()).max();
-        (space.spare() <= bytes.unwrap_or_default()).then(no_space)
+        (space.spare() <= written.max(bytes.unwrap_or_default())).then(no_space)
     }
 
     fn was_tight(&self, host: usize, since: u64) -> bool {
@@ -203,7 +213,9 @@ impl World {
         let is_stalled = state.paused
             || state.disk_failed
             || state.resumed_at + STALE_FOR > since && state.resumed_at > 0;
+        // A new process cannot tell that retention is the only problem until it has reclaimed space.
         state.space.last_tight.is_some_and(|at| is_stalled || at + STALE_FOR >= since)
+            || state.space.full_at_start.is_some_and(|at| at + STALE_FOR >= since)
     }
 
     /// Checks that a write was not refused while every disk had room.

@@ -72,8 +72,9 @@ impl World {
         let now = state.clock.local(self.now);
         // With few readers, a workspace also stays open while its next step waits for one.
         let has_spare_readers = plan.limits.queries_max == ShardLimits::default().queries_max;
-        // A node that was paused has not received all results yet.
+        // A node that was paused gets the results of its steps only after it has resumed.
         let is_behind = state.inbox.iter().any(|input| matches!(input, Input::Engine { .. }));
+        let running_for = Duration::from_nanos(self.now - state.resumed_at);
         for (log, engine) in &mut state.engines {
             let Some(raft) = node.shard(*log).map(|shard| shard.log()) else { continue };
             let current = raft.is_leader().then_some((raft.term(), engine.open));
@@ -83,7 +84,8 @@ impl World {
                     *idle_since = now;
                     continue;
                 }
-                let is_overdue = now.since(*idle_since) > plan.limits.writer_patience() + SLACK;
+                let is_overdue =
+                    now.since(*idle_since).min(running_for) > plan.limits.writer_patience() + SLACK;
                 let describe = || format!("host {host} {log:?} {key:?} at {now:?}: {workspace:?}");
                 // The node may not know yet that its engine has failed.
                 let is_current = current == Some(workspace.origin) || engine.open.is_none();

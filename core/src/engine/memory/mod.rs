@@ -252,7 +252,8 @@ impl MemoryEngine {
         copy.kill();
         copy.unsynced.clear();
         copy.metadata = metadata.iter().map(|record| (record.key, record.value.clone())).collect();
-        copy.at = at;
+        // The new file is written without a WAL.
+        (copy.at, copy.wal_bytes) = (at, 0);
         copy
     }
 
