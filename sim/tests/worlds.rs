@@ -241,6 +241,51 @@ fn missing_owner_is_explained_if_slow_links_split_the_votes() {
 }
 
 #[test]
+fn resumed_transaction_ignores_the_result_from_its_previous_workspace() {
+    assert_clean([50_052_054]);
+}
+
+#[test]
+fn workspace_is_closed_although_its_step_waits_for_a_reader() {
+    assert_clean([50_056_533]);
+}
+
+#[test]
+fn write_committed_below_quorum_is_visible_at_the_owner() {
+    assert_clean([50_050_034]);
+}
+
+#[test]
+fn tentative_lock_holder_does_not_write_without_a_quorum() {
+    assert_clean([50_050_205]);
+}
+
+#[test]
+fn overlapping_damaged_segments_are_repaired() {
+    assert_clean([50_054_943]);
+}
+
+#[test]
+fn unreadable_mark_does_not_stall_a_new_owner() {
+    assert_clean([50_053_650]);
+}
+
+#[test]
+fn workspace_of_a_paused_node_is_not_overdue() {
+    assert_clean([50_053_403]);
+}
+
+#[test]
+fn write_that_exceeds_the_free_space_may_fail() {
+    assert_clean([50_052_862, 50_053_736]);
+}
+
+#[test]
+fn node_that_starts_on_a_full_disk_may_refuse_writes() {
+    assert_clean([50_053_549]);
+}
+
+#[test]
 fn fault_free_nodes_form_one_healthy_cluster() {
     for nodes in 1..=9 {
         let (report, _) = run_plan(Plan::fault_free(7, nodes, 5_000), Options::default());
