@@ -38,7 +38,8 @@ fn thousand_idle_transactions_block_no_writer_and_stay_within_memory_and_wal() {
     rewrite(&nodes, 90, 55);
     let (growth, wal) = (peak_mib(node) - before, wal_bytes(node) / MIB);
     println!("memory grew by {growth} MiB; the WAL has {wal} MiB");
-    assert!(growth < 150, "memory grew by {growth} MiB");
+    // 128 workspaces stay open, with up to 1 MiB of pages each and a connection.
+    assert!(growth < 220, "memory grew by {growth} MiB");
 
     for (number, (stream, id)) in open.iter_mut().enumerate().rev() {
         let length = stream.run(&format!("SELECT length(content) FROM own WHERE id = {id}"));
