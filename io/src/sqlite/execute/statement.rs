@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorate_core::engine::SqlLimits;
-use quorate_core::sql::{Column, Rows, SqlErrorKind, Statement, StatementKind, Value};
+use quorate_core::sql::{Column, Rows, SqlError, SqlErrorKind, Statement, StatementKind, Value};
 use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Error};
@@ -334,7 +334,9 @@ fn check_sql(sql: &str, limits: &SqlLimits) -> Result<(), ExecError> {
     if first.eq_ignore_ascii_case("begin") && StatementKind::of(sql) == StatementKind::Other {
         let message = "syntax error: the modes of BEGIN are DEFERRED, IMMEDIATE, EXCLUSIVE, \
                        CONCURRENT and READONLY";
-        return Err(refusal(SqlErrorKind::Statement, message));
+        let (kind, code) = (SqlErrorKind::Statement, rusqlite::ffi::SQLITE_ERROR);
+        let error = SqlError { kind, code, message: message.to_owned(), statement: 0 };
+        return Err(ExecError::Sql(error));
     }
     // SQLite does not call the authorizer for VACUUM.
     if first.eq_ignore_ascii_case("vacuum") && lexer::Tokens(sql).any(|token| token.is("into")) {
