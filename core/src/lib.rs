@@ -53,6 +53,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+pub mod activity;
 pub mod backup;
 pub mod budget;
 pub mod client;

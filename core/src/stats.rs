@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::activity::Activity;
 use crate::configuration::Configuration;
 use crate::ids::{LogId, NodeId, Term};
 use crate::packet_kind::PacketKind;
@@ -21,6 +22,9 @@ pub struct NodeStats {
     pub followers: Vec<(NodeId, Latency)>,
     /// Traffic per peer; at most [`NodeStats::PEERS_MAX`].
     pub traffic: Vec<(NodeId, Traffic)>,
+    /// The node's requests and transactions, if they were asked for; at most
+    /// [`Activity::COUNT_MAX`].
+    pub activity: Vec<Activity>,
 }
 
 impl NodeStats {
@@ -32,6 +36,7 @@ impl NodeStats {
         self.owned.len() <= Configuration::LOGS_MAX
             && self.followers.len() <= Self::PEERS_MAX
             && self.traffic.len() <= Self::PEERS_MAX
+            && self.activity.len() <= Activity::COUNT_MAX
     }
 }
 

@@ -44,7 +44,7 @@ fn samples() -> Vec<Packet> {
         Packet::Raft { cluster: ClusterId(5), log: LogId(0), message },
         Packet::Alive { heard: vec![LastHeard { node: NodeId(3), age_ms: 12 }] },
         Packet::Request { id: 4, request },
-        Packet::StatsRequest { id: 300 },
+        Packet::StatsRequest { id: 300, with_activity: true },
         Packet::StatsResponse { id: 300, stats: Box::new(stats()) },
     ]
 }
@@ -66,6 +66,7 @@ fn stats() -> NodeStats {
         ],
         followers: vec![(NodeId(7), latency)],
         traffic: vec![(NodeId(7), traffic)],
+        activity: Vec::new(),
     }
 }
 
@@ -116,7 +117,8 @@ fn other_samples() -> Vec<Packet> {
         Packet::Stale(StaleReason::UnknownIncarnation(Incarnation::new(1, 2))),
         Packet::Response { id, response: Response::Unknown },
         Packet::Logs { cluster, messages: vec![(log, message(Body::TimeoutNow))] },
-        Packet::Sql { id, log, transaction, op: Op::Write, timeout_ms: 5 },
+        Packet::Sql { id, log, transaction, op: Op::Write, timeout_ms: 5, caller: None },
+        Packet::Cancel(quorate_core::activity::ActivityId::Transaction(log, id)),
         Packet::Copy { cluster, log, message: CopyMessage::Preparing { transfer: 1 } },
         Packet::Copies { cluster, copies: vec![] },
         Packet::SqlReply { id, response: error.into() },
@@ -177,8 +179,9 @@ fn oversized_statistics_are_rejected() {
         let bytes = encode_packet(&Packet::StatsResponse { id: 1, stats: Box::new(stats) });
         decode_packet(&bytes) == Err(WireError::ListTooLong)
     };
-    let NodeStats { owned, followers, traffic } = stats();
+    let NodeStats { owned, followers, traffic, .. } = stats();
     let at_limit = || NodeStats {
+        activity: Vec::new(),
         owned: owned.iter().cycle().take(4096).cloned().collect(),
         followers: followers.iter().cycle().take(64).copied().collect(),
         traffic: traffic.iter().cycle().take(64).cloned().collect(),

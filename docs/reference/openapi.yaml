@@ -4,8 +4,10 @@ info:
   version: 0.1.0
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
   description: >-
-    Every node serves this API. `x-role` is the least role that an operation needs. Responses may gain
-    fields in later releases. The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
+    Every node serves this API. `x-role` is the least role that an operation needs, on the whole cluster
+    unless it has an `x-scope`. With `database`, a role on that database is enough, and without one the
+    database appears not to exist. With `visible`, the response is limited to the caller's databases.
+    Responses may gain fields in later releases. The libSQL routes (`/db/{db}/v1` to `/v3`, and WebSocket) follow the Hrana
     specification and are not described here. Nor is sqld's first HTTP API (`POST /db/{db}` and
     `GET /db/{db}/version`, also without `/db/{db}`).
 servers:
@@ -51,7 +53,7 @@ paths:
       security: []
       parameters:
         - { name: mode, in: query, schema: { enum: [read, write], default: write }, example: read }
-        - { name: db, in: query, description: Consider only this database., schema: { type: string }, example: demo }
+        - { name: db, in: query, description: "Consider only this database. Once there are users, this needs a role on it.", schema: { type: string }, example: demo }
       responses:
         "200": { description: Ready., content: { application/json: { schema: { $ref: "#/components/schemas/Readiness" } } } }
         "503": { description: Not ready., content: { application/json: { schema: { $ref: "#/components/schemas/Readiness" } } } }
@@ -79,6 +81,7 @@ paths:
     get:
       summary: Servers, shards and owners, for clients
       x-role: reader
+      x-scope: visible
       responses:
         "200": { description: The layout., content: { application/json: { schema: { $ref: "#/components/schemas/Layout" } } } }
         default: { $ref: "#/components/responses/Error" }
@@ -86,6 +89,7 @@ paths:
     get:
       summary: The layout and each change of it
       x-role: reader
+      x-scope: visible
       responses:
         "200": { description: "Server-sent `layout` events, whose data is as for `/layout`.", content: { text/event-stream: {} } }
         default: { $ref: "#/components/responses/Error" }
@@ -100,6 +104,7 @@ paths:
     get:
       summary: List the databases
       x-role: reader
+      x-scope: visible
       responses:
         "200":
           description: The databases.
@@ -109,6 +114,7 @@ paths:
     get:
       summary: One database, with its configuration
       x-role: reader
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db"]
       responses:
         "200": { description: The database., content: { application/json: { schema: { $ref: "#/components/schemas/Database" } } } }
@@ -117,6 +123,7 @@ paths:
     get:
       summary: The state of each copy
       x-role: reader
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db"]
       responses:
         "200":
@@ -127,6 +134,7 @@ paths:
     post:
       summary: Run a read-only transaction
       x-role: reader
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       requestBody:
         required: true
@@ -141,6 +149,7 @@ paths:
     post:
       summary: Run a transaction that may write
       x-role: writer
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       requestBody:
         required: true
@@ -159,6 +168,7 @@ paths:
     post:
       summary: Open a session for exactly-once writes
       x-role: writer
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       responses:
         "200":
@@ -169,6 +179,7 @@ paths:
     post:
       summary: Compare the content of all copies of a shard
       x-role: admin
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       requestBody:
         content:
@@ -215,6 +226,7 @@ paths:
     post:
       summary: Store a snapshot of a shard in the continuous backup, and wait for it
       x-role: admin
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       requestBody:
         content:
@@ -242,6 +254,7 @@ paths:
     get:
       summary: Download this node's copy of a shard
       x-role: admin
+      x-scope: database
       parameters: [$ref: "#/components/parameters/db", $ref: "#/components/parameters/shard"]
       responses:
         "200":
@@ -255,6 +268,7 @@ paths:
     post:
       summary: Replace a shard's content with a SQLite file
       x-role: admin
+      x-scope: database
       parameters:
         - $ref: "#/components/parameters/db"
         - $ref: "#/components/parameters/shard"
@@ -356,6 +370,87 @@ paths:
                     file: { type: string }
                     restore: { type: string, description: The command that restores it. }
         default: { $ref: "#/components/responses/Error" }
+  /admin/activity:
+    get:
+      summary: The running statements and open transactions of the cluster
+      x-role: admin
+      responses:
+        "200":
+          description: The activity, oldest first.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [activity, unanswered]
+                properties:
+                  unanswered: { $ref: "#/components/schemas/Strings", description: Servers whose work is missing. }
+                  activity:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        id: { type: string }
+                        user: { type: string }
+                        database: { type: string }
+                        shard: { type: string }
+                        transaction: { type: boolean, description: Whether it is an interactive transaction. }
+                        age_ms: { type: integer }
+                        state: { enum: [running, idle, blocked, waiting, committing] }
+                        holds_lock: { type: boolean }
+                        sql: { type: string, description: The first 500 bytes of its current statements. }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/cancel:
+    post:
+      summary: End a statement or a transaction, and wait up to 10 s for that
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { type: object, additionalProperties: false, required: [id], properties: { id: { type: string } } }
+            example: { id: "n1:4711" }
+      responses:
+        "200":
+          description: The outcome. `ended` includes a statement that has completed in the meantime.
+          content:
+            application/json:
+              schema: { type: object, required: [outcome], properties: { outcome: { enum: [ended, not-found, still-running] } } }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/keys:
+    get:
+      summary: List the keys that verify signed tokens
+      x-role: admin
+      responses:
+        "200":
+          description: The keys.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [name, key]
+                  properties: { name: { type: string }, key: { type: string, description: In URL-safe base64. } }
+        default: { $ref: "#/components/responses/Error" }
+    post:
+      summary: Add or drop a key, or revoke the signed tokens of a database
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [todo]
+              properties:
+                todo: { enum: [add, drop, revoke] }
+                name: { type: string, description: "The key's name, for `add` and `drop`." }
+                key: { type: string, description: "For `add`: an Ed25519 public key, in PEM format or URL-safe base64." }
+                database: { type: string, description: For `revoke`. }
+            example: { todo: revoke, database: demo }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
   /users:
     get:
       summary: List the users
@@ -376,9 +471,11 @@ paths:
               type: object
               required: [todo, user]
               properties:
-                todo: { enum: [add, drop, set-role, set-password, add-token, drop-token] }
+                todo: { enum: [add, drop, set-role, grant, revoke, set-password, add-token, drop-token] }
                 user: { type: string }
-                role: { $ref: "#/components/schemas/Role" }
+                role: { $ref: "#/components/schemas/Role", description: "For `add`, `set-role` and `grant`; an upper limit for `add-token`." }
+                database: { type: string, description: "For `grant` and `revoke`: a name, or a prefix followed by `*`." }
+                databases: { $ref: "#/components/schemas/Strings", description: "For `add` and `add-token`: limits access to these patterns." }
                 password: { type: string, description: "For `add` and `set-password`." }
                 name: { type: string, description: "The token's name, for `add-token` and `drop-token`." }
                 expires_seconds: { type: integer, description: For `add-token`. }
@@ -406,7 +503,7 @@ paths:
 
 components:
   securitySchemes:
-    token: { type: http, scheme: bearer, description: "A user's token, or the node's admin token." }
+    token: { type: http, scheme: bearer, description: "A user's token, a signed token, or the node's admin token." }
     password: { type: http, scheme: basic, description: Not accepted from web pages. }
   parameters:
     db: { name: db, in: path, required: true, schema: { type: string }, example: demo }
@@ -495,6 +592,10 @@ components:
     Strings: { type: array, items: { type: string } }
     OptionalString: { type: [string, "null"] }
     Role: { enum: [reader, writer, admin] }
+    Grants:
+      type: object
+      description: Roles by database name or by a prefix followed by `*`. `*` alone is the whole cluster.
+      additionalProperties: { $ref: "#/components/schemas/Role" }
     Value:
       anyOf:
         - type: ["null", number, string, boolean]
@@ -611,10 +712,11 @@ components:
               disputed: { type: boolean, description: The copy is out of use because no majority decides. }
     User:
       type: object
-      required: [user, role, password, tokens]
+      required: [user, role, grants, password, tokens]
       properties:
         user: { type: string }
-        role: { $ref: "#/components/schemas/Role" }
+        role: { enum: [reader, writer, admin, null], description: The role on the whole cluster. }
+        grants: { $ref: "#/components/schemas/Grants" }
         password: { type: boolean }
         tokens:
           type: array
@@ -625,6 +727,7 @@ components:
               made: { type: integer, description: Unix seconds. }
               expires: { type: integer, description: Unix seconds. }
               expired: { type: boolean }
+              limit: { $ref: "#/components/schemas/Grants" }
     Layout:
       type: object
       required: [cluster, version, servers, databases, shards]

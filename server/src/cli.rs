@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;
 use crate::commands::db::Db;
+use crate::commands::key::Key;
 use crate::commands::merge::Merge;
 use crate::commands::playground::PlaygroundArgs;
 use crate::commands::proxy::ProxyArgs;
@@ -69,6 +71,13 @@ pub(crate) enum Command {
     /// Manage users, passwords and tokens
     #[command(subcommand)]
     User(User),
+    /// Manage the public keys that verify signed tokens
+    #[command(subcommand)]
+    Key(Key),
+    /// List the running statements and open transactions of the cluster
+    Ps(Ps),
+    /// End a running statement or an open transaction
+    Cancel(Cancel),
     /// Run SQL statements through any node
     Sql(Sql),
     /// Run SQL interactively or from a script, with automatic failover

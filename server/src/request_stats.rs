@@ -1,5 +1,6 @@
 //! Latency and error metrics of SQL requests, and the slow-query log.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryFutureExt as _;
@@ -7,6 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+use quorate_core::configuration::Caller;
 use quorate_core::sql::{Op, Request, Response};
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, Stopped};
@@ -49,9 +51,10 @@ impl RequestStats {
         on_progress: impl Fn() -> bool + Send + Sync + 'static,
     ) -> impl Future<Output = Result<Response, Stopped>> {
         let (kind, start) = (kind_index(&request.op), Instant::now());
-        let summary = self
-            .slow_after
-            .map(|_| (request.database.clone(), SqlSummary::of(&request.transaction)));
+        let summary = self.slow_after.map(|_| {
+            let (database, sql) = (request.database.clone(), &request.transaction);
+            (database, sql.caller.clone(), SqlSummary::of(sql))
+        });
         node.sql_with_progress(request, on_progress)
             .inspect_ok(move |response| self.record(kind, start, summary, response))
     }
@@ -60,16 +63,18 @@ impl RequestStats {
         &self,
         kind: usize,
         start: Instant,
-        summary: Option<(String, SqlSummary)>,
+        summary: Option<(String, Option<Arc<Caller>>, SqlSummary)>,
         response: &Response,
     ) {
         let elapsed = start.elapsed();
         self.seconds_by_kind[kind].observe(elapsed.as_secs_f64());
         let code = response.reply.error().map(errors::code);
-        if let Some((database, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after) {
+        if let Some((database, caller, sql)) = summary.filter(|_| Some(elapsed) >= self.slow_after)
+        {
             self.slow.inc();
             let (ms, sql) = (elapsed.as_millis(), sql.redacted());
-            warn!(?database, kind = KINDS[kind], ms, error = code, ?sql, "slow query");
+            let by = caller.as_deref().map(Caller::name);
+            warn!(?database, by, kind = KINDS[kind], ms, error = code, ?sql, "slow query");
         }
         if let Some(code) = code {
             self.errors.get_or_create(&[("code", code)]).inc();

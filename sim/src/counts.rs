@@ -74,6 +74,8 @@ counts! {
     DiskFailures = "disk-failures",
     /// An operator command was issued.
     Commands = "commands",
+    /// An operator asked to cancel a request or a transaction.
+    Cancellations = "cancellations",
     /// An operator command was acknowledged.
     Acknowledged = "acknowledged",
     /// A node became leader of the configuration log.

@@ -50,7 +50,7 @@ pub use api::{
     ClientConfig, ConnectionId, Event, Input, Output, Strategy, TicketId, ToClient, ToServer,
 };
 pub use limits::{ClientLimits, ServiceLimits};
-pub use serve::{AccessLevel, DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
+pub use serve::{DuplicateRequestId, Service, ServiceAction, TIMEOUT_MAX, greeting};
 
 /// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

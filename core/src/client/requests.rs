@@ -55,6 +55,7 @@ fn retry_decision(error: &RequestError, is_quorum_lost: bool, behind: bool) -> R
         | RequestError::OutOfOrder
         | RequestError::TooLarge { .. }
         | RequestError::Denied(_)
+        | RequestError::Cancelled
         | RequestError::Unauthenticated(_)
         | RequestError::GaveUp(_)
         | RequestError::Unconfirmed(_)
@@ -319,8 +320,8 @@ impl Client {
         }
     }
 
-    /// Fails a request that every server would refuse. If an earlier attempt may have been applied,
-    /// the outcome is unknown instead.
+    /// Fails a request that must not be sent again. If an earlier attempt may have been applied, the
+    /// outcome is unknown instead.
     fn reject_request(&mut self, ticket: TicketId, error: RequestError) {
         let in_doubt = self.requests.pending.get(&ticket).is_some_and(|pending| pending.in_doubt);
         let error = if in_doubt { RequestError::Unconfirmed(error.to_string()) } else { error };
@@ -466,7 +467,9 @@ impl Client {
                 return self.lose_transaction(ticket, Failover::OwnerSilent.into());
             }
             (Op::Step(..), RequestError::Sql(_)) => self.set_healthy(connection, true),
-            (_, RequestError::Denied(_)) => return self.reject_request(ticket, error),
+            (_, RequestError::Denied(_) | RequestError::Cancelled) => {
+                return self.reject_request(ticket, error);
+            }
             _ => {}
         }
         let Some(pending) = self.requests.pending.get_mut(&ticket) else { return };

@@ -6,7 +6,6 @@
 //! # Invariants
 //!
 //! * Each request gets exactly one response, with its own ID.
-//! * No request exceeds the client's [`AccessLevel`].
 //! * Requests in flight stay within the [`ServiceLimits`].
 
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use super::api::{ToClient, ToServer};
 use super::limits::ServiceLimits;
 use crate::budget::TINY_BYTES_MAX;
 use crate::ids::NodeId;
-use crate::sql::{Op, Request, RequestError, Response};
+use crate::sql::{Request, RequestError, Response};
 
 /// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -26,21 +25,11 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Upper bound on the timeout of a statement that cannot be split, such as `CREATE INDEX`.
 const TIMEOUT_MAX_INDIVISIBLE: Duration = Duration::from_secs(3600);
 
-/// A client's access level, evaluated for each message.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum AccessLevel {
-    /// May connect and see the layout.
-    Observe,
-    /// May also read databases.
-    Read,
-    /// May also write.
-    Write,
-}
-
 /// The action to take for a client message.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ServiceAction {
-    /// Submit this request to the node, and pass the result to [`Service::on_response`].
+    /// Authorize this request, submit it to the node, and pass the result to
+    /// [`Service::on_response`].
     Execute(u64, Request),
     /// Send this message to the client.
     Send(ToClient),
@@ -80,11 +69,7 @@ impl Service {
     ///
     /// # Errors
     /// [`DuplicateRequestId`] if a request with the same ID is in flight.
-    pub fn on_message(
-        &mut self,
-        message: ToServer,
-        rights: AccessLevel,
-    ) -> Result<ServiceAction, DuplicateRequestId> {
+    pub fn on_message(&mut self, message: ToServer) -> Result<ServiceAction, DuplicateRequestId> {
         let (id, mut request) = match message {
             ToServer::Ping(number) => return Ok(ServiceAction::Send(ToClient::Pong(number))),
             ToServer::Cancel(id) => return Ok(ServiceAction::Cancel(id)),
@@ -93,19 +78,14 @@ impl Service {
         if self.in_flight.contains_key(&id) {
             return Err(DuplicateRequestId(id));
         }
-        let refuse = |error: RequestError| {
-            Ok(ServiceAction::Send(ToClient::Reply { id, response: error.into() }))
-        };
-        if let Some(reason) = denial_reason(&request.op, rights) {
-            return refuse(RequestError::Denied(reason.to_owned()));
-        }
         let bytes = request.op.bytes_with(&request.transaction);
         let is_exempt = bytes <= TINY_BYTES_MAX && request.op.is_essential();
         let over_byte_limit = !is_exempt
             && !self.in_flight.is_empty()
             && self.bytes + bytes > self.limits.in_flight_bytes_max;
         if over_byte_limit || self.in_flight.len() >= self.limits.in_flight_max {
-            return refuse(RequestError::Busy);
+            let response = RequestError::Busy.into();
+            return Ok(ServiceAction::Send(ToClient::Reply { id, response }));
         }
         self.in_flight.insert(id, bytes);
         self.bytes += bytes;
@@ -135,15 +115,4 @@ impl Service {
     pub fn in_flight_count(&self) -> usize {
         self.in_flight.len()
     }
-}
-
-/// Returns the reason if `rights` do not permit `op`.
-fn denial_reason(op: &Op, rights: AccessLevel) -> Option<&'static str> {
-    let needed = if op.is_read_only() { AccessLevel::Read } else { AccessLevel::Write };
-    (rights < needed).then_some(match needed {
-        AccessLevel::Write => "this statement requires the writer role",
-        AccessLevel::Read | AccessLevel::Observe => {
-            "this request requires a user or the node's admin token"
-        }
-    })
 }

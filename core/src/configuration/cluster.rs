@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::database::Database;
 use super::reservation::ImportReservation;
 use super::server::{Registration, Role, Server};
+use super::signing::SignedTokens;
 use super::user::User;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
@@ -126,6 +127,8 @@ pub struct Configuration {
     /// The HTTP users by name, at most [`Configuration::USERS_MAX`]. If there are any, one is an
     /// admin. Without users, only clients on a server's own host have access.
     pub users: BTreeMap<String, Arc<User>>,
+    /// The keys and revocations of signed tokens.
+    pub signed_tokens: Arc<SignedTokens>,
 }
 
 /// The cluster that the members of a dissolved cluster join.
@@ -175,7 +178,7 @@ impl Configuration {
     /// it.
     pub const LOGS_MAX: usize = 4096;
     /// The maximum number of users.
-    pub const USERS_MAX: usize = 256;
+    pub const USERS_MAX: usize = 2000;
     /// The maximum encoded size, in bytes, to which commands may grow the configuration. It is sent
     /// as a Raft snapshot in a single packet ([`crate::wire::PACKET_BYTES_MAX`]). The margin covers
     /// the rest of the packet and the small growth from commands that are not checked.

@@ -11,6 +11,7 @@ use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 use super::rules::{DatabaseRules, ShardRules};
 use super::server::{Addresses, Registration, Role, Server, ServerStatus};
+use super::signing::SigningChange;
 use super::user::UserChange;
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, DatabaseId, Incarnation, LogId, NodeId};
 
@@ -280,6 +281,8 @@ pub enum ConfigCommand {
         /// The other cluster.
         cluster: ClusterId,
     },
+    /// Changes which signed tokens are accepted.
+    Signing(SigningChange),
 }
 
 impl ConfigCommand {
@@ -303,6 +306,7 @@ impl ConfigCommand {
                 | Self::SetOwner { .. }
                 | Self::SetOffline { .. }
                 | Self::User { .. }
+                | Self::Signing(_)
         )
     }
 
@@ -315,7 +319,8 @@ impl ConfigCommand {
             | Self::DropDatabase { .. }
             | Self::AddShard { .. }
             | Self::DropShard { .. }
-            | Self::User { .. } => true,
+            | Self::User { .. }
+            | Self::Signing(SigningChange::AddKey { .. } | SigningChange::DropKey { .. }) => true,
             Self::Configure { drop, .. } => !drop.is_empty(),
             _ => false,
         }
@@ -334,6 +339,7 @@ impl ConfigCommand {
                 | Self::Join { .. }
                 | Self::Reserve { .. }
                 | Self::User { .. }
+                | Self::Signing(_)
         )
     }
 }

@@ -101,6 +101,7 @@ fn initial_config(
         departed: Default::default(),
         dissolved_into: None,
         users: Default::default(),
+        signed_tokens: Default::default(),
     }
 }
 
@@ -149,6 +150,15 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(config, *cluster)),
         ConfigCommand::Recover { cluster, survivor } => merge::recover(config, *cluster, *survivor),
         ConfigCommand::User { name, change } => users::transition(config, name, change),
+        ConfigCommand::Signing(change) => users::change_signing(config, change),
+        ConfigCommand::CreateDatabase { name, .. } => {
+            let applied = databases::transition(config, command)?;
+            let revocation = config.signed_tokens.initial_revocation(name);
+            if let Some(revocation) = revocation.filter(|_| applied == Applied::Changed) {
+                users::change_signing(config, &revocation)?;
+            }
+            Ok(applied)
+        }
         ConfigCommand::DropDatabase { name } => match config.databases.remove(name) {
             Some(_) => Ok(Applied::Changed),
             None => import::drop_reserved_name(config, name)

@@ -4,6 +4,7 @@
 //! The files form layers, and each imports only from its own layer or an earlier one: types,
 //! validation, transitions, dispatch.
 
+mod access;
 mod archiving;
 mod bootstrap;
 mod cluster;
@@ -12,6 +13,7 @@ mod database;
 mod databases;
 mod diff;
 mod dispatch;
+mod grants;
 mod import;
 mod merge;
 mod moves;
@@ -25,12 +27,14 @@ mod rotation;
 mod rules;
 mod server;
 mod servers;
+mod signing;
 #[cfg(test)]
 mod tests;
 mod user;
 mod users;
 mod validation;
 
+pub use access::{Caller, Rights};
 pub use cluster::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
 pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason};
 pub use database::{
@@ -39,6 +43,7 @@ pub use database::{
 };
 pub use diff::DatabaseChange;
 pub use dispatch::apply;
+pub use grants::Grants;
 pub(crate) use merge::take_over;
 pub use moves::{ShardChange, ShardPresence, placement_changes, preview};
 pub use ownership::ShardRef;
@@ -48,5 +53,6 @@ pub use rejection::{Rejection, check_server_name};
 pub use reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
 pub use rules::{DatabaseRules, ShardRules};
 pub use server::{Addresses, Registration, Role, Server, ServerStatus};
+pub use signing::{PublicKey, SignedTokens, SigningChange};
 pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
 pub use users::check_user_name;

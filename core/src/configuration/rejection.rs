@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::database::CopyStatus;
-use super::user::UserRole;
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 
 /// Why a command was rejected. A rejected command changes nothing, and every node that applies it
@@ -481,14 +480,58 @@ pub enum Rejection {
     },
     /// The first user must be an admin, or users could not be managed over the network.
     #[error(
-        "cannot add '{name}' as a {role}: the first user must be an admin; add one with `quorate \
-         user add NAME --role admin`"
+        "cannot add '{name}': the first user must be an admin of the whole cluster; add one with \
+         `quorate user add NAME --role admin`"
     )]
     FirstUser {
         /// The name.
         name: String,
-        /// The requested role.
-        role: UserRole,
+    },
+    /// A pattern of databases is malformed.
+    #[error(
+        "invalid pattern '{pattern}': expected a database's name, or the start of names followed \
+         by '*'"
+    )]
+    BadPattern {
+        /// The pattern that was given, truncated.
+        pattern: String,
+    },
+    /// A user or token has too many patterns.
+    #[error("more than {max} databases are named; use a pattern such as 'tenant_*'")]
+    TooManyGrants {
+        /// The limit.
+        max: usize,
+    },
+    /// The user has no role for exactly this pattern.
+    #[error("the user '{user}' has no grant for '{pattern}'; `quorate user list` lists them")]
+    UnknownGrant {
+        /// The user.
+        user: String,
+        /// The pattern that was given, truncated.
+        pattern: String,
+    },
+    /// A key was added to a cluster that has no users.
+    #[error(
+        "signed tokens need a cluster with users; first run `quorate user add NAME --role admin`"
+    )]
+    KeyWithoutUsers,
+    /// A key has that name or that value.
+    #[error("the key '{name}' already exists; `quorate key list` lists the keys")]
+    KeyExists {
+        /// The name of the existing key.
+        name: String,
+    },
+    /// No such key.
+    #[error("there is no key '{name}'; `quorate key list` lists them")]
+    UnknownKey {
+        /// The name that was given, truncated.
+        name: String,
+    },
+    /// The key limit is reached.
+    #[error("the cluster has reached its limit of {max} keys; drop one first")]
+    TooManyKeys {
+        /// The limit.
+        max: usize,
     },
     /// The change would leave users without an admin.
     #[error(

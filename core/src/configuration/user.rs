@@ -8,7 +8,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A user's permissions. Each role includes those before it.
+use super::grants::Grants;
+
+/// Permissions on a database or on the whole cluster. Each role includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UserRole {
@@ -67,7 +69,7 @@ impl fmt::Debug for TokenHash {
 
 /// The stored form of a user's token. The adapter checks expiry, because the core has no wall
 /// clock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessToken {
     /// The hash of the token.
     pub hash: TokenHash,
@@ -75,13 +77,15 @@ pub struct AccessToken {
     pub created: u64,
     /// The expiry time in Unix seconds, if any.
     pub expires: Option<u64>,
+    /// If set, the token has only the roles that both these grants and its user's give.
+    pub limit: Option<Grants>,
 }
 
 /// An HTTP user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
     /// The user's permissions.
-    pub role: UserRole,
+    pub grants: Grants,
     /// `None` if the user authenticates only with tokens.
     pub password: Option<PasswordHash>,
     /// The tokens by name; at most [`User::TOKENS_MAX`].
@@ -99,14 +103,24 @@ pub enum UserChange {
     /// Adds a user without tokens. The first user must be an admin.
     Add {
         /// The user's permissions.
-        role: UserRole,
+        grants: Grants,
         /// The password hash, if any.
         password: Option<PasswordHash>,
     },
     /// Drops the user and all its tokens.
     Drop,
-    /// Changes the role.
-    Role(UserRole),
+    /// Sets the role for a pattern of the user's [`Grants`].
+    Grant {
+        /// The pattern.
+        pattern: String,
+        /// The role.
+        role: UserRole,
+    },
+    /// Removes a pattern from them.
+    Revoke {
+        /// The pattern.
+        pattern: String,
+    },
     /// Sets or clears the password.
     Password(Option<PasswordHash>),
     /// Adds a token.

@@ -1,11 +1,13 @@
-//! The transitions that add, change and remove users.
+//! The transitions of users and of signed tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::cluster::Configuration;
 use super::command::{Applied, change};
+use super::grants::Grants;
 use super::rejection::Rejection;
+use super::signing::SigningChange;
 use super::user::{AccessToken, PasswordHash, User, UserChange, UserRole};
 
 /// Validates a user or token name: 1 to 64 letters, digits, `-`, `_`, `.` and `@`, starting with a
@@ -30,38 +32,63 @@ pub(super) fn transition(
     requested: &UserChange,
 ) -> Result<Applied, Rejection> {
     match requested {
-        UserChange::Add { role, password } => add(config, name, *role, password.as_ref()),
+        UserChange::Add { grants, password } => add(config, name, grants, password.as_ref()),
         UserChange::Drop => drop_user(config, name),
-        UserChange::Role(role) => set_role(config, name, *role),
+        UserChange::Grant { pattern, role } => {
+            let known = grants_of(config, name)?.iter().map(|(it, role)| (it.to_owned(), role));
+            let grants = known.chain([(pattern.clone(), *role)]).collect();
+            set_grants(config, name, grants)
+        }
+        UserChange::Revoke { pattern } => {
+            let mut grants = grants_of(config, name)?.clone();
+            if !grants.remove(pattern) {
+                let pattern = pattern.chars().take(80).collect();
+                return Err(Rejection::UnknownGrant { user: name.to_owned(), pattern });
+            }
+            set_grants(config, name, grants)
+        }
         UserChange::Password(password) => {
             check_password(name, password.as_ref())?;
             Ok(change(&mut user_mut(config, name)?.password, password.clone()))
         }
-        UserChange::AddToken { name: token, token: value } => {
-            add_token(config, name, token, *value)
-        }
+        UserChange::AddToken { name: token, token: value } => add_token(config, name, token, value),
         UserChange::DropToken { name: token } => drop_token(config, name, token),
     }
+}
+
+pub(super) fn change_signing(
+    config: &mut Configuration,
+    requested: &SigningChange,
+) -> Result<Applied, Rejection> {
+    // Without users, a node ignores all tokens but its own.
+    if config.users.is_empty() && matches!(requested, SigningChange::AddKey { .. }) {
+        return Err(Rejection::KeyWithoutUsers);
+    }
+    let mut signed = Arc::unwrap_or_clone(Arc::clone(&config.signed_tokens));
+    signed.apply(requested, |name| config.databases.contains_key(name))?;
+    Ok(change(&mut config.signed_tokens, Arc::new(signed)))
 }
 
 fn add(
     config: &mut Configuration,
     name: &str,
-    role: UserRole,
+    grants: &Grants,
     password: Option<&PasswordHash>,
 ) -> Result<Applied, Rejection> {
     check_user_name(name)?;
     check_password(name, password)?;
+    grants.check()?;
     if config.users.contains_key(name) {
         return Err(Rejection::UserExists { name: name.to_owned() });
     }
-    if config.users.is_empty() && role != UserRole::Admin {
-        return Err(Rejection::FirstUser { name: name.to_owned(), role });
+    if config.users.is_empty() && !is_admin(grants) {
+        return Err(Rejection::FirstUser { name: name.to_owned() });
     }
     if config.users.len() >= Configuration::USERS_MAX {
         return Err(Rejection::TooManyUsers { max: Configuration::USERS_MAX });
     }
-    let user = User { role, password: password.cloned(), tokens: BTreeMap::new() };
+    let user =
+        User { grants: grants.clone(), password: password.cloned(), tokens: BTreeMap::new() };
     config.users.insert(name.to_owned(), Arc::new(user));
     Ok(Applied::Changed)
 }
@@ -86,18 +113,29 @@ fn drop_user(config: &mut Configuration, name: &str) -> Result<Applied, Rejectio
     Ok(Applied::Changed)
 }
 
-fn set_role(config: &mut Configuration, name: &str, role: UserRole) -> Result<Applied, Rejection> {
-    let user = config.users.get(name).ok_or_else(|| unknown(name))?;
-    if user.role == role {
-        return Ok(Applied::Unchanged);
+fn grants_of<'a>(config: &'a Configuration, name: &str) -> Result<&'a Grants, Rejection> {
+    config.users.get(name).map(|user| &user.grants).ok_or_else(|| unknown(name))
+}
+
+fn set_grants(
+    config: &mut Configuration,
+    name: &str,
+    grants: Grants,
+) -> Result<Applied, Rejection> {
+    grants.check()?;
+    if !is_admin(&grants) {
+        check_admin_remains(config, name)?;
     }
-    check_admin_remains(config, name)?;
-    Ok(change(&mut user_mut(config, name)?.role, role))
+    Ok(change(&mut user_mut(config, name)?.grants, grants))
+}
+
+fn is_admin(grants: &Grants) -> bool {
+    grants.cluster_role() == Some(UserRole::Admin)
 }
 
 /// Without an admin, users could be managed only from the servers' own hosts.
 fn check_admin_remains(config: &Configuration, name: &str) -> Result<(), Rejection> {
-    let mut admins = config.users.iter().filter(|(_, user)| user.role == UserRole::Admin);
+    let mut admins = config.users.iter().filter(|(_, user)| is_admin(&user.grants));
     match (admins.next(), admins.next()) {
         (Some((only, _)), None) if only == name => Err(Rejection::LastAdmin { name: only.clone() }),
         _ => Ok(()),
@@ -108,9 +146,10 @@ fn add_token(
     config: &mut Configuration,
     name: &str,
     token: &str,
-    value: AccessToken,
+    value: &AccessToken,
 ) -> Result<Applied, Rejection> {
     check_user_name(token)?;
+    value.limit.iter().try_for_each(Grants::check)?;
     let user = user_mut(config, name)?;
     if user.tokens.contains_key(token) {
         let (user, token) = (name.to_owned(), token.to_owned());
@@ -119,7 +158,7 @@ fn add_token(
     if user.tokens.len() >= User::TOKENS_MAX {
         return Err(Rejection::TooManyTokens { user: name.to_owned(), max: User::TOKENS_MAX });
     }
-    user.tokens.insert(token.to_owned(), value);
+    user.tokens.insert(token.to_owned(), value.clone());
     Ok(Applied::Changed)
 }
 

@@ -337,7 +337,10 @@ impl Node {
             Input::SpaceReclaimed(space) => self.on_disk_space(space, true),
             Input::Backup(result) => self.backups.on_result(context!(self), result),
             Input::Traffic { traffic } => {
-                let stats = self.stats(self.now, traffic);
+                let mut stats = self.stats(self.now, traffic);
+                if self.stats.needs_activity() {
+                    stats.activity = self.activity(self.now);
+                }
                 self.stats.on_traffic(context!(self), &stats);
             }
         }
@@ -471,7 +474,8 @@ impl Node {
             Packet::Backups { message, .. } => {
                 self.backups.on_message(context!(self), (link, peer), message)
             }
-            Packet::Sql { id, log, op, transaction, timeout_ms } => {
+            Packet::Sql { id, log, op, mut transaction, timeout_ms, caller } => {
+                transaction.caller = caller;
                 let request = (log, op, transaction, Duration::from_millis(timeout_ms.into()));
                 self.sql.on_peer_sql(sql_context!(self), (link, peer, id), request);
             }
@@ -513,7 +517,13 @@ impl Node {
             Packet::BarrierReached { id } => {
                 self.barriers.confirm(self.now, CommandId(id), peer);
             }
-            Packet::StatsRequest { id } => self.stats.on_request(context!(self), link, peer, id),
+            Packet::StatsRequest { id, with_activity } => {
+                self.stats.on_request(context!(self), (link, peer), id, with_activity)
+            }
+            Packet::Cancel(id) if view!(self).is_server(peer) => {
+                self.sql.cancel_activity(context!(self), id)
+            }
+            Packet::Cancel(_) => self.counters.messages_dropped += 1,
             Packet::StatsResponse { id, stats } => {
                 self.stats.on_response(context!(self), Some(link), peer, id, *stats);
             }

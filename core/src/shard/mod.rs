@@ -55,6 +55,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::activity::ActivityState;
 use crate::backup::Stamp;
 use crate::engine::{Fault, Pace};
 use crate::ids::{Generation, Index, NodeId, Term};
@@ -95,7 +96,7 @@ pub use progress::PROGRESS_GRACE;
 pub use read_permit::ReadPermit;
 pub use session::{CachedResponse, Session};
 pub use transactions::TransactionCounters;
-pub(crate) use transactions::too_many_snapshots;
+pub(crate) use transactions::{OpenTransaction, too_many_snapshots};
 pub use types::{
     Ballot, ComparisonCause, ExecutedRequest, HashResult, HashUnavailable, Obstacle,
     SessionRecords, StageId, TrustReport, Upload, Verdict, VerifyMark, VerifyStep,
@@ -321,7 +322,7 @@ impl Shard {
         self.drive();
     }
 
-    /// Interrupts a running request whose client is gone. Commits are never interrupted.
+    /// Interrupts a running request, or removes a write from its queue. Commits are never interrupted.
     pub fn cancel(&mut self, now: Time, id: RequestId) {
         self.env.now = now;
         if self.reads.running().any(|running| running == id) {
@@ -332,6 +333,27 @@ impl Shard {
             self.with_writer(|writer, cx| writer.cancel(cx, id));
         }
         self.drive();
+    }
+
+    /// The open transactions.
+    pub(crate) fn transactions(&self) -> impl Iterator<Item = OpenTransaction<'_>> {
+        self.transactions.describe()
+    }
+
+    /// Rolls back a transaction, if it is open. Its client is told the `reason`.
+    pub(crate) fn abort_transaction(&mut self, now: Time, id: TransactionId, reason: &str) {
+        self.env.now = now;
+        self.with_transactions(|table, cx| table.abort(cx, id, reason));
+        self.drive();
+    }
+
+    /// The requests that a reader or the writer has, each with its state and whether it holds the
+    /// write lock.
+    pub(crate) fn request_states(
+        &self,
+    ) -> impl Iterator<Item = (RequestId, (ActivityState, bool))> {
+        let reads = self.reads.running().map(|id| (id, (ActivityState::Running, false)));
+        reads.chain(self.writer.request_states())
     }
 
     /// The next response to a request.

@@ -295,12 +295,27 @@ pub enum RequestError {
     /// the request tries another copy, and reports [`RequestError::Unavailable`] if there is none.
     #[error("shard is unavailable: {0}")]
     CopyUnusable(String),
+    /// Not run, or rolled back: an operator has cancelled the request.
+    #[error("an administrator cancelled the statement; no changes were made")]
+    Cancelled,
 }
 
 impl RequestError {
     /// The error for a request to a transaction that has ended for `reason`.
     pub fn lost(reason: impl Into<Loss>) -> Self {
         Self::TransactionLost { reason: reason.into() }
+    }
+
+    /// The error for a database that does not exist, or that its client may not know of.
+    #[must_use]
+    pub fn unknown_database(name: &str) -> Self {
+        Self::UnknownDatabase { name: name.chars().take(80).collect() }
+    }
+
+    /// The error for a request whose client has lost the role that it needs.
+    #[must_use]
+    pub fn access_revoked() -> Self {
+        Self::Denied("permission denied: access was revoked".to_owned())
     }
 
     /// Whether the request has changed the database despite this error.

@@ -8,6 +8,7 @@ use super::classify::StatementKind;
 use super::journal::Journal;
 use super::spool::SpooledRows;
 use super::state::ConnectionState;
+use crate::configuration::Caller;
 
 /// A SQL parameter or column value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -96,6 +97,10 @@ pub struct Transaction {
     /// The most bytes of rows that the response may contain; the engine's own limit applies too.
     /// Further rows are [spooled](crate::spool). With `None` they are an error.
     pub inline_bytes: Option<u32>,
+    /// Who sent the request, unless it has a node's admin token. The node that authorizes the
+    /// request sets this; a client cannot send it.
+    #[serde(skip)]
+    pub caller: Option<Arc<Caller>>,
     /// Only the owner sets this, so it is never sent.
     #[serde(skip)]
     journal: Option<Arc<Journal>>,
@@ -105,7 +110,8 @@ impl Transaction {
     /// A transaction that runs `statements` in order.
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
-        Self { statements: Arc::new(statements), state: None, inline_bytes: None, journal: None }
+        let statements = Arc::new(statements);
+        Self { statements, state: None, inline_bytes: None, caller: None, journal: None }
     }
 
     /// These statements as the continuation of `journal`. The engine first repeats its steps with

@@ -17,7 +17,7 @@ impl PacketKind {
             5 => Self::Alive,
             6 | 7 | 21..=23 | 31 | 32 => Self::Requests,
             8 => Self::Batches,
-            9 | 12 | 24..=26 | 33 | 34 => Self::Sql,
+            9 | 12 | 24..=26 | 33..=35 => Self::Sql,
             10 | 11 | 17 | 28 => Self::Copies,
             13 | 14 => Self::Comparisons,
             15 | 16 | 29 => Self::Measures,
@@ -85,6 +85,7 @@ impl Packet {
             | Self::Fragment { .. }
             | Self::SqlProgress { .. }
             | Self::SqlCancel { .. }
+            | Self::Cancel(_)
             | Self::OwnerQuery { .. }
             | Self::OwnerAnswer { .. } => PacketKind::Sql,
             Self::Copy { .. }

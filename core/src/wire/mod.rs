@@ -11,14 +11,16 @@ mod owner;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::activity::ActivityId;
 use crate::backup::BackupMessage;
 use crate::configuration::{
-    Absorption, Addresses, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
+    Absorption, Addresses, Caller, ConfigCommand, Configuration, ImportAttempt, ImportReservation,
     Rejection,
 };
 use crate::ids::{ClusterId, ConfigVersion, Incarnation, Index, LogId, NodeId, Term};
@@ -123,6 +125,8 @@ pub enum Packet {
         transaction: Transaction,
         /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
+        /// See [`Transaction::caller`].
+        caller: Option<Arc<Caller>>,
     },
     /// A message of a snapshot transfer.
     Copy {
@@ -169,6 +173,8 @@ pub enum Packet {
     StatsRequest {
         /// Echoed in the response.
         id: u64,
+        /// Whether [`NodeStats::activity`] is needed.
+        with_activity: bool,
     },
     /// The response to a [`Packet::StatsRequest`].
     StatsResponse {
@@ -286,6 +292,8 @@ pub enum Packet {
         /// No write beyond this index had been acknowledged.
         index: Index,
     },
+    /// An operator's command to end a request or a transaction of the receiver. It has no response.
+    Cancel(ActivityId),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.

@@ -1,5 +1,6 @@
 //! JSON types shared by the HTTP handlers and the commands that call them.
 
+pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub(crate) mod cluster_stats;

@@ -1,9 +1,9 @@
-//! Bodies of `/users`.
+//! Bodies of `/users` and `/admin/keys`.
 
 use std::fmt;
 use std::time::Duration;
 
-use quorate_core::configuration::UserRole;
+use quorate_core::configuration::{Grants, UserRole};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
@@ -19,18 +19,21 @@ pub(crate) enum UserRequest {
     Add {
         user: String,
         role: UserRole,
+        /// The patterns of the databases that the role is for. Without any, it is for the cluster.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        databases: Vec<String>,
         /// Optional password. Without one, the user needs a token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         password: Option<Password>,
     },
     /// Drop a user and all of the user's tokens.
-    Drop {
-        user: String,
-    },
-    SetRole {
-        user: String,
-        role: UserRole,
-    },
+    Drop { user: String },
+    /// Set a user's role on the whole cluster.
+    SetRole { user: String, role: UserRole },
+    /// Set a user's role on the databases that match a pattern.
+    Grant { user: String, role: UserRole, database: String },
+    /// Remove a pattern from a user's grants.
+    Revoke { user: String, database: String },
     /// Set or remove a user's password.
     SetPassword {
         user: String,
@@ -46,12 +49,15 @@ pub(crate) enum UserRequest {
         /// Lifetime in seconds. If omitted, the token never expires.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expires_seconds: Option<u64>,
+        /// The highest role that the token has.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        role: Option<UserRole>,
+        /// The patterns of the only databases that the token opens.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        databases: Vec<String>,
     },
     /// Revoke a token on all servers.
-    DropToken {
-        user: String,
-        name: String,
-    },
+    DropToken { user: String, name: String },
 }
 
 /// The response of `POST /users`.
@@ -71,7 +77,10 @@ pub(crate) struct UserResponse {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UserView {
     pub(crate) user: String,
-    pub(crate) role: UserRole,
+    /// The role on the whole cluster, if any.
+    pub(crate) role: Option<UserRole>,
+    /// All roles by pattern, including that one as `*`.
+    pub(crate) grants: Grants,
     /// Whether the user has a password.
     pub(crate) password: bool,
     pub(crate) tokens: Vec<TokenView>,
@@ -87,6 +96,35 @@ pub(crate) struct TokenView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires: Option<u64>,
     pub(crate) expired: bool,
+    /// The grants to which the token is limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) limit: Option<Grants>,
+}
+
+/// The body of `POST /admin/keys`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
+pub(crate) enum KeyRequest {
+    Add {
+        name: String,
+        /// An Ed25519 public key, in PEM format or URL-safe base64.
+        key: String,
+    },
+    Drop {
+        name: String,
+    },
+    /// Revoke the signed tokens that have been issued for a database so far.
+    Revoke {
+        database: String,
+    },
+}
+
+/// A key in the response of `GET /admin/keys`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct KeyView {
+    pub(crate) name: String,
+    /// The public key in URL-safe base64.
+    pub(crate) key: String,
 }
 
 /// A plaintext password. It is redacted in `Debug` output and zeroized on drop.

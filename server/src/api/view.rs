@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::BackupView;
 use super::cluster_stats::ClusterStats;
 use super::copy_status::{CopyStatusView, copy_views};
+use crate::auth::Visibility;
 
 /// The response of `/status`: a node's view of itself and the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -377,6 +378,23 @@ impl LayoutView {
             databases: configuration.databases.keys().cloned().collect(),
             shards: shards(configuration, layout),
             copies: incomplete_copies(configuration, &layout.copies, &[]),
+        }
+    }
+
+    /// The view without the databases that are not `visible`.
+    pub(crate) fn restricted_to(&self, visible: &Visibility<'_>) -> Self {
+        let databases = self.databases.iter().filter(|name| visible.includes(name));
+        let shards = self.shards.iter().filter(|shard| visible.includes(&shard.database));
+        let copies = self.copies.iter().filter(|copy| visible.includes(&copy.database));
+        Self {
+            cluster: self.cluster.clone(),
+            group: self.group.clone(),
+            coordinator: self.coordinator.clone(),
+            servers: self.servers.clone(),
+            databases: databases.cloned().collect(),
+            shards: shards.cloned().collect(),
+            copies: copies.cloned().collect(),
+            ..*self
         }
     }
 }

@@ -3,8 +3,9 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::Configuration;
+use quorate_core::sql::RequestError;
 
-use super::{AuthMethod, Principal, RequiredRole};
+use super::{Denial, Need, Principal};
 use crate::http::error_response;
 
 /// The reason authentication failed.
@@ -59,6 +60,9 @@ pub(super) enum AuthError {
          `quorate user token add {user}`"
     )]
     Expired { user: String, token: String },
+    /// A signed token is unacceptable for this reason.
+    #[error("the signed token is refused: {0}")]
+    SignedToken(String),
     #[error("too many failed authentication attempts from this address; try again in {seconds} s")]
     RateLimited { seconds: u64 },
     #[error("too many password verifications are in progress; try again or use a token")]
@@ -116,30 +120,41 @@ impl From<&AuthError> for AuthRejection {
 }
 
 /// The rejection for an authenticated principal that lacks the access `need`.
-pub(super) fn insufficient_role(
+pub(super) fn denial_rejection(
     principal: &Principal,
-    need: RequiredRole,
+    (need, denial): (Need<'_>, Denial),
     config: Option<&Configuration>,
 ) -> AuthRejection {
-    let reject =
-        |status, message| AuthRejection { status, message, retry_after: None, challenge: false };
-    match (&principal.0, principal.role(config)) {
-        (AuthMethod::Local, _) => reject(
-            StatusCode::UNAUTHORIZED,
-            "authentication required: send the token from admin.token in the node's data \
-             directory as `Authorization: Bearer TOKEN`"
-                .to_owned(),
-        ),
-        (_, Some(role)) => {
-            let (user, needed) = (principal.name(), need.role());
-            let problem = format!(
+    let (user, needed) = (principal.name(), need.role());
+    let (status, message) = match (denial, principal.cluster_role(config)) {
+        (Denial::Revoked, _) => return AuthRejection::from(&AuthError::InvalidCredentials),
+        (Denial::Hidden, _) => {
+            let missing = RequestError::unknown_database(need.database().unwrap_or_default());
+            (StatusCode::NOT_FOUND, missing.to_string())
+        }
+        (Denial::Anonymous, _) => {
+            let message = "authentication required: send the token from admin.token in the node's \
+                           data directory as `Authorization: Bearer TOKEN`";
+            (StatusCode::UNAUTHORIZED, message.to_owned())
+        }
+        (Denial::Role, Some(role)) => {
+            let message = format!(
                 "permission denied: this request requires the {needed} role, but '{user}' has the \
                  {role} role. An admin can change it with `quorate user role {user} {needed}`"
             );
-            reject(StatusCode::FORBIDDEN, problem)
+            (StatusCode::FORBIDDEN, message)
         }
-        (_, None) => AuthRejection::from(&AuthError::InvalidCredentials),
-    }
+        (Denial::Role, None) => {
+            let scope =
+                if need.database().is_some() { "this database" } else { "the whole cluster" };
+            let message = format!(
+                "permission denied: this request requires the {needed} role on {scope}, which \
+                 these credentials of '{user}' do not have"
+            );
+            (StatusCode::FORBIDDEN, message)
+        }
+    };
+    AuthRejection { status, message, retry_after: None, challenge: false }
 }
 
 pub(super) fn auth_error_response(error: &AuthError) -> Response {

@@ -5,16 +5,22 @@
 //! everything with the node's admin token. Once users exist, every request must authenticate. The
 //! admin token keeps the admin role.
 //!
+//! Every interface asks [`Principal::check`] whether a client may do something. The proxy decides
+//! nothing: it passes its clients' tokens to the client port.
+//!
 //! Decisions use the cluster configuration that this node has applied, so a partitioned node may
 //! still accept credentials that have been revoked.
 
 pub(crate) mod admin_token;
+mod audit;
 mod credentials;
 mod errors;
 mod origin;
 mod passwords;
+mod principal;
 mod rate_limit;
 mod reauthorize;
+mod signed;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -23,49 +29,36 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::{Request, State};
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_core::client::AccessLevel;
-use quorate_core::configuration::{Configuration, PasswordHash, TokenHash, UserRole};
+use quorate_core::configuration::{Caller, Configuration, PasswordHash, UserRole};
+use quorate_core::sql::{Op, RequestError};
 use quorate_io::net::Source;
 
 use self::admin_token::AdminToken;
+use self::audit::Audit;
 pub(crate) use self::credentials::Credentials;
 pub(crate) use self::errors::AuthRejection;
-use self::errors::{AuthError, auth_error_response, insufficient_role};
+use self::errors::{AuthError, auth_error_response, denial_rejection};
 pub(crate) use self::origin::host_is_ip_or_localhost;
 use self::passwords::{PasswordError, PasswordService};
+use self::principal::Identity;
+pub(crate) use self::principal::{Denial, Need, Principal, Visibility};
 use self::rate_limit::{FailureLimiter, PasswordLimiter};
 use self::reauthorize::ReauthorizingBody;
+use self::signed::SignedTokenVerifier;
+pub(crate) use self::signed::{format_public_key, parse_public_key};
 use self::tokens::Tokens;
 pub(crate) use self::tokens::{generate, is_expired, unix_time};
 use crate::api::users::Password;
-use crate::http::{App, error_response};
+use crate::http::routes::sql::shard_error_response;
+use crate::http::{App, AppState, error_response};
 
-/// The level of access that a route requires.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum RequiredRole {
-    /// View status and layout. Requires a reader, or a local connection while there are no users.
-    View,
-    /// Read databases. Requires a reader.
-    Query,
-    /// Write to databases. Requires a writer.
-    Write,
-    /// Requires an admin.
-    Admin,
-}
-
-impl RequiredRole {
-    fn role(self) -> UserRole {
-        match self {
-            Self::View | Self::Query => UserRole::Reader,
-            Self::Write => UserRole::Writer,
-            Self::Admin => UserRole::Admin,
-        }
-    }
-}
+/// The access that a route requires, given the database in its path.
+pub(crate) type RouteNeed = for<'a> fn(&'a str) -> Need<'a>;
 
 /// The remote end of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -84,81 +77,13 @@ impl Peer {
         let local_addr = local_addr.map(|local_addr| local_addr.ip().to_canonical());
         Self { ip, local: ip.is_loopback() || local_addr == Some(ip) }
     }
-}
 
-/// How a principal authenticated. It is checked again on every use, because roles and tokens can
-/// change.
-#[derive(Clone, Debug)]
-enum AuthMethod {
-    /// An anonymous local connection, while the cluster has no users.
-    Local,
-    /// The node's admin token.
-    AdminToken,
-    /// The admin token of another member on this host. Valid for SQL on the client port only.
-    PeerAdminToken(TokenHash),
-    /// A user's token.
-    Token { user: String, token: String, hash: TokenHash },
-    /// A user's password.
-    Password { user: String, hash: PasswordHash },
-}
-
-/// An authenticated client.
-#[derive(Clone, Debug)]
-pub(crate) struct Principal(AuthMethod);
-
-#[cfg(test)]
-impl Principal {
-    /// The holder of the admin token.
-    pub(crate) fn admin() -> Self {
-        Self(AuthMethod::AdminToken)
-    }
-}
-
-impl Principal {
-    /// Name for messages and logs.
-    pub(crate) fn name(&self) -> &str {
-        match &self.0 {
-            AuthMethod::Local => "anonymous local client",
-            AuthMethod::AdminToken => "admin token",
-            AuthMethod::PeerAdminToken(_) => "admin token of another node",
-            AuthMethod::Token { user, .. } | AuthMethod::Password { user, .. } => user,
-        }
+    fn authenticated_as(self, identity: Identity) -> Principal {
+        Principal { identity, address: self.ip }
     }
 
-    /// The principal's role in `config`. `None` if it has no role or its credentials are no
-    /// longer valid.
-    pub(crate) fn role(&self, config: Option<&Configuration>) -> Option<UserRole> {
-        let user = |name: &str| config.and_then(|config| config.users.get(name));
-        match &self.0 {
-            AuthMethod::Local | AuthMethod::PeerAdminToken(_) => None,
-            AuthMethod::AdminToken => Some(UserRole::Admin),
-            AuthMethod::Token { user: name, token, hash } => {
-                let user = user(name)?;
-                let entry = user.tokens.get(token).filter(|entry| entry.hash == *hash)?;
-                (!tokens::is_expired(entry, unix_time())).then_some(user.role)
-            }
-            AuthMethod::Password { user: name, hash } => {
-                let user = user(name)?;
-                (user.password.as_ref() == Some(hash)).then_some(user.role)
-            }
-        }
-    }
-
-    /// The kind and the name of the identity, which are the same on every node.
-    pub(crate) fn identity(&self) -> (&'static str, &str) {
-        match &self.0 {
-            AuthMethod::Local => ("local", ""),
-            AuthMethod::AdminToken | AuthMethod::PeerAdminToken(_) => ("admin", ""),
-            AuthMethod::Token { user, .. } | AuthMethod::Password { user, .. } => ("user", user),
-        }
-    }
-
-    /// Whether the principal has the access `need` according to `config`.
-    pub(crate) fn is_allowed(&self, need: RequiredRole, config: Option<&Configuration>) -> bool {
-        match &self.0 {
-            AuthMethod::Local => need == RequiredRole::View && !has_users(config),
-            _ => self.role(config).is_some_and(|role| role >= need.role()),
-        }
+    fn with_password(self, user: String, hash: PasswordHash) -> Principal {
+        self.authenticated_as(Identity::Caller(Arc::new(Caller::Password { user, hash })))
     }
 }
 
@@ -181,9 +106,11 @@ enum AuthResult {
 pub(crate) struct Authenticator {
     admin_token: AdminToken,
     tokens: Tokens,
+    signed_tokens: SignedTokenVerifier,
     passwords: PasswordService,
     password_limiter: PasswordLimiter,
     token_limiter: FailureLimiter<Source>,
+    pub(crate) audit: Audit,
 }
 
 impl Authenticator {
@@ -191,9 +118,11 @@ impl Authenticator {
         Ok(Self {
             admin_token,
             tokens: Tokens::default(),
+            signed_tokens: SignedTokenVerifier::default(),
             passwords: PasswordService::new()?,
             password_limiter: PasswordLimiter::default(),
             token_limiter: FailureLimiter::default(),
+            audit: Audit::default(),
         })
     }
 
@@ -222,7 +151,7 @@ impl Authenticator {
         }
         match self.authenticate(peer, credentials, config) {
             // A web page in a local browser also connects locally (DNS rebinding).
-            AuthResult::Authenticated(Principal(AuthMethod::Local))
+            AuthResult::Authenticated(Principal { identity: Identity::Local, .. })
                 if !origin::host_is_ip_or_localhost(headers) =>
             {
                 AuthResult::Rejected(AuthError::UntrustedHost)
@@ -247,21 +176,26 @@ impl Authenticator {
         if let Credentials::Bearer(token) = &credentials
             && self.admin_token.matches(token)
         {
-            return AuthResult::Authenticated(Principal(AuthMethod::AdminToken));
+            return AuthResult::Authenticated(peer.authenticated_as(Identity::AdminToken));
         }
         let Some(config) = config.filter(|_| any_users) else {
-            return AuthResult::Authenticated(Principal(AuthMethod::Local));
+            return AuthResult::Authenticated(peer.authenticated_as(Identity::Local));
         };
         match credentials {
             Credentials::Missing => AuthResult::Rejected(AuthError::MissingCredentials),
             Credentials::Malformed => AuthResult::Rejected(AuthError::MalformedHeader),
-            Credentials::Bearer(token) => self.authenticate_token(token, config),
+            Credentials::Bearer(token) => match self.authenticate_token(token, config) {
+                Ok(caller) => {
+                    AuthResult::Authenticated(peer.authenticated_as(Identity::Caller(caller)))
+                }
+                Err(error) => AuthResult::Rejected(error),
+            },
             Credentials::Basic { user, password } => {
                 let stored = config.users.get(&user).and_then(|entry| entry.password.as_ref());
                 match stored.filter(|stored| self.passwords.is_cached(&user, &password, stored)) {
                     Some(hash) => {
                         let hash = hash.clone();
-                        AuthResult::Authenticated(Principal(AuthMethod::Password { user, hash }))
+                        AuthResult::Authenticated(peer.with_password(user, hash))
                     }
                     None => AuthResult::VerifyPassword { user, password },
                 }
@@ -269,15 +203,31 @@ impl Authenticator {
         }
     }
 
-    fn authenticate_token(&self, token: &str, config: &Arc<Configuration>) -> AuthResult {
-        let Some((user, name, hash)) = self.tokens.find(token, config) else {
-            return AuthResult::Rejected(AuthError::InvalidCredentials);
+    fn authenticate_token(
+        &self,
+        token: &str,
+        config: &Arc<Configuration>,
+    ) -> Result<Arc<Caller>, AuthError> {
+        let caller = match signed::has_signed_format(token) {
+            true => self.signed_tokens.verify(token, config, unix_time())?,
+            false => self.tokens.find(token, config).ok_or(AuthError::InvalidCredentials)?,
         };
-        let principal =
-            Principal(AuthMethod::Token { user: user.clone(), token: name.clone(), hash });
-        match principal.role(Some(config)) {
-            Some(_) => AuthResult::Authenticated(principal),
-            None => AuthResult::Rejected(AuthError::Expired { user, token: name }),
+        let is_expired = |expires: Option<u64>| expires.is_some_and(|at| unix_time() >= at);
+        match (&*caller, caller.rights(config).map(|rights| is_expired(rights.expires()))) {
+            (_, Some(false)) => Ok(caller),
+            (Caller::Token { user, token, .. }, _) => {
+                Err(AuthError::Expired { user: user.clone(), token: token.clone() })
+            }
+            (_, Some(true)) => Err(AuthError::SignedToken("it has expired".to_owned())),
+            (_, None) => Err(AuthError::SignedToken("it has been revoked".to_owned())),
+        }
+    }
+
+    /// Logs a rejection of credentials. `user` is the user that they named, if that exists.
+    fn record_failure(&self, peer: Peer, user: Option<&str>, error: &AuthError) {
+        // Browsers and probes first try without credentials.
+        if *error != AuthError::MissingCredentials {
+            self.audit.refusal((user, peer.ip), "login failed", error);
         }
     }
 
@@ -307,7 +257,7 @@ impl Authenticator {
         let stored = config.users.get(&user).and_then(|entry| entry.password.clone());
         let is_cached = |entry: &&PasswordHash| self.passwords.is_cached(&user, &password, entry);
         if let Some(hash) = stored.as_ref().filter(is_cached).cloned() {
-            return Ok(Principal(AuthMethod::Password { user, hash }));
+            return Ok(peer.with_password(user, hash));
         }
         // Count the attempt before verifying it, so that concurrent guesses cannot exceed the
         // limit.
@@ -318,7 +268,7 @@ impl Authenticator {
         let verified = verified.transpose().ok_or(AuthError::InvalidCredentials)?;
         // Only a wrong password counts against the limit.
         self.password_limiter.refund(peer.ip, &user);
-        Ok(Principal(AuthMethod::Password { user, hash: verified.map_err(|_| AuthError::Busy)? }))
+        Ok(peer.with_password(user, verified.map_err(|_| AuthError::Busy)?))
     }
 }
 
@@ -327,17 +277,17 @@ fn is_behind(app: &App) -> bool {
     app.handle.layout().coordinator.is_none()
 }
 
-/// Whether the request is authorized without a slow password verification.
-pub(crate) fn is_authorized_now(
+/// Authenticates an HTTP request without logging or counting a failure. Returns `None` if it has a
+/// password that needs a slow verification.
+pub(crate) fn authenticate_now(
     app: &App,
     peer: Peer,
     headers: &HeaderMap,
-    need: RequiredRole,
-) -> bool {
-    let config = app.handle.configuration();
-    match app.auth.authenticate_request(peer, headers, config.as_ref()) {
-        AuthResult::Authenticated(principal) => principal.is_allowed(need, config.as_deref()),
-        AuthResult::Rejected(_) | AuthResult::VerifyPassword { .. } => false,
+) -> Option<Result<Principal, ()>> {
+    match app.auth.authenticate_request(peer, headers, app.handle.configuration().as_ref()) {
+        AuthResult::Authenticated(principal) => Some(Ok(principal)),
+        AuthResult::Rejected(_) => Some(Err(())),
+        AuthResult::VerifyPassword { .. } => None,
     }
 }
 
@@ -359,12 +309,14 @@ pub(crate) fn authenticate_client(
         && peer.local
         && app.handle.is_local_admin_token(hash)
     {
-        return Ok(Principal(AuthMethod::PeerAdminToken(hash)));
+        return Ok(peer.authenticated_as(Identity::PeerAdminToken(hash)));
     }
     let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
     let error = match app.auth.authenticate(peer, credentials, config.as_ref()) {
         // Refusing makes the client try another node, instead of staying here without rights.
-        AuthResult::Authenticated(Principal(AuthMethod::Local)) if foreign.is_some() => {
+        AuthResult::Authenticated(Principal { identity: Identity::Local, .. })
+            if foreign.is_some() =>
+        {
             let reason = "the admin token does not belong to a cluster member on this host";
             return Err((reason.to_owned(), app.handle.layout().coordinator.is_some()));
         }
@@ -378,7 +330,7 @@ pub(crate) fn authenticate_client(
         // Unreachable in practice: only passwords need verification.
         AuthResult::VerifyPassword { .. } => AuthError::InvalidCredentials,
     };
-    tracing::debug!(peer = %peer.ip, %error, "client authentication failed");
+    app.auth.record_failure(peer, None, &error);
     let is_node_specific = is_behind(app)
         || matches!(
             error,
@@ -387,24 +339,68 @@ pub(crate) fn authenticate_client(
     Err((error.to_string(), !is_node_specific))
 }
 
-/// The current rights of an authenticated native-protocol client. `None` if it has lost all access.
-pub(crate) fn client_rights(app: &App, principal: &Principal) -> Option<AccessLevel> {
-    if let AuthMethod::PeerAdminToken(hash) = principal.0 {
-        return app.handle.is_local_admin_token(hash).then_some(AccessLevel::Write);
+impl AppState {
+    /// Decides whether a client currently has the access `need`.
+    pub(crate) fn check(&self, principal: &Principal, need: Need<'_>) -> Result<(), Denial> {
+        match principal.identity {
+            Identity::PeerAdminToken(hash) if !self.handle.is_local_admin_token(hash) => {
+                Err(Denial::Revoked)
+            }
+            _ => principal.check(need, self.handle.configuration().as_deref()),
+        }
     }
-    let config = app.handle.configuration();
-    let allows = |need| principal.is_allowed(need, config.as_deref());
-    let levels = [
-        (RequiredRole::Write, AccessLevel::Write),
-        (RequiredRole::Query, AccessLevel::Read),
-        (RequiredRole::View, AccessLevel::Observe),
-    ];
-    levels.into_iter().find(|(need, _)| allows(*need)).map(|(_, level)| level)
+
+    /// Like [`Self::check`], and logs a denial of the request that `request` describes.
+    pub(crate) fn authorize(
+        &self,
+        principal: &Principal,
+        need: Need<'_>,
+        request: impl FnOnce() -> String,
+    ) -> Result<(), AuthRejection> {
+        self.check(principal, need).map_err(|denial| {
+            self.record_denial(principal, &request());
+            denial_rejection(principal, (need, denial), self.handle.configuration().as_deref())
+        })
+    }
+
+    /// Authorizes an SQL request.
+    pub(crate) fn authorize_sql(
+        &self,
+        principal: &Principal,
+        database: &str,
+        op: &Op,
+    ) -> Result<(), RequestError> {
+        let role = if op.is_read_only() { UserRole::Reader } else { UserRole::Writer };
+        let Err(denial) = self.check(principal, Need::Database(database, role)) else {
+            return Ok(());
+        };
+        // This is how a plain `BEGIN` finds out that its client may only read.
+        if denial != Denial::Role || op.begins().is_none() {
+            self.record_denial(principal, &format!("SQL as a {role} of {database}"));
+        }
+        Err(match denial {
+            Denial::Hidden => RequestError::unknown_database(database),
+            Denial::Revoked => RequestError::access_revoked(),
+            Denial::Anonymous => RequestError::Denied(
+                "this request requires a user or the node's admin token".into(),
+            ),
+            Denial::Role => RequestError::Denied(format!(
+                "permission denied: this statement requires the writer role, but '{}' is a reader",
+                principal.name()
+            )),
+        })
+    }
+
+    fn record_denial(&self, principal: &Principal, request: &str) {
+        let client = (Some(principal.name()), principal.address);
+        self.auth.audit.refusal(client, "access denied", request);
+    }
 }
 
-/// Middleware that rejects requests without the access `need`.
+/// Middleware that rejects requests without the access that `route` requires.
 pub(crate) async fn guard(
-    State((app, need)): State<(App, RequiredRole)>,
+    State((app, route)): State<(App, RouteNeed)>,
+    database: Result<Path<String>, PathRejection>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -412,42 +408,56 @@ pub(crate) async fn guard(
     let Some(peer) = request.extensions().get::<Peer>().copied() else {
         return auth_error_response(&AuthError::NotLocal);
     };
-    match authorize(&app, peer, request.headers(), need).await {
-        Ok(principal) => {
-            request.extensions_mut().insert(principal.clone());
-            let is_allowed =
-                move || principal.is_allowed(need, app.handle.configuration().as_deref());
-            next.run(request.map(|body| ReauthorizingBody::wrap(body, is_allowed))).await
+    let principal = match authenticate(&app, peer, request.headers()).await {
+        Ok(principal) => principal,
+        Err(rejection) => return rejection.into_response(),
+    };
+    // Only a role on the whole cluster covers the empty name.
+    let database = database.map(|Path(name)| name).unwrap_or_default();
+    let need = route(&database);
+    let (method, uri) = (request.method(), request.uri());
+    let describe = || format!("{method} {uri}");
+    match (app.authorize(&principal, need, describe), need) {
+        // The path says what these do. The other administrative routes log their bodies.
+        (Ok(()), Need::Database(_, UserRole::Admin)) => {
+            app.auth.audit.action(&principal, "database operation requested", describe());
         }
-        Err(rejection) => rejection.into_response(),
+        (Ok(()), _) => {}
+        // The SQL routes have a more detailed format for a missing database.
+        (Err(rejection), Need::Database(_, UserRole::Reader | UserRole::Writer))
+            if rejection.status == StatusCode::NOT_FOUND =>
+        {
+            return shard_error_response(&app, &RequestError::unknown_database(&database));
+        }
+        (Err(rejection), _) => return rejection.into_response(),
     }
+    request.extensions_mut().insert(principal.clone());
+    let is_allowed = move || app.check(&principal, route(&database)).is_ok();
+    next.run(request.map(|body| ReauthorizingBody::wrap(body, is_allowed))).await
 }
 
-/// Authenticates and authorizes an HTTP request.
-pub(crate) async fn authorize(
+/// Authenticates an HTTP request.
+pub(crate) async fn authenticate(
     app: &App,
     peer: Peer,
     headers: &HeaderMap,
-    need: RequiredRole,
 ) -> Result<Principal, AuthRejection> {
     let config = app.handle.configuration();
-    let principal = match app.auth.authenticate_request(peer, headers, config.as_ref()) {
-        AuthResult::Authenticated(principal) => Ok(principal),
-        AuthResult::Rejected(error) => Err(app.auth.throttle(peer, error)),
+    let (error, user) = match app.auth.authenticate_request(peer, headers, config.as_ref()) {
+        AuthResult::Authenticated(principal) => return Ok(principal),
+        AuthResult::Rejected(error) => (app.auth.throttle(peer, error), None),
         AuthResult::VerifyPassword { user, password } => match config.as_deref() {
-            Some(config) => app.auth.verify(peer, user, password, config).await,
-            None => Err(AuthError::NotInCluster),
+            Some(config) => match app.auth.verify(peer, user.clone(), password, config).await {
+                Ok(principal) => return Ok(principal),
+                // An unknown name may be a password in the wrong field.
+                Err(error) => (error, Some(user).filter(|user| config.users.contains_key(user))),
+            },
+            None => (AuthError::NotInCluster, None),
         },
     };
-    match principal {
-        Err(AuthError::InvalidCredentials) if is_behind(app) => {
-            Err(AuthRejection::from(&AuthError::UsersOutdated))
-        }
-        Err(error) => {
-            tracing::debug!(peer = %peer.ip, %error, "authentication failed");
-            Err(AuthRejection::from(&error))
-        }
-        Ok(principal) if principal.is_allowed(need, config.as_deref()) => Ok(principal),
-        Ok(principal) => Err(insufficient_role(&principal, need, config.as_deref())),
-    }
+    app.auth.record_failure(peer, user.as_deref(), &error);
+    Err(AuthRejection::from(match error {
+        AuthError::InvalidCredentials if is_behind(app) => &AuthError::UsersOutdated,
+        _ => &error,
+    }))
 }

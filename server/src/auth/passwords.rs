@@ -201,7 +201,10 @@ mod tests {
 
     fn with_ada(stored: &PasswordHash) -> Configuration {
         let mut config = Some(bootstrapped());
-        let add = UserChange::Add { role: UserRole::Admin, password: Some(stored.clone()) };
+        let add = UserChange::Add {
+            grants: quorate_core::configuration::Grants::cluster(UserRole::Admin),
+            password: Some(stored.clone()),
+        };
         let command = ConfigCommand::User { name: "ada".to_owned(), change: add };
         apply(&mut config, &command).unwrap();
         config.unwrap()

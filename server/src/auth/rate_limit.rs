@@ -75,7 +75,8 @@ impl FailureLimiter<Source> {
 }
 
 impl<K: Copy + Eq + Hash> FailureLimiter<K> {
-    fn count(&self, key: K, interval: Duration, now: Instant) -> Result<(), u64> {
+    /// Records an event, of which one per `interval` is allowed on average.
+    pub(super) fn count(&self, key: K, interval: Duration, now: Instant) -> Result<(), u64> {
         let mut empty_at = self.empty_at.lock().unwrap_or_else(PoisonError::into_inner);
         let ahead =
             empty_at.get(&key).map_or(Duration::ZERO, |at| at.duration_since(now)) + interval;

@@ -2,8 +2,12 @@
 
 use axum::http::header;
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_core::configuration::{AccessToken, ConfigCommand, UserChange, apply};
+use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
+use quorate_core::configuration::{
+    AccessToken, ConfigCommand, Grants, SigningChange, TokenHash, UserChange, apply,
+};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
 
 use super::*;
 use crate::test_support::bootstrapped;
@@ -15,12 +19,12 @@ fn apply_user(config: &Configuration, user: &str, change: UserChange) -> Configu
 }
 
 fn token_of(hash: TokenHash, expires: Option<u64>) -> UserChange {
-    let token = AccessToken { hash, created: 0, expires };
+    let token = AccessToken { hash, created: 0, expires, limit: None };
     UserChange::AddToken { name: "t".to_owned(), token }
 }
 
 fn add(role: UserRole) -> UserChange {
-    UserChange::Add { role, password: None }
+    UserChange::Add { grants: Grants::cluster(role), password: None }
 }
 
 /// A configuration with users named `admin`, `writer` and `reader`, and their tokens in that order.
@@ -70,25 +74,26 @@ impl Fixture {
 
     /// Like `level`, with extra headers.
     fn level_with(&self, from: &str, authorization: &str, extra: Headers) -> String {
-        let needs =
-            [RequiredRole::Admin, RequiredRole::Write, RequiredRole::Query, RequiredRole::View];
+        let needs = [
+            ("Admin", Need::Admin),
+            ("Write", Need::Database("demo", UserRole::Writer)),
+            ("Query", Need::Database("demo", UserRole::Reader)),
+            ("View", Need::Monitor),
+        ];
         match self.authenticate(from, authorization, extra) {
             AuthResult::Rejected(error) => format!("{:?}", self.access.throttle(peer(from), error)),
             AuthResult::VerifyPassword { user, .. } => format!("verify {user}"),
             AuthResult::Authenticated(principal) => {
                 let allows =
-                    |need: &RequiredRole| principal.is_allowed(*need, self.config.as_deref());
-                needs
-                    .into_iter()
-                    .find(allows)
-                    .map_or("nothing".to_owned(), |need| format!("{need:?}"))
+                    |(_, need): &(_, Need)| principal.check(*need, self.config.as_deref()).is_ok();
+                needs.into_iter().find(allows).map_or("nothing", |(level, _)| level).to_owned()
             }
         }
     }
 }
 
 fn may_view(principal: &Principal, config: &Configuration) -> bool {
-    principal.is_allowed(RequiredRole::View, Some(config))
+    principal.check(Need::Monitor, Some(config)).is_ok()
 }
 
 fn peer(ip: &str) -> Peer {
@@ -179,11 +184,16 @@ fn token_rights_follow_current_configuration() {
         panic!()
     };
     assert!(may_view(&principal, &config));
-    let demoted = apply_user(&config, "writer", UserChange::Role(UserRole::Reader));
+    let demoted = apply_user(
+        &config,
+        "writer",
+        UserChange::Grant { pattern: "*".to_owned(), role: UserRole::Reader },
+    );
     node.config = Some(Arc::new(demoted.clone()));
     assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "Query");
     assert!(may_view(&principal, &demoted));
-    assert!(!principal.is_allowed(RequiredRole::Write, Some(&demoted)));
+    let write = Need::Database("demo", UserRole::Writer);
+    assert_eq!(principal.check(write, Some(&demoted)), Err(Denial::Role));
     let revoked = apply_user(&config, "writer", UserChange::DropToken { name: "t".to_owned() });
     node.config = Some(Arc::new(revoked.clone()));
     assert_eq!(node.level("10.0.0.2", &bearer(&writer)), "InvalidCredentials");
@@ -239,7 +249,8 @@ fn invalid_tokens_are_throttled_but_valid_ones_are_not() {
 async fn passwords_are_verified_counted_and_remembered() {
     let node = Fixture::new(None);
     let Ok(stored) = node.access.hash("correct horse".to_owned().into()).await else { panic!() };
-    let change = UserChange::Add { role: UserRole::Admin, password: Some(stored) };
+    let change =
+        UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: Some(stored) };
     let config = apply_user(&apply_user(&bootstrapped(), "ada", change.clone()), "bob", change);
     let node = Fixture { config: Some(Arc::new(config.clone())), ..node };
     let verify = |from: &str, user: &str, password: &str| {
@@ -247,7 +258,7 @@ async fn passwords_are_verified_counted_and_remembered() {
         node.access.verify(peer(from), user, password, &config)
     };
     let principal = verify("10.0.0.2", "ada", "correct horse").await.unwrap();
-    assert!(principal.is_allowed(RequiredRole::Admin, Some(&config)) && principal.name() == "ada");
+    assert!(principal.check(Need::Admin, Some(&config)).is_ok() && principal.name() == "ada");
     assert_eq!(node.level("10.0.0.9", &basic("ada", "correct horse")), "Admin", "remembered");
     for user in ["ada", "nobody"] {
         assert_eq!(
@@ -302,4 +313,64 @@ fn each_error_has_status_and_advice() {
         assert_eq!(challenged, code == 401, "{error:?}");
         assert_eq!(response.headers().contains_key(header::RETRY_AFTER), code == 429);
     }
+}
+
+/// A node that accepts the tokens of the returned key.
+fn node_with_key() -> (Fixture, Ed25519KeyPair) {
+    let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();
+    let key = parse_public_key(&URL_SAFE_NO_PAD.encode(pair.public_key())).unwrap();
+    let mut config = Some(three_users().0);
+    let add = SigningChange::AddKey { name: "app".to_owned(), key };
+    apply(&mut config, &ConfigCommand::Signing(add)).unwrap();
+    (Fixture::new(config), pair)
+}
+
+fn sign(pair: &Ed25519KeyPair, claims: &Value) -> String {
+    let parts = [&json!({ "alg": "EdDSA" }), claims];
+    let message = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    bearer(&format!("{message}.{}", URL_SAFE_NO_PAD.encode(pair.sign(message.as_bytes()))))
+}
+
+#[test]
+fn claims_of_a_signed_token_decide_its_access() {
+    let ((node, pair), now) = (node_with_key(), unix_time());
+    let exp = now + 600;
+    for (claims, expected) in [
+        (json!({ "id": "demo", "exp": exp }), "Write"),
+        (json!({ "id": "demo", "a": "ro", "exp": exp as f64 + 0.5, "iat": now }), "Query"),
+        (json!({ "id": "other", "exp": exp }), "nothing"),
+        (
+            json!({ "p": { "ro": { "ns": ["demo"] }, "rw": null }, "id": "demo", "exp": exp }),
+            "Query",
+        ),
+        (
+            json!({ "p": { "ro": { "ns": ["demo"] }, "rwa": { "ns": ["demo"] } }, "exp": exp }),
+            "Write",
+        ),
+        (json!({ "id": "demo" }), "no expiry"),
+        (json!({ "a": "rw", "exp": exp }), "names no database"),
+        (json!({ "p": {}, "id": "demo", "exp": exp }), "names no database"),
+        (json!({ "id": "*", "exp": exp }), "full name"),
+        (json!({ "id": "demo", "a": "admin", "exp": exp }), "unknown variant"),
+        (json!({ "id": "demo", "exp": now }), "has expired"),
+        (json!({ "id": "demo", "exp": -1 }), "has expired"),
+        (json!({ "id": "demo", "exp": exp, "nbf": now + 500 }), "not valid yet"),
+        (json!({ "id": "demo", "exp": exp, "iat": now + 500 }), "in the future"),
+        (json!({ "id": "demo", "exp": exp, "aud": "mail" }), "audience"),
+    ] {
+        let level = node.level("10.0.0.2", &sign(&pair, &claims));
+        assert!(level.contains(expected), "{claims}: {level}");
+    }
+    let stranger = Ed25519KeyPair::from_seed_unchecked(&[2; 32]).unwrap();
+    let forged = sign(&stranger, &json!({ "id": "demo", "exp": exp }));
+    assert_eq!(node.level("10.0.0.2", &forged), "InvalidCredentials");
+}
+
+#[test]
+fn remembered_signed_token_ends_with_its_key() {
+    let (mut node, pair) = node_with_key();
+    let token = sign(&pair, &json!({ "id": "demo", "exp": unix_time() + 600 }));
+    assert_eq!(node.level("10.0.0.2", &token), "Write");
+    node.config = Some(Arc::new(three_users().0));
+    assert!(node.level("10.0.0.2", &token).contains("revoked"));
 }

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate_core::configuration::{AccessToken, Configuration, TokenHash};
+use quorate_core::configuration::{AccessToken, Caller, Configuration, TokenHash};
 use zeroize::Zeroizing;
 
 use super::admin_token::hash;
@@ -16,9 +16,6 @@ use super::admin_token::hash;
 const PREFIX: &str = "quorate_";
 /// Longer tokens are rejected without hashing.
 const BYTES_MAX: usize = 128;
-
-/// User name and token name.
-type TokenOwner = (String, String);
 
 /// Index of tokens by hash, rebuilt when the cluster configuration changes.
 #[derive(Default)]
@@ -30,19 +27,15 @@ struct Index {
     /// The indexed configuration. Holding it keeps its address from being reused, so `Arc::ptr_eq`
     /// is a valid staleness check.
     config: Arc<Configuration>,
-    by_hash: BTreeMap<TokenHash, TokenOwner>,
+    by_hash: BTreeMap<TokenHash, Arc<Caller>>,
 }
 
 impl Tokens {
-    /// Returns the user name, token name and hash of `token`. Does not check expiry.
+    /// Looks up a token. Does not check expiry.
     ///
     /// The lookup is not constant-time. That is safe because an attacker cannot choose a token's
     /// hash or derive a token from a known hash.
-    pub(super) fn find(
-        &self,
-        token: &str,
-        config: &Arc<Configuration>,
-    ) -> Option<(String, String, TokenHash)> {
+    pub(super) fn find(&self, token: &str, config: &Arc<Configuration>) -> Option<Arc<Caller>> {
         if token.len() > BYTES_MAX {
             return None;
         }
@@ -51,8 +44,7 @@ impl Tokens {
         if index.as_ref().is_none_or(|index| !Arc::ptr_eq(&index.config, config)) {
             *index = Some(Index::of(config));
         }
-        let (user, name) = index.as_ref()?.by_hash.get(&hash)?.clone();
-        Some((user, name, hash))
+        index.as_ref()?.by_hash.get(&hash).cloned()
     }
 }
 
@@ -60,8 +52,10 @@ impl Index {
     fn of(config: &Arc<Configuration>) -> Self {
         let mut by_hash = BTreeMap::new();
         for (user, entry) in &config.users {
-            let tokens = entry.tokens.iter();
-            by_hash.extend(tokens.map(|(name, token)| (token.hash, (user.clone(), name.clone()))));
+            for (name, &AccessToken { hash, .. }) in &entry.tokens {
+                let (user, token) = (user.clone(), name.clone());
+                by_hash.insert(hash, Arc::new(Caller::Token { user, token, hash }));
+            }
         }
         Self { config: Arc::clone(config), by_hash }
     }
@@ -107,7 +101,8 @@ mod tests {
 
     #[test]
     fn token_expires_at_its_expiry_second() {
-        let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
+        let token =
+            |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires, limit: None };
 
         assert!(!is_expired(&token(None), u32::MAX.into()));
         assert!(!is_expired(&token(Some(100)), 99));

@@ -11,6 +11,7 @@ use super::db_config::ConfigArgs;
 use super::{commit_change, db_config, warn_if_pending};
 use crate::api::databases::{DatabaseRequest, DatabaseView, Preview};
 use crate::api::sql::{SqlBody, SqlResponse};
+use crate::api::users::KeyRequest;
 use crate::api_client::Client;
 use crate::cli::Target;
 use crate::exit::Failure;
@@ -84,6 +85,19 @@ Shards that are new in the file are created. Existing shards that the file omits
 the \"*\" entry; only --drop removes a shard. Each server moves a dropped shard's files to
 backup/databases in its data directory and keeps them until another copy needs the disk space.")]
     Config(ConfigArgs),
+    /// Revoke all signed tokens that have been issued for a database
+    #[command(after_help = "\
+Example:
+  quorate db revoke-tokens tenant_a
+
+From then on, a signed token opens the database only if its \"iat\" claim is later than this command.
+The tokens of users are not affected.")]
+    RevokeTokens {
+        /// Database name
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
     /// List databases, their shards and the status of each copy
     List {
         /// Print JSON
@@ -136,6 +150,12 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
             let request = DatabaseRequest::Drop { name: name.clone() };
             let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
             println!("dropped database {name} (configuration version {version})");
+            Ok(())
+        }
+        Db::RevokeTokens { name, target } => {
+            let request = KeyRequest::Revoke { database: name.clone() };
+            let version = commit_change(&Client::find(target)?, "/admin/keys", &request)?;
+            println!("revoked the signed tokens for {name} (configuration version {version})");
             Ok(())
         }
         Db::Config(args) => db_config::run(args),

@@ -1,10 +1,12 @@
 //! The subcommands, one module each with its arguments, and the helpers that they share.
 
+pub(crate) mod activity;
 pub(crate) mod backup;
 pub(crate) mod backups;
 mod database_file;
 pub(crate) mod db;
 mod db_config;
+pub(crate) mod key;
 mod logging;
 pub(crate) mod merge;
 pub(crate) mod playground;

@@ -3,7 +3,7 @@
 use std::io;
 
 use clap::{Subcommand, ValueEnum};
-use quorate_core::configuration::UserRole as Role;
+use quorate_core::configuration::{Grants, UserRole as Role, WILDCARD};
 
 use super::committed_version;
 use crate::api::users::{EXPIRES_MAX, Password, TokenView, UserRequest, UserResponse, UserView};
@@ -17,7 +17,8 @@ use crate::output::{print, print_json, table};
 #[derive(Subcommand, Debug)]
 #[command(
     after_help = "Roles: a reader can view the cluster and query databases, a writer can also write, and an \
-     admin can do everything. Until a user exists, each node accepts only local connections: they \
+     admin can do everything. A role can be limited to some databases, and its holder then \
+     learns nothing about the others. Until a user exists, each node accepts only local connections: they \
      can view the status, but SQL and changes need the node's admin token, which commands read \
      from --data. The first user must be an admin; after that, every request needs a token or \
      password. The admin.token in a node's data directory always works on that node's host, so \
@@ -29,6 +30,7 @@ pub(crate) enum User {
 Examples:
   quorate user add ada --role admin
   quorate user add app --role writer            then run: quorate user token add app
+  quorate user add shop --role writer --db shop --db 'tenant_*'
   quorate user add bob --role reader --password-stdin < password.txt")]
     Add {
         /// User name: 1 to 64 letters, digits, '-', '_', '.' and '@'
@@ -36,6 +38,9 @@ Examples:
         /// The user's role
         #[arg(long)]
         role: UserRole,
+        /// Give the role only on this database, or on those that start with PREFIX*; repeatable
+        #[arg(long = "db", value_name = "PATTERN")]
+        databases: Vec<String>,
         /// Read a password (8 to 1024 bytes) from the first line of standard input
         #[arg(long)]
         password_stdin: bool,
@@ -58,13 +63,44 @@ Examples:
         #[command(flatten)]
         target: Target,
     },
-    /// Change a user's role
+    /// Change a user's role on the whole cluster
     #[command(after_help = "Example:\n  quorate user role bob writer")]
     Role {
         /// User name
         name: String,
         /// The new role
         role: UserRole,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Give a user a role on a database, or on all whose names have a prefix
+    #[command(after_help = "\
+Examples:
+  quorate user grant app writer shop
+  quorate user grant app reader 'tenant_*'
+
+The database need not exist. Where several patterns match, the highest role applies. An admin of a
+database can also back it up, restore it and verify it.")]
+    Grant {
+        /// User name
+        name: String,
+        /// The role
+        role: UserRole,
+        /// A database name, or PREFIX*
+        pattern: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove one of a user's grants, and end the work that depended on it
+    #[command(after_help = "\
+Examples:
+  quorate user revoke app shop
+  quorate user revoke app '*'                   remove the role on the whole cluster")]
+    Revoke {
+        /// User name
+        name: String,
+        /// A pattern, as `quorate user list` shows it
+        pattern: String,
         #[command(flatten)]
         target: Target,
     },
@@ -99,6 +135,7 @@ pub(crate) enum UserToken {
 Examples:
   quorate user token add app
   quorate user token add app --name ci --expires 90d
+  quorate user token add app --db shop --role reader
   QUORATE_TOKEN=$(quorate user token add app)   only the token goes to standard output")]
     Add {
         /// User name
@@ -109,6 +146,12 @@ Examples:
         /// Lifetime: a number followed by s, m, h, d or w [default: never expires]
         #[arg(long, value_name = "SPAN")]
         expires: Option<TokenLifetime>,
+        /// Limit the token to this database, or to those that start with PREFIX*; repeatable
+        #[arg(long = "db", value_name = "PATTERN")]
+        databases: Vec<String>,
+        /// Limit the token to this role. It never has more rights than its user
+        #[arg(long)]
+        role: Option<UserRole>,
         #[command(flatten)]
         target: Target,
     },
@@ -158,13 +201,19 @@ impl std::str::FromStr for TokenLifetime {
 
 pub(crate) fn run(args: &User) -> Result<(), Failure> {
     match args {
-        User::Add { name, role, password_stdin, target } => {
+        User::Add { name, role, databases, password_stdin, target } => {
             let password = password_stdin.then(from_stdin).transpose()?;
             let with_password = password.is_some();
             let role = role_of(*role);
-            let request = UserRequest::Add { user: name.clone(), role, password };
+            let (user, databases) = (name.clone(), databases.clone());
+            let scope = if databases.is_empty() {
+                String::new()
+            } else {
+                format!(" on {}", databases.join(", "))
+            };
+            let request = UserRequest::Add { user, role, databases, password };
             let version = send_change(target, &request)?;
-            println!("added user {name} with role {role} (configuration version {version})");
+            println!("added user {name} with role {role}{scope} (configuration version {version})");
             // The first user turns authentication on.
             let users: Vec<UserView> = Client::find(target)?.get("/users").unwrap_or_default();
             if users.len() == 1 {
@@ -201,6 +250,16 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
             let version = send_change(target, &UserRequest::SetRole { user: name.clone(), role })?;
             println!("{name} has the role {role} (configuration version {version})");
         }
+        User::Grant { name, role, pattern, target } => {
+            let (user, role, database) = (name.clone(), role_of(*role), pattern.clone());
+            let version = send_change(target, &UserRequest::Grant { user, role, database })?;
+            println!("{name} has the role {role} on {pattern} (configuration version {version})");
+        }
+        User::Revoke { name, pattern, target } => {
+            let request = UserRequest::Revoke { user: name.clone(), database: pattern.clone() };
+            let version = send_change(target, &request)?;
+            println!("revoked the grant of {name} on {pattern} (configuration version {version})");
+        }
         User::Password { name, password_stdin, none, target } => {
             let password = match (none, password_stdin) {
                 (true, _) => None,
@@ -219,10 +278,14 @@ pub(crate) fn run(args: &User) -> Result<(), Failure> {
 
 fn token_command(args: &UserToken) -> Result<(), Failure> {
     match args {
-        UserToken::Add { user, name, expires, target } => {
-            let expires_seconds = expires.map(|lifetime| lifetime.0);
-            let request =
-                UserRequest::AddToken { user: user.clone(), name: name.clone(), expires_seconds };
+        UserToken::Add { user, name, expires, databases, role, target } => {
+            let request = UserRequest::AddToken {
+                user: user.clone(),
+                name: name.clone(),
+                expires_seconds: expires.map(|lifetime| lifetime.0),
+                role: role.map(role_of),
+                databases: databases.clone(),
+            };
             let response: UserResponse = Client::find(target)?.post("/users", &request)?;
             committed_version(response.change)?;
             let (Some(token), Some(name)) = (response.token, response.name) else {
@@ -290,12 +353,18 @@ fn list(users: &[UserView], now: u64) -> String {
             user.tokens.iter().map(|token| format_token(token, now)).collect();
         let tokens = if tokens.is_empty() { "-".to_owned() } else { tokens.join("\n") };
         let password = if user.password { "yes" } else { "-" };
-        table.add_row([user.user.as_str(), &user.role.to_string(), password, &tokens]);
+        let roles = Vec::from_iter(user.grants.iter().map(format_grant));
+        let roles = if roles.is_empty() { "-".to_owned() } else { roles.join("\n") };
+        table.add_row([user.user.as_str(), &roles, password, &tokens]);
     }
     format!("{table}\n")
 }
 
-/// Formats a token's name, age and expiry.
+fn format_grant((pattern, role): (&str, Role)) -> String {
+    if pattern == WILDCARD { role.to_string() } else { format!("{role} on {pattern}") }
+}
+
+/// Formats a token's name, age, expiry and limit.
 fn format_token(token: &TokenView, now: u64) -> String {
     let age = format_duration(now.saturating_sub(token.made));
     let expiry = match token.expires {
@@ -303,7 +372,10 @@ fn format_token(token: &TokenView, now: u64) -> String {
         Some(_) if token.expired => ", expired".to_owned(),
         Some(at) => format!(", expires in {}", format_duration(at.saturating_sub(now))),
     };
-    format!("{} (created {age} ago{expiry})", token.name)
+    let limit = Vec::from_iter(token.limit.iter().flat_map(Grants::iter).map(format_grant));
+    let limit =
+        if limit.is_empty() { String::new() } else { format!("; at most {}", limit.join(", ")) };
+    format!("{} (created {age} ago{expiry}{limit})", token.name)
 }
 
 /// Formats a duration, rounded to the largest unit that fits.
@@ -326,9 +398,15 @@ mod tests {
             made: 1000,
             expires,
             expired,
+            limit: None,
         };
-        let user =
-            |tokens| UserView { user: "ada".to_owned(), role: Role::Admin, password: true, tokens };
+        let user = |tokens| UserView {
+            user: "ada".to_owned(),
+            role: Some(Role::Admin),
+            grants: Grants::cluster(Role::Admin),
+            password: true,
+            tokens,
+        };
         let tokens = vec![
             token("a", None, false),
             token("b", Some(1000 + 90 * 86_400), false),

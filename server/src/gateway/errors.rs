@@ -17,6 +17,7 @@ pub(crate) fn classify(error: &RequestError) -> (StatusCode, &'static str) {
         E::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "sql"),
         E::Unauthenticated(_) => (StatusCode::UNAUTHORIZED, "not-let-in"),
         E::Denied(_) => (StatusCode::FORBIDDEN, "denied"),
+        E::Cancelled => (StatusCode::CONFLICT, "cancelled"),
         E::UnknownDatabase { .. } => (StatusCode::NOT_FOUND, "unknown-database"),
         E::UnknownShard { .. } => (StatusCode::NOT_FOUND, "unknown-shard"),
         E::StaleToken { .. } | E::TokenOfAnotherHistory { .. } => (StatusCode::GONE, "stale-token"),

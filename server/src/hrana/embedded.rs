@@ -3,7 +3,6 @@
 use quorate_core::sql::{Rows, Statement, Value};
 use quorate_io::client::spool::RowAssembler;
 
-use super::holder::StreamHolder;
 use super::proto::Error;
 use super::stream::{Stream, StreamExecutor, StreamState, values_bytes};
 use crate::gateway::Backend;
@@ -59,16 +58,14 @@ impl StreamedRows {
 /// A stream that is used from within this process.
 pub(crate) struct EmbeddedStream {
     backend: Backend,
-    holder: StreamHolder,
     stream: Stream,
 }
 
 impl EmbeddedStream {
     pub(crate) fn new(caller: ProxyCaller, database: &str) -> Self {
-        let holder = StreamHolder::Proxied(caller.token_key());
         let backend = Backend::Cluster(caller);
         let stream = Stream::new(backend.clone(), database.to_owned(), StreamState::default());
-        Self { backend, holder, stream }
+        Self { backend, stream }
     }
 
     /// Whether a transaction has begun and has not been ended by the client, even if it is lost.
@@ -114,6 +111,6 @@ impl EmbeddedStream {
     }
 
     fn executor(&mut self) -> StreamExecutor<'_> {
-        StreamExecutor::new(&self.backend, &mut self.stream, &self.holder)
+        StreamExecutor::new(&self.backend, &mut self.stream)
     }
 }

@@ -74,6 +74,7 @@ impl From<AuthRejection> for HranaRejection {
         let code = match rejection.status {
             StatusCode::UNAUTHORIZED => "AUTH_REQUIRED",
             StatusCode::FORBIDDEN => "AUTH_FORBIDDEN",
+            StatusCode::NOT_FOUND => "UNKNOWN_DATABASE",
             StatusCode::TOO_MANY_REQUESTS => "AUTH_TOO_OFTEN",
             _ => "UNAVAILABLE",
         };
@@ -168,19 +169,10 @@ impl Error {
             ),
             RequestError::Busy => Self::new("SQLITE_BUSY", error.to_string()),
             RequestError::Unauthenticated(_) => Self::new("AUTH_REQUIRED", error.to_string()),
+            RequestError::Cancelled => Self::new("SQLITE_INTERRUPT", error.to_string()),
             RequestError::Denied(_) => Self::new("SQLITE_AUTH", error.to_string()),
             other => Self::new(&errors::code(other), backend.describe_error(other)),
         }
-    }
-
-    /// The error for a write by a user with the reader role.
-    pub(super) fn writer_role_required(name: &str) -> Self {
-        let message = format!(
-            "permission denied: this statement requires the writer role, but '{name}' is a \
-             reader; no changes were made. An admin can change the role with `quorate user role \
-             {name} writer`"
-        );
-        Self::new("SQLITE_AUTH", message)
     }
 }
 
@@ -193,7 +185,10 @@ mod tests {
     use crate::test_support;
 
     fn from_sql(error: SqlError) -> Error {
-        Error::from_request(&Backend::Node(test_support::app().0), &error.into())
+        Error::from_request(
+            &Backend::Node(test_support::app().0, crate::auth::Principal::admin()),
+            &error.into(),
+        )
     }
 
     fn code_for(kind: SqlErrorKind, code: i32) -> String {

@@ -10,8 +10,8 @@
 //! | `/` | POST | sqld's first HTTP API; see [`v0`] |
 //! | `/version` | GET | the server's version, for clients of that API |
 //!
-//! Without `/db/{db}`, requests use `--default-database` or else the only database. They always use
-//! the shard `main`.
+//! Without `/db/{db}`, requests use `--default-database` or else the only database that
+//! the client sees. They always use the shard `main`.
 //!
 //! A stream lives in its [`baton`], so any node continues it.
 //!
@@ -30,7 +30,6 @@ mod baton;
 mod cursor;
 mod embedded;
 mod errors;
-mod holder;
 mod output;
 mod proto;
 mod replica;
@@ -47,11 +46,11 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
+use quorate_core::configuration::UserRole;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::embedded::{EmbeddedStream, StreamError, StreamedRows};
 use self::errors::HranaRejection;
-use self::holder::StreamHolder;
 use self::output::{Json as _, ROW_FORMAT};
 use self::proto::{
     BatchRequest, ExecuteRequest, PipelineRequest, PipelineResponse, StreamRequest, V1Response,
@@ -60,7 +59,7 @@ use self::route::{DatabaseSelector, Endpoint};
 pub(crate) use self::route::{HranaRoute, match_route};
 pub(crate) use self::stream::values_bytes;
 use self::stream::{Stream, StreamExecutor, StreamState, TIMEOUT};
-use crate::auth::{Peer, RequiredRole};
+use crate::auth::{Need, Peer};
 use crate::gateway::Backend;
 use crate::http::App;
 use crate::http::body_timeout::BodyReadTimeout;
@@ -175,10 +174,9 @@ async fn respond(
     }
 }
 
-/// An authenticated request's client, backend and database.
+/// An authenticated request's backend and database.
 struct RequestContext {
     backend: Backend,
-    holder: StreamHolder,
     database: String,
 }
 
@@ -189,7 +187,17 @@ impl RequestContext {
         headers: &HeaderMap,
         selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {
-        let principal = auth::authorize(app, peer, headers, RequiredRole::Query).await?;
+        let principal = auth::authenticate(app, peer, headers).await?;
+        let authorize = |database: &str| {
+            let need = Need::Database(database, UserRole::Reader);
+            app.authorize(&principal, need, || format!("SQL as a reader of {database}"))
+        };
+        match &selector {
+            DatabaseSelector::Named(name) => authorize(name)?,
+            // An anonymous client is refused whichever database it is.
+            _ if principal.caller().is_none() => authorize("")?,
+            _ => {}
+        }
         let Some(config) = app.handle.configuration() else {
             let message = "this node has not joined a cluster yet; retry later or use another node";
             return Err(HranaRejection::unavailable(message));
@@ -197,7 +205,9 @@ impl RequestContext {
         let database = match selector {
             DatabaseSelector::Named(name) if config.databases.contains_key(&name) => name,
             selector => {
-                let known = config.databases.keys().map(String::as_str).collect();
+                let visible = principal.visibility(Some(&config));
+                let names = config.databases.keys().map(String::as_str);
+                let known = names.filter(|name| visible.includes(name)).collect();
                 let found = database(selector, app.hrana.default_db.as_deref(), &known);
                 if found.is_err() && app.is_configuration_frozen().await {
                     return Err(HranaRejection::unavailable(crate::http::CONFIGURATION_FROZEN));
@@ -205,8 +215,7 @@ impl RequestContext {
                 found?
             }
         };
-        let (backend, holder) = (Backend::Node(app.clone()), principal.into());
-        Ok(Self { backend, holder, database })
+        Ok(Self { backend: Backend::Node(app.clone(), principal), database })
     }
 
     /// Authenticates a proxy client against the cluster, which then authorizes each request.
@@ -227,14 +236,12 @@ impl RequestContext {
             known.insert(name);
         }
         let database = database(selector.clone(), proxy.hrana.default_db.as_deref(), &known)?;
-        let holder = StreamHolder::Proxied(caller.token_key());
-        let backend = Backend::Cluster(caller);
-        Ok(Self { backend, holder, database })
+        Ok(Self { backend: Backend::Cluster(caller), database })
     }
 
     /// Authorizes again after the body has been read, since access may have been revoked meanwhile.
     fn reauthorize(&self) -> Result<(), HranaRejection> {
-        if self.holder.is_allowed(RequiredRole::Query, &self.backend) {
+        if !self.backend.is_revoked(&self.database) {
             return Ok(());
         }
         let message = "permission denied: access was revoked; no changes were made";
@@ -257,7 +264,7 @@ impl RequestContext {
     }
 
     fn baton_key(&self) -> [u8; 32] {
-        self.holder.baton_key(&self.backend, &self.database)
+        self.backend.baton_key(&self.database)
     }
 
     async fn pipeline(self, body: Bytes, is_version_3: bool) -> Result<Response, HranaRejection> {
@@ -276,7 +283,7 @@ impl RequestContext {
         };
         let closes = matches!(requests.last(), Some(StreamRequest::Close));
         let last_before_close = requests.iter().rposition(is_work).filter(|_| closes);
-        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         for (index, request) in requests.into_iter().enumerate() {
             let was_autocommit = executor.connection.is_autocommit();
             let mut result = executor.request(request).await;
@@ -299,7 +306,7 @@ impl RequestContext {
         let proto::CursorRequest { baton, batch } = json(&body).await?;
         let mut stream = self.stream(baton.as_deref())?;
         stream.state.connection.set_sees_autocommit(true);
-        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         let steps = batch::run(&mut executor, batch).await;
         let held = executor.finish();
         let baton = self.baton(stream);
@@ -309,7 +316,7 @@ impl RequestContext {
     async fn execute(self, body: Bytes) -> Result<Response, HranaRejection> {
         let ExecuteRequest { stmt } = json(&body).await?;
         let mut stream = self.stream(None)?;
-        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         let result = executor.execute(stmt).await;
         executor.roll_back().await;
         let result = result.map_err(HranaRejection::from_error)?;
@@ -319,7 +326,7 @@ impl RequestContext {
     async fn batch(self, body: Bytes) -> Result<Response, HranaRejection> {
         let BatchRequest { batch } = json(&body).await?;
         let mut stream = self.stream(None)?;
-        let mut executor = StreamExecutor::new(&self.backend, &mut stream, &self.holder);
+        let mut executor = StreamExecutor::new(&self.backend, &mut stream);
         let steps = batch::run(&mut executor, batch).await;
         executor.roll_back().await;
         let result = batch::result(steps.map_err(HranaRejection::from_error)?);
@@ -337,6 +344,11 @@ fn database(
     let name = match selector {
         DatabaseSelector::Named(name) => Some(name),
         DatabaseSelector::NameDropped { .. } => return Err(name_dropped()),
+        // The client has not named it, and may not be allowed to see its name.
+        DatabaseSelector::Default if default.is_some_and(|name| !known.contains(name)) => {
+            let message = "the default database does not exist; use http://HOST:PORT/db/NAME/";
+            return Err(HranaRejection::new(StatusCode::NOT_FOUND, "UNKNOWN_DATABASE", message));
+        }
         DatabaseSelector::Default => {
             default.map(str::to_owned).or_else(|| only.map(|only| (*only).to_owned()))
         }
@@ -421,7 +433,7 @@ mod tests {
             (dropped(), None, &["demo"], "trailing slash"),
             (dropped(), Some("demo"), &both, "trailing slash"),
             (DatabaseSelector::Default, None, &[], "no database exists"),
-            (DatabaseSelector::Default, Some("x"), &both, "database 'x' does not exist"),
+            (DatabaseSelector::Default, Some("x"), &both, "the default database does not"),
         ] {
             let problem = resolve(selector, default, names).unwrap_err();
             assert!(problem.contains(part), "{problem}");

@@ -5,19 +5,17 @@ use std::time::Duration;
 use quorate_core::connection::{BatchError, Connection, ConnectionError, Transport};
 use quorate_core::spool::INLINE_BYTES;
 use quorate_core::sql::{
-    BeginMode, Op, Request, RequestError, Response, Rows, Statement, StatementKind, Transaction,
-    TransactionKey, Value, lexer,
+    BeginMode, Op, Request, Response, Rows, Statement, StatementKind, Transaction, TransactionKey,
+    Value, lexer,
 };
 use serde::{Deserialize, Serialize};
 
 use super::batch;
-use super::holder::StreamHolder;
 use super::proto::{
     DescribedColumn, Description, Error, Parameter, SqlText, Stmt, StmtResult, StreamRequest,
     StreamResponse,
 };
 use super::stored_sql::StoredSql;
-use crate::auth::RequiredRole;
 use crate::gateway::Backend;
 use crate::gateway::results::HeldResults;
 
@@ -82,9 +80,8 @@ pub(crate) fn values_bytes(values: &[Value]) -> usize {
 
 /// Sends the requests of a stream during one HTTP or WebSocket request.
 struct StreamTransport<'r> {
+    /// Has the credentials of this request, which may be newer than those of the stream.
     backend: &'r Backend,
-    /// The stream's holder, with the credentials of this request.
-    holder: &'r StreamHolder,
     database: &'r str,
     /// The spools that the results so far refer to.
     held: HeldResults,
@@ -94,14 +91,6 @@ struct StreamTransport<'r> {
 
 impl Transport for StreamTransport<'_> {
     async fn send(&mut self, op: Op, mut transaction: Transaction) -> Response {
-        // Authorize again: access may have been revoked during a long request or a transaction.
-        let need = if op.is_read_only() { RequiredRole::Query } else { RequiredRole::Write };
-        let releases = matches!(op, Op::Rollback(_) | Op::Abandon(_));
-        if !releases && !self.holder.is_allowed(need, self.backend) {
-            let name = self.holder.name();
-            let reason = format!("permission denied: '{name}' no longer has the required role");
-            return RequestError::Denied(reason).into();
-        }
         let has_room = self.response_bytes < SPOOL_AFTER_BYTES;
         transaction.inline_bytes = Some(if has_room { INLINE_BYTES } else { SMALL_RESULT_BYTES });
         let (database, timeout) = (self.database.to_owned(), self.backend.request_timeout());
@@ -133,14 +122,10 @@ pub(super) struct StreamExecutor<'r> {
 }
 
 impl<'r> StreamExecutor<'r> {
-    pub(super) fn new(
-        backend: &'r Backend,
-        stream: &'r mut Stream,
-        holder: &'r StreamHolder,
-    ) -> Self {
+    pub(super) fn new(backend: &'r Backend, stream: &'r mut Stream) -> Self {
         let Stream { database, state: StreamState { connection, stored }, is_closed, .. } = stream;
         let held = HeldResults::default();
-        let transport = StreamTransport { backend, holder, database, held, response_bytes: 0 };
+        let transport = StreamTransport { backend, database, held, response_bytes: 0 };
         Self { connection, stored, is_closed, transport, sql_bytes: 0, statement_count: 0 }
     }
 
@@ -306,17 +291,7 @@ impl<'r> StreamExecutor<'r> {
     }
 
     fn error(&self, error: &ConnectionError) -> Error {
-        let StreamTransport { backend, holder, .. } = self.transport;
-        let is_reader = || {
-            holder.is_allowed(RequiredRole::Query, backend)
-                && !holder.is_allowed(RequiredRole::Write, backend)
-        };
-        match error {
-            ConnectionError::Request(RequestError::Denied(_)) if is_reader() => {
-                Error::writer_role_required(holder.name())
-            }
-            _ => Error::from_connection(backend, error),
-        }
+        Error::from_connection(self.transport.backend, error)
     }
 
     /// Fails if the response has reached its size limit.
@@ -342,7 +317,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::auth::Principal;
     use crate::test_support;
 
     fn backend() -> Backend {
@@ -355,7 +329,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_use_of_stored_sql_counts_against_request_limit() {
-        let (backend, mut stream, holder) = (backend(), stream(), Principal::admin().into());
+        let (backend, mut stream) = (backend(), stream());
         let long = "x".repeat(STORED_BYTES_MAX / 2 - 100);
         // The whole text must be scanned to find that it has no statement.
         stream.state.stored.store(1, format!("-- {long}"), STORED_BYTES_MAX).unwrap();
@@ -367,7 +341,7 @@ mod tests {
                 "execute" => json!({ "type": kind, "stmt": { "sql_id": 1 } }),
                 _ => json!({ "type": kind, "sql_id": 1 }),
             };
-            let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+            let mut executor = StreamExecutor::new(&backend, &mut stream);
             let mut codes = Vec::new();
             for _ in 0..160 {
                 let request = serde_json::from_value(request.clone()).unwrap();
@@ -384,7 +358,7 @@ mod tests {
         let never = json!({ "type": "not", "cond": { "type": "is_autocommit" } });
         let step = json!({ "condition": never, "stmt": { "sql_id": 2 } });
         let batch = |count: usize| serde_json::from_value(json!({ "steps": vec![&step; count] }));
-        let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+        let mut executor = StreamExecutor::new(&backend, &mut stream);
         assert_eq!(batch::run(&mut executor, batch(80).unwrap()).await.unwrap().len(), 80);
         let error = batch::run(&mut executor, batch(80).unwrap()).await.unwrap_err();
         assert_eq!(error.code, "SQLITE_TOOBIG", "earlier references in the request also count");
@@ -392,10 +366,10 @@ mod tests {
 
     #[tokio::test]
     async fn commit_and_rollback_work_when_response_is_full() {
-        let (backend, holder) = (backend(), Principal::admin().into());
+        let backend = backend();
         for end in ["COMMIT", "ROLLBACK"] {
             let mut stream = stream();
-            let mut executor = StreamExecutor::new(&backend, &mut stream, &holder);
+            let mut executor = StreamExecutor::new(&backend, &mut stream);
             executor.statement(Statement::new("BEGIN READONLY")).await.unwrap();
             executor.transport.response_bytes = RESPONSE_BYTES_MAX + 1;
             let read = executor.statement(Statement::new("SELECT 1")).await.unwrap_err();
@@ -408,8 +382,8 @@ mod tests {
     #[tokio::test]
     async fn text_without_a_statement_is_rejected() {
         let stmt = serde_json::from_value(json!({ "sql": " -- nothing\n;" })).unwrap();
-        let (backend, mut stream, holder) = (backend(), stream(), Principal::admin().into());
-        let error = StreamExecutor::new(&backend, &mut stream, &holder).prepare(stmt);
+        let (backend, mut stream) = (backend(), stream());
+        let error = StreamExecutor::new(&backend, &mut stream).prepare(stmt);
         assert_eq!(error.unwrap_err().code, "SQL_NO_STATEMENT");
     }
 }

@@ -91,7 +91,7 @@ pub(super) async fn run(context: RequestContext, body: Bytes) -> Result<Response
         .map_err(|problem| HranaRejection::malformed(format!("{problem}; no changes were made")))?;
 
     let mut stream = context.stream(None)?;
-    let mut executor = StreamExecutor::new(&context.backend, &mut stream, &context.holder);
+    let mut executor = StreamExecutor::new(&context.backend, &mut stream);
     let batch = if is_wrapped { transaction(stmts) } else { chain(stmts) };
     let steps = batch::run(&mut executor, batch).await;
     let is_left_open = !executor.connection.is_autocommit();

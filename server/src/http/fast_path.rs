@@ -8,7 +8,6 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -24,7 +23,7 @@ use super::routes::sql;
 use super::routes::sql::SqlAccess;
 use super::{App, request_body};
 use crate::api::sql::SqlBody;
-use crate::auth::Peer;
+use crate::auth::{Need, Peer, Principal};
 use crate::gateway::Backend;
 use crate::{auth, hrana};
 
@@ -42,28 +41,20 @@ impl FastPath {
     async fn transaction(
         self,
         request: Request<BodyReadTimeout>,
-        database: String,
-        access: SqlAccess,
+        (database, access): (String, SqlAccess),
+        principal: Principal,
     ) -> Result<Response, Infallible> {
         let (parts, body) = request.into_parts();
-        let config_before = self.app.handle.configuration();
         let (body, memory) = match request_body::read(body).await {
             Ok(read) => read,
             Err(error) => return Ok(error.into_response()),
         };
-        // Authorize again if the configuration changed while the body was being read.
-        let is_authorized = || {
-            let config = self.app.handle.configuration();
-            let same = config.as_ref().map(Arc::as_ptr) == config_before.as_ref().map(Arc::as_ptr);
-            let need = access.required_role();
-            same || auth::is_authorized_now(&self.app, self.peer, &parts.headers, need)
-        };
         match serde_json::from_slice::<SqlBody>(&body) {
-            Ok(body) if is_authorized() => {
-                let node = Backend::Node(self.app.clone());
+            Ok(body) => {
+                let node = Backend::Node(self.app, principal);
                 Ok(sql::run(&node, database, None, body, access).await)
             }
-            _ => {
+            Err(_) => {
                 drop(memory);
                 let mut request = Request::from_parts(parts, Body::from(body));
                 request.extensions_mut().insert(self.peer);
@@ -81,17 +72,22 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
     fn call(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
-        let is_authorized = |access: SqlAccess| {
-            auth::is_authorized_now(&self.app, self.peer, request.headers(), access.required_role())
-        };
-        let sql_route =
-            match_sql_route(&request).filter(|(_, access)| bounded && is_authorized(*access));
-        if let Some((database, access)) = sql_route {
-            let database = database.to_owned();
-            return Box::pin(self.clone().transaction(request, database, access));
+        let authenticate = || auth::authenticate_now(&self.app, self.peer, request.headers());
+        if let Some((database, access)) = match_sql_route(&request).filter(|_| bounded)
+            && let Some(Ok(principal)) = authenticate()
+            && self.app.check(&principal, access.need(database)).is_ok()
+        {
+            let route = (database.to_owned(), access);
+            return Box::pin(self.clone().transaction(request, route, principal));
         }
-        let exists = |name: &str| {
-            self.app.handle.configuration().is_some_and(|all| all.databases.contains_key(name))
+        // Whether a database exists must not show in the answer to a client that may not see it.
+        let exists = |name: &str| match authenticate() {
+            Some(Ok(principal)) if self.app.check(&principal, Need::Inspect(name)).is_ok() => {
+                self.app.handle.configuration().is_some_and(|all| all.databases.contains_key(name))
+            }
+            Some(_) => false,
+            // The drivers send no passwords.
+            None => true,
         };
         if let Some(route) = hrana::match_route(&request)
             && !route.shadowed_by().is_some_and(exists)

@@ -1,5 +1,6 @@
 //! Broadcasts layout changes to `/events` subscribers, and serializes each at most once.
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use quorate_core::configuration::Configuration;
@@ -7,6 +8,7 @@ use quorate_io::runtime::{Handle, Layout};
 use tokio::sync::{broadcast, watch};
 
 use crate::api::view::LayoutView;
+use crate::auth::{Principal, Visibility};
 
 /// Number of changes a subscriber may lag behind before it skips to the latest.
 const CHANGES_MAX: usize = 64;
@@ -17,17 +19,21 @@ pub(crate) struct LayoutUpdate {
     /// The cluster configuration that the layout is derived from.
     pub(crate) configuration: Arc<Configuration>,
     layout: Layout,
+    view: OnceLock<LayoutView>,
     json: OnceLock<String>,
 }
 
 impl LayoutUpdate {
-    /// Serializes the layout on first use. It lists every shard, and often has no subscriber.
-    pub(crate) fn json(&self) -> &str {
-        self.json.get_or_init(|| {
-            // Serializing a view cannot fail.
-            serde_json::to_string(&LayoutView::of(&self.configuration, &self.layout))
-                .unwrap_or_default()
-        })
+    /// The layout as `principal` may see it. The whole layout is built and serialized on first use,
+    /// because it lists every shard and often has no subscriber.
+    pub(crate) fn json_for(&self, principal: &Principal) -> Cow<'_, str> {
+        let view = self.view.get_or_init(|| LayoutView::of(&self.configuration, &self.layout));
+        // Serializing a view cannot fail.
+        let json = |view: &LayoutView| serde_json::to_string(view).unwrap_or_default();
+        match principal.visibility(Some(&self.configuration)) {
+            Visibility::All => self.json.get_or_init(|| json(view)).as_str().into(),
+            visible => json(&view.restricted_to(&visible)).into(),
+        }
     }
 }
 
@@ -66,5 +72,6 @@ impl LayoutFeed {
 
 fn update(layout: &Layout) -> Option<Arc<LayoutUpdate>> {
     let configuration = Arc::clone(layout.configuration.as_ref()?);
-    Some(Arc::new(LayoutUpdate { configuration, layout: layout.clone(), json: OnceLock::new() }))
+    let (view, json) = Default::default();
+    Some(Arc::new(LayoutUpdate { configuration, layout: layout.clone(), view, json }))
 }

@@ -29,6 +29,9 @@
 //! | `/admin/merge` | POST | admin | start or renew a merge into another cluster |
 //! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
 //! | `/admin/stop` | POST | admin | stop the node; responds once it has stopped |
+//! | `/admin/activity` | GET | admin | list running statements and open transactions |
+//! | `/admin/cancel` | POST | admin | end one of them |
+//! | `/admin/keys` | GET, POST | admin | list or change the keys of signed tokens; revoke such tokens |
 //! | `/users` | GET | admin | list users |
 //! | `/users` | POST | admin | change a user or create a token |
 //!
@@ -68,9 +71,10 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router, middleware};
+use axum::{Extension, Json, Router, middleware};
+use futures_util::future::Either;
 use quorate_core::Status;
-use quorate_core::configuration::DatabaseRules;
+use quorate_core::configuration::{DatabaseRules, UserRole};
 use quorate_core::sql::{self, Consistency, Op, Reply, Request, Statement, Transaction};
 use quorate_io::runtime::{Handle, Stopped};
 use serde_json::json;
@@ -84,7 +88,7 @@ pub(crate) use self::write_timeout::WRITE_TIMEOUT;
 use crate::api::admin::ArchiveView;
 use crate::api::view::{LayoutView, StatusView};
 use crate::auth::admin_token::AdminToken;
-use crate::auth::{Authenticator, RequiredRole, guard};
+use crate::auth::{Authenticator, Need, Principal, RouteNeed, guard};
 use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
 use crate::shutdown::Shutdown;
@@ -180,21 +184,19 @@ impl AppState {
         }))
     }
 
-    /// Starts a client's SQL request, and counts it in the metrics and the slow-query log.
-    pub(crate) fn sql(
+    /// Authorizes and starts a client's SQL request, and counts it in the metrics and the slow-query
+    /// log. `on_progress` is a listener as for [`Handle::sql_with_progress`].
+    pub(crate) fn sql<F: Fn() -> bool + Send + Sync + 'static>(
         &self,
-        request: Request,
-    ) -> impl Future<Output = Result<sql::Response, Stopped>> {
-        self.sql_with_progress(request, || true)
-    }
-
-    /// Like [`AppState::sql`], with a listener as for [`Handle::sql_with_progress`].
-    pub(crate) fn sql_with_progress(
-        &self,
-        request: Request,
-        on_progress: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> impl Future<Output = Result<sql::Response, Stopped>> {
-        self.request_stats.run(&self.handle, request, on_progress)
+        principal: &Principal,
+        mut request: Request,
+        on_progress: F,
+    ) -> impl Future<Output = Result<sql::Response, Stopped>> + use<'_, F> {
+        if let Err(error) = self.authorize_sql(principal, &request.database, &request.op) {
+            return Either::Left(std::future::ready(Ok(error.into())));
+        }
+        request.transaction.caller = principal.caller().cloned();
+        Either::Right(self.request_stats.run(&self.handle, request, on_progress))
     }
 
     /// Whether the configuration log is damaged, so that this node may lack some databases.
@@ -245,7 +247,7 @@ pub(crate) fn healthy() -> Response {
 /// Each group of routes has its own authorization layer, so a new route inherits the requirement
 /// of its group. The fallback is protected too.
 fn router(app: App) -> Router {
-    let require = |need: RequiredRole| middleware::from_fn_with_state((app.clone(), need), guard);
+    let require = |need: RouteNeed| middleware::from_fn_with_state((app.clone(), need), guard);
     let open = Router::new()
         .route("/", get(routes::console::index))
         .route("/console/{file}", get(routes::console::file))
@@ -253,47 +255,59 @@ fn router(app: App) -> Router {
         .route("/healthz", get(healthz))
         .route("/readyz", get(routes::readiness::serve))
         .layer(middleware::from_fn(with_timeout));
-    let view = Router::new()
+    let monitoring = Router::new()
         .route("/status", get(routes::status::serve))
         .route("/overview", get(routes::overview::serve))
-        .route("/layout", get(layout))
-        .route("/db", get(routes::databases::list))
-        .route("/db/{db}", get(routes::databases::show))
-        .route("/db/{db}/copies", get(routes::copies::list))
         .route("/metrics", get(routes::metrics::serve))
         .layer(middleware::from_fn(with_timeout))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(require(|_| Need::Monitor));
+    let placement = Router::new()
+        .route("/db/{db}", get(routes::databases::show))
+        .route("/db/{db}/copies", get(routes::copies::list))
+        .layer(middleware::from_fn(with_timeout))
+        .layer(require(|database| Need::Inspect(database)));
+    let listings = Router::new()
+        .route("/layout", get(layout))
+        .route("/db", get(routes::databases::list))
+        .layer(middleware::from_fn(with_timeout))
         .route("/events", get(routes::events::serve))
         .fallback(not_found)
-        .layer(require(RequiredRole::View));
+        .layer(require(|_| Need::Identity));
     let query = Router::new()
         .route("/db/{db}/query", post(routes::sql::query))
-        .layer(require(RequiredRole::Query));
+        .layer(require(|database| Need::Database(database, UserRole::Reader)));
     let write = Router::new()
         .route("/db/{db}/execute", post(routes::sql::execute))
         .route("/db/{db}/session", post(routes::session::open))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(require(RequiredRole::Write));
+        .layer(require(|database| Need::Database(database, UserRole::Writer)));
+    let maintenance = Router::new()
+        .route("/db/{db}/verify", post(routes::verify::verify))
+        .route("/db/{db}/backup", get(routes::copies::backup))
+        .route("/db/{db}/snapshot", post(routes::snapshot::snapshot))
+        .route("/db/{db}/restore", post(routes::restore::restore))
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .layer(require(|database| Need::Database(database, UserRole::Admin)));
     let databases = Router::new()
         .route("/admin/db", post(routes::databases::change))
         .route("/admin/db/preview", post(routes::databases::preview))
-        .route("/db/{db}/verify", post(routes::verify::verify))
         .route("/db/{db}/sync", post(routes::copies::sync))
-        .route("/db/{db}/backup", get(routes::copies::backup))
-        .route("/db/{db}/snapshot", post(routes::snapshot::snapshot))
         .route("/db/{db}/import", post(routes::import::import))
-        .route("/db/{db}/restore", post(routes::restore::restore))
         .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX));
     let admin = Router::new()
         .route("/admin/stop", post(routes::admin::stop))
         .route("/admin/merge", post(routes::admin::merge))
         .route("/admin/archives", get(routes::admin::archives))
         .route("/admin/server", post(routes::admin::change))
+        .route("/admin/activity", get(routes::activity::list))
+        .route("/admin/cancel", post(routes::activity::cancel))
+        .route("/admin/keys", get(routes::keys::list).post(routes::keys::change))
         .route("/users", get(routes::users::list).post(routes::users::change))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(databases)
-        .layer(require(RequiredRole::Admin));
-    let managed = view.merge(admin).layer(middleware::from_fn_with_state(app.clone(), with_doubt));
+        .layer(require(|_| Need::Admin));
+    let managed = listings.merge(monitoring).merge(placement).merge(maintenance).merge(admin);
+    let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
     open.merge(managed.merge(query).merge(write)).with_state(app)
 }
 
@@ -333,12 +347,13 @@ async fn not_found() -> Response {
     )
 }
 
-async fn layout(State(app): State<App>) -> Response {
+async fn layout(State(app): State<App>, Extension(principal): Extension<Principal>) -> Response {
     let layout = app.handle.layout();
     let Some(configuration) = &layout.configuration else {
         return routes::databases::not_in_cluster();
     };
-    Json(LayoutView::of(configuration, &layout)).into_response()
+    let visible = principal.visibility(Some(configuration));
+    Json(LayoutView::of(configuration, &layout).restricted_to(&visible)).into_response()
 }
 
 async fn healthz(State(app): State<App>) -> Response {

@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::budget::{Reservation, SMALL_BYTES_MAX};
 use quorate_core::client;
-use quorate_core::client::{AccessLevel, DuplicateRequestId, Service, ToClient, ToServer};
+use quorate_core::client::{DuplicateRequestId, Service, ToClient, ToServer};
 use quorate_core::sql::{Request, RequestError, Response};
 use quorate_io::client::wire;
 use quorate_io::client::wire::{
@@ -24,11 +24,11 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::layouts::{LayoutReceiver, LayoutVersion};
+use super::layouts::{LayoutFrames, LayoutReceiver, LayoutVersion};
 use super::progress::ProgressRelay;
 use super::{DRAIN_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::admission::{MeteredReader, budget, request_bytes_max};
-use crate::auth::{Peer, Principal, authenticate_client, client_rights};
+use crate::auth::{Denial, Need, Peer, Principal, authenticate_client};
 use crate::http::{App, WRITE_TIMEOUT};
 
 /// The reason given to a client of another protocol version.
@@ -109,8 +109,7 @@ pub(super) async fn serve(
     };
     let Ok(status) = app.handle.status().await else { return Ok(()) };
     // A client that cannot run SQL must not make the server buffer large messages.
-    let may_query =
-        client_rights(&app, &principal).is_some_and(|rights| rights >= AccessLevel::Read);
+    let may_query = app.check(&principal, Need::Admin) != Err(Denial::Anonymous);
     let bytes_max = if may_query { REQUEST_BYTES_MAX } else { SMALL_BYTES_MAX };
     let incoming = incoming.switch_to::<ToServer>(bytes_max);
     let mut connection = ClientConnection::new(app.clone(), principal, layouts);
@@ -150,6 +149,7 @@ struct ClientConnection {
     needs_flush: bool,
     /// The layout last sent to the client.
     sent: Arc<LayoutVersion>,
+    sent_frames: LayoutFrames,
     /// When data last arrived from the client.
     last_read: Instant,
     /// Bytes of the next message that had arrived at the last check.
@@ -169,6 +169,7 @@ impl ClientConnection {
             out: BytesMut::new(),
             needs_flush: false,
             sent: Arc::default(),
+            sent_frames: LayoutFrames::default(),
             last_read: Instant::now(),
             partial_bytes: 0,
             last_write: Instant::now(),
@@ -195,14 +196,14 @@ impl ClientConnection {
                     if !self.reauthorize(&mut writer).await? {
                         return Ok(());
                     }
-                    let (frames, sent) = (newest.frames(), self.sent.frames());
+                    let (frames, sent) = (newest.frames_for(&self.principal), &self.sent_frames);
                     if frames.layout != sent.layout {
                         self.out.extend_from_slice(&frames.layout);
                     }
                     if frames.copies != sent.copies {
                         self.out.extend_from_slice(&frames.copies);
                     }
-                    self.sent = newest;
+                    (self.sent, self.sent_frames) = (newest, frames);
                 }
             }
             if close_deadline.is_some() && self.out.is_empty() && in_flight.is_empty() {
@@ -238,9 +239,10 @@ impl ClientConnection {
                     incoming.stream_mut().end_message(leftover);
                     if let Some((id, request, memory)) = self.handle_message(message?)? {
                         let (app, listener) = (self.app.clone(), self.progress.listener(id));
+                        let principal = self.principal.clone();
                         in_flight.push(async move {
                             let _memory = memory;
-                            (id, app.sql_with_progress(request, listener).await)
+                            (id, app.sql(&principal, request, listener).await)
                         });
                     }
                 }
@@ -281,8 +283,7 @@ impl ClientConnection {
         &mut self,
         message: ToServer,
     ) -> Result<Option<(u64, Request, Reservation)>, DuplicateRequestId> {
-        let rights = client_rights(&self.app, &self.principal).unwrap_or(AccessLevel::Observe);
-        match self.service.on_message(message, rights)? {
+        match self.service.on_message(message)? {
             client::ServiceAction::Execute(id, request) => match admit(&request) {
                 Ok(memory) => {
                     self.app.client_metrics.requests.fetch_add(1, Ordering::Relaxed);
@@ -342,7 +343,7 @@ impl ClientConnection {
     /// Returns whether the client is still authorized, and notifies it if not. Its token may have
     /// been revoked or have expired.
     async fn reauthorize(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<bool> {
-        if client_rights(&self.app, &self.principal).is_some() {
+        if self.app.check(&self.principal, Need::Identity).is_ok() {
             return Ok(true);
         }
         let reason = "this connection's user or token is no longer valid";

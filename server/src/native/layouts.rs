@@ -9,6 +9,8 @@ use quorate_io::runtime;
 use quorate_io::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::auth::{Principal, Visibility};
+
 /// The latest layout and copy status, as encoded frames.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct LayoutFrames {
@@ -25,16 +27,37 @@ pub(super) struct LayoutVersion {
     on_loopback: bool,
     /// Whether this or an earlier version has listed an incomplete copy.
     has_listed_copies: bool,
+    /// Built on first use, because they list every shard and often there is no client.
+    layout: OnceLock<Option<Layout>>,
     frames: OnceLock<LayoutFrames>,
 }
 
 impl LayoutVersion {
-    /// Encodes the frames on first use. They list every shard, and often there is no client.
-    pub(super) fn frames(&self) -> &LayoutFrames {
-        self.frames.get_or_init(|| LayoutFrames {
-            layout: layout(&self.current, self.on_loopback),
-            copies: copies(&self.current, !self.has_listed_copies),
-        })
+    /// The frames that `principal` may see.
+    pub(super) fn frames_for(&self, principal: &Principal) -> LayoutFrames {
+        match principal.visibility(self.current.configuration.as_deref()) {
+            Visibility::All => self.frames.get_or_init(|| self.encode(&Visibility::All)).clone(),
+            visible => self.encode(&visible),
+        }
+    }
+
+    fn encode(&self, visible: &Visibility<'_>) -> LayoutFrames {
+        let (mut frames, mut copies) = (LayoutFrames::default(), self.current.copies.clone());
+        let whole = self.layout.get_or_init(|| layout(&self.current, self.on_loopback));
+        let shards = whole.iter().flat_map(|whole| &whole.shards);
+        let shards = Vec::from_iter(shards.filter(|it| visible.includes(&it.database)).cloned());
+        if !matches!(visible, Visibility::All) {
+            copies.retain(|(log, ..)| shards.iter().any(|shard| shard.log == *log));
+        }
+        if let Some(whole) = whole {
+            let servers = whole.servers.clone();
+            frames.layout = frame(&ToClient::Layout(Layout { servers, shards, ..*whole }));
+        }
+        // An empty list only needs to be sent to replace another.
+        if self.has_listed_copies {
+            frames.copies = frame(&ToClient::Copies(copies));
+        }
+        frames
     }
 }
 
@@ -48,38 +71,30 @@ pub(super) fn spawn_publisher(handle: Handle, on_loopback: bool) -> LayoutReceiv
     let mut has_listed_copies = false;
     tokio::spawn(handle.follow_layout(move |current| {
         has_listed_copies |= !current.copies.is_empty();
-        let (current, frames) = (current.clone(), OnceLock::new());
+        let (current, (layout, frames)) = (current.clone(), Default::default());
         sender.send_replace(Arc::new(LayoutVersion {
             current,
             on_loopback,
             has_listed_copies,
+            layout,
             frames,
         }));
     }));
     layouts
 }
 
-fn layout(current: &runtime::Layout, on_loopback: bool) -> Bytes {
-    let mut frame = BytesMut::new();
-    if let Some(config) = &current.configuration {
-        let mut layout = Layout::from_config(config, &current.owners);
-        if on_loopback {
-            for server in &mut layout.servers {
-                server.address = server.address.or(current.local_peers.client_address(server.node));
-            }
+fn layout(current: &runtime::Layout, on_loopback: bool) -> Option<Layout> {
+    let mut layout = Layout::from_config(current.configuration.as_ref()?, &current.owners);
+    if on_loopback {
+        for server in &mut layout.servers {
+            server.address = server.address.or(current.local_peers.client_address(server.node));
         }
-        wire::frame(&ToClient::Layout(layout), &mut frame);
     }
-    frame.freeze()
+    Some(layout)
 }
 
-/// Encodes the incomplete copies. If `never_sent` is set, no list has been sent yet, so an empty
-/// one is omitted.
-fn copies(current: &runtime::Layout, never_sent: bool) -> Bytes {
-    if current.copies.is_empty() && never_sent {
-        return Bytes::new();
-    }
+fn frame(message: &ToClient) -> Bytes {
     let mut frame = BytesMut::new();
-    wire::frame(&ToClient::Copies(current.copies.clone()), &mut frame);
+    wire::frame(message, &mut frame);
     frame.freeze()
 }

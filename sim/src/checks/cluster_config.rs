@@ -149,6 +149,8 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         | Command::Restore { .. }
         | Command::BackupSnapshot { .. }
         | Command::CollectStats { .. }
+        | Command::CollectActivity { .. }
+        | Command::Cancel { .. }
         | Command::Barrier { .. }
         | Command::Merge { .. } => true,
         Command::Change(ConfigCommand::CreateDatabase { name, .. }) => {

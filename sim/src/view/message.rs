@@ -124,7 +124,7 @@ impl From<&Packet> for MessageInfo {
             Packet::Response { .. } => Self::of(19),
             Packet::Logs { messages, .. } => summarize_batch(messages),
             Packet::Sql { log, .. } | Packet::OwnerTask { log, .. } => with_log(21, log),
-            Packet::SqlCancel { .. } => Self::of(21),
+            Packet::SqlCancel { .. } | Packet::Cancel(_) => Self::of(21),
             Packet::SqlReply { .. } | Packet::OwnerOutcome { .. } | Packet::Fragment { .. } => {
                 Self::of(22)
             }

@@ -48,6 +48,10 @@ impl World {
         if !self.hosts[host].is_up() || self.hosts[host].paused {
             return Ok(());
         }
+        self.cancel_activity(host)?;
+        if !self.hosts[host].is_up() {
+            return Ok(());
+        }
         if let OperatorRequest::Database(database, request) = &request
             && self.handle_backup_or_restore(host, *database, request)?
         {
@@ -73,6 +77,19 @@ impl World {
         }
         let version = self.issued.last().map_or(ConfigVersion::ZERO, |issued| issued.since);
         self.issue_command(host, Command::Barrier { version, scope, timeout })
+    }
+
+    /// In every fourth seed, cancels whatever a host is running.
+    fn cancel_activity(&mut self, host: usize) -> CheckResult {
+        let Some(node) = self.node(host).filter(|_| self.plan.seed % 4 == 1) else { return Ok(()) };
+        let (server, now) = (node.id(), self.hosts[host].clock.local(self.now));
+        for activity in node.activity(now) {
+            if self.hosts[host].is_up() {
+                self.counts.add(Count::Cancellations);
+                self.issue_command(host, Command::Cancel { server, id: activity.id })?;
+            }
+        }
+        Ok(())
     }
 
     fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {

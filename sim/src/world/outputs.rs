@@ -502,7 +502,7 @@ impl World {
         if let Reply::Done { version } = reply {
             self.counts.add(Count::Acknowledged);
             // A node that stops without ever having been a member has no version to report.
-            if command != Command::Stop {
+            if !matches!(command, Command::Stop | Command::Cancel { .. }) {
                 self.defer(DeferredCheck::CommandAck(Box::new(command), *version, since));
             }
         }

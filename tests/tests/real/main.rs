@@ -76,6 +76,7 @@ mod status;
 mod stream_drivers;
 mod streams;
 mod stuck_shard;
+mod tenants;
 mod time_limits;
 mod tls;
 mod transaction_failover;

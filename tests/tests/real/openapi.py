@@ -74,6 +74,8 @@ for path, operations in resolve(description["paths"]).items():
                 jsonschema.validate(media["example"], media["schema"])
                 body = json.dumps(media["example"]).encode()
         level = ROLES.index(operation["x-role"])
+        if path == "/readyz":
+            level = 1  # Its example names a database.
         if level > 0:
             denied = send(method, target, TOKENS[level - 1])
             assert denied.status in (401, 403), denied.status

@@ -1,65 +1,29 @@
-//! Tests of the server side of a client connection: permissions, limits and timeouts.
+//! Tests of the server side of a client connection: limits and timeouts.
 
 use std::time::Duration;
 
 use super::super::*;
-use super::world::{LOG, World};
-use crate::ids::ClusterId;
-use crate::sql::{
-    Consistency, IdempotencyKey, Op, Request, RequestError, Response, SessionId, Statement,
-    TransactionKey, TransactionMode, Value,
-};
+use super::world::World;
+use crate::sql::{Consistency, Op, Request, RequestError, Response, Statement, Value};
 
 fn sql(id: u64, op: Op) -> ToServer {
     let request = Request::to(&("demo".to_owned(), None), op, Duration::MAX);
     ToServer::Sql { id, request }
 }
 
-fn idempotency_key() -> IdempotencyKey {
-    let (cluster, session) = (ClusterId(1), SessionId::default());
-    IdempotencyKey { cluster, log: LOG, session, sequence: 1, acknowledged: 0 }
-}
-
 const READ: Op = Op::Read(Consistency::AsConfigured);
 
 /// Submits read `id`, and returns whether the service executes it under that ID.
 fn executes_read(service: &mut Service, id: u64) -> bool {
-    let action = service.on_message(sql(id, READ), AccessLevel::Read);
+    let action = service.on_message(sql(id, READ));
     matches!(action, Ok(ServiceAction::Execute(executed, _)) if executed == id)
 }
 
 #[test]
-fn access_levels_are_enforced() {
-    let begin = |mode| Op::Begin(TransactionKey(1), mode);
-    let cases = [
-        (READ, Some(AccessLevel::Read)),
-        (Op::Write, Some(AccessLevel::Write)),
-        (Op::IdempotentWrite(idempotency_key()), Some(AccessLevel::Write)),
-        (Op::OpenSession, Some(AccessLevel::Write)),
-        (begin(TransactionMode::Deferred), Some(AccessLevel::Write)),
-        (begin(TransactionMode::ReadOnly(Consistency::Local)), Some(AccessLevel::Read)),
-        (Op::Abandon(TransactionKey(1)), Some(AccessLevel::Write)),
-    ];
-    for (op, needed) in cases {
-        for rights in [AccessLevel::Observe, AccessLevel::Read, AccessLevel::Write] {
-            let mut service = Service::default();
-            let action = service.on_message(sql(1, op.clone()), rights);
-            let allowed = needed.is_some_and(|needed| rights >= needed);
-            match action {
-                Ok(ServiceAction::Execute(1, request)) => {
-                    assert!(allowed, "{op:?} {rights:?}");
-                    assert_eq!(request.timeout, TIMEOUT_MAX, "the timeout must be capped");
-                    assert_eq!(service.in_flight_count(), 1);
-                }
-                Ok(ServiceAction::Send(ToClient::Reply { id: 1, response })) => {
-                    assert!(matches!(response.reply.error(), Some(RequestError::Denied(_))));
-                    assert!(!allowed, "{op:?} {rights:?}");
-                    assert_eq!(service.in_flight_count(), 0);
-                }
-                other => panic!("{op:?} {rights:?}: {other:?}"),
-            }
-        }
-    }
+fn timeout_is_capped() {
+    let action = Service::default().on_message(sql(1, Op::Write));
+    let Ok(ServiceAction::Execute(1, request)) = action else { panic!("{action:?}") };
+    assert_eq!(request.timeout, TIMEOUT_MAX);
 }
 
 #[test]
@@ -69,7 +33,7 @@ fn indivisible_statement_gets_the_full_timeout() {
     let server_timeout = |world: &mut World, sql: &str| {
         world.statement(sql, 600_000);
         let (_, message) = world.to_servers.pop_back().expect("the request was sent");
-        match Service::default().on_message(message, AccessLevel::Write) {
+        match Service::default().on_message(message) {
             Ok(ServiceAction::Execute(_, request)) => request.timeout.as_secs(),
             other => panic!("{other:?}"),
         }
@@ -87,13 +51,13 @@ fn indivisible_statement_gets_the_full_timeout() {
 fn request_id_is_answered_once_and_then_reusable() {
     let mut service = Service::default();
     assert!(executes_read(&mut service, 7));
-    assert_eq!(service.on_message(sql(7, READ), AccessLevel::Read), Err(DuplicateRequestId(7)));
+    assert_eq!(service.on_message(sql(7, READ)), Err(DuplicateRequestId(7)));
     let reply = || Response::from(RequestError::TimedOut);
     let response = service.on_response(7, reply());
     assert_eq!(response, Some(ToClient::Reply { id: 7, response: reply() }));
     assert_eq!(service.on_response(7, reply()), None);
     assert!(executes_read(&mut service, 7));
-    let pong = service.on_message(ToServer::Ping(9), AccessLevel::Observe);
+    let pong = service.on_message(ToServer::Ping(9));
     assert_eq!(pong, Ok(ServiceAction::Send(ToClient::Pong(9))));
 }
 
@@ -103,7 +67,7 @@ fn in_flight_count_is_limited() {
     for id in 0..ServiceLimits::default().in_flight_max as u64 {
         assert!(executes_read(&mut service, id));
     }
-    let busy = service.on_message(sql(u64::MAX, READ), AccessLevel::Read);
+    let busy = service.on_message(sql(u64::MAX, READ));
     let Ok(ServiceAction::Send(ToClient::Reply { response, .. })) = busy else {
         panic!("{busy:?}")
     };
@@ -122,13 +86,13 @@ fn in_flight_bytes_are_limited() {
         message
     };
     let is_busy = |action| matches!(action, Ok(ServiceAction::Send(ToClient::Reply { .. })));
-    assert!(!is_busy(service.on_message(large(1), AccessLevel::Read)));
-    assert!(is_busy(service.on_message(large(2), AccessLevel::Read)));
+    assert!(!is_busy(service.on_message(large(1))));
+    assert!(is_busy(service.on_message(large(2))));
     assert!(executes_read(&mut service, 3), "a small request still fits");
     for id in [1, 3] {
         assert!(service.on_response(id, RequestError::TimedOut.into()).is_some());
     }
-    assert!(!is_busy(service.on_message(large(2), AccessLevel::Read)));
+    assert!(!is_busy(service.on_message(large(2))));
 }
 
 #[test]

@@ -54,13 +54,14 @@ fn user_change(action: &UserAction) -> UserChange {
     let name = |number: &u8| format!("t{number}");
     match action {
         UserAction::Add(role, is_set) => {
-            UserChange::Add { role: *role, password: password(*is_set) }
+            UserChange::Add { grants: Grants::cluster(*role), password: password(*is_set) }
         }
         UserAction::Drop => UserChange::Drop,
-        UserAction::Role(role) => UserChange::Role(*role),
+        UserAction::Role(role) => UserChange::Grant { pattern: "*".to_owned(), role: *role },
         UserAction::Password(is_set) => UserChange::Password(password(*is_set)),
         UserAction::AddToken(n) => {
-            let token = AccessToken { hash: TokenHash([*n; 32]), created: 1, expires: None };
+            let token =
+                AccessToken { hash: TokenHash([*n; 32]), created: 1, expires: None, limit: None };
             UserChange::AddToken { name: name(n), token }
         }
         UserAction::DropToken(n) => UserChange::DropToken { name: name(n) },
@@ -244,7 +245,8 @@ fn check(config: &Configuration) {
 }
 
 fn check_users(config: &Configuration) {
-    let admin = config.users.values().any(|user| user.role == UserRole::Admin);
+    let admin =
+        config.users.values().any(|user| user.grants.cluster_role() == Some(UserRole::Admin));
     assert!(admin || config.users.is_empty(), "there are users but no admin: {:?}", config.users);
     assert!(config.users.len() <= Configuration::USERS_MAX);
     for (name, user) in &config.users {

@@ -1,5 +1,6 @@
 //! Tests of configuration commands and membership planning, and their shared helpers.
 
+mod access;
 mod bootstrap;
 mod bounds;
 mod configure;

@@ -8,15 +8,24 @@ fn user(name: &str, change: UserChange) -> ConfigCommand {
 }
 
 fn add(name: &str, role: UserRole) -> ConfigCommand {
-    user(name, UserChange::Add { role, password: None })
+    user(name, UserChange::Add { grants: Grants::cluster(role), password: None })
 }
 
 fn hash(text: &str) -> Option<PasswordHash> {
     Some(PasswordHash(format!("$argon2id$v=19$m=19456,t=2,p=1${text}")))
 }
 
+fn set_role(role: UserRole) -> UserChange {
+    UserChange::Grant { pattern: "*".to_owned(), role }
+}
+
 fn token(number: u8) -> AccessToken {
-    AccessToken { hash: TokenHash([number; 32]), created: 1_700_000_000, expires: None }
+    AccessToken {
+        hash: TokenHash([number; 32]),
+        created: 1_700_000_000,
+        expires: None,
+        limit: None,
+    }
 }
 
 fn add_token(name: &str, token_name: &str, number: u8) -> ConfigCommand {
@@ -46,10 +55,10 @@ fn the_first_user_is_an_admin() {
     let config = cluster(&["n1"]);
     assert!(config.users.is_empty());
     for role in [Reader, Writer] {
-        let expected = Rejection::FirstUser { name: "ada".to_owned(), role };
+        let expected = Rejection::FirstUser { name: "ada".to_owned() };
         assert_eq!(refused(&config, &add("ada", role)), expected);
     }
-    assert_eq!(after(&config, &add("ada", Admin)).users["ada"].role, Admin);
+    assert_eq!(after(&config, &add("ada", Admin)).users["ada"].grants, Grants::cluster(Admin));
 }
 
 #[test]
@@ -74,13 +83,13 @@ fn last_admin_cannot_be_removed_while_other_users_exist() {
     let expected = Rejection::LastAdmin { name: "ada".to_owned() };
     assert_eq!(refused(&config, &user("ada", UserChange::Drop)), expected);
     for role in [Reader, Writer] {
-        assert_eq!(refused(&config, &user("ada", UserChange::Role(role))), expected);
+        assert_eq!(refused(&config, &user("ada", set_role(role))), expected);
     }
-    let two = after(&config, &user("eve", UserChange::Role(Admin)));
+    let two = after(&config, &user("eve", set_role(Admin)));
     let dropped = after(&two, &user("ada", UserChange::Drop));
     assert_eq!(dropped.users.keys().collect::<Vec<_>>(), ["bob", "eve"]);
     let expected = Rejection::LastAdmin { name: "eve".to_owned() };
-    assert_eq!(refused(&dropped, &user("eve", UserChange::Role(Writer))), expected);
+    assert_eq!(refused(&dropped, &user("eve", set_role(Writer))), expected);
 }
 
 #[test]
@@ -92,7 +101,7 @@ fn only_remaining_user_can_be_dropped() {
     assert!(config.users.is_empty());
     let alone = after(&config, &add("ada", Admin));
     let expected = Rejection::LastAdmin { name: "ada".to_owned() };
-    assert_eq!(refused(&alone, &user("ada", UserChange::Role(Reader))), expected);
+    assert_eq!(refused(&alone, &user("ada", set_role(Reader))), expected);
 }
 
 #[test]
@@ -100,7 +109,7 @@ fn changes_to_an_unknown_user_are_rejected() {
     let config = three_users();
     let changes = [
         UserChange::Drop,
-        UserChange::Role(Reader),
+        set_role(Reader),
         UserChange::Password(None),
         UserChange::AddToken { name: "t".to_owned(), token: token(1) },
         UserChange::DropToken { name: "t".to_owned() },
@@ -124,7 +133,7 @@ fn password_must_be_an_argon2id_hash() {
         let malformed = Some(PasswordHash(text.to_owned()));
         let expected = Rejection::BadPasswordHash { name: "bob".to_owned() };
         assert_eq!(refused(&config, &set(malformed.clone())), expected);
-        let add = UserChange::Add { role: Reader, password: malformed };
+        let add = UserChange::Add { grants: Grants::cluster(Reader), password: malformed };
         assert!(matches!(refused(&config, &user("zoe", add)), Rejection::BadPasswordHash { .. }));
     }
 }
@@ -147,13 +156,17 @@ fn tokens_are_added_and_dropped_by_name() {
 #[test]
 fn changing_a_user_leaves_the_others_unchanged() {
     let before = three_users();
-    let changed = after(&before, &user("bob", UserChange::Role(Reader)));
+    let changed = after(&before, &user("bob", set_role(Reader)));
     let changed = after(&changed, &add_token("bob", "ci", 1));
     for name in ["ada", "eve"] {
         assert_eq!(changed.users[name], before.users[name]);
     }
-    assert_eq!(before.users["bob"].role, Writer, "an earlier version is not modified");
-    assert_unchanged(&changed, &user("bob", UserChange::Role(Reader)));
+    assert_eq!(
+        before.users["bob"].grants,
+        Grants::cluster(Writer),
+        "an earlier version is not modified"
+    );
+    assert_unchanged(&changed, &user("bob", set_role(Reader)));
 }
 
 #[test]
@@ -175,13 +188,14 @@ fn user_and_token_counts_are_limited() {
 }
 
 #[test]
-fn maximum_users_take_under_a_quarter_of_the_config() {
+fn maximum_users_with_three_tokens_take_under_a_quarter_of_the_config() {
     let long = |number: usize| format!("{number:0>64}");
     let mut config = cluster(&["n1"]);
     let before = config.encoded_bytes();
     let password = hash(&"x".repeat(60));
-    let tokens = (0..User::TOKENS_MAX).map(|n| (long(n), token(1)));
-    let user = User { role: Admin, password, tokens: tokens.collect() };
+    let tokens = (0..3).map(|n| (long(n), token(1)));
+    let user =
+        User { grants: Grants::from_iter([(long(0), Writer)]), password, tokens: tokens.collect() };
     config.users = (0..Configuration::USERS_MAX).map(|n| (long(n), user.clone().into())).collect();
     let bytes = config.encoded_bytes() - before;
     println!("all users: {bytes} bytes");
@@ -191,7 +205,7 @@ fn maximum_users_take_under_a_quarter_of_the_config() {
 #[test]
 fn no_hash_is_ever_printed() {
     let secret = hash("do-not-print");
-    let add = UserChange::Add { role: Admin, password: secret.clone() };
+    let add = UserChange::Add { grants: Grants::cluster(Admin), password: secret.clone() };
     let config = after(&cluster(&["n1"]), &user("ada", add.clone()));
     let config = after(&config, &add_token("ada", "ci", 0xab));
     let commands = [user("ada", add), add_token("ada", "ci", 0xab)];

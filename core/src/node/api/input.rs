@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::activity::ActivityId;
 use crate::backup::BackupResult;
 use crate::configuration::{Addresses, ConfigCommand, Registration, Role};
 use crate::ids::{ClusterId, CommandId, ConfigVersion, LinkId, LogId, NodeId, PersistId};
@@ -236,6 +237,18 @@ pub enum Command {
     CollectStats {
         /// How long to wait for the servers to respond.
         timeout: Duration,
+    },
+    /// Like [`Command::CollectStats`], and includes each server's requests and transactions.
+    CollectActivity {
+        /// How long to wait for the servers to respond.
+        timeout: Duration,
+    },
+    /// Ask a server to end a request or a transaction. The reply does not say whether it has.
+    Cancel {
+        /// The server that runs it.
+        server: NodeId,
+        /// Its id there.
+        id: ActivityId,
     },
     /// Wait until a committed change is usable on every reachable server. Changes nothing.
     Barrier {

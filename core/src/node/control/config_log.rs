@@ -91,6 +91,9 @@ impl Node {
         {
             // The shards follow a relayed configuration if there is one, and not `before`.
             self.reconcile_shards(before.as_deref().filter(|_| !was_relayed), &config);
+            if let Some(before) = &before {
+                self.sql.end_revoked(context!(self), before);
+            }
             let actions = self.lifecycle.apply_join_options(view!(self));
             self.carry_out(actions);
         }

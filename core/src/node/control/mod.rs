@@ -34,7 +34,21 @@ impl Node {
         match command {
             // Allowed in every state: it is read-only, and most useful when the cluster is
             // unhealthy.
-            Command::CollectStats { timeout } => self.stats.collect(context!(self), id, timeout),
+            Command::CollectStats { timeout } => {
+                self.stats.collect(context!(self), id, timeout, false)
+            }
+            Command::CollectActivity { timeout } => {
+                self.stats.collect(context!(self), id, timeout, true)
+            }
+            Command::Cancel { server, id: activity } => {
+                if server == self.id() {
+                    self.sql.cancel_activity(context!(self), activity);
+                } else if let Some(link) = self.links.usable(server) {
+                    self.send_packet(link, &Packet::Cancel(activity));
+                }
+                let version = view!(self).config_version();
+                context!(self).reply(id, Reply::Done { version });
+            }
             Command::Barrier { version, scope, timeout } => {
                 self.barriers.start(view!(self), id, version, scope, timeout)
             }

@@ -1,6 +1,7 @@
 //! Routes SQL requests to a copy that can run them, locally or on a peer, and retries them when
 //! that is safe.
 
+mod activity;
 mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,8 @@ use crate::node::sync::Copies;
 use crate::node::{Output, State};
 use crate::shard::{RequestId, ShardRequest, too_many_snapshots};
 use crate::sql::{
-    Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response, ShardId, Transaction,
+    Applied, Consistency, Failover, Loss, Op, Reply, Request, RequestError, Response, ShardId,
+    Transaction,
 };
 use crate::time::Time;
 use crate::transfer::CopyState;
@@ -49,6 +51,7 @@ struct PendingSql {
     log: LogId,
     op: Op,
     transaction: Transaction,
+    arrived: Time,
     deadline: Time,
     /// Where the request is running; `None` while it waits for a retry.
     location: Option<SqlLocation>,
@@ -61,6 +64,8 @@ struct PendingSql {
     maybe_applied: bool,
     /// Since when the shard's quorum has been unreachable.
     quorum_lost_since: Option<Time>,
+    /// The error for a write that is being cancelled, unless it is applied after all.
+    termination: Option<Box<RequestError>>,
     _memory: Reservation,
 }
 
@@ -171,6 +176,7 @@ impl SqlRouter {
             log,
             op,
             transaction,
+            arrived: cx.now,
             deadline,
             location: None,
             next: cx.now,
@@ -178,6 +184,7 @@ impl SqlRouter {
             unusable: BTreeSet::new(),
             maybe_applied: false,
             quorum_lost_since: None,
+            termination: None,
             _memory: memory,
         };
         self.pending.insert(id, pending);
@@ -298,9 +305,9 @@ impl SqlRouter {
         let left_ms = u32::try_from(deadline.since(cx.now).as_millis()).unwrap_or(u32::MAX);
         // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left_ms.saturating_sub(left_ms / 16).max(1);
-        if let Err(error) =
-            send_sql(cx, link, &Packet::Sql { id: id.0, log, op, transaction, timeout_ms })
-        {
+        let caller = transaction.caller.clone();
+        let packet = Packet::Sql { id: id.0, log, op, transaction, timeout_ms, caller };
+        if let Err(error) = send_sql(cx, link, &packet) {
             self.fail(cx, id, error);
         }
     }
@@ -389,6 +396,11 @@ impl SqlRouter {
 
     fn on_response(&mut self, cx: &mut SqlContext, id: RequestId, response: Response) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
+        if let Some(termination) = pending.termination.take() {
+            let has_not_run = |it: &RequestError| it.applied() == Applied::No && !it.is_final();
+            let has_not_run = response.reply.error().is_some_and(has_not_run);
+            return self.finish(cx, id, if has_not_run { (*termination).into() } else { response });
+        }
         let is_local = matches!(pending.requester, SqlRequester::Local { .. });
         let can_retry = is_local && cx.now < pending.deadline;
         match (response.reply.error(), fallback(pending)) {
@@ -503,8 +515,8 @@ impl SqlRouter {
                 self.last_id += 1;
                 let (id, log, op) = (self.last_id, pending.log, Op::Rollback(transaction));
                 let timeout_ms = u32::try_from(LOCAL_READ_WAIT.as_millis()).unwrap_or(u32::MAX);
-                let transaction = Transaction::default();
-                cx.send_packet(link, &Packet::Sql { id, log, op, transaction, timeout_ms });
+                let (transaction, caller) = (Transaction::default(), None);
+                cx.send_packet(link, &Packet::Sql { id, log, op, transaction, timeout_ms, caller });
                 aborted("the server that runs the transaction did not respond in time")
             }
             (Some(_), op) if op.may_commit() => RequestError::OutcomeUnknown,
@@ -632,7 +644,9 @@ fn run_locally(cx: &mut Context, log: LogId, request: ShardRequest) -> Result<()
         return Ok(());
     }
     let snapshots_max = cx.config.node_limits.snapshots_max;
-    if cx.shards.all.values().map(|shard| shard.snapshot_count()).sum::<usize>() >= snapshots_max {
+    if cx.shards.all.values().map(|shard| shard.snapshot_count()).sum::<usize>() >= snapshots_max
+        && !activity::reclaim_snapshot(cx, request.transaction.caller.as_deref())
+    {
         return Err(too_many_snapshots(snapshots_max, "node"));
     }
     let (id, number) = (cx.listed_shard(log).map(ShardId::of), cx.rng.next_u64());
@@ -751,9 +765,7 @@ pub(super) fn shard_named<'a>(
             database: database.to_owned(),
             shard: shard.chars().take(80).collect(),
         }),
-        (false, None) => {
-            Err(RequestError::UnknownDatabase { name: database.chars().take(80).collect() })
-        }
+        (false, None) => Err(RequestError::unknown_database(database)),
     }
 }
 

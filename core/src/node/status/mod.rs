@@ -63,6 +63,12 @@ impl Node {
         self.inspector().stats(now, traffic)
     }
 
+    /// The requests and transactions that this node is running.
+    #[must_use]
+    pub fn activity(&self, now: Time) -> Vec<crate::activity::Activity> {
+        self.sql.activity(now, &self.shards)
+    }
+
     /// The local copy to read for a backup. A copy that has stopped qualifies only while
     /// the shard is stuck; otherwise another server has a better one.
     #[must_use]

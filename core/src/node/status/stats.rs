@@ -36,6 +36,8 @@ pub(crate) struct StatsCollector {
     collections: BTreeMap<u64, StatsCollection>,
     /// Requesters that all get a response when the adapter delivers the traffic counters.
     waiters: Vec<StatsRequester>,
+    /// Whether one of them has asked for [`NodeStats::activity`].
+    needs_activity: bool,
 }
 
 impl StatsCollector {
@@ -45,7 +47,13 @@ impl StatsCollector {
 
     /// Requests statistics from every server, and replies when all have responded or the timeout
     /// expires.
-    pub(crate) fn collect(&mut self, cx: &mut Context, id: CommandId, timeout: Duration) {
+    pub(crate) fn collect(
+        &mut self,
+        cx: &mut Context,
+        id: CommandId,
+        timeout: Duration,
+        with_activity: bool,
+    ) {
         if self.collections.len() >= cx.config.node_limits.stats_collections_max {
             cx.reply(id, Reply::Failed(CommandError::Busy));
             return;
@@ -59,7 +67,7 @@ impl StatsCollector {
         for node in servers.copied().filter(|node| *node != me) {
             match cx.links.usable(node) {
                 Some(link) => {
-                    cx.send_packet(link, &Packet::StatsRequest { id: number });
+                    cx.send_packet(link, &Packet::StatsRequest { id: number, with_activity });
                     collection.waiting.insert(node, Some(link));
                 }
                 None => {
@@ -68,18 +76,25 @@ impl StatsCollector {
             }
         }
         self.collections.insert(number, collection);
-        self.queue(cx, StatsRequester::Local(number));
+        self.queue(cx, StatsRequester::Local(number), with_activity);
     }
 
-    pub(crate) fn on_request(&mut self, cx: &mut Context, link: LinkId, peer: NodeId, id: u64) {
+    pub(crate) fn on_request(
+        &mut self,
+        cx: &mut Context,
+        (link, peer): (LinkId, NodeId),
+        id: u64,
+        with_activity: bool,
+    ) {
         if cx.is_server(peer) {
-            self.queue(cx, StatsRequester::Peer { link, id });
+            self.queue(cx, StatsRequester::Peer { link, id }, with_activity);
         } else {
             cx.counters.messages_dropped += 1;
         }
     }
 
-    fn queue(&mut self, cx: &mut Context, requester: StatsRequester) {
+    fn queue(&mut self, cx: &mut Context, requester: StatsRequester, with_activity: bool) {
+        self.needs_activity |= with_activity;
         // Requests above the limit are dropped and time out at the requester.
         if self.waiters.len() < cx.config.node_limits.stats_waiters_max {
             self.waiters.push(requester);
@@ -89,8 +104,14 @@ impl StatsCollector {
         }
     }
 
+    /// Whether the next call of [`Self::on_traffic`] needs [`NodeStats::activity`].
+    pub(crate) fn needs_activity(&self) -> bool {
+        self.needs_activity
+    }
+
     /// Responds to all waiting requesters now that the traffic counters are available.
     pub(crate) fn on_traffic(&mut self, cx: &mut Context, stats: &NodeStats) {
+        self.needs_activity = false;
         for requester in std::mem::take(&mut self.waiters) {
             match requester {
                 StatsRequester::Local(number) => {
@@ -164,6 +185,7 @@ impl Inspector<'_> {
             owned,
             followers: followers.take(peers_max).collect(),
             traffic: server_traffic.take(peers_max).collect(),
+            activity: Vec::new(),
         }
     }
 }
@@ -177,7 +199,7 @@ mod tests {
     fn concurrent_requests_share_one_traffic_count() {
         let (mut node, mut collector) = (Fixture::new(), StatsCollector::default());
         for id in [1, 2] {
-            collector.collect(&mut node.context(), CommandId(id), Duration::from_secs(1));
+            collector.collect(&mut node.context(), CommandId(id), Duration::from_secs(1), false);
         }
         assert!(matches!(node.outputs()[..], [Output::CountTraffic]));
         collector.on_traffic(&mut node.context(), &NodeStats::default());
@@ -188,7 +210,7 @@ mod tests {
     #[test]
     fn a_server_that_misses_the_deadline_is_reported_as_late() {
         let (mut node, mut collector) = (Fixture::new(), StatsCollector::default());
-        collector.collect(&mut node.context(), CommandId(1), Duration::from_secs(1));
+        collector.collect(&mut node.context(), CommandId(1), Duration::from_secs(1), false);
         node.now = collector.next().unwrap();
         collector.drive(&mut node.context());
         let late = Reply::Stats { servers: vec![(NodeId(1), Err(StatsUnavailable::TooLate))] };

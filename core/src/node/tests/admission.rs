@@ -3,7 +3,7 @@
 use super::*;
 
 fn add_user(world: &mut World) {
-    let change = UserChange::Add { role: UserRole::Admin, password: None };
+    let change = UserChange::Add { grants: Grants::cluster(UserRole::Admin), password: None };
     world.command(0, Command::Change(ConfigCommand::User { name: "ada".to_owned(), change }));
     world.run(SECOND);
 }

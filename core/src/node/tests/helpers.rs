@@ -246,7 +246,7 @@ pub(super) fn forward(
     timeout_ms: u32,
 ) -> LinkId {
     let link = world.link_between(to, from).expect("the nodes are connected");
-    let packet = Packet::Sql { id: 1, log, op, transaction, timeout_ms };
+    let packet = Packet::Sql { id: 1, log, op, transaction, timeout_ms, caller: None };
     world.input(to, Input::Packet { link, bytes: encode_packet(&packet).into() });
     link
 }

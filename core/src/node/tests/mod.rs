@@ -10,6 +10,7 @@ macro_rules! assert_matches {
     };
 }
 
+mod activity;
 mod admission;
 mod backups;
 mod barrier;

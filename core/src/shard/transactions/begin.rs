@@ -113,7 +113,7 @@ impl Transactions {
         let steps = journal.steps().len() as u64;
         self.journal_bytes += journal.bytes();
         let private = Private::new(mode == TransactionMode::Concurrent, journal);
-        let open = Open::new(cx, request.op.begins(), State::Private(Box::new(private)));
+        let open = Open::new(cx, &request, State::Private(Box::new(private)));
         self.open.insert(id, Open { steps, ..open });
         self.changed.push_back(id);
         if needs_lock {

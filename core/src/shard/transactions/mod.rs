@@ -33,6 +33,7 @@
 //! transaction open. Here a commit may be delivered twice, and the duplicate could commit while the
 //! client is still repairing the violation.
 
+mod activity;
 mod begin;
 mod claims;
 mod commit;
@@ -45,6 +46,7 @@ mod snapshots;
 mod table;
 mod waits;
 
+pub(crate) use activity::OpenTransaction;
 pub(crate) use snapshots::too_many_snapshots;
 pub use table::TransactionCounters;
 pub(super) use table::{Action, TransactionContext, Transactions};

@@ -66,8 +66,8 @@ impl Transactions {
         let access = SnapshotAccess::Open(key);
         let consistency = request.op.consistency().unwrap_or(Consistency::Local);
         self.query(id, (request.id, request.deadline), statements, (access, consistency));
-        let running = Some(Running::new(request, stage));
-        let open = Open { running, ..Open::new(cx, None, State::ReadOnly(key, None)) };
+        let mut open = Open::new(cx, &request, State::ReadOnly(key, None));
+        open.running = Some(Running::new(request, stage));
         let previous = self.open.insert(id, open);
         self.changed.push_back(id);
         assert!(previous.is_none(), "transaction ids are not reused");

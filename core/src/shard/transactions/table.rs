@@ -1,6 +1,7 @@
 //! The entries of the table, and how requests enter and leave them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use super::claims::Claims;
 use super::deadlines::Conditions;
@@ -8,6 +9,7 @@ use super::history::{End, History};
 use super::private::Private;
 use super::profiles::Profiles;
 use super::waits::Attempt;
+use crate::configuration::Caller;
 use crate::engine::{SnapshotKey, WriteRights};
 use crate::ids::Index;
 use crate::raft::Raft;
@@ -135,6 +137,8 @@ pub(super) enum State {
 pub(super) struct Open {
     /// `None` once a request has shown that the client knows the transaction's id.
     pub unclaimed_key: Option<TransactionKey>,
+    /// Who began it.
+    pub caller: Option<Arc<Caller>>,
     pub begun: Time,
     /// The copy's epoch and the owner's rights at that time.
     pub begun_with: (u64, WriteRights),
@@ -147,9 +151,11 @@ pub(super) struct Open {
 }
 
 impl Open {
-    pub(super) fn new(cx: &TransactionContext, key: Option<TransactionKey>, state: State) -> Self {
+    pub(super) fn new(cx: &TransactionContext, begin: &ShardRequest, state: State) -> Self {
         Self {
-            unclaimed_key: key,
+            // A repeated read-only `Begin` gets a snapshot of its own.
+            unclaimed_key: begin.op.begins().filter(|_| !matches!(state, State::ReadOnly(..))),
+            caller: begin.transaction.caller.clone(),
             begun: cx.now,
             begun_with: (cx.copy.epoch(), cx.policy.rights()),
             idle_since: cx.now,

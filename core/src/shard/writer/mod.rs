@@ -21,6 +21,7 @@ use super::copy::{LocalCopy, PendingEngineCall};
 use super::environment::{Environment, not_owner};
 use super::handover::Handover;
 use super::transactions::Transactions;
+use crate::activity::ActivityState;
 use crate::ids::{Index, Term};
 use crate::marks::sometimes;
 use crate::raft::{Membership, Raft};
@@ -209,8 +210,29 @@ impl Writer {
         }
     }
 
-    /// Fails the request if it runs alone, is not a commit, and can still be rolled back.
+    /// The state of each request, and whether it holds the write lock.
+    pub(super) fn request_states(
+        &self,
+    ) -> impl Iterator<Item = (RequestId, (ActivityState, bool))> {
+        use ActivityState::{Blocked, Committing, Running};
+        let queued = self.queue.iter().map(|write| (write.id, (Blocked, false)));
+        let running = self.executing_writes().iter().chain(self.outgoing_writes());
+        let closed = self.awaiting_quorum.values().map(|wait| &wait.batch);
+        let closed = closed.chain(self.unresolved.values()).map(|batch| (batch, false));
+        let appended = self.open.iter().map(|batch| (batch, true)).chain(closed);
+        let appended = appended.flat_map(|(batch, holds_lock)| {
+            batch.results.iter().map(move |write| (write.id, (Committing, holds_lock)))
+        });
+        queued.chain(running.map(|write| (write.id, (Running, true)))).chain(appended)
+    }
+
+    /// Fails the request if it is queued or runs alone, is not a commit, and can still be rolled
+    /// back.
     pub(super) fn cancel(&mut self, cx: &mut WriterContext, id: RequestId) {
+        if self.queue.iter().any(|write| write.id == id && write.op.transaction().is_none()) {
+            self.dequeue(id);
+            return self.fail(id, RequestError::TimedOut);
+        }
         let unproposed = match cx.copy.pending_calls().front() {
             Some(PendingEngineCall::Execute) => self.executing_writes(),
             _ => self.outgoing_writes(),

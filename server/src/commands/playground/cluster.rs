@@ -136,10 +136,17 @@ pub(super) fn provision(nodes: &[NodeProcess]) -> Result<(Options, String), Fail
     let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
     commit_change(&client, "/admin/db", &request)?;
     let add_user = |user: &str, role| {
-        let request = UserRequest::Add { user: user.to_owned(), role, password: None };
+        let request =
+            UserRequest::Add { user: user.to_owned(), role, databases: Vec::new(), password: None };
         committed_version(client.post::<UserResponse>("/users", &request)?.change)?;
         let user = user.to_owned();
-        let request = UserRequest::AddToken { user, name: None, expires_seconds: None };
+        let request = UserRequest::AddToken {
+            user,
+            name: None,
+            expires_seconds: None,
+            role: None,
+            databases: Vec::new(),
+        };
         let response: UserResponse = client.post("/users", &request)?;
         committed_version(response.change)?;
         Ok::<_, Failure>(response.token)

@@ -39,12 +39,10 @@ use self::handshake::WebSocket;
 use self::messages::{ClientMessage, RequestEnvelope, ServerMessage};
 use self::responder::Outgoing;
 use super::errors::HranaRejection;
-use super::holder::StreamHolder;
 use super::proto::Error;
 use super::route::DatabaseSelector;
 use super::{Gateway, RequestContext};
 use crate::admission::{budget, request_bytes_max};
-use crate::auth::RequiredRole;
 use crate::gateway::Backend;
 use crate::http::request_body::parse_with;
 use crate::http::server::{HEADER_TIMEOUT, IDLE_TIMEOUT};
@@ -91,16 +89,12 @@ pub(super) async fn accept(
 /// The identity and database that a `hello` has established.
 struct Login {
     backend: Backend,
-    holder: StreamHolder,
     database: String,
 }
 
 impl Login {
     fn is_revoked(&self) -> bool {
-        match &self.backend {
-            Backend::Node(_) => !self.holder.is_allowed(RequiredRole::Query, &self.backend),
-            Backend::Cluster(caller) => caller.is_rejected(),
-        }
+        self.backend.is_revoked(&self.database)
     }
 }
 
@@ -208,11 +202,11 @@ impl Connection {
             headers.insert(header::AUTHORIZATION, value.unwrap_or(HeaderValue::from_static("")));
         }
         match self.gateway.admit(&headers, self.selector.clone()).await {
-            Ok(RequestContext { backend, holder, database, .. }) => {
+            Ok(RequestContext { backend, database }) => {
                 // The default database may change, but the connection's must not.
                 self.selector = DatabaseSelector::Named(database.clone());
                 self.send(ServerMessage::HelloOk).await?;
-                Ok(Arc::new(Login { backend, holder, database }))
+                Ok(Arc::new(Login { backend, database }))
             }
             Err(HranaRejection { error, .. }) => {
                 let reason = error.code.clone();

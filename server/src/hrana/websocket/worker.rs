@@ -79,7 +79,7 @@ pub(super) async fn run(
         }
         activity = activity.or_else(|| Some(active.subscribe()));
         stream.state.stored = stored;
-        let executor = StreamExecutor::new(&login.backend, &mut stream, &login.holder);
+        let executor = StreamExecutor::new(&login.backend, &mut stream);
         let abandoned = async {
             completions.closed().await;
             tokio::time::sleep(CLOSED_GRACE).await;
@@ -95,7 +95,7 @@ pub(super) async fn run(
     }
     // Dropping the stream would also roll back, but a shutdown would not wait for that.
     if let Some(login) = last_login {
-        StreamExecutor::new(&login.backend, &mut stream, &login.holder).roll_back().await;
+        StreamExecutor::new(&login.backend, &mut stream).roll_back().await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Admin routes that change servers, merge clusters and stop the node.
 
-use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use quorate_core::configuration::{Registration, Role};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
@@ -10,15 +10,18 @@ use serde_json::json;
 
 use super::barrier;
 use crate::api::admin::{ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse};
+use crate::auth::Principal;
 use crate::http::App;
 use crate::http::body::JsonBody;
 use crate::shutdown::Phase;
 
 pub(crate) async fn change(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     JsonBody(ChangeRequest { server, todo }): JsonBody<ChangeRequest>,
 ) -> Response {
-    tracing::info!(server, action = json!(todo).as_str(), "server change requested");
+    let detail = json!({ "todo": todo, "server": server });
+    app.auth.audit.action(&principal, "server change requested", detail);
     let register = |server, registration| Command::SetRegistration { server, registration };
     let command = match todo {
         ServerAction::Remove => Command::RemoveServer { server },
@@ -32,8 +35,10 @@ pub(crate) async fn change(
 
 pub(crate) async fn merge(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     JsonBody(request): JsonBody<MergeRequest>,
 ) -> Json<ChangeResponse> {
+    app.auth.audit.action(&principal, "merge requested", json!(request));
     let Some(into) = ClusterId::parse(&request.into) else {
         let error = "invalid cluster id: expected 32 hexadecimal digits".to_owned();
         return Json(ChangeResponse::Refused { error });
@@ -63,8 +68,11 @@ pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
     }
 }
 
-pub(crate) async fn stop(State(app): State<App>) -> Response {
-    tracing::info!("shutdown requested over HTTP");
+pub(crate) async fn stop(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+) -> Response {
+    app.auth.audit.action(&principal, "shutdown requested", "POST /admin/stop");
     let _exempt = app.shutdown.exempt_connection();
     app.shutdown.advance(Phase::Announced);
     let reason = app.handle.stopped().await;

@@ -3,22 +3,24 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use futures_util::stream;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::sql::{Consistency, Position};
 use quorate_core::{Command, CommandError, Reply, Status, sql};
 use quorate_io::runtime::{Snapshot, SnapshotError, Stopped};
+use serde_json::json;
 
 use super::admin::change_response;
 use super::databases::not_in_cluster;
 use super::sql::ShardParam;
 use crate::api::copy_status::{CopyStatusView, copy_views};
 use crate::api::maintenance::{SyncBody, SyncStarted};
+use crate::auth::Principal;
 use crate::http::body::JsonBodyOrDefault;
 use crate::http::{App, error_response, unavailable};
 
@@ -59,11 +61,14 @@ fn add_local_fields(copies: &mut [CopyStatusView], configuration: &Configuration
 
 pub(crate) async fn sync(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
     JsonBodyOrDefault(SyncBody { shard, full, force }): JsonBodyOrDefault<SyncBody>,
 ) -> Response {
     let shard = params.shard.or(shard);
+    let detail = json!({ "database": database, "shard": shard, "full": full, "force": force });
+    app.auth.audit.action(&principal, "sync requested", detail);
     let command = Command::Sync { database, shard, full, force };
     let reply = app.handle.command(command).await;
     match reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown)) {

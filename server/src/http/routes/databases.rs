@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use quorate_core::configuration::{
     ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef,
 };
@@ -16,19 +16,26 @@ use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
 use quorate_io::config::DatabaseConfig;
 use serde_json::json;
 
-use super::{barrier, preview};
+use super::{barrier, keys, preview};
 use crate::api::admin::ChangeResponse;
 use crate::api::copy_status::copy_status;
 use crate::api::databases::{DatabaseRequest, DatabaseView, Preview, ShardView};
 use crate::api::db_config_json::DbConfigJson;
+use crate::auth::Principal;
 use crate::http::body::JsonBody;
 use crate::http::{App, error_response, unavailable};
 use crate::random::random_bytes;
 
-pub(crate) async fn list(State(app): State<App>) -> Result<Response, Response> {
+pub(crate) async fn list(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+) -> Result<Response, Response> {
     let status = app.status().await?;
     let configuration = status.configuration.as_deref().ok_or_else(not_in_cluster)?;
-    Ok(Json(views(&app, configuration, &status)).into_response())
+    let mut views = views(&app, configuration, &status);
+    let visible = principal.visibility(Some(configuration));
+    views.retain(|view| visible.includes(&view.name));
+    Ok(Json(views).into_response())
 }
 
 pub(crate) async fn show(
@@ -107,17 +114,19 @@ fn shard_view(shard: ShardRef<'_>, elected: Option<NodeId>, status: &Status) -> 
 
 pub(crate) async fn change(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     JsonBody(request): JsonBody<DatabaseRequest>,
 ) -> Response {
-    commit(&app, request).await.map(Json).into_response()
+    commit(&app, &principal, request).await.map(Json).into_response()
 }
 
 /// Commits a change and waits for it to take effect.
 pub(super) async fn commit(
     app: &App,
+    principal: &Principal,
     request: DatabaseRequest,
 ) -> Result<ChangeResponse, Response> {
-    tracing::info!(request = %json!(request), "database change requested");
+    app.auth.audit.action(principal, "database change requested", json!(request));
     let Some(configuration) = app.handle.configuration() else {
         return Err(not_in_cluster());
     };
@@ -139,6 +148,17 @@ pub(super) async fn commit(
                  different effect; no changes were made. Preview it again"
                     .to_owned(),
             ]));
+        }
+    }
+    // Old tokens must not open a later database of this name. If the drop then fails, they stay
+    // revoked.
+    if let DatabaseRequest::Drop { name } = &request
+        && configuration.databases.contains_key(name)
+        && configuration.signed_tokens.keys().next().is_some()
+    {
+        match keys::commit(app, keys::revocation(name)).await {
+            ChangeResponse::Done { .. } => {}
+            failure => return Ok(failure),
         }
     }
     let scope = match request {

@@ -12,7 +12,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{OwnedSemaphorePermit, broadcast};
 
-use crate::auth::{Principal, RequiredRole};
+use crate::auth::{Need, Principal};
 use crate::http::layout_feed::LayoutUpdate;
 use crate::http::{App, EVENTS_MAX, unavailable};
 use crate::shutdown::Phase;
@@ -45,7 +45,7 @@ pub(crate) async fn serve(
         stream::unfold((subscriber, principal), |(mut subscriber, principal)| async move {
             let update = subscriber.next_for(&principal).await?;
             Some((
-                layout_event(update.configuration.version.0, update.json()),
+                layout_event(update.configuration.version.0, &update.json_for(&principal)),
                 (subscriber, principal),
             ))
         });
@@ -70,7 +70,7 @@ impl EventSubscriber {
                 Ok(update) => Some(Arc::clone(&update.as_ref()?.configuration)),
                 Err(_) => self.app.handle.configuration(),
             };
-            config.filter(|config| principal.is_allowed(RequiredRole::View, Some(config)))?;
+            principal.check(Need::Identity, Some(config.as_deref()?)).ok()?;
             if let Ok(update) = next {
                 return update;
             }

@@ -3,6 +3,7 @@
 //! The node, not the client, drops the database again if the restore fails, so that a client that
 //! is killed during the upload leaves nothing behind.
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -14,6 +15,7 @@ use super::databases;
 use super::restore::{self, RestoreParams};
 use crate::api::admin::ChangeResponse;
 use crate::api::databases::DatabaseRequest;
+use crate::auth::Principal;
 use crate::http::{App, error_response, unavailable};
 
 #[derive(Clone, Debug, Deserialize)]
@@ -25,23 +27,25 @@ pub(crate) struct ImportParams {
 
 pub(crate) async fn import(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(name): Path<String>,
     Query(params): Query<ImportParams>,
     body: Body,
 ) -> Response {
     // A handler is cancelled when its client disconnects, but a task is not.
-    let task = tokio::spawn(create_and_restore(app, name, params.config, body));
+    let task = tokio::spawn(create_and_restore(app, principal, name, params.config, body));
     task.await.unwrap_or_else(unavailable)
 }
 
 async fn create_and_restore(
     app: App,
+    principal: Principal,
     name: String,
     config: Option<String>,
     body: Body,
 ) -> Response {
     let create = DatabaseRequest::Create { name: name.clone(), config };
-    match databases::commit(&app, create).await {
+    match databases::commit(&app, &principal, create).await {
         Ok(ChangeResponse::Done { .. }) => {}
         Ok(ChangeResponse::Refused { error }) => {
             return error_response(StatusCode::CONFLICT, &error);
@@ -62,7 +66,7 @@ async fn create_and_restore(
     if status.is_success() || status == StatusCode::GATEWAY_TIMEOUT || id() != created {
         return response;
     }
-    match databases::commit(&app, DatabaseRequest::Drop { name: name.clone() }).await {
+    match databases::commit(&app, &principal, DatabaseRequest::Drop { name: name.clone() }).await {
         Ok(ChangeResponse::Done { .. }) => response,
         _ => {
             warn!(database = name, "cannot drop the database of a failed import");

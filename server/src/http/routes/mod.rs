@@ -1,5 +1,6 @@
 //! The request handlers, one module per resource.
 
+pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod barrier;
 pub(crate) mod console;
@@ -7,6 +8,7 @@ pub(crate) mod copies;
 pub(crate) mod databases;
 pub(crate) mod events;
 pub(crate) mod import;
+pub(crate) mod keys;
 pub(crate) mod metrics;
 pub(crate) mod openapi;
 pub(crate) mod overview;

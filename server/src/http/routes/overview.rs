@@ -78,7 +78,7 @@ pub(crate) async fn serve(
     let Status { configuration, .. } = &status;
     Ok(Json(Overview {
         user: principal.name().to_owned(),
-        role: principal.role(configuration.as_deref()),
+        role: principal.cluster_role(configuration.as_deref()),
         problems: crate::output::status::all_problems(&view),
         shards: view.gathered.shards.iter().flatten().filter_map(health).collect(),
         timeline: app.timeline.events(),

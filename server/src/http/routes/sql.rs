@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, STANDARD_NO_PAD};
 use quorate_core::CommandError;
+use quorate_core::configuration::UserRole;
 use quorate_core::spool::INLINE_BYTES;
 use quorate_core::sql::{
     Applied, Consistency, ConsistencyToken, Op, Position, Request, RequestError, Rows, ShardId,
@@ -21,9 +22,9 @@ use serde_json::value::RawValue;
 
 use crate::admission::RETRY_AFTER_SECONDS;
 use crate::api::sql::{ConsistencyBody, ResultBody, SqlArgs, SqlBody, SqlResponse, StatementBody};
-use crate::auth::RequiredRole;
+use crate::auth::{Need, Principal};
 use crate::gateway::results::{HeldResults, RowFormat, array_placeholder, write_json};
-use crate::gateway::{Backend, errors};
+use crate::gateway::{Backend, describe_node_error, errors};
 use crate::http::request_body::LargeJson;
 use crate::http::{App, error_response};
 
@@ -60,31 +61,33 @@ pub(crate) enum SqlAccess {
 }
 
 impl SqlAccess {
-    /// The access level that the route requires.
-    pub(crate) fn required_role(self) -> RequiredRole {
+    /// The access that the route requires.
+    pub(crate) fn need(self, database: &str) -> Need<'_> {
         match self {
-            Self::Write => RequiredRole::Write,
-            Self::Read => RequiredRole::Query,
+            Self::Write => Need::Database(database, UserRole::Writer),
+            Self::Read => Need::Database(database, UserRole::Reader),
         }
     }
 }
 
 pub(crate) async fn execute(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
     LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    run(&Backend::Node(app), database, params.shard, body, SqlAccess::Write).await
+    run(&Backend::Node(app, principal), database, params.shard, body, SqlAccess::Write).await
 }
 
 pub(crate) async fn query(
     State(app): State<App>,
+    Extension(principal): Extension<Principal>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
     LargeJson(body, _memory): LargeJson<SqlBody>,
 ) -> Response {
-    run(&Backend::Node(app), database, params.shard, body, SqlAccess::Read).await
+    run(&Backend::Node(app, principal), database, params.shard, body, SqlAccess::Read).await
 }
 
 /// Runs a transaction and builds the response.
@@ -266,7 +269,7 @@ fn value_to_json(value: Value) -> serde_json::Value {
 
 /// Like [`backend_error_response`], for an error from the local node.
 pub(crate) fn shard_error_response(app: &App, error: &RequestError) -> Response {
-    backend_error_response(&Backend::Node(app.clone()), error)
+    error_body_response(describe_node_error(app, error), error)
 }
 
 /// Like [`backend_error_response`], for a comparison or a restore.
@@ -282,17 +285,20 @@ pub(crate) fn command_error_response(app: &App, error: &CommandError) -> Respons
     (code, Json(body)).into_response()
 }
 
+fn backend_error_response(backend: &Backend, error: &RequestError) -> Response {
+    error_body_response(backend.describe_error(error), error)
+}
+
 /// Builds an error response. Its `outcome` field says whether the request was applied:
 /// `nothing-done`, `done` or `unknown`.
-fn backend_error_response(backend: &Backend, error: &RequestError) -> Response {
+fn error_body_response(message: String, error: &RequestError) -> Response {
     let (code, kind) = errors::classify(error);
     let outcome = match error.applied() {
         Applied::No => "nothing-done",
         Applied::Yes => "done",
         Applied::Unknown => "unknown",
     };
-    let mut body =
-        json!({ "error": backend.describe_error(error), "outcome": outcome, "kind": kind });
+    let mut body = json!({ "error": message, "outcome": outcome, "kind": kind });
     if kind == "sql" {
         let (statement, code) = match error {
             RequestError::Sql(sql) => (sql.statement, sql.code),

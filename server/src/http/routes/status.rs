@@ -16,7 +16,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use quorate_core::{Command, CommandError, Reply};
+use quorate_core::stats::{NodeStats, StatsUnavailable};
+use quorate_core::{Command, CommandError, NodeId, Reply};
 use serde::Deserialize;
 
 use crate::api::cluster_stats::{ClusterStats, ClusterStatsBuilder, StatsSections};
@@ -24,7 +25,7 @@ use crate::api::view::StatusView;
 use crate::http::{App, error_response, unavailable};
 
 /// Timeout for the other servers' statistics.
-const STATS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -56,15 +57,7 @@ pub(super) async fn view(app: &App, sections: &StatsSections) -> Result<StatusVi
     if *sections == StatsSections::default() {
         return app.view().await;
     }
-    let command = Command::CollectStats { timeout: STATS_TIMEOUT };
-    let servers = match app.handle.command(command).await {
-        Ok(Reply::Stats { servers }) => servers,
-        Ok(Reply::Failed(CommandError::Busy)) => {
-            let busy = "too many concurrent statistics requests; try again shortly";
-            return Err(unavailable(busy));
-        }
-        _ => return Err(unavailable("the node has stopped")),
-    };
+    let servers = collect(app, Command::CollectStats { timeout: STATS_TIMEOUT }).await?;
     // Read the local status after the responses, so that it is at least as new.
     let status = app.status().await?;
     let mut view = StatusView::new(&status, app.warnings.clone());
@@ -87,4 +80,18 @@ pub(super) async fn view(app: &App, sections: &StatsSections) -> Result<StatusVi
         },
     };
     Ok(view)
+}
+
+/// Runs a command that collects statistics from all servers.
+pub(super) async fn collect(
+    app: &App,
+    command: Command,
+) -> Result<Vec<(NodeId, Result<NodeStats, StatsUnavailable>)>, Response> {
+    match app.handle.command(command).await {
+        Ok(Reply::Stats { servers }) => Ok(servers),
+        Ok(Reply::Failed(CommandError::Busy)) => {
+            Err(unavailable("too many concurrent statistics requests; try again shortly"))
+        }
+        _ => Err(unavailable("the node has stopped")),
+    }
 }

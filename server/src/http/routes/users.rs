@@ -7,8 +7,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::Command;
-use quorate_core::configuration::{AccessToken, ConfigCommand, Configuration, User, UserChange};
+use quorate_core::configuration::{
+    AccessToken, ConfigCommand, Configuration, Grants, User, UserChange, UserRole, WILDCARD,
+};
 use quorate_core::wire::BarrierScope;
+use serde_json::json;
 
 use super::barrier;
 use super::databases::not_in_cluster;
@@ -20,16 +23,24 @@ use crate::http::body::JsonBody;
 use crate::http::{App, error_response};
 
 impl UserRequest {
-    /// The name of the action and the user that it applies to.
-    fn describe(&self) -> (&'static str, &str) {
-        match self {
-            Self::Add { user, .. } => ("add", user),
-            Self::Drop { user } => ("drop", user),
-            Self::SetRole { user, .. } => ("set-role", user),
-            Self::SetPassword { user, .. } => ("set-password", user),
-            Self::AddToken { user, .. } => ("add-token", user),
-            Self::DropToken { user, .. } => ("drop-token", user),
-        }
+    fn user(&self) -> &str {
+        let (Self::Add { user, .. }
+        | Self::Drop { user }
+        | Self::SetRole { user, .. }
+        | Self::Grant { user, .. }
+        | Self::Revoke { user, .. }
+        | Self::SetPassword { user, .. }
+        | Self::AddToken { user, .. }
+        | Self::DropToken { user, .. }) = self;
+        user
+    }
+}
+
+/// `role` on each of `databases`, or on the whole cluster if there are none.
+fn grants(role: UserRole, databases: Vec<String>) -> Grants {
+    match databases.is_empty() {
+        true => Grants::cluster(role),
+        false => databases.into_iter().map(|pattern| (pattern, role)).collect(),
     }
 }
 
@@ -47,10 +58,12 @@ fn view(name: &str, user: &User, now: u64) -> UserView {
         made: token.created,
         expires: token.expires,
         expired: is_expired(token, now),
+        limit: token.limit.clone(),
     };
     UserView {
         user: name.to_owned(),
-        role: user.role,
+        role: user.grants.cluster_role(),
+        grants: user.grants.clone(),
         password: user.password.is_some(),
         tokens: user.tokens.iter().map(token).collect(),
     }
@@ -61,15 +74,13 @@ pub(crate) async fn change(
     Extension(principal): Extension<Principal>,
     JsonBody(request): JsonBody<UserRequest>,
 ) -> Response {
-    // Log selected fields only, because the request may contain a password.
-    let (action, user) = request.describe();
-    let role = match &request {
-        UserRequest::Add { role, .. } | UserRequest::SetRole { role, .. } => Some(role.to_string()),
-        _ => None,
-    };
-    tracing::info!(by = principal.name(), action, user, role, "user change requested");
+    let mut detail = json!(request);
+    if let Some(password) = detail.get_mut("password") {
+        *password = "***".into();
+    }
+    app.auth.audit.action(&principal, "user change requested", detail);
     let Some(configuration) = app.handle.configuration() else { return not_in_cluster() };
-    let user = user.to_owned();
+    let user = request.user().to_owned();
     if let UserRequest::AddToken { name, .. } = &request {
         let blocking = expired(configuration.users.get(&user), name.as_deref());
         for token in blocking {
@@ -106,15 +117,21 @@ async fn prepare_change(
         None => Ok(None),
     };
     let change = match request {
-        UserRequest::Add { role, password, .. } => {
-            UserChange::Add { role, password: hash(password).await? }
+        UserRequest::Add { role, databases, password, .. } => {
+            UserChange::Add { grants: grants(role, databases), password: hash(password).await? }
         }
         UserRequest::Drop { .. } => UserChange::Drop,
-        UserRequest::SetRole { role, .. } => UserChange::Role(role),
+        UserRequest::SetRole { role, .. } => {
+            UserChange::Grant { pattern: WILDCARD.to_owned(), role }
+        }
+        UserRequest::Grant { role, database, .. } => UserChange::Grant { pattern: database, role },
+        UserRequest::Revoke { database, .. } => UserChange::Revoke { pattern: database },
         UserRequest::SetPassword { password, .. } => UserChange::Password(hash(password).await?),
-        UserRequest::AddToken { user, name, expires_seconds } => {
+        UserRequest::AddToken { user, name, expires_seconds, role, databases } => {
+            let is_limited = role.is_some() || !databases.is_empty();
+            let limit = is_limited.then(|| grants(role.unwrap_or(UserRole::Admin), databases));
             let name = name.unwrap_or_else(|| free_name(configuration.users.get(&user)));
-            return new_token(name, expires_seconds)
+            return new_token(name, expires_seconds, limit)
                 .map_err(|(code, problem)| error_response(code, &problem));
         }
         UserRequest::DropToken { name, .. } => UserChange::DropToken { name },
@@ -143,6 +160,7 @@ fn free_name(user: Option<&Arc<User>>) -> String {
 fn new_token(
     name: String,
     expires_seconds: Option<u64>,
+    limit: Option<Grants>,
 ) -> Result<PreparedChange, (StatusCode, String)> {
     if expires_seconds.is_some_and(|seconds| seconds == 0 || seconds > EXPIRES_MAX.as_secs()) {
         let problem = "\"expires_seconds\" must be between 1 and 3153600000 (100 years); omit it for a \
@@ -153,14 +171,13 @@ fn new_token(
         auth::generate().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let created = unix_time();
     let expires = expires_seconds.map(|seconds| created + seconds);
-    let value = AccessToken { hash, created, expires };
+    let value = AccessToken { hash, created, expires, limit };
     let change = UserChange::AddToken { name: name.clone(), token: value };
     Ok(PreparedChange { change, token: Some((token.to_string(), name)) })
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::configuration::UserRole;
     use std::collections::BTreeMap;
 
     use quorate_core::configuration::TokenHash;
@@ -180,9 +197,10 @@ mod tests {
 
     #[test]
     fn unnamed_token_gets_first_unused_name() {
-        let token = AccessToken { hash: TokenHash([0; 32]), created: 0, expires: None };
-        let tokens = ["token-1", "token-3", "ci"].map(|name| (name.to_owned(), token));
-        let user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
+        let token =
+            AccessToken { hash: TokenHash([0; 32]), created: 0, expires: None, limit: None };
+        let tokens = ["token-1", "token-3", "ci"].map(|name| (name.to_owned(), token.clone()));
+        let user = User { grants: Grants::default(), password: None, tokens: tokens.into() };
         assert_eq!(free_name(Some(&Arc::new(user.clone()))), "token-2");
         assert_eq!(free_name(None), "token-1");
         let none = User { tokens: BTreeMap::new(), ..user };
@@ -191,10 +209,11 @@ mod tests {
 
     #[test]
     fn expired_tokens_are_dropped_when_blocking_a_new_one() {
-        let token = |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires };
+        let token =
+            |expires| AccessToken { hash: TokenHash([0; 32]), created: 0, expires, limit: None };
         let tokens = [("ci", Some(5)), ("old", Some(6)), ("new", Some(u64::MAX)), ("always", None)];
         let tokens = tokens.map(|(name, expires)| (name.to_owned(), token(expires)));
-        let mut user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
+        let mut user = User { grants: Grants::default(), password: None, tokens: tokens.into() };
         let blocking = |user: &User, name| expired(Some(&Arc::new(user.clone())), name);
         assert_eq!(blocking(&user, Some("ci")), ["ci"]);
         assert!(blocking(&user, Some("new")).is_empty() && blocking(&user, None).is_empty());
@@ -206,9 +225,9 @@ mod tests {
     #[test]
     fn token_lifetime_is_bounded() {
         for wrong in [0, EXPIRES_MAX.as_secs() + 1, u64::MAX] {
-            assert!(new_token("t".to_owned(), Some(wrong)).is_err());
+            assert!(new_token("t".to_owned(), Some(wrong), None).is_err());
         }
-        let prepared = new_token("t".to_owned(), Some(60)).unwrap_or_else(|_| panic!());
+        let prepared = new_token("t".to_owned(), Some(60), None).unwrap_or_else(|_| panic!());
         let UserChange::AddToken { token, .. } = prepared.change else { panic!() };
         assert_eq!(token.expires, Some(token.created + 60));
     }

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use quorate_core::client::{
-    AccessLevel, ConnectionId, Input as ClientInput, Layout, Service, ServiceAction, ToClient,
-    ToServer, greeting,
+    ConnectionId, Input as ClientInput, Layout, Service, ServiceAction, ToClient, ToServer,
+    greeting,
 };
 use quorate_core::sql::{Op, Reply, RequestError, Response, ShardId};
 use quorate_core::transfer::CopyReport;
@@ -134,7 +134,7 @@ impl World {
     fn serve_client_message(&mut self, host: usize, conn: u64, message: ToServer) -> CheckResult {
         let Some(state) = self.host_connections(host) else { return Ok(()) };
         let Some(service) = state.services.get_mut(&conn) else { return Ok(()) };
-        match service.on_message(message, AccessLevel::Write) {
+        match service.on_message(message) {
             Ok(ServiceAction::Send(answer)) => self.send_to_client(conn, answer),
             Ok(ServiceAction::Cancel(id)) => {
                 let mut pending = self.failover.iter().flat_map(|failover| &failover.pending);

@@ -43,10 +43,8 @@ impl SqlRouter {
     /// Extends a request's deadline and informs its requester. Returns false if no requester awaits
     /// a reply from `location`.
     fn relay_progress(&mut self, cx: &mut Context, id: RequestId, location: SqlLocation) -> bool {
-        let Some(pending) = self.pending.get_mut(&id).filter(|p| p.location == Some(location))
-        else {
-            return false;
-        };
+        let pending = self.pending.get_mut(&id).filter(|p| p.termination.is_none());
+        let Some(pending) = pending.filter(|p| p.location == Some(location)) else { return false };
         self.waiting.remove(&(pending.deadline, id));
         pending.deadline = pending.deadline.max(cx.now + PROGRESS_GRACE + REPLY_MARGIN);
         self.waiting.insert((pending.deadline, id));
@@ -73,7 +71,7 @@ impl SqlRouter {
     }
 }
 
-fn cancel_locally(cx: &mut Context, log: LogId, id: RequestId) {
+pub(super) fn cancel_locally(cx: &mut Context, log: LogId, id: RequestId) {
     let now = cx.now;
     if let Some(shard) = cx.shards.touch(log) {
         shard.cancel(now, id);

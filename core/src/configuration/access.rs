@@ -1,0 +1,119 @@
+//! Who a client is, and what the configuration lets it do.
+//!
+//! The adapter verifies a client's secret or signature once, and gets a [`Caller`]. Its [`Rights`]
+//! are derived from the current configuration on every use, so a revocation takes effect at once.
+
+use serde::{Deserialize, Serialize};
+
+use super::cluster::Configuration;
+use super::grants::Grants;
+use super::signing::{PublicKey, SignedTokens};
+use super::user::{PasswordHash, TokenHash, UserRole};
+
+/// The verified credentials of a client.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Caller {
+    /// A user's stored token.
+    Token {
+        /// The user's name.
+        user: String,
+        /// The token's name.
+        token: String,
+        /// Distinguishes it from a later token of the same name.
+        hash: TokenHash,
+    },
+    /// A user's password.
+    Password {
+        /// The user's name.
+        user: String,
+        /// The hash against which the password was verified.
+        hash: PasswordHash,
+    },
+    /// A token that an application has signed.
+    Signed {
+        /// The name for messages and logs. It contains a colon, so no user has it.
+        name: String,
+        /// The key that verified the signature.
+        key: PublicKey,
+        /// The databases that the token names.
+        grants: Grants,
+        /// When it was issued, in Unix seconds; 0 if it does not say.
+        issued: u64,
+        /// When it expires, in Unix seconds.
+        expires: u64,
+    },
+}
+
+impl Caller {
+    /// The name for messages and logs. Callers of one name share their limits.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Token { user, .. } | Self::Password { user, .. } => user,
+            Self::Signed { name, .. } => name,
+        }
+    }
+
+    /// The caller's rights, or `None` if its credentials have been revoked.
+    #[must_use]
+    pub fn rights<'a>(&'a self, config: &'a Configuration) -> Option<Rights<'a>> {
+        let unlimited = |grants| Rights { grants, limit: None, signed: None, expires: None };
+        match self {
+            Self::Token { user, token, hash } => {
+                let user = config.users.get(user)?;
+                let token = user.tokens.get(token).filter(|token| token.hash == *hash)?;
+                let (limit, expires) = (token.limit.as_ref(), token.expires);
+                Some(Rights { limit, expires, ..unlimited(&user.grants) })
+            }
+            Self::Password { user, hash } => {
+                let user = config.users.get(user)?;
+                (user.password.as_ref() == Some(hash)).then(|| unlimited(&user.grants))
+            }
+            Self::Signed { key, grants, issued, expires, .. } => {
+                let signed = Some((&*config.signed_tokens, *issued));
+                let rights = Rights { signed, expires: Some(*expires), ..unlimited(grants) };
+                let has_key = config.signed_tokens.keys().any(|(_, known)| known == *key);
+                let has_database = || grants.iter().any(|(name, _)| rights.role_on(name).is_some());
+                (has_key && has_database()).then_some(rights)
+            }
+        }
+    }
+}
+
+/// What a [`Caller`] may do under one version of the configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct Rights<'a> {
+    grants: &'a Grants,
+    /// A token's own grants, which can only reduce those of its user.
+    limit: Option<&'a Grants>,
+    /// For a signed token: the revocations, and when it was issued.
+    signed: Option<(&'a SignedTokens, u64)>,
+    expires: Option<u64>,
+}
+
+impl Rights<'_> {
+    /// The role on a database, whether or not that exists. Without one, the caller must not learn
+    /// anything about it.
+    #[must_use]
+    pub fn role_on(&self, database: &str) -> Option<UserRole> {
+        let is_revoked = self.signed.is_some_and(|(all, issued)| all.is_revoked(database, issued));
+        self.role(|grants| grants.role_on(database)).filter(|_| !is_revoked)
+    }
+
+    /// The role on the cluster and on all of its databases.
+    #[must_use]
+    pub fn cluster_role(&self) -> Option<UserRole> {
+        self.role(Grants::cluster_role).filter(|_| self.signed.is_none())
+    }
+
+    /// When the rights end, in Unix seconds. The adapter checks this, because it has the clock.
+    #[must_use]
+    pub fn expires(&self) -> Option<u64> {
+        self.expires
+    }
+
+    fn role(&self, role_in: impl Fn(&Grants) -> Option<UserRole>) -> Option<UserRole> {
+        let role = role_in(self.grants)?;
+        self.limit.map_or(Some(role), |limit| Some(role_in(limit)?.min(role)))
+    }
+}

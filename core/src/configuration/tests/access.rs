@@ -1,0 +1,115 @@
+//! Grants, the limits of tokens, and signed tokens.
+
+use super::*;
+use crate::configuration::UserRole::{Admin, Reader, Writer};
+
+const KEY: PublicKey = PublicKey([7; 32]);
+
+fn grants<const N: usize>(roles: [(&str, UserRole); N]) -> Grants {
+    roles.into_iter().map(|(pattern, role)| (pattern.to_owned(), role)).collect()
+}
+
+fn user(name: &str, change: UserChange) -> ConfigCommand {
+    ConfigCommand::User { name: name.to_owned(), change }
+}
+
+fn add_key(name: &str, key: PublicKey) -> ConfigCommand {
+    ConfigCommand::Signing(SigningChange::AddKey { name: name.to_owned(), key })
+}
+
+fn revoke(database: &str, issued_by: u64) -> ConfigCommand {
+    ConfigCommand::Signing(SigningChange::Revoke { database: database.to_owned(), issued_by })
+}
+
+/// A cluster with the admin `ada` and the key `app`.
+fn with_key() -> Configuration {
+    let admin = UserChange::Add { grants: Grants::cluster(Admin), password: None };
+    after(&after(&cluster(&["n1"]), &user("ada", admin)), &add_key("app", KEY))
+}
+
+/// The role on `database` of a token for `shop` and `blog`.
+fn signed_role(config: &Configuration, issued: u64, database: &str) -> Option<UserRole> {
+    let grants = grants([("shop", Writer), ("blog", Reader)]);
+    let name = "jwt:test".to_owned();
+    let caller = Caller::Signed { name, key: KEY, grants, issued, expires: u64::MAX };
+    caller.rights(config)?.role_on(database)
+}
+
+#[test]
+fn highest_matching_pattern_gives_the_role() {
+    let grants = grants([("tenant_*", Reader), ("tenant_a", Writer), ("shop", Admin)]);
+    let names = ["tenant_a", "tenant_ab", "tenant_", "tenant", "shop", "shop2", "Shop", "*", ""];
+    let expected = [Some(Writer), Some(Reader), Some(Reader), None, Some(Admin)];
+    assert_eq!(names.map(|name| grants.role_on(name))[..5], expected);
+    assert!(names[5..].iter().all(|name| grants.role_on(name).is_none()));
+    assert_eq!(grants.cluster_role(), None);
+}
+
+#[test]
+fn malformed_or_excessive_grants_are_refused() {
+    let config = with_key();
+    for pattern in ["", "**", "*a", "a*b", "a/b", "a b"] {
+        let grant = UserChange::Grant { pattern: pattern.to_owned(), role: Reader };
+        let expected = Rejection::BadPattern { pattern: pattern.to_owned() };
+        assert_eq!(refused(&config, &user("ada", grant)), expected);
+    }
+    let max = Grants::PATTERNS_MAX;
+    let grants = (0..=max).map(|number| (format!("db{number}"), Reader)).collect();
+    let add = user("bob", UserChange::Add { grants, password: None });
+    assert_eq!(refused(&config, &add), Rejection::TooManyGrants { max });
+    let revoke = |pattern: &str| user("ada", UserChange::Revoke { pattern: pattern.to_owned() });
+    assert!(matches!(refused(&config, &revoke("shop")), Rejection::UnknownGrant { .. }));
+    assert!(matches!(refused(&config, &revoke("*")), Rejection::LastAdmin { .. }));
+}
+
+#[test]
+fn token_has_the_lesser_of_its_own_role_and_that_of_its_user() {
+    let own = grants([("*", Reader), ("shop", Writer), ("blog", Writer)]);
+    let config = after(&with_key(), &user("bob", UserChange::Add { grants: own, password: None }));
+    let limit = Some(grants([("shop", Admin), ("blog", Reader), ("news", Writer)]));
+    let (hash, token) = (TokenHash([1; 32]), "t".to_owned());
+    let stored = AccessToken { hash, created: 0, expires: None, limit };
+    let add = UserChange::AddToken { name: token.clone(), token: stored };
+    let config = after(&config, &user("bob", add));
+    let caller = Caller::Token { user: "bob".to_owned(), token, hash };
+    let rights = caller.rights(&config).unwrap();
+    let roles = ["shop", "blog", "news", "other"].map(|name| rights.role_on(name));
+    assert_eq!(roles, [Some(Writer), Some(Reader), Some(Reader), None]);
+    assert_eq!(rights.cluster_role(), None);
+}
+
+#[test]
+fn signed_token_ends_with_its_key_or_with_a_revocation() {
+    let config = with_key();
+    assert_eq!(signed_role(&config, 0, "shop"), Some(Writer));
+    assert_eq!(signed_role(&config, 0, "other"), None);
+    let revoked = after(&config, &revoke("shop", 100));
+    assert_unchanged(&revoked, &revoke("shop", 50));
+    let roles = [0, 100, 101].map(|issued| signed_role(&revoked, issued, "shop"));
+    assert_eq!(roles, [None, None, Some(Writer)]);
+    assert_eq!(signed_role(&revoked, 100, "blog"), Some(Reader));
+    let drop = ConfigCommand::Signing(SigningChange::DropKey { name: "app".to_owned() });
+    assert_eq!(signed_role(&after(&config, &drop), 200, "shop"), None);
+}
+
+#[test]
+fn key_needs_a_user_and_is_added_once() {
+    assert_eq!(refused(&cluster(&["n1"]), &add_key("app", KEY)), Rejection::KeyWithoutUsers);
+    let exists = Rejection::KeyExists { name: "app".to_owned() };
+    assert_eq!(refused(&with_key(), &add_key("again", KEY)), exists);
+    assert_eq!(refused(&with_key(), &add_key("app", PublicKey([8; 32]))), exists);
+}
+
+#[test]
+fn evicted_revocation_applies_to_later_databases_only() {
+    let create = |name, id| ConfigCommand::create_database(name, DatabaseId(id));
+    let mut config = after(&after(&with_key(), &create("blog", 1)), &revoke("shop", 100));
+    for number in 0..SignedTokens::REVOCATIONS_MAX {
+        let revoke = SigningChange::Revoke { database: format!("db{number}"), issued_by: 200 };
+        std::sync::Arc::make_mut(&mut config.signed_tokens).apply(&revoke, |_| false).unwrap();
+    }
+    let config = after(&config, &create("shop", 2));
+    let roles = [100, 101].map(|issued| signed_role(&config, issued, "shop"));
+    assert_eq!(roles, [None, Some(Writer)]);
+    assert_eq!(signed_role(&config, 0, "blog"), Some(Reader));
+}

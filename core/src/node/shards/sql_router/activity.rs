@@ -1,0 +1,176 @@
+//! Lists the work that runs on this node, and ends some of it: on an operator's command, when its
+//! caller loses access, or when its caller has more than its share of the snapshots.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::progress::cancel_locally;
+use super::{PendingSql, SqlLocation, SqlRouter};
+use crate::activity::{Activity, ActivityId, ActivityState};
+use crate::configuration::{Caller, Configuration, UserRole};
+use crate::ids::LogId;
+use crate::node::context::Context;
+use crate::node::shards::registry::ShardRegistry;
+use crate::shard::{OpenTransaction, RequestId};
+use crate::sql::{Op, RequestError, Transaction, TransactionId};
+use crate::time::Time;
+
+impl SqlRouter {
+    /// The requests and transactions of this node: lock holders first, and then the oldest.
+    pub(crate) fn activity(&self, now: Time, shards: &ShardRegistry) -> Vec<Activity> {
+        let user = |caller: Option<&Caller>| caller.map(|caller| caller.name().to_owned());
+        let mut requests: BTreeMap<_, _> = self.own_requests().collect();
+        let mut all = Vec::new();
+        for (log, open) in open_transactions(shards) {
+            if let Some(request) = open.request {
+                requests.remove(&request.id);
+            }
+            all.push(Activity {
+                id: ActivityId::Transaction(log, open.number),
+                log,
+                user: user(open.caller),
+                age: now.since(open.begun),
+                state: open.state,
+                holds_lock: open.holds_lock,
+                sql: open.request.map(|it| summary(&it.op, &it.transaction)).unwrap_or_default(),
+            });
+        }
+        let states: BTreeMap<_, _> =
+            shards.iter().flat_map(|(_, it)| it.request_states()).collect();
+        for (id, pending) in requests {
+            let (state, holds_lock) = *states.get(&id).unwrap_or(&(ActivityState::Waiting, false));
+            all.push(Activity {
+                id: ActivityId::Request(id.0),
+                log: pending.log,
+                user: user(pending.transaction.caller.as_deref()),
+                age: now.since(pending.arrived),
+                state,
+                holds_lock,
+                sql: summary(&pending.op, &pending.transaction),
+            });
+        }
+        all.sort_by_key(|activity| (Reverse((activity.holds_lock, activity.age)), activity.id));
+        all.truncate(Activity::COUNT_MAX);
+        all
+    }
+
+    /// Ends a request or a transaction on an operator's command, unless it is committing.
+    pub(crate) fn cancel_activity(&mut self, cx: &mut Context, id: ActivityId) {
+        match id {
+            ActivityId::Request(id) => self.terminate(cx, RequestId(id), RequestError::Cancelled),
+            ActivityId::Transaction(log, number) => {
+                let mut open = cx.shards.shard(log).into_iter().flat_map(|it| it.transactions());
+                let found = open.find(|open| open.number == number).map(|open| open.id);
+                drop(open);
+                abort(cx, found, "an administrator cancelled it");
+            }
+        }
+    }
+
+    /// Ends the work that was allowed `before` and that the current configuration forbids.
+    ///
+    /// Work that neither allows continues. The node that admitted it has a newer configuration.
+    pub(crate) fn end_revoked(&mut self, cx: &mut Context, before: &Configuration) {
+        let view = cx.view;
+        let Some(after) = view.cluster_config else { return };
+        let is_revoked = |caller: Option<&Caller>, log: LogId, is_read_only: bool| {
+            let Some((caller, shard)) = caller.zip(view.listed_shard(log)) else { return false };
+            let needed = if is_read_only { UserRole::Reader } else { UserRole::Writer };
+            let role = |config| caller.rights(config)?.role_on(shard.database_name);
+            role(before) >= Some(needed) && role(after) < Some(needed)
+        };
+        let transactions: Vec<TransactionId> = open_transactions(cx.shards)
+            .filter(|(log, open)| is_revoked(open.caller, *log, open.id.holder().is_some()))
+            .map(|(_, open)| open.id)
+            .collect();
+        abort(cx, transactions, "its access was revoked");
+        let requests: Vec<RequestId> = (self.own_requests())
+            .filter(|(_, it)| {
+                is_revoked(it.transaction.caller.as_deref(), it.log, it.op.is_read_only())
+            })
+            .map(|(id, _)| id)
+            .collect();
+        for id in requests {
+            self.terminate(cx, id, RequestError::access_revoked());
+        }
+    }
+
+    /// The requests with statements, except those that a peer is running.
+    fn own_requests(&self) -> impl Iterator<Item = (RequestId, &PendingSql)> {
+        let is_own = |pending: &PendingSql| {
+            !matches!(pending.location, Some(SqlLocation::Remote(_)))
+                && !matches!(
+                    pending.op,
+                    Op::OpenSession | Op::Rollback(_) | Op::Abandon(_) | Op::Spool(_)
+                )
+        };
+        self.pending.iter().filter(move |(_, it)| is_own(it)).map(|(id, it)| (*id, it))
+    }
+
+    /// Fails a request with `error` as soon as it is certain not to be applied. A step or a commit
+    /// ends only with its transaction.
+    fn terminate(&mut self, cx: &mut Context, id: RequestId, error: RequestError) {
+        let Some(pending) = self.pending.get_mut(&id).filter(|it| !it.op.is_essential()) else {
+            return;
+        };
+        let log = pending.log;
+        match pending.location {
+            None => self.fail(cx, id, error),
+            Some(SqlLocation::Local) if pending.op.is_read_only() => {
+                self.fail(cx, id, error);
+                cancel_locally(cx, log, id);
+            }
+            // Only the shard knows whether the write can still be rolled back.
+            Some(SqlLocation::Local) => {
+                pending.termination = Some(Box::new(error));
+                cancel_locally(cx, log, id);
+            }
+            Some(SqlLocation::Remote(_)) => {}
+        }
+    }
+}
+
+/// Makes room for a snapshot of `caller` on a node that is at its limit, by ending the least recently
+/// used one of the user that has the most. Returns false if that would not even out their shares.
+pub(super) fn reclaim_snapshot(cx: &mut Context, caller: Option<&Caller>) -> bool {
+    let mut by_user: BTreeMap<Option<&str>, Vec<(Time, TransactionId)>> = BTreeMap::new();
+    for (_, open) in open_transactions(cx.shards).filter(|(_, open)| open.id.holder().is_some()) {
+        by_user.entry(open.caller.map(Caller::name)).or_default().push((open.idle_since, open.id));
+    }
+    let own = by_user.get(&caller.map(Caller::name)).map_or(0, Vec::len);
+    let largest = by_user.into_values().max_by_key(Vec::len).filter(|share| share.len() > own + 1);
+    let victim = largest.and_then(|share| share.into_iter().min()).map(|(_, id)| id);
+    abort(cx, victim, "its user had more than its share of the server's read snapshots");
+    victim.is_some()
+}
+
+fn open_transactions(shards: &ShardRegistry) -> impl Iterator<Item = (LogId, OpenTransaction<'_>)> {
+    shards.iter().flat_map(|(log, shard)| shard.transactions().map(move |open| (log, open)))
+}
+
+fn abort(cx: &mut Context, transactions: impl IntoIterator<Item = TransactionId>, reason: &str) {
+    let now = cx.now;
+    for id in transactions {
+        if let Some(shard) = cx.shards.touch(id.shard.log) {
+            shard.abort_transaction(now, id, reason);
+        }
+    }
+}
+
+/// The start of a request's SQL.
+fn summary(op: &Op, transaction: &Transaction) -> String {
+    let mut text = match op {
+        Op::Begin(..) | Op::Resume(_) => "BEGIN",
+        Op::Commit(..) => "COMMIT",
+        _ => "",
+    }
+    .to_owned();
+    for statement in transaction.statements() {
+        let separator = if text.is_empty() { "" } else { "; " };
+        let Some(room) = Activity::SQL_BYTES_MAX.checked_sub(text.len() + separator.len()) else {
+            break;
+        };
+        text.extend([separator, &statement.sql[..statement.sql.floor_char_boundary(room)]]);
+    }
+    text
+}

@@ -1,0 +1,132 @@
+//! Listing and cancelling work, and ending that of a caller who has lost access.
+
+use super::*;
+use crate::activity::{Activity, ActivityState};
+
+/// Adds a user with a role on `demo` and one token.
+fn add_user(world: &mut World, name: &str, role: UserRole) -> Arc<Caller> {
+    let (user, hash) = (name.to_owned(), TokenHash([1; 32]));
+    let token = AccessToken { hash, created: 0, expires: None, limit: None };
+    let pattern = if role == UserRole::Admin { "*" } else { "demo" };
+    let grants = Grants::from_iter([(pattern.to_owned(), role)]);
+    change_user(world, name, UserChange::Add { grants, password: None });
+    change_user(world, name, UserChange::AddToken { name: "t".to_owned(), token });
+    Arc::new(Caller::Token { user, token: "t".to_owned(), hash })
+}
+
+fn change_user(world: &mut World, name: &str, requested: UserChange) {
+    let command = ConfigCommand::User { name: name.to_owned(), change: requested };
+    assert_matches!(change(world, 0, command), Reply::Done { .. });
+    world.run(SECOND / 5);
+}
+
+fn by(caller: &Arc<Caller>, mut transaction: Transaction) -> Transaction {
+    transaction.caller = Some(Arc::clone(caller));
+    transaction
+}
+
+fn try_begin(
+    world: &mut World,
+    at: usize,
+    caller: &Arc<Caller>,
+    mode: TransactionMode,
+) -> SqlReply {
+    let op = world.begin_op(mode);
+    let statements = if op.is_read_only() { select_all() } else { Transaction::default() };
+    world.query(at, "demo", op, by(caller, statements))
+}
+
+/// The activity of the cluster, as the node `at` collects it.
+fn list(world: &mut World, at: usize) -> Vec<(NodeId, Activity)> {
+    let reply = world.call(at, SECOND * 2, Command::CollectActivity { timeout: SECOND });
+    let Reply::Stats { servers } = reply else { panic!("{reply:?}") };
+    let own = |(node, stats): (NodeId, Result<NodeStats, _>)| {
+        stats.unwrap().activity.into_iter().map(move |activity| (node, activity))
+    };
+    servers.into_iter().flat_map(own).collect()
+}
+
+fn cancel(world: &mut World, at: usize, (server, activity): &(NodeId, Activity)) {
+    world.command(at, Command::Cancel { server: *server, id: activity.id });
+    world.run(SECOND / 10);
+}
+
+#[test]
+fn lock_holder_and_blocked_write_are_listed_and_cancelled_through_another_node() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let ada = add_user(&mut world, "ada", UserRole::Admin);
+    let bob = add_user(&mut world, "bob", UserRole::Writer);
+    let holder = began(&try_begin(&mut world, other, &ada, TransactionMode::Exclusive));
+    world.run_step(other, holder, insert(1));
+    let blocked = world.sql(other, "demo", Op::Write, by(&bob, insert(2)));
+    world.run(SECOND / 10);
+
+    let listed = list(&mut world, other);
+    let shown = listed.iter().map(|(node, it)| {
+        assert_eq!((*node, it.log), (world.id(owner), log));
+        (it.user.as_deref(), it.state, it.holds_lock, it.sql.as_str())
+    });
+    let expected = [
+        (Some("ada"), ActivityState::Idle, true, ""),
+        (Some("bob"), ActivityState::Blocked, false, INSERT),
+    ];
+    assert_eq!(Vec::from_iter(shown), expected);
+
+    cancel(&mut world, other, &listed[1]);
+    assert_eq!(await_reply(&mut world, other, blocked), SqlReply::Failed(RequestError::Cancelled));
+    cancel(&mut world, other, &listed[0]);
+    assert_eq!(list(&mut world, other), []);
+    assert_lost(&world.commit(other, holder, None), "cancelled");
+    assert_done(&write(&mut world, other, insert(3)));
+    world.run(SECOND);
+    assert_eq!(keys(&world, owner, log), [3]);
+}
+
+#[test]
+fn revocation_ends_only_the_work_that_is_no_longer_allowed() {
+    let (mut world, log, owner, other) = owner_and_follower();
+    let ada = add_user(&mut world, "ada", UserRole::Admin);
+    let bob = add_user(&mut world, "bob", UserRole::Writer);
+    let read_only = TransactionMode::ReadOnly(Consistency::Local);
+    let snapshot = began(&try_begin(&mut world, other, &bob, read_only));
+    let holder = began(&try_begin(&mut world, other, &ada, TransactionMode::Exclusive));
+    let concurrent = began(&try_begin(&mut world, other, &bob, TransactionMode::Concurrent));
+    let blocked = world.sql(other, "demo", Op::Write, by(&bob, insert(2)));
+
+    let demoted = UserChange::Grant { pattern: "demo".to_owned(), role: UserRole::Reader };
+    change_user(&mut world, "bob", demoted);
+    assert_matches!(
+        await_reply(&mut world, other, blocked),
+        SqlReply::Failed(RequestError::Denied(_))
+    );
+    assert_lost(&world.run_step(other, concurrent, insert(3)), "revoked");
+    assert_matches!(world.run_step(other, snapshot, select_all()), SqlReply::Stepped { .. });
+
+    change_user(&mut world, "bob", UserChange::DropToken { name: "t".to_owned() });
+    assert_lost(&world.run_step(other, snapshot, select_all()), "revoked");
+    world.run_step(other, holder, insert(1));
+    assert_done(&world.commit(other, holder, None));
+    world.run(SECOND);
+    assert_eq!(keys(&world, owner, log), [1]);
+}
+
+#[test]
+fn snapshots_of_a_full_node_are_shared_evenly_between_users() {
+    let (mut world, _) = demo(1);
+    world[0].config.node_limits.snapshots_max = 4;
+    world.restart(0);
+    world.run(SECOND * 3);
+    let ada = add_user(&mut world, "ada", UserRole::Admin);
+    let bob = add_user(&mut world, "bob", UserRole::Reader);
+    let mut begin_five = |caller| {
+        let mode = TransactionMode::ReadOnly(Consistency::Local);
+        let replies = (0..5).map(|_| try_begin(&mut world, 0, caller, mode));
+        Vec::from_iter(replies.filter(|it| it.error().is_none()).map(|reply| began(&reply)))
+    };
+    let (first, second) = (begin_five(&bob), begin_five(&ada));
+    assert_eq!((first.len(), second.len()), (4, 2));
+    let mut replies = Vec::from_iter(first.iter().map(|id| world.run_step(0, *id, select_all())));
+    replies.retain(|reply| reply.error().is_some());
+    assert_eq!(replies.len(), 2);
+    assert_lost(&replies[0], "its share");
+}

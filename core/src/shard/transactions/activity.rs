@@ -1,0 +1,58 @@
+//! Describes the open transactions, and ends them for an operator.
+
+use super::history::End;
+use super::table::{Stage, State, TransactionContext, Transactions};
+use crate::activity::ActivityState;
+use crate::configuration::Caller;
+use crate::shard::api::ShardRequest;
+use crate::sql::{Loss, TransactionId};
+use crate::time::Time;
+
+/// An open transaction, as seen from outside its shard.
+pub(crate) struct OpenTransaction<'a> {
+    pub id: TransactionId,
+    /// Unique on this copy, and shorter than the number in the id of a read-only transaction.
+    pub number: u64,
+    pub caller: Option<&'a Caller>,
+    pub begun: Time,
+    pub idle_since: Time,
+    pub state: ActivityState,
+    pub holds_lock: bool,
+    /// The request that it is running, or will run next.
+    pub request: Option<&'a ShardRequest>,
+}
+
+impl Transactions {
+    /// The open transactions, without those whose commit has begun.
+    pub(in crate::shard) fn describe(&self) -> impl Iterator<Item = OpenTransaction<'_>> {
+        self.open.iter().map(|(id, open)| OpenTransaction {
+            id: *id,
+            number: if let State::ReadOnly(key, _) = open.state { key.0 } else { id.number },
+            caller: open.caller.as_deref(),
+            begun: open.begun,
+            idle_since: open.idle_since,
+            state: match open.stage() {
+                None if open.is_idle() => ActivityState::Idle,
+                None => ActivityState::Waiting,
+                Some(Stage::Queued | Stage::QueuedTentatively(_) | Stage::Claiming(_)) => {
+                    ActivityState::Blocked
+                }
+                Some(Stage::Locking | Stage::Repeating(_) | Stage::Executing) => {
+                    ActivityState::Running
+                }
+            },
+            holds_lock: self.holds_lock(*id),
+            request: open.running.as_ref().map(|it| &it.request).or(open.waiting.front()),
+        })
+    }
+
+    /// Rolls back a transaction, if it is open. Its client is told the `reason`.
+    pub(in crate::shard) fn abort(
+        &mut self,
+        cx: &TransactionContext,
+        id: TransactionId,
+        reason: &str,
+    ) {
+        self.end(cx, id, End::Lost(Loss::aborted(reason)));
+    }
+}

@@ -1,0 +1,50 @@
+//! Bodies of `/admin/activity` and `/admin/cancel`.
+
+use quorate_core::activity::ActivityState;
+use serde::{Deserialize, Serialize};
+
+/// The response of `/admin/activity`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ActivityList {
+    /// Oldest first.
+    pub(crate) activity: Vec<ActivityView>,
+    /// The servers that did not respond, and whose work is therefore missing.
+    pub(crate) unanswered: Vec<String>,
+}
+
+/// A running statement or an open transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ActivityView {
+    /// The name of the server that runs it, a colon, and its number there.
+    pub(crate) id: String,
+    pub(crate) user: String,
+    pub(crate) database: String,
+    pub(crate) shard: String,
+    /// Whether it is an interactive transaction.
+    pub(crate) transaction: bool,
+    pub(crate) age_ms: u64,
+    pub(crate) state: ActivityState,
+    pub(crate) holds_lock: bool,
+    /// The start of its current SQL. Empty for an idle transaction.
+    pub(crate) sql: String,
+}
+
+/// The body of `/admin/cancel`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CancelRequest {
+    /// An [`ActivityView::id`].
+    pub(crate) id: String,
+}
+
+/// The response of `/admin/cancel`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
+pub(crate) enum CancelResponse {
+    /// It was cancelled, or has completed in the meantime.
+    Ended,
+    /// Nothing had that id.
+    NotFound,
+    /// It is committing, or its server has stopped responding.
+    StillRunning,
+}

@@ -1,0 +1,211 @@
+//! Signed tokens: JSON Web Tokens (RFC 7519) with an Ed25519 signature (RFC 8037).
+//!
+//! The claims that name databases are those of sqld: `id` with `a`, or `p`, which takes precedence
+//! (`libsql-server/src/auth/user_auth_strategies/jwt.rs` in github.com/tursodatabase/libsql). sqld
+//! gives a token without them access to everything, and does not require `exp`. Both are refused.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, DecodingKey, Validation, signature};
+use quorate_core::configuration::{Caller, Configuration, Grants, PublicKey, TokenHash, UserRole};
+use ring::signature::{ED25519, UnparsedPublicKey};
+use serde::Deserialize;
+use tokio_rustls::rustls::pki_types::SubjectPublicKeyInfoDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+
+use super::admin_token::hash;
+use super::errors::AuthError;
+
+/// A longer token is refused. It would not fit in the first message of the native protocol.
+const BYTES_MAX: usize = 4000;
+/// How far the issuer's clock may be ahead, in seconds. A token from the future would survive a
+/// revocation.
+const CLOCK_SKEW_MAX: u64 = 60;
+/// The cache of verified tokens is emptied when it has this many.
+const CACHED_MAX: usize = 8192;
+/// The start of the DER encoding of every Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
+const KEY_INFO_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+
+/// Parses a public key in one of the forms that sqld accepts: PEM, or its bytes in URL-safe base64.
+pub(crate) fn parse_public_key(text: &str) -> Result<PublicKey, &'static str> {
+    if text.contains("PRIVATE KEY") {
+        return Err("this is a private key, which only the issuer of tokens should have; get its \
+                    public key with `openssl pkey -pubout`");
+    }
+    let bytes = match SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes()) {
+        Ok(info) => info.strip_prefix(KEY_INFO_PREFIX).map(<[u8]>::to_vec),
+        Err(_) => BASE64.decode(text.trim().trim_end_matches('=')).ok(),
+    };
+    let key = bytes.and_then(|bytes| bytes.try_into().ok()).map(PublicKey);
+    key.ok_or("expected an Ed25519 public key, in PEM format or as 32 bytes in URL-safe base64")
+}
+
+/// Formats a key as its bytes in URL-safe base64.
+pub(crate) fn format_public_key(key: PublicKey) -> String {
+    BASE64.encode(key.0)
+}
+
+/// Whether a token has the form of a signed one. No stored token contains a dot.
+pub(super) fn has_signed_format(token: &str) -> bool {
+    token.contains('.')
+}
+
+/// Verifies signed tokens, and remembers those whose signature and claims are valid.
+#[derive(Default)]
+pub(super) struct SignedTokenVerifier {
+    verified: Mutex<BTreeMap<TokenHash, Arc<Caller>>>,
+}
+
+impl SignedTokenVerifier {
+    /// Verifies a token at `now`, in Unix seconds. Does not check for expiry or revocation.
+    pub(super) fn verify(
+        &self,
+        token: &str,
+        config: &Configuration,
+        now: u64,
+    ) -> Result<Arc<Caller>, AuthError> {
+        if token.len() > BYTES_MAX {
+            return Err(AuthError::SignedToken(format!("it has more than {BYTES_MAX} bytes")));
+        }
+        let verified = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let hash = hash(token);
+        if let Some(caller) = verified().get(&hash) {
+            return Ok(Arc::clone(caller));
+        }
+        let mut keys = config.signed_tokens.keys();
+        let found = keys.find_map(|(_, key)| Some((key, decode(token, key)?)));
+        let (key, claims) = found.ok_or(AuthError::InvalidCredentials)?;
+        let caller = claims.and_then(|claims| claims.into_caller(key, now));
+        let caller = Arc::new(caller.map_err(AuthError::SignedToken)?);
+        let mut verified = verified();
+        if verified.len() >= CACHED_MAX {
+            verified.clear();
+        }
+        verified.insert(hash, Arc::clone(&caller));
+        Ok(caller)
+    }
+}
+
+/// The claims of a token, or what is wrong with them. `None` if `key` has not signed it.
+fn decode(token: &str, key: PublicKey) -> Option<Result<Claims, String>> {
+    // Fails if the provider is already installed.
+    let _ = RING.install_default();
+    let mut validation = Validation::new(Algorithm::EdDSA);
+    // Expiry is checked on every use instead.
+    validation.required_spec_claims.clear();
+    (validation.validate_exp, validation.validate_nbf) = (false, true);
+    validation.leeway = CLOCK_SKEW_MAX;
+    match jsonwebtoken::decode(token, &DecodingKey::from_ed_der(&key.0), &validation) {
+        Ok(data) => Some(serde_json::from_value(data.claims).map_err(|error| error.to_string())),
+        Err(error) => Some(Err(match error.kind() {
+            ErrorKind::ImmatureSignature => "it is not valid yet (claim \"nbf\")".to_owned(),
+            ErrorKind::InvalidAudience => "it is meant for an audience (claim \"aud\")".to_owned(),
+            _ => return None,
+        })),
+    }
+}
+
+#[derive(Deserialize)]
+struct Claims {
+    /// One database.
+    id: Option<String>,
+    /// The access to that database; `rw` by default.
+    a: Option<Access>,
+    /// Several databases, by access.
+    p: Option<Permissions>,
+    sub: Option<String>,
+    /// Times may have fractions (RFC 7519, section 2).
+    iat: Option<f64>,
+    exp: Option<f64>,
+}
+
+/// `roa` and `rwa` also allow `ATTACH` in sqld.
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Access {
+    #[serde(alias = "roa")]
+    Ro,
+    #[serde(alias = "rwa")]
+    Rw,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Permissions {
+    ro: Option<Namespaces>,
+    roa: Option<Namespaces>,
+    rw: Option<Namespaces>,
+    rwa: Option<Namespaces>,
+}
+
+#[derive(Deserialize)]
+struct Namespaces {
+    ns: Option<Vec<String>>,
+}
+
+impl Claims {
+    fn into_caller(self, key: PublicKey, now: u64) -> Result<Caller, String> {
+        use UserRole::{Reader, Writer};
+        let grants: Grants = match self.p {
+            Some(Permissions { ro, roa, rw, rwa }) => {
+                let names = |(list, role): (Option<Namespaces>, UserRole)| {
+                    list.and_then(|list| list.ns).into_iter().flatten().map(move |it| (it, role))
+                };
+                let lists = [(ro, Reader), (roa, Reader), (rw, Writer), (rwa, Writer)];
+                lists.into_iter().flat_map(names).collect()
+            }
+            None => {
+                let role = if matches!(self.a, Some(Access::Ro)) { Reader } else { Writer };
+                self.id.map(|name| (name, role)).into_iter().collect()
+            }
+        };
+        let Some((first, _)) = grants.iter().next() else {
+            return Err("it names no database (claim \"id\" or \"p\")".to_owned());
+        };
+        if grants.check().is_err() || grants.iter().any(|(name, _)| name.ends_with('*')) {
+            let max = Grants::PATTERNS_MAX;
+            return Err(format!("it must name at most {max} databases, each by its full name"));
+        }
+        let expires = whole_seconds(self.exp.ok_or("it has no expiry time (claim \"exp\")")?);
+        let issued = self.iat.map_or(0, whole_seconds);
+        if issued > now + CLOCK_SKEW_MAX {
+            return Err("it was issued in the future (claim \"iat\"); check the clocks".to_owned());
+        }
+        let subject = self.sub.as_deref().unwrap_or(first).chars().filter(|c| !c.is_control());
+        let name = "jwt:".chars().chain(subject.take(64)).collect();
+        Ok(Caller::Signed { name, key, grants, issued, expires })
+    }
+}
+
+/// Rounds a time down. One that is out of range counts as long ago.
+fn whole_seconds(time: f64) -> u64 {
+    Duration::try_from_secs_f64(time).unwrap_or_default().as_secs()
+}
+
+/// Lets the library verify signatures with ring, which is already part of the binary.
+static RING: CryptoProvider = CryptoProvider {
+    signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
+    verifier_factory: |_, key| Ok(Box::new(Ed25519(key.try_get_as_bytes()?.to_vec()))),
+    key_utils: KeyUtils::new_unimplemented(),
+};
+
+struct Ed25519(Vec<u8>);
+
+impl signature::Verifier<Vec<u8>> for Ed25519 {
+    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
+        let key = UnparsedPublicKey::new(&ED25519, &self.0);
+        key.verify(message, signature).map_err(|_| signature::Error::new())
+    }
+}
+
+impl JwtVerifier for Ed25519 {
+    fn algorithm(&self) -> Algorithm {
+        Algorithm::EdDSA
+    }
+}

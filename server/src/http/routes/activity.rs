@@ -1,0 +1,93 @@
+//! `GET /admin/activity` and `POST /admin/cancel`: the cluster's running statements and open
+//! transactions.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use axum::response::Response;
+use axum::{Extension, Json};
+use quorate_core::activity::{Activity, ActivityId};
+use quorate_core::{Command, NodeId};
+use serde_json::json;
+
+use super::databases::not_in_cluster;
+use super::status::{STATS_TIMEOUT, collect};
+use crate::api::activity::{ActivityList, ActivityView, CancelRequest, CancelResponse};
+use crate::auth::Principal;
+use crate::http::body::JsonBody;
+use crate::http::{App, unavailable};
+
+/// How long a cancellation waits for its effect, and how often it checks.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The cluster's activity, and the server and the local id of each entry.
+type Listing = (ActivityList, BTreeMap<String, (NodeId, ActivityId)>);
+
+pub(crate) async fn list(State(app): State<App>) -> Result<Json<ActivityList>, Response> {
+    Ok(Json(listing(&app).await?.0))
+}
+
+pub(crate) async fn cancel(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(CancelRequest { id: text }): JsonBody<CancelRequest>,
+) -> Result<Json<CancelResponse>, Response> {
+    let is_silent = |list: &ActivityList| {
+        text.split_once(':').is_some_and(|(name, _)| list.unanswered.iter().any(|it| it == name))
+    };
+    let (list, ids) = listing(&app).await?;
+    let found = list.activity.iter().find(|view| view.id == text);
+    let (user, database) = found.map(|view| (&view.user, &view.database)).unzip();
+    let detail = json!({ "id": text, "user": user, "database": database });
+    app.auth.audit.action(&principal, "cancellation requested", detail);
+    if is_silent(&list) {
+        return Err(unavailable("the server that runs it does not respond; nothing was cancelled"));
+    }
+    let Some(&(server, id)) = ids.get(&text) else { return Ok(Json(CancelResponse::NotFound)) };
+    let deadline = Instant::now() + CANCEL_TIMEOUT;
+    // The command is repeated, because the message to another server can be lost.
+    while Instant::now() < deadline {
+        app.handle.command(Command::Cancel { server, id }).await.map_err(unavailable)?;
+        let (list, ids) = listing(&app).await?;
+        if !ids.contains_key(&text) && !is_silent(&list) {
+            return Ok(Json(CancelResponse::Ended));
+        }
+        tokio::time::sleep(CANCEL_INTERVAL).await;
+    }
+    Ok(Json(CancelResponse::StillRunning))
+}
+
+async fn listing(app: &App) -> Result<Listing, Response> {
+    let servers = collect(app, Command::CollectActivity { timeout: STATS_TIMEOUT }).await?;
+    let config = app.handle.configuration().ok_or_else(not_in_cluster)?;
+    let shards: BTreeMap<_, _> = config.shards().map(|shard| (shard.shard.log, shard)).collect();
+    let (mut activity, mut unanswered, mut ids) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for (node, stats) in servers {
+        let server = config.name_of(node);
+        let Ok(stats) = stats else {
+            unanswered.push(server);
+            continue;
+        };
+        for Activity { id, log, user, age, state, holds_lock, sql } in stats.activity {
+            let Some(shard) = shards.get(&log) else { continue };
+            let text = format!("{server}:{id}");
+            ids.insert(text.clone(), (node, id));
+            activity.push(ActivityView {
+                id: text,
+                user: user.unwrap_or_else(|| "admin token".to_owned()),
+                database: shard.database_name.to_owned(),
+                shard: shard.name.to_owned(),
+                transaction: matches!(id, ActivityId::Transaction(..)),
+                age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+                state,
+                holds_lock,
+                sql,
+            });
+        }
+    }
+    activity.sort_by_key(|view| Reverse(view.age_ms));
+    Ok((ActivityList { activity, unanswered }, ids))
+}

@@ -1,0 +1,263 @@
+"""Checks the separation of tenants on a running cluster, through every interface.
+
+Usage: tenants.py SCENARIO QUORATE DATA_DIR NODE_URL PROXY_URL CLIENT_URL
+
+The cluster has an admin `root` and the database `demo` with the table `t`.
+"""
+
+import base64
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import jwt
+import websocket
+import yaml
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+scenario, binary, data, node, proxy, client_url = sys.argv[1:]
+ROLES = [None, "reader", "writer", "admin"]
+# The two names have the same length, so that the responses for them can be equal.
+OTHER, MISSING = "other_tenant", "missing_name"
+ENDLESS = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT max(x) FROM c"
+opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def run(*args, token=None, stdin=""):
+    environment = os.environ | ({"QUORATE_TOKEN": token} if token else {})
+    done = subprocess.run([binary, *args], input=stdin, env=environment, capture_output=True, text=True)
+    return done.returncode, done.stdout + (done.stderr if done.returncode else "")
+
+
+def quorate(*args, stdin=""):
+    code, output = run(*args, "--data", data, stdin=stdin)
+    assert code == 0, (args, output)
+    return output.strip()
+
+
+def add_user(name, role, *flags):
+    quorate("user", "add", name, "--role", role, *flags)
+    return quorate("user", "token", "add", name)
+
+
+def add_key(name):
+    key = Ed25519PrivateKey.generate()
+    with tempfile.NamedTemporaryFile() as file:
+        encoding, form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+        file.write(key.public_key().public_bytes(encoding, form))
+        file.flush()
+        quorate("key", "add", name, file.name)
+    return key
+
+
+def sign(key, **claims):
+    return jwt.encode({"exp": time.time() + 3600} | claims, key, "EdDSA")
+
+
+def send(method, url, credentials, body=None):
+    """Returns the status and the text of the response, or of its first event."""
+    headers = {"content-type": "application/json"}
+    if credentials:
+        headers["authorization"] = credentials if " " in credentials else f"Bearer {credentials}"
+    if not isinstance(body, bytes | None):
+        body = json.dumps(body).encode()
+    try:
+        response = opener.open(urllib.request.Request(url, body, headers, method=method), timeout=120)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        if response.headers.get_content_type() == "text/event-stream":
+            return response.status, next(line for line in response if line.startswith(b"data")).decode()
+        return response.status, response.read().decode("latin-1")
+
+
+def pipeline(url, token, sql, baton=None):
+    body = {"baton": baton, "requests": [{"type": "sequence", "sql": sql}]}
+    return send("POST", f"{url}/v2/pipeline", token, body)
+
+
+def over_websocket(url, token, sql):
+    """Returns the error of the `hello`, or the response to the statement."""
+    socket = websocket.create_connection(url.replace("http", "ws", 1), http_no_proxy=["*"], timeout=120)
+    socket.send(json.dumps({"type": "hello", "jwt": token}))
+    if "hello_ok" in (text := socket.recv()):
+        for request in [{"type": "open_stream"}, {"type": "sequence", "sql": sql}]:
+            socket.send(json.dumps({"type": "request", "request_id": 1, "request": request | {"stream_id": 1}}))
+            text = socket.recv()
+    socket.close()
+    return text
+
+
+def eventually(condition):
+    deadline = time.monotonic() + 120
+    while not (value := condition()):
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.05)
+    return value
+
+
+def tenants(key):
+    """Credentials for `demo` alone, each with its role."""
+    quorate("user", "add", "basic", "--role", "writer", "--db", "demo", "--password-stdin", stdin="a password\n")
+    return [
+        (add_user("viewer", "reader", "--db", "demo"), "reader"),
+        (add_user("prefix", "writer", "--db", "de*"), "writer"),
+        (add_user("owner", "admin", "--db", "demo"), "admin"),
+        (quorate("user", "token", "add", "root", "--db", "demo", "--role", "writer"), "writer"),
+        (sign(key, id="demo", a="ro"), "reader"),
+        (sign(key, p={"rw": {"ns": ["demo"]}}), "writer"),
+        ("Basic " + base64.b64encode(b"basic:a password").decode(), "writer"),
+    ]
+
+
+def invalid_tokens(key):
+    header, _, signature = sign(key, id="demo").split(".")
+    return [
+        None,
+        "quorate_unknown",
+        sign(key, id="demo", exp=time.time() - 1),
+        sign(key, a="rw"),
+        jwt.encode({"id": "demo"}, key, "EdDSA"),
+        sign(Ed25519PrivateKey.generate(), id="demo"),
+        ".".join([header, sign(key, id=OTHER).split(".")[1], signature]),
+        jwt.encode({"id": "demo", "exp": time.time() + 3600}, None, "none"),
+    ]
+
+
+def routes():
+    """Tries every operation of the OpenAPI description with every kind of credentials."""
+    quorate("db", "create", OTHER)
+    key = add_key("app")
+    scoped, invalid = tenants(key), invalid_tokens(key)
+    whole = [(add_user(role, role), role) for role in ["reader", "writer"]]
+    description = yaml.safe_load(send("GET", f"{node}/openapi.yaml", None)[1])
+    sqlite_file = send("GET", f"{node}/db/demo/backup", scoped[2][0])[1].encode("latin-1")
+    operations = [(path, *item) for path, items in description["paths"].items() for item in items.items()]
+    for path, method, operation in operations:
+        print(method, path, flush=True)
+        content = operation.get("requestBody", {}).get("content", {})
+        body = content["application/json"]["example"] if "application/json" in content else None
+        has_parameter = any(it.get("in") == "query" and it["name"] == "db" for it in operation.get("parameters", []))
+
+        def attempt(credentials, database, is_allowed=False):
+            url = node + path.format(db=database, file="style.css") + (f"?db={database}" if has_parameter else "")
+            is_upload = is_allowed and "application/vnd.sqlite3" in content
+            status, text = send(method.upper(), url, credentials, sqlite_file if is_upload else body)
+            return status, text.replace(database, "NAME") if "{db}" in path else text
+
+        needed = ROLES.index(None if operation["x-role"] == "none" else operation["x-role"])
+        for credentials in invalid:
+            assert attempt(credentials, OTHER)[0] == attempt(credentials, MISSING)[0] or credentials
+            assert needed == 0 or attempt(credentials, "demo")[0] in (401, 429), credentials
+        for credentials, role in whole:
+            assert attempt(credentials, OTHER)[0] == (200 if ROLES.index(role) >= needed else 403), role
+        for credentials, role in scoped:
+            is_allowed = needed == 0 or ROLES.index(role) >= needed and "x-scope" in operation
+            status, text = attempt(credentials, "demo", is_allowed)
+            assert status == (200 if is_allowed else 403) and OTHER not in text, (credentials, status, text)
+            hidden = attempt(credentials, OTHER)
+            assert hidden == attempt(credentials, MISSING) or operation.get("x-scope") == "visible", hidden
+            assert OTHER not in hidden[1] and (hidden[0] == 404 or operation.get("x-scope") != "database")
+
+
+def interfaces():
+    """Tries Hrana, WebSocket, the proxy and the native port."""
+    quorate("db", "create", OTHER)
+    key = add_key("app")
+    write = "DELETE FROM t"
+    for token, role in tenants(key)[:-1]:
+        for url in [node, proxy]:
+            attempts = [
+                lambda db, sql: pipeline(f"{url}/db/{db}", token, sql)[1],
+                lambda db, sql: over_websocket(f"{url}/db/{db}", token, sql),
+                lambda db, sql: send("POST", f"{url}/db/{db}/execute", token, {"sql": sql})[1],
+                lambda db, sql: run("shell", "--url", f"{client_url}/{db}", token=token, stdin=sql + ";")[1],
+            ]
+            for attempt in attempts:
+                own = attempt("demo", write)
+                assert ("writer role" in own) == (role == "reader") and "exist" not in own, own
+                hidden, missing = (attempt(db, "SELECT 1").replace(db, "NAME") for db in [OTHER, MISSING])
+                assert hidden == missing and "'NAME'" in hidden and OTHER not in missing, (hidden, missing)
+            # The only database that a token sees is its default.
+            assert '"ok"' in pipeline(url, token, "SELECT * FROM t")[1]
+            for path in ["layout", "events"]:
+                assert json.loads(send("GET", f"{url}/{path}", token)[1].removeprefix("data:"))["databases"] == ["demo"]
+        assert OTHER not in run("shell", "--url", f"{client_url}/{MISSING}", token=token, stdin="SELECT 1;")[1]
+    for token in invalid_tokens(key):
+        assert pipeline(f"{node}/db/demo", token, write)[0] in (401, 429)
+        assert "hello_error" in over_websocket(f"{node}/db/demo", token, write)
+    for token in invalid_tokens(key)[2:5]:
+        assert pipeline(f"{proxy}/db/demo", token, write)[0] == 401
+
+
+def revocation():
+    """Rotates a key, and revokes the signed tokens of a database in both ways."""
+    quorate("db", "create", OTHER)
+
+    def opens(token, database="demo"):
+        return send("POST", f"{node}/db/{database}/query", token, {"sql": "SELECT 1"})[0] == 200
+
+    def issue(key):
+        return sign(key, p={"ro": {"ns": ["demo", OTHER]}}, iat=int(time.time()))
+
+    old, new = add_key("old"), add_key("new")
+    before, after, undated = issue(old), issue(new), sign(new, id="demo")
+    assert opens(before) and opens(after) and opens(undated)
+    quorate("key", "drop", "old")
+    assert not opens(before) and opens(after) and "old " not in quorate("key", "list")
+    quorate("db", "revoke-tokens", "demo")
+    fresh = issue(new)
+    assert not opens(after) and not opens(undated) and opens(after, OTHER) and opens(fresh)
+    quorate("db", "drop", "demo")
+    quorate("db", "create", "demo")
+    assert not opens(fresh) and opens(fresh, OTHER) and opens(issue(new))
+
+
+def activity():
+    """Lists endless statements and an idle transaction, cancels them, and revokes their user."""
+    token = add_user("app", "writer", "--db", "demo")
+    insert = f"INSERT INTO t (id) {ENDLESS}"
+
+    def listed():
+        return json.loads(quorate("ps", "--json"))["activity"]
+
+    def start(url, sql, state):
+        reply = pool.submit(pipeline, f"{url}/db/demo", token, sql)
+        (entry,) = eventually(lambda: [it for it in listed() if it["state"] == state])
+        assert (entry["user"], entry["database"]) == ("app", "demo"), entry
+        return reply, entry
+
+    pool = ThreadPoolExecutor()
+    for url in [node, proxy]:
+        for sql, error in [(ENDLESS, "SQLITE_INTERRUPT"), (insert, "SQLITE_INTERRUPT"), (f"BEGIN; {insert}", "LOST")]:
+            reply, entry = start(url, sql, "running")
+            assert entry["transaction"] == sql.startswith("BEGIN"), entry
+            assert entry["transaction"] or (entry["sql"], entry["holds_lock"]) == (sql, sql == insert), entry
+            quorate("cancel", entry["id"])
+            assert error in reply.result()[1] and "cancelled" in reply.result()[1], reply.result()
+            assert listed() == [] and run("cancel", entry["id"], "--data", data)[0] == 1
+    baton = json.loads(pipeline(f"{node}/db/demo", token, "BEGIN IMMEDIATE; INSERT INTO t (id) VALUES (1)")[1])["baton"]
+    print(table := quorate("ps"))
+    assert "idle in transaction" in table and "write" in table
+    quorate("cancel", listed()[0]["id"])
+    assert "cancelled" in pipeline(f"{node}/db/demo", token, "COMMIT", baton)[1]
+
+    replies = [pool.submit(pipeline, f"{node}/db/demo", token, sql) for sql in [insert, *[ENDLESS] * 2]]
+    eventually(lambda: [it["state"] for it in listed()] == ["running"] * 3)
+    quorate("user", "drop", "app")
+    assert all("revoked" in reply.result()[1] for reply in replies), [reply.result() for reply in replies]
+    assert listed() == []
+    eventually(lambda: run("sql", "demo", "INSERT INTO t (id) VALUES (7)", "--data", data)[0] == 0)
+    assert "rows 1" in quorate("sql", "demo", "SELECT 'rows ' || count(*) FROM t")
+
+
+globals()[scenario]()
+print("all done")
