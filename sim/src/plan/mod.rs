@@ -162,6 +162,8 @@ impl OperatorPlan {
 pub struct Plan {
     /// The seed of the run.
     pub seed: u64,
+    /// Whether an operator first cancels all the work of a host to which it sends a request.
+    pub cancels_work: bool,
     /// The hosts, including late starters and spares.
     pub hosts: Vec<HostPlan>,
     /// The timeouts and intervals of the nodes.
@@ -303,6 +305,7 @@ impl Plan {
         };
         Self {
             seed,
+            cancels_work: seed % 4 == 1,
             timings,
             limits: limits(&mut rng),
             node_limits: NodeLimits::default(),
@@ -386,6 +389,7 @@ impl Plan {
         (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
         (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
         plan.workload = OperatorPlan::default();
+        plan.cancels_work = false;
         plan
     }
 }

@@ -79,9 +79,9 @@ impl World {
         self.issue_command(host, Command::Barrier { version, scope, timeout })
     }
 
-    /// In every fourth seed, cancels whatever a host is running.
+    /// Cancels whatever a host is running, if the plan says so.
     fn cancel_activity(&mut self, host: usize) -> CheckResult {
-        let Some(node) = self.node(host).filter(|_| self.plan.seed % 4 == 1) else { return Ok(()) };
+        let Some(node) = self.node(host).filter(|_| self.plan.cancels_work) else { return Ok(()) };
         let (server, now) = (node.id(), self.hosts[host].clock.local(self.now));
         for activity in node.activity(now) {
             if self.hosts[host].is_up() {
