@@ -23,9 +23,9 @@ fn run(scenario: &str, count: usize) -> String {
         scenario.to_owned(),
         quorate().display().to_string(),
         nodes[0].data_dir(),
-        format!("http://{}", node.http().unwrap()),
+        format!("http://{}", node.http().expect("an HTTP port")),
         format!("http://{}", proxy.address),
-        format!("quorate://{}", node.client().unwrap()),
+        format!("quorate://{}", node.client().expect("a client port")),
     ];
     let args = args.each_ref().map(String::as_str);
     lab.run_program(1, &tool_path("python"), &args).assert(0, &["all done"]);
