@@ -27,7 +27,7 @@ impl fmt::Display for ActivityId {
     }
 }
 
-/// What an [`Activity`] is doing.
+/// The state of an [`Activity`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ActivityState {
@@ -66,7 +66,7 @@ pub struct Activity {
     pub user: Option<String>,
     /// The time since it arrived at this node or began.
     pub age: Duration,
-    /// What it is doing.
+    /// Its state.
     pub state: ActivityState,
     /// Whether it holds the shard's write lock, alone or with the rest of its batch.
     pub holds_lock: bool,

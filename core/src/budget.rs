@@ -21,6 +21,14 @@ pub const SMALL_BYTES_MAX: usize = 256 * 1024;
 /// The share of each size class, in eighths of the budget.
 const SHARES: [usize; 3] = [1, 1, 6];
 
+/// Whether one user may hold `held` of a resource, of which `used` out of `limit` would then be in
+/// use. It may hold three times what stays free: three quarters if it is alone, and less as others
+/// take their part, so that some is always left for a newcomer.
+#[must_use]
+pub fn is_within_share(held: u64, used: u64, limit: u64) -> bool {
+    limit.checked_sub(used).is_some_and(|free| held <= free.saturating_mul(3))
+}
+
 /// A request does not fit in the budget.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(

@@ -335,6 +335,43 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Change" }
         default: { $ref: "#/components/responses/Error" }
+  /admin/tie-breakers:
+    post:
+      summary: Choose the preferred tie-breakers
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [servers]
+              properties:
+                servers: { type: array, items: { type: string }, description: "Names of masters, best first. Empty for an automatic choice." }
+            example: { servers: [n1] }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
+  /admin/restoration:
+    post:
+      summary: Begin or finish the restore of a whole cluster
+      description: For `quorate restore-cluster`. It begins only in a cluster without databases, which refuses writes until it is finished.
+      x-role: admin
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [source]
+              properties:
+                source: { type: string, description: The ID of the cluster that wrote the backup. }
+                at_micros: { type: [integer, "null"], description: "The time that is restored, in Unix microseconds." }
+                finish: { type: [object, "null"], description: The `credentials` of the backup's newest manifest. Omit it to begin. }
+            example: { source: 0123456789abcdef0123456789abcdef }
+      responses:
+        "200": { $ref: "#/components/responses/Change" }
+        default: { $ref: "#/components/responses/Error" }
   /admin/merge:
     post:
       summary: Merge this cluster into another
@@ -680,7 +717,7 @@ components:
         name: { type: string }
         id: { type: string }
         awaited_from: { type: string }
-        config: { type: object, description: "OrientDB's JSON format, plus the boolean `concurrentTransactions`." }
+        config: { type: object, description: "OrientDB's JSON format, plus `concurrentTransactions`, `maxSize` and `statementTimeout`." }
         shards:
           type: object
           additionalProperties:
@@ -773,6 +810,8 @@ components:
             needed: { type: integer }
             tie_breaker_counts: { type: boolean }
             joint: { type: boolean }
+        preferred_tie_breakers: { $ref: "#/components/schemas/Strings" }
+        restoring: { type: boolean, description: Whether `quorate restore-cluster` has yet to finish. }
         conditions: { type: array, description: "Everything that is wrong, most urgent first.", items: { $ref: "#/components/schemas/Condition" } }
         no_quorum: { type: [object, "null"], description: "Set while the quorum is lost; `missing` names the voters." }
         split_with: { $ref: "#/components/schemas/Strings" }

@@ -29,6 +29,8 @@ mod spin_wait;
 mod spool;
 #[cfg(feature = "node")]
 pub mod sqlite;
+#[cfg(feature = "node")]
+pub mod tenant;
 #[cfg(test)]
 mod test_util;
 

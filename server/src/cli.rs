@@ -16,6 +16,7 @@ use crate::commands::playground::PlaygroundArgs;
 use crate::commands::proxy::ProxyArgs;
 use crate::commands::recover::Recover;
 use crate::commands::restore::Restore;
+use crate::commands::restore_cluster::RestoreCluster;
 use crate::commands::server::Server;
 use crate::commands::shell::Shell;
 use crate::commands::sql::Sql;
@@ -97,6 +98,8 @@ pub(crate) enum Command {
     Backups(Backups),
     /// Replace the contents of a database or shard with a backup
     Restore(Restore),
+    /// Rebuild a whole cluster from its continuous backup
+    RestoreCluster(RestoreCluster),
     /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict
     Merge(Merge),
     /// Force one stopped node to become a cluster of its own after permanent quorum loss

@@ -18,6 +18,7 @@ mod output;
 mod proxy;
 mod random;
 mod request_stats;
+mod secret_file;
 mod shutdown;
 #[cfg(test)]
 mod test_support;
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => commands::backup::run(&args),
         Command::Backups(args) => commands::backups::run(&args),
         Command::Restore(args) => commands::restore::run(&args),
+        Command::RestoreCluster(args) => commands::restore_cluster::run(&args),
         Command::Merge(args) => commands::merge::run(&args),
         Command::Recover(args) => commands::recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),

@@ -30,6 +30,8 @@ counts! {
     Packets = "packets",
     /// A snapshot was stored in the continuous backup.
     BackupSnapshots = "backup-snapshots",
+    /// The backup of a dropped shard was deleted.
+    BackupTimelinesDeleted = "backup-timelines-deleted",
     /// A segment was stored in the continuous backup.
     BackupSegments = "backup-segments",
     /// A request to the backup store failed.
@@ -76,6 +78,8 @@ counts! {
     Commands = "commands",
     /// An operator asked to cancel a request or a transaction.
     Cancellations = "cancellations",
+    /// An operator chose the tie-breakers.
+    TieBreakersChosen = "tie-breakers-chosen",
     /// An operator command was acknowledged.
     Acknowledged = "acknowledged",
     /// A node became leader of the configuration log.

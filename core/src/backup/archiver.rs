@@ -182,6 +182,8 @@ impl Archiver {
             _ => self.watermark.map(|(_, stamp)| stamp.time).or(report.current_until),
         };
         report.snapshot = self.snapshots.last().map(|newest| newest.taken.time).or(report.snapshot);
+        report.first_snapshot =
+            self.snapshots.first().map(|oldest| oldest.taken.time).or(report.first_snapshot);
         report.error = self.upload.error().or(self.maintenance.error()).cloned();
     }
 

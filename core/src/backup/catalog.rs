@@ -15,7 +15,7 @@ use crate::time::WallTime;
 ///
 /// A recreated database has a new log, and a forced recovery or an import has a new cluster id, so
 /// histories that may differ never share a timeline.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Timeline {
     /// The database name.
     pub database: String,
@@ -39,6 +39,8 @@ pub struct SnapshotName {
     /// Whether a comparison of the copies confirmed the owner's just before. Nothing is pruned on
     /// account of an unconfirmed snapshot.
     pub is_confirmed: bool,
+    /// Whether only the holder of a private key can read it.
+    pub is_encrypted: bool,
 }
 
 /// Identifies a segment within a timeline.
@@ -195,6 +197,7 @@ mod tests {
     fn catalog(snapshots: &[u64], segments: &[(u64, u64)], restores: &[u64]) -> Catalog {
         let snapshot = |index: &u64| SnapshotName {
             is_confirmed: true,
+            is_encrypted: false,
             at: at(*index),
             uptime: Uptime(*index),
             taken: Stamp::certain(WallTime(*index)),

@@ -10,6 +10,8 @@
 //! * The store is the only durable record of progress. A new owner lists it and continues there.
 //! * Pruning deletes only objects that precede an intact snapshot which is older than the retention
 //!   period, both by the wall clocks and by the monotonic ones.
+//! * A timeline is deleted only if a [`Manifest`] of its own cluster, older than the retention
+//!   period, shows that its shard was dropped.
 //! * The store is not trusted to keep anything. Other servers [`Audit`] it.
 
 mod archiver;
@@ -17,10 +19,14 @@ mod audit;
 mod audit_cycle;
 mod catalog;
 mod clock;
+mod manifest;
+mod manifest_archiver;
 mod message;
 mod replay;
 mod time;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +37,8 @@ pub use self::audit_cycle::AuditFailure;
 pub(crate) use self::audit_cycle::{AuditBudget, AuditCycle, AuditOutcome, Lane};
 pub use self::catalog::{Catalog, RestorableRange, SegmentName, SnapshotName, Timeline};
 pub(crate) use self::clock::{AgreedClock, READING_INTERVAL, WrongClock};
+pub use self::manifest::{DatabaseManifest, Manifest, ManifestName};
+pub(crate) use self::manifest_archiver::ManifestArchiver;
 pub use self::message::{BackupMessage, SnapshotFailure};
 pub use self::replay::{ClockDoubt, Replay, ReplayEnd, RestoreTarget};
 pub use self::time::{Stamp, Uptime};
@@ -128,6 +136,13 @@ pub enum BackupOp {
     Audit(Timeline, Audit),
     /// Replace this node's watermarks. One object covers all shards that the node owns.
     PutWatermarks(ClusterId, NodeId, Vec<Watermark>),
+    /// List the manifests of a cluster.
+    ListManifests(ClusterId),
+    /// Store a manifest, unless the store has it intact.
+    PutManifest(ManifestName, Arc<Manifest>),
+    /// If the named manifest is intact, delete the timelines that earlier ones have, and that
+    /// neither it nor the given current one has. Then delete those earlier manifests.
+    PruneManifests(ManifestName, Arc<Manifest>),
 }
 
 /// A request to the backup store.
@@ -151,6 +166,8 @@ pub enum BackupOutput {
     /// The result of [`BackupOp::Audit`], or of a [`BackupOp::Prune`] that deleted nothing because
     /// its snapshot is lost.
     Audited(Verdict),
+    /// The result of [`BackupOp::ListManifests`].
+    Manifests(BTreeSet<ManifestName>),
     /// The result of any other operation.
     Done,
 }
@@ -179,6 +196,8 @@ pub struct BackupReport {
     pub current_until: Option<WallTime>,
     /// When the newest snapshot was taken.
     pub snapshot: Option<WallTime>,
+    /// When the oldest snapshot was taken. No earlier point can be restored.
+    pub first_snapshot: Option<WallTime>,
     /// The timeline's uptime, from which the next owner continues.
     pub uptime: Uptime,
     /// Why uploading or pruning fails; at most [`BackupReport::ERROR_BYTES_MAX`] long.

@@ -80,7 +80,7 @@ impl Caller {
     }
 }
 
-/// What a [`Caller`] may do under one version of the configuration.
+/// The permissions of a [`Caller`] under one version of the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Rights<'a> {
     grants: &'a Grants,

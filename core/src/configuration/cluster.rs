@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::database::Database;
 use super::reservation::ImportReservation;
+use super::restoration::Restoration;
 use super::server::{Registration, Role, Server};
 use super::signing::SignedTokens;
 use super::user::User;
@@ -129,6 +130,11 @@ pub struct Configuration {
     pub users: BTreeMap<String, Arc<User>>,
     /// The keys and revocations of signed tokens.
     pub signed_tokens: Arc<SignedTokens>,
+    /// The names of the servers that an operator prefers as the tie-breaker of every log, best
+    /// first. A name stays while its server is not a member.
+    pub tie_breakers: Vec<String>,
+    /// Set while the cluster is being rebuilt from a backup. Clients cannot write until then.
+    pub restoration: Option<Restoration>,
 }
 
 /// The cluster that the members of a dissolved cluster join.

@@ -9,6 +9,7 @@ use super::cluster::{Configuration, Defaults};
 use super::database::CopyStatus;
 use super::rejection::Rejection;
 use super::reservation::{ImportAttempt, ImportReservation, ImportedDatabase};
+use super::restoration::{Restoration, RestorationStep};
 use super::rules::{DatabaseRules, ShardRules};
 use super::server::{Addresses, Registration, Role, Server, ServerStatus};
 use super::signing::SigningChange;
@@ -283,6 +284,10 @@ pub enum ConfigCommand {
     },
     /// Changes which signed tokens are accepted.
     Signing(SigningChange),
+    /// Sets [`Configuration::tie_breakers`] to these masters.
+    SetTieBreakers(Vec<String>),
+    /// Begins or finishes rebuilding the cluster from a backup.
+    Restoration(Restoration, RestorationStep),
 }
 
 impl ConfigCommand {
@@ -307,6 +312,8 @@ impl ConfigCommand {
                 | Self::SetOffline { .. }
                 | Self::User { .. }
                 | Self::Signing(_)
+                | Self::SetTieBreakers(_)
+                | Self::Restoration(..)
         )
     }
 
@@ -320,6 +327,7 @@ impl ConfigCommand {
             | Self::AddShard { .. }
             | Self::DropShard { .. }
             | Self::User { .. }
+            | Self::Restoration(_, RestorationStep::Finish(_))
             | Self::Signing(SigningChange::AddKey { .. } | SigningChange::DropKey { .. }) => true,
             Self::Configure { drop, .. } => !drop.is_empty(),
             _ => false,
@@ -340,6 +348,8 @@ impl ConfigCommand {
                 | Self::Reserve { .. }
                 | Self::User { .. }
                 | Self::Signing(_)
+                | Self::SetTieBreakers(_)
+                | Self::Restoration(..)
         )
     }
 }

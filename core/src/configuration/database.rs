@@ -75,6 +75,11 @@ pub struct Settings {
     pub read_your_writes: bool,
     /// Whether `BEGIN` and `BEGIN IMMEDIATE` act as `BEGIN CONCURRENT`.
     pub concurrent_transactions: bool,
+    /// The size quota of each shard, in megabytes of used pages.
+    pub max_megabytes: Option<u32>,
+    /// How long the statements of one request may run, in milliseconds, instead of the limit of the
+    /// node that runs them.
+    pub statement_timeout_ms: Option<u32>,
     /// When a write is acknowledged.
     pub execution_mode: ExecutionMode,
     /// Whether a server automatically fetches a copy of each shard placed on it.
@@ -132,6 +137,8 @@ impl Default for Settings {
             read_quorum: QuorumRule::Count(1),
             read_your_writes: true,
             concurrent_transactions: false,
+            max_megabytes: None,
+            statement_timeout_ms: None,
             execution_mode: ExecutionMode::Undefined,
             auto_deploy: true,
             roles: BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]),

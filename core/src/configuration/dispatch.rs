@@ -4,7 +4,7 @@ use super::cluster::{Absorption, Configuration, Defaults};
 use super::command::{Applied, ConfigCommand, change, server_mut};
 use super::rejection::{Rejection, check_server_name};
 use super::server::{Addresses, Role, Server, ServerStatus};
-use super::{archiving, databases, import, merge, servers, users};
+use super::{archiving, databases, import, merge, restoration, servers, users};
 use crate::ids::{ClusterId, ClusterSecret, ConfigVersion, Incarnation, LogId, NodeId};
 
 /// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
@@ -102,6 +102,8 @@ fn initial_config(
         dissolved_into: None,
         users: Default::default(),
         signed_tokens: Default::default(),
+        tie_breakers: Vec::new(),
+        restoration: None,
     }
 }
 
@@ -151,6 +153,8 @@ fn transition(config: &mut Configuration, command: &ConfigCommand) -> Result<App
         ConfigCommand::Recover { cluster, survivor } => merge::recover(config, *cluster, *survivor),
         ConfigCommand::User { name, change } => users::transition(config, name, change),
         ConfigCommand::Signing(change) => users::change_signing(config, change),
+        ConfigCommand::SetTieBreakers(names) => servers::set_tie_breakers(config, names),
+        ConfigCommand::Restoration(point, step) => restoration::transition(config, *point, step),
         ConfigCommand::CreateDatabase { name, .. } => {
             let applied = databases::transition(config, command)?;
             let revocation = config.signed_tokens.initial_revocation(name);

@@ -84,6 +84,7 @@ pub(super) fn add_server(config: &mut Configuration, node: NodeId, replaces: Opt
 
 /// Renames a server in all placements and settings. Its copies are unaffected.
 pub(super) fn rename(config: &mut Configuration, from: &str, to: &str) {
+    rename_in(&mut config.tie_breakers, from, to, |name| name);
     for database in config.databases.values_mut() {
         let mut settings = database.settings.clone();
         settings.rename_server(from, to);

@@ -50,6 +50,7 @@ struct DesiredMembership<'a> {
 /// Masters become voters once they have caught up; all other servers are learners. The tie-breaker
 /// stays with a reachable voter, unless that voter lags and the others are no quorum without it.
 /// Otherwise it moves to the longest-serving reachable voter, preferring one that has caught up.
+/// A voter that ranks higher in [`Configuration::tie_breakers`] takes it once it has caught up.
 ///
 /// Voters never change to a set without a reachable, caught-up quorum, because the log would stall
 /// in joint consensus; learners are still added. Nothing is planned from a configuration version
@@ -179,9 +180,13 @@ impl DesiredMembership<'_> {
     ) -> Option<NodeId> {
         let current = membership.incoming.tie_breaker.filter(|id| voters.contains(id));
         let voter_set = VoterSet { voters: voters.clone(), tie_breaker: current };
-        if current.is_some_and(|id| (health.reachable)(id)) && health.has_healthy_quorum(&voter_set)
-        {
-            return current;
+        let kept =
+            current.filter(|id| (health.reachable)(*id) && health.has_healthy_quorum(&voter_set));
+        let chosen = self.config.tie_breakers.iter().filter_map(|name| self.config.by_name(name));
+        let is_ready =
+            |id: &NodeId| Some(*id) == kept || voters.contains(id) && health.is_healthy(*id);
+        if let Some(id) = chosen.map(|(id, _)| id).find(is_ready).or(kept) {
+            return Some(id);
         }
         let servers = &self.config.servers;
         let eligible = voters.iter().filter(|id| (health.reachable)(**id));

@@ -604,6 +604,26 @@ pub enum Rejection {
          node from another host; restart every node with the same --password-file"
     )]
     DefaultPassword,
+    /// A replica was chosen as the tie-breaker.
+    #[error(
+        "{name} is a replica and has no vote; run `quorate server set-role {name} master` first"
+    )]
+    TieBreakerIsReplica {
+        /// The server's name.
+        name: String,
+    },
+    /// A cluster with databases cannot be rebuilt from a backup.
+    #[error(
+        "the cluster has databases, and no restore of it is in progress; restore a whole cluster \
+         into a new one, or single databases with `quorate restore DB --from`"
+    )]
+    RestorationNeedsEmptyCluster,
+    /// The cluster is being rebuilt from another backup or time.
+    #[error(
+        "the cluster is being restored from another cluster or to another time; repeat the \
+         interrupted command, or drop all databases to start over"
+    )]
+    OtherRestoration,
 }
 
 impl Rejection {

@@ -165,6 +165,23 @@ pub(super) fn set_role(
     Ok(changed.or(promoted))
 }
 
+pub(super) fn set_tie_breakers(
+    config: &mut Configuration,
+    names: &[String],
+) -> Result<Applied, Rejection> {
+    let mut distinct = Vec::new();
+    for name in names {
+        let unknown = || Rejection::UnknownServer { server: name.chars().take(80).collect() };
+        if config.by_name(name).ok_or_else(unknown)?.1.role == Role::Replica {
+            return Err(Rejection::TieBreakerIsReplica { name: name.clone() });
+        }
+        if !distinct.contains(name) {
+            distinct.push(name.clone());
+        }
+    }
+    Ok(change(&mut config.tie_breakers, distinct))
+}
+
 fn check_master_remains(config: &Configuration, node: NodeId) -> Result<(), Rejection> {
     let unknown = || Rejection::UnknownServer { server: node.short() };
     let name = config.servers.get(&node).ok_or_else(unknown)?.name.clone();

@@ -71,6 +71,20 @@ impl SignedTokens {
         Some(SigningChange::Revoke { database: database.to_owned(), issued_by })
     }
 
+    /// Adds the keys and revocations of `other`. Its keys replace those of the same name or value.
+    pub(super) fn merge(&mut self, other: &Self) -> Result<(), Rejection> {
+        self.keys.retain(|name, key| other.keys().all(|it| it.0 != name && it.1 != *key));
+        for (name, key) in other.keys() {
+            self.apply(&SigningChange::AddKey { name: name.to_owned(), key }, |_| true)?;
+        }
+        for (database, issued_by) in &other.revoked {
+            let time = self.revoked.entry(database.clone()).or_default();
+            *time = (*time).max(*issued_by);
+        }
+        self.evicted = self.evicted.max(other.evicted);
+        Ok(())
+    }
+
     /// Applies a change. `exists` says whether a database exists.
     pub(super) fn apply(
         &mut self,

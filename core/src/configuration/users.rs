@@ -93,6 +93,24 @@ fn add(
     Ok(Applied::Changed)
 }
 
+/// Adds complete users, which replace those of the same names.
+pub(super) fn add_all(
+    config: &mut Configuration,
+    users: &BTreeMap<String, Arc<User>>,
+) -> Result<(), Rejection> {
+    let existing = std::mem::take(&mut config.users);
+    let kept = existing.iter().filter(|(name, _)| !users.contains_key(*name));
+    let mut all: Vec<_> = users.iter().chain(kept).collect();
+    all.sort_by_key(|(_, user)| !is_admin(&user.grants));
+    for (name, user) in all {
+        add(config, name, &user.grants, user.password.as_ref())?;
+        for (token, value) in &user.tokens {
+            add_token(config, name, token, value)?;
+        }
+    }
+    Ok(())
+}
+
 fn check_password(name: &str, password: Option<&PasswordHash>) -> Result<(), Rejection> {
     match password.is_none_or(PasswordHash::is_well_formed) {
         true => Ok(()),

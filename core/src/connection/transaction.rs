@@ -53,7 +53,7 @@ pub(super) struct OpenTransaction {
 /// Whether running a statement that rolled back its transaction again would not help: it failed
 /// with `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK, …)` or a full disk.
 fn is_own_failure(error: &SqlError) -> bool {
-    error.kind == SqlErrorKind::Constraint || error.is_disk_full()
+    error.kind == SqlErrorKind::Constraint || error.code == SqlError::SQLITE_FULL
 }
 
 impl Connection {

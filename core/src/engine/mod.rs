@@ -77,6 +77,9 @@ pub struct SqlLimits {
     /// Size limit of spooled effects, in bytes. A larger transaction fails with `TooLarge`. Zero
     /// disables spooling, for a shard whose servers do not all support it.
     pub spool_bytes: u64,
+    /// The size of the used pages beyond which a transaction fails with `Quota` if it enlarges
+    /// them, in bytes. One that only deletes may go up to twice this size.
+    pub quota_bytes: Option<u64>,
     /// Whether [`ExecuteResult::footprint`] is required. Measuring it takes time.
     pub measures_footprint: bool,
     /// The epoch of the [`RowidMarks`] that generated rowids must respect.
@@ -116,6 +119,7 @@ impl Default for SqlLimits {
             result_bytes: 4 * 1024 * 1024,
             effect_bytes: 3 * 1024 * 1024,
             spool_bytes: 0,
+            quota_bytes: None,
             measures_footprint: false,
             rowid_epoch: RowidEpoch::default(),
             secret: ClusterSecret::default(),

@@ -57,6 +57,10 @@ pub struct ShardPolicy {
     pub ddl_refusal: Option<String>,
     /// Whether deferred and immediate transactions are concurrent.
     pub concurrent_transactions: bool,
+    /// See [`SqlLimits::quota_bytes`].
+    pub quota_bytes: Option<u64>,
+    /// Replaces [`ShardLimits::statement_timeout`], in milliseconds.
+    pub statement_timeout_ms: Option<u32>,
     /// The cluster's secret.
     pub secret: ClusterSecret,
 }
@@ -162,12 +166,12 @@ pub enum EngineCallKind {
     Sync,
     /// [`crate::engine::Engine::trim`].
     Trim,
-    /// [`crate::engine::Reader::query`].
-    Query(RequestId, Transaction),
+    /// [`crate::engine::Reader::query`], with its time limit in milliseconds.
+    Query(RequestId, Transaction, u64),
     /// Like [`EngineCallKind::Query`], on the state that the first query with this key saw. If the
     /// engine had to release that state it reads the current one, which the reported position
     /// reveals.
-    QuerySnapshot(RequestId, SnapshotKey, Transaction),
+    QuerySnapshot(RequestId, SnapshotKey, Transaction, u64),
     /// Runs a step in the workspace with this key. See [`PrivateOptions`].
     PrivateStep(RequestId, SnapshotKey, Transaction, Box<PrivateOptions>),
     /// Releases a snapshot or a workspace. There is no answer.
@@ -272,7 +276,8 @@ pub struct ShardLimits {
     pub delayed_entries_max: u64,
     /// Maximum number of engine calls in flight, excluding queries.
     pub calls_max: usize,
-    /// Maximum number of queries in flight.
+    /// Maximum number of queries in flight. It must exceed the number of long ones that the engine
+    /// admits, or they could keep short ones waiting.
     pub queries_max: usize,
     /// Maximum number of read snapshots of one copy.
     pub snapshots_max: usize,
@@ -365,12 +370,19 @@ impl ShardLimits {
         self.reader_patience() * 4
     }
 
+    /// How long the statements of one request may run, in milliseconds.
+    pub(super) fn statement_time_ms(&self, policy: &ShardPolicy) -> u64 {
+        let default = u64::try_from(self.statement_timeout.as_millis()).unwrap_or(u64::MAX);
+        policy.statement_timeout_ms.map_or(default, u64::from)
+    }
+
     /// The rights and limits of a transaction that runs on its own.
     pub(super) fn sql_limits(&self, policy: &ShardPolicy, rowid_epoch: RowidEpoch) -> SqlLimits {
         let (cap, entry_bytes) = (self.transaction_bytes_max, self.entry_bytes_max);
         SqlLimits {
             rights: policy.rights(),
-            time_ms: u64::try_from(self.statement_timeout.as_millis()).unwrap_or(u64::MAX),
+            time_ms: self.statement_time_ms(policy),
+            quota_bytes: policy.quota_bytes,
             effect_bytes: usize::try_from(cap).map_or(entry_bytes, |cap| cap.min(entry_bytes)),
             spool_bytes: cap,
             rowid_epoch,
@@ -394,7 +406,7 @@ impl Default for ShardLimits {
             apply_bytes_max: 4 * 1024 * 1024,
             delayed_entries_max: 64,
             calls_max: 4,
-            queries_max: 64,
+            queries_max: 1024,
             snapshots_max: 128,
             sync_after: 1024,
             sync_after_bytes: 16 << 20,

@@ -340,7 +340,7 @@ impl Shard {
         self.transactions.describe()
     }
 
-    /// Rolls back a transaction, if it is open. Its client is told the `reason`.
+    /// Rolls back a transaction, if it is open. Its client receives the `reason`.
     pub(crate) fn abort_transaction(&mut self, now: Time, id: TransactionId, reason: &str) {
         self.env.now = now;
         self.with_transactions(|table, cx| table.abort(cx, id, reason));

@@ -355,12 +355,13 @@ impl Reads {
             Some(SnapshotAccess::Existing(_) | SnapshotAccess::Workspace(..)) => Index::ZERO,
             Some(SnapshotAccess::Open(_)) | None => cx.copy.position().index,
         };
+        let time_ms = cx.env.limits.statement_time_ms(&cx.env.policy);
         let call = match snapshot {
-            None => EngineCallKind::Query(id, transaction),
+            None => EngineCallKind::Query(id, transaction, time_ms),
             Some(SnapshotAccess::Workspace(key, options)) => {
                 EngineCallKind::PrivateStep(id, key, transaction, options)
             }
-            Some(access) => EngineCallKind::QuerySnapshot(id, access.key(), transaction),
+            Some(access) => EngineCallKind::QuerySnapshot(id, access.key(), transaction, time_ms),
         };
         self.running.push_back((id, at_least));
         self.actions.push_back(ReadAction::Call(call));

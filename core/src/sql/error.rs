@@ -30,6 +30,10 @@ pub enum SqlErrorKind {
     Engine,
     /// A write that a caretaker may not run while the static owner is unavailable.
     OwnerOnly,
+    /// The database would exceed its size quota.
+    Quota,
+    /// The node, or the user's share of it, has no room for the statement at the moment.
+    Busy,
 }
 
 /// Why a transaction failed. It has been rolled back.
@@ -78,8 +82,9 @@ impl SqlError {
     /// Whether the error comes from a limit or from the engine, and not from the statement or data.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        use SqlErrorKind::{Engine, Memory, Timeout, TooLarge};
-        matches!(self.kind, Timeout | TooLarge | Memory | Engine) && !self.is_conflict()
+        use SqlErrorKind::{Busy, Engine, Memory, Quota, Timeout, TooLarge};
+        matches!(self.kind, Timeout | TooLarge | Memory | Engine | Quota | Busy)
+            && !self.is_conflict()
     }
 
     /// The error for a transaction that a disk has no room for.
@@ -91,7 +96,7 @@ impl SqlError {
     /// Whether the transaction failed for lack of disk space.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        self.code == Self::SQLITE_FULL
+        self.code == Self::SQLITE_FULL && self.kind != SqlErrorKind::Quota
     }
 }
 

@@ -1,14 +1,17 @@
 //! Executes audits: reads a shard's newest snapshot and its segments as a restore would, without
 //! writing anything to disk.
 
-use std::io::Read as _;
+use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use blake3::Hasher;
+use object_store::path::Path;
 use quorate_core::backup::{Audit, AuditDepth, Loss, SnapshotName, Timeline, Verdict};
 use tokio::runtime::Handle;
 
 use super::download::{Download, RANGE_BYTES};
+use super::encryption::AGE_MAGIC;
 use super::store::damaged;
 use super::{BackupError, BackupStore};
 
@@ -49,8 +52,8 @@ impl<'a> Auditor<'a> {
             let (store, timeline, runtime) = (self.store, self.timeline, Handle::current());
             let catalog = runtime.block_on(store.segments_since(timeline, audit.snapshot))?;
             loss = audit.check_segments(catalog, |name| {
-                match runtime.block_on(store.get_segment(timeline, name)) {
-                    Ok((_, bytes)) => {
+                match runtime.block_on(store.check_segment(timeline, name)) {
+                    Ok(bytes) => {
                         (self.objects, self.bytes) = (self.objects + 1, self.bytes + bytes);
                         self.pace(bytes).map(|()| true)
                     }
@@ -78,24 +81,46 @@ impl<'a> Auditor<'a> {
 
     fn read_snapshot(&mut self, name: SnapshotName, depth: AuditDepth) -> Result<(), BackupError> {
         let (path, runtime) = (self.store.snapshot_path(self.timeline, name), Handle::current());
-        let foreign = || damaged(&path, "it is not a compressed database");
-        if depth < AuditDepth::Content {
-            let mut start = ZSTD_MAGIC.map(|_| 0);
-            let mut download = Download::start(self.store, &runtime, &path, start.len() as u64)?;
-            download.read_exact(&mut start).map_err(|error| download.explain(error))?;
-            return if start == ZSTD_MAGIC { Ok(()) } else { Err(foreign()) };
+        let is_probe = depth < AuditDepth::Content;
+        let range_bytes = if is_probe { ZSTD_MAGIC.len() as u64 } else { RANGE_BYTES };
+        let mut download = Download::start(self.store, &runtime, &path, range_bytes)?;
+        let checked = match (is_probe, name.is_encrypted) {
+            (true, true) => expect_start(&path, &mut download, AGE_MAGIC),
+            (true, false) => expect_start(&path, &mut download, &ZSTD_MAGIC),
+            (false, true) => {
+                let hash = self.store.snapshot_hash_path(self.timeline, name);
+                let (expected, mut hasher) =
+                    (runtime.block_on(self.store.get(&hash))?, Hasher::new());
+                self.copy(&path, &mut download, &mut hasher).and_then(|()| {
+                    let is_intact = expected == hasher.finalize().to_hex().as_bytes();
+                    is_intact.then_some(()).ok_or_else(|| damaged(&path, "its hash differs"))
+                })
+            }
+            (false, false) => {
+                let mut plain = zstd::Decoder::new(&mut download)?;
+                expect_start(&path, &mut plain, SQLITE_MAGIC)
+                    .and_then(|()| self.copy(&path, &mut plain, &mut std::io::sink()))
+            }
+        };
+        if !is_probe {
+            (self.objects, self.bytes) = (self.objects + 1, self.bytes + download.received());
         }
-        let mut download = Download::start(self.store, &runtime, &path, RANGE_BYTES)?;
-        let (mut decoder, mut start) = (zstd::Decoder::new(&mut download)?, [0; 16]);
-        let mut read = decoder.read_exact(&mut start).map(|()| start.len() as u64);
-        while let Ok(bytes @ 1..) = read {
-            self.pace(bytes)?;
-            read = std::io::copy(&mut decoder.by_ref().take(1 << 20), &mut std::io::sink());
+        checked.map_err(|error| download.explain(error))
+    }
+
+    /// Reads the rest of the object at `path`, at a limited rate.
+    fn copy(
+        &mut self,
+        path: &Path,
+        from: &mut impl Read,
+        to: &mut impl Write,
+    ) -> Result<(), BackupError> {
+        loop {
+            match std::io::copy(&mut from.take(1 << 20), to).map_err(|it| damaged(path, it))? {
+                0 => return Ok(()),
+                bytes => self.pace(bytes)?,
+            }
         }
-        drop(decoder);
-        (self.objects, self.bytes) = (self.objects + 1, self.bytes + download.received());
-        read.map_err(|error| download.explain(error))?;
-        if start == *SQLITE_MAGIC { Ok(()) } else { Err(foreign()) }
     }
 
     /// Waits for as long as `bytes` may take.
@@ -110,4 +135,10 @@ impl<'a> Auditor<'a> {
             false => Ok(()),
         }
     }
+}
+
+fn expect_start(path: &Path, object: &mut impl Read, magic: &[u8]) -> Result<(), BackupError> {
+    let mut start = vec![0; magic.len()];
+    object.read_exact(&mut start).map_err(|error| damaged(path, error))?;
+    if start == magic { Ok(()) } else { Err(damaged(path, "it is not a snapshot")) }
 }

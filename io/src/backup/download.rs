@@ -9,7 +9,7 @@ use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 
-use super::store::{damaged, missing};
+use super::store::missing;
 use super::{BackupError, BackupStore};
 
 /// Bytes per range request. Each request has its own timeout and retries.
@@ -48,9 +48,9 @@ impl<'a> Download<'a> {
         self.offset
     }
 
-    /// The cause of a decoder's `error`: a failed request, or else a damaged object.
-    pub(super) fn explain(self, error: std::io::Error) -> BackupError {
-        self.error.unwrap_or_else(|| damaged(self.path, error))
+    /// The cause of a decoder's `error`: a failed request, or else that error.
+    pub(super) fn explain(&mut self, error: BackupError) -> BackupError {
+        self.error.take().unwrap_or(error)
     }
 
     async fn next_chunk(&mut self) -> Result<Bytes, BackupError> {

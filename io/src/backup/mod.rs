@@ -4,20 +4,23 @@
 //! backups without a running node. Layout under the configured location:
 //!
 //! ```text
-//! DB/SHARD/CLUSTER-LOG/snapshots/INDEX-TERM-UPTIME-TIME[-EARLIEST-LATEST].sqlite.zst
+//! DB/SHARD/CLUSTER-LOG/snapshots/INDEX-TERM-UPTIME-TIME[-EARLIEST-LATEST].sqlite.zst[.age]
 //! DB/SHARD/CLUSTER-LOG/log/HOUR/FIRST-LAST-TERM-UPTIME-TIME-TIME-TIME[.restore].log.zst
+//! quorate.manifests/CLUSTER/VERSION-UPTIME-TIME.json.zst
 //! quorate.watermarks/CLUSTER/NODE.json
 //! ```
 //!
 //! `HOUR` counts hours of uptime, so that no wall clock can misplace a segment. The times of a
 //! segment are those of its first and last write and of its assembly.
 //!
-//! Snapshots and segments are single zstd frames with a checksum. Nothing depends on modification
-//! times, on the order of listings or on conditional writes.
+//! Snapshots and segments are single zstd frames with a checksum, which may then be encrypted.
+//! Nothing depends on modification times, on the order of listings or on conditional writes.
 
 mod audit;
 mod download;
+mod encryption;
 mod history;
+mod manifests;
 mod names;
 mod reader;
 mod store;
@@ -31,6 +34,7 @@ use quorate_core::WallTime;
 use quorate_core::engine::Fault;
 use thiserror::Error;
 
+pub use self::encryption::{Identities, Recipients};
 pub use self::history::{History, select_history};
 pub use self::names::{format_time, parse_time, timeline_id};
 pub use self::reader::{BackupReader, RestorePoint};
@@ -46,6 +50,9 @@ pub enum BackupError {
     /// The store cannot be reached, or refused a request.
     #[error("backup store error: {0}")]
     Store(String),
+    /// A key is invalid, or none decrypts an object.
+    #[error("{0}")]
+    Key(String),
     /// The object with this path does not exist.
     #[error("{0} is missing")]
     Missing(String),

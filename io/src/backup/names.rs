@@ -1,14 +1,15 @@
 //! The text form of object names and times.
 
 use jiff::Timestamp;
-use quorate_core::backup::{SegmentName, SnapshotName, Stamp, Timeline, Uptime};
+use quorate_core::backup::{ManifestName, SegmentName, SnapshotName, Stamp, Timeline, Uptime};
 use quorate_core::sql::Position;
-use quorate_core::{ClusterId, Index, LogId, Term, WallTime};
+use quorate_core::{ClusterId, ConfigVersion, Index, LogId, Term, WallTime};
 
 const SNAPSHOT_SUFFIX: &str = ".sqlite.zst";
 const SEGMENT_SUFFIX: &str = ".log.zst";
 const RESTORE_SUFFIX: &str = ".restore";
 const UNCONFIRMED_SUFFIX: &str = ".unconfirmed";
+const ENCRYPTED_SUFFIX: &str = ".age";
 const NO_TIME: &str = "none";
 
 fn timestamp(time: WallTime) -> Timestamp {
@@ -50,15 +51,17 @@ pub(super) fn parse_timeline_id(text: &str) -> Option<(ClusterId, LogId)> {
 }
 
 pub(super) fn snapshot_file(name: SnapshotName) -> String {
-    let SnapshotName { at, uptime, taken, is_confirmed } = name;
+    let SnapshotName { at, uptime, taken, is_confirmed, is_encrypted } = name;
+    let suffix = [SNAPSHOT_SUFFIX, if is_encrypted { ENCRYPTED_SUFFIX } else { "" }].concat();
     let unconfirmed = if is_confirmed { "" } else { UNCONFIRMED_SUFFIX };
     let times = [taken.time, taken.earliest, taken.latest].map(compact_time);
     let times = if taken.is_certain() { times[0].clone() } else { times.join("-") };
-    format!("{:020}-{}-{}-{times}{unconfirmed}{SNAPSHOT_SUFFIX}", at.index.0, at.term, uptime.0)
+    format!("{:020}-{}-{}-{times}{unconfirmed}{suffix}", at.index.0, at.term, uptime.0)
 }
 
 pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
-    let stem = file.strip_suffix(SNAPSHOT_SUFFIX)?;
+    let unencrypted = file.strip_suffix(ENCRYPTED_SUFFIX);
+    let stem = unencrypted.unwrap_or(file).strip_suffix(SNAPSHOT_SUFFIX)?;
     let is_confirmed = !stem.ends_with(UNCONFIRMED_SUFFIX);
     let stem = stem.strip_suffix(UNCONFIRMED_SUFFIX).unwrap_or(stem);
     let certain = fields(stem).map(|[index, term, uptime, t]| [index, term, uptime, t, t, t]);
@@ -70,7 +73,18 @@ pub(super) fn parse_snapshot_file(file: &str) -> Option<SnapshotName> {
         uptime: Uptime(uptime.parse().ok()?),
         taken,
         is_confirmed,
+        is_encrypted: unencrypted.is_some(),
     })
+}
+
+pub(super) fn manifest_stem(ManifestName { version, uptime, time }: ManifestName) -> String {
+    format!("{:020}-{}-{}", version.0, uptime.0, compact_time(time))
+}
+
+pub(super) fn parse_manifest_stem(stem: &str) -> Option<ManifestName> {
+    let [version, uptime, time] = fields(stem)?;
+    let (version, uptime) = (ConfigVersion(version.parse().ok()?), Uptime(uptime.parse().ok()?));
+    Some(ManifestName { version, uptime, time: parse_time(time)? })
 }
 
 pub(super) fn segment_file(name: SegmentName) -> String {
@@ -120,12 +134,18 @@ mod tests {
         let uptime = Uptime(7_300_000_000);
         assert_eq!(hour_folder(uptime), "000002");
         let at = Position { index: Index(42), term: Term(3) };
-        let snapshot = SnapshotName { at, uptime, taken: Stamp::certain(time), is_confirmed: true };
+        let snapshot = SnapshotName {
+            at,
+            uptime,
+            taken: Stamp::certain(time),
+            is_confirmed: true,
+            is_encrypted: false,
+        };
         let file = "00000000000000000042-3-7300000000-20260301T120005.250000Z.sqlite.zst";
         assert_eq!(snapshot_file(snapshot), file);
         assert_eq!(parse_snapshot_file(file), Some(snapshot));
         let taken = Stamp { time, earliest: WallTime(1), latest: time };
-        let doubted = SnapshotName { taken, is_confirmed: false, ..snapshot };
+        let doubted = SnapshotName { taken, is_confirmed: false, is_encrypted: true, ..snapshot };
         assert_eq!(parse_snapshot_file(&snapshot_file(doubted)), Some(doubted));
         for (ends_with_restore, first_committed) in [(false, None), (true, Some(time))] {
             let (first, committed) = (Index(7), WallTime(0));

@@ -1,25 +1,25 @@
 //! Restores and verifies backups. Needs no node.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_core::backup::{
-    Catalog, ClockDoubt, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotName,
-    Timeline,
+    Catalog, ClockDoubt, Manifest, ManifestName, Replay, ReplayEnd, RestoreTarget, Segment,
+    SegmentName, SnapshotName, Timeline,
 };
 use quorate_core::engine::{ContentHash, Engine as _, Fault};
-use quorate_core::{Index, WallTime};
+use quorate_core::{ClusterId, Index, WallTime};
 use tokio::runtime::Runtime;
 
 use super::download::{Download, RANGE_BYTES};
 use super::store::damaged;
-use super::{BackupError, BackupStore, History, format_time, store_runtime};
+use super::{BackupError, BackupStore, History, Identities, format_time, store_runtime};
 use crate::sqlite::{SqliteEngine, adopt, check_file_pages, checkpoint_all, verify_file};
 
-/// The number of segments that are downloaded concurrently.
+/// The number of segments or listings that are downloaded concurrently.
 const PREFETCH: usize = 16;
 /// The name of the database file in the working directory.
 const FILE: &str = "restored.sqlite";
@@ -57,6 +57,46 @@ impl BackupReader {
         Ok(Self { store: BackupStore::open(location)?, runtime: store_runtime()? })
     }
 
+    /// Decrypts objects with these keys.
+    #[must_use]
+    pub fn with_identities(mut self, identities: Identities) -> Self {
+        self.store.identities = identities;
+        self
+    }
+
+    /// The names of the manifests of each cluster that has any.
+    ///
+    /// # Errors
+    /// The store cannot be listed.
+    pub fn manifests(&self) -> Result<BTreeMap<ClusterId, BTreeSet<ManifestName>>, BackupError> {
+        let mut all = BTreeMap::new();
+        for cluster in self.runtime.block_on(self.store.clusters())? {
+            let names = self.runtime.block_on(self.store.manifests(cluster))?;
+            all.extend((!names.is_empty()).then_some((cluster, names)));
+        }
+        Ok(all)
+    }
+
+    /// Reads a manifest.
+    ///
+    /// # Errors
+    /// It is missing or damaged, no key decrypts it, or the store fails.
+    pub fn manifest(
+        &self,
+        cluster: ClusterId,
+        name: ManifestName,
+    ) -> Result<Manifest, BackupError> {
+        self.runtime.block_on(self.store.get_manifest(cluster, name))
+    }
+
+    /// The names of the databases of all clusters.
+    ///
+    /// # Errors
+    /// The store cannot be listed.
+    pub fn databases(&self) -> Result<Vec<String>, BackupError> {
+        self.runtime.block_on(self.store.databases())
+    }
+
     /// The timelines of one database or of all, sorted by database and shard.
     ///
     /// # Errors
@@ -70,21 +110,18 @@ impl BackupReader {
     /// # Errors
     /// The store cannot be listed.
     pub fn histories(&self, timelines: Vec<Timeline>) -> Result<Vec<History>, BackupError> {
-        let (mut by_cluster, mut histories) = (BTreeMap::new(), Vec::new());
-        for timeline in timelines {
-            // Read the watermarks first, so that they name no segment that the listing lacks.
-            let marks = match by_cluster.entry(timeline.cluster) {
-                Entry::Occupied(marks) => marks.into_mut(),
-                Entry::Vacant(marks) => {
-                    marks.insert(self.runtime.block_on(self.store.watermarks(timeline.cluster))?)
-                }
-            };
-            let watermarks =
-                marks.iter().filter(|mark| mark.log == timeline.log).copied().collect();
-            let catalog = self.runtime.block_on(self.store.catalog(&timeline))?;
-            histories.push(History { timeline, catalog, watermarks });
+        // Read the watermarks first, so that they name no segment that the listing lacks.
+        let mut marks = BTreeMap::new();
+        for cluster in BTreeSet::from_iter(timelines.iter().map(|timeline| timeline.cluster)) {
+            marks.insert(cluster, self.runtime.block_on(self.store.watermarks(cluster))?);
         }
-        Ok(histories)
+        let history = async |timeline: Timeline| {
+            let own = marks[&timeline.cluster].iter().filter(|mark| mark.log == timeline.log);
+            let (watermarks, catalog) =
+                (own.copied().collect(), self.store.catalog(&timeline).await?);
+            Ok(History { timeline, catalog, watermarks })
+        };
+        self.runtime.block_on(stream::iter(timelines).map(history).buffered(PREFETCH).try_collect())
     }
 
     /// Builds the database as of `target` in the private directory `dir`, and returns the file,
@@ -181,23 +218,19 @@ impl BackupReader {
         }
         let (path, file) = (self.store.snapshot_path(timeline, name), dir.join(FILE));
         let mut download = Download::start(&self.store, self.runtime.handle(), &path, RANGE_BYTES)?;
-        let mut decoder = BufReader::with_capacity(1 << 20, zstd::Decoder::new(&mut download)?);
         let mut output = File::create_new(&file)?;
-        let corruption = loop {
-            match decoder.fill_buf() {
-                Ok([]) => break None,
-                Ok(plain) => {
-                    let len = plain.len();
-                    output.write_all(plain)?;
-                    decoder.consume(len);
-                }
-                Err(error) => break Some(error),
+        let plain = self.store.identities.decode((&path, name.is_encrypted), &mut download);
+        let copied = plain.and_then(|plain| {
+            let mut plain = BufReader::with_capacity(1 << 20, plain);
+            while let part @ [_, ..] = plain.fill_buf().map_err(|error| damaged(&path, error))? {
+                let len = part.len();
+                output.write_all(part)?;
+                plain.consume(len);
             }
-        };
-        drop((decoder, output));
-        if let Some(corruption) = corruption {
-            return Err(download.explain(corruption));
-        }
+            Ok(())
+        });
+        drop(output);
+        copied.map_err(|error| download.explain(error))?;
         match check_file_pages(&file).and_then(|()| SqliteEngine::open(&file)) {
             Ok(engine) if engine.position() == name.at => Ok(engine),
             Ok(_) => Err(damaged(&path, "its content does not match its name")),
@@ -289,7 +322,7 @@ impl BackupReader {
             let (name, download) = in_flight.pop_front()?;
             let result = self.runtime.block_on(download);
             let result = result.unwrap_or_else(|error| Err(BackupError::Local(error.to_string())));
-            Some((name, result.map(|(segment, _)| segment)))
+            Some((name, result))
         })
     }
 }

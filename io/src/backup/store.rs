@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
@@ -15,7 +16,8 @@ use quorate_core::backup::{
 };
 use quorate_core::{ClusterId, Index, NodeId};
 
-use super::{BackupError, names};
+use super::encryption::encrypted_segment;
+use super::{BackupError, Identities, Recipients, names};
 
 /// The first bytes of a decompressed segment, which [`SEGMENT_FORMAT`] follows.
 const SEGMENT_MAGIC: &[u8] = b"QRTLOG";
@@ -25,8 +27,8 @@ pub(super) const SEGMENT_FORMAT: u8 = 2;
 const WATERMARKS: &str = "quorate.watermarks";
 const SNAPSHOTS: &str = "snapshots";
 const LOG: &str = "log";
-/// The fastest regular level, because backups compete with writes for CPU time.
-const COMPRESSION_LEVEL: i32 = 1;
+/// Appended to the name of an encrypted snapshot for the object with its hash.
+const HASH_SUFFIX: &str = ".blake3";
 /// How long before a snapshot the segments that follow it may have been sealed, by the uptime of
 /// another owner. Missing one only causes its entries to be uploaded again.
 const LISTING_MARGIN_MICROS: u64 = 600_000_000;
@@ -42,6 +44,8 @@ pub struct BackupStore {
     prefix: Path,
     /// The location, if it is a directory.
     directory: Option<PathBuf>,
+    pub(super) recipients: Recipients,
+    pub(super) identities: Identities,
 }
 
 impl std::fmt::Debug for BackupStore {
@@ -104,7 +108,8 @@ impl BackupStore {
         });
         let streams = Arc::new(streams.build().map_err(invalid)?);
         let prefix = Path::parse(prefix).map_err(invalid)?;
-        Ok(Self { objects, streams, prefix, directory: None })
+        let (recipients, identities) = Default::default();
+        Ok(Self { objects, streams, prefix, directory: None, recipients, identities })
     }
 
     fn directory(path: &str) -> Result<Self, BackupError> {
@@ -117,7 +122,22 @@ impl BackupStore {
         let prefix = Path::from_absolute_path(&directory).map_err(invalid)?;
         let objects = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
         let objects = Arc::new(objects);
-        Ok(Self { streams: objects.clone(), objects, prefix, directory: Some(directory) })
+        let (directory, (recipients, identities)) = (Some(directory), Default::default());
+        Ok(Self { streams: objects.clone(), objects, prefix, directory, recipients, identities })
+    }
+
+    /// Encrypts the objects that are written from now on.
+    #[must_use]
+    pub fn with_recipients(self, recipients: Recipients) -> Self {
+        Self { recipients, ..self }
+    }
+
+    pub(super) async fn get(&self, path: &Path) -> Result<Bytes, BackupError> {
+        Ok(self.objects.get(path).await.map_err(missing)?.bytes().await?)
+    }
+
+    pub(super) async fn put(&self, path: &Path, bytes: Vec<u8>) -> Result<(), BackupError> {
+        Ok(self.objects.put(path, bytes.into()).await.map(drop)?)
     }
 
     /// Creates the location if it is a directory, but not its parents, which may be a missing
@@ -137,7 +157,7 @@ impl BackupStore {
         checked.map_err(|error| BackupError::Store(format!("{}: {error}", directory.display())))
     }
 
-    fn path(&self, parts: &[&str]) -> Path {
+    pub(super) fn path(&self, parts: &[&str]) -> Path {
         parts.iter().fold(self.prefix.clone(), |path, part| path.join(*part))
     }
 
@@ -149,13 +169,18 @@ impl BackupStore {
         self.folder(timeline, SNAPSHOTS).join(names::snapshot_file(name))
     }
 
+    /// The object with the BLAKE3 hash of an encrypted snapshot, in hexadecimal.
+    pub(super) fn snapshot_hash_path(&self, timeline: &Timeline, name: SnapshotName) -> Path {
+        self.folder(timeline, SNAPSHOTS).join(names::snapshot_file(name) + HASH_SUFFIX)
+    }
+
     fn segment_path(&self, timeline: &Timeline, name: SegmentName) -> Path {
         let hour = self.folder(timeline, LOG).join(names::hour_folder(name.uptime));
         hour.join(names::segment_file(name))
     }
 
     /// The sorted names of the folders in `path`.
-    async fn folders(&self, path: &Path) -> Result<Vec<String>, BackupError> {
+    pub(super) async fn folders(&self, path: &Path) -> Result<Vec<String>, BackupError> {
         let listed = self.objects.list_with_delimiter(Some(path)).await?;
         let names = listed.common_prefixes.iter().filter_map(Path::filename);
         let mut names: Vec<String> = names.map(str::to_owned).collect();
@@ -164,7 +189,7 @@ impl BackupStore {
     }
 
     /// The objects under `path` whose names `parse` accepts, in any order.
-    async fn files<T>(
+    pub(super) async fn files<T>(
         &self,
         path: &Path,
         parse: fn(&str) -> Option<T>,
@@ -184,10 +209,10 @@ impl BackupStore {
         self.check_directory().await?;
         let databases = match database {
             Some(name) => vec![name.to_owned()],
-            None => self.folders(&self.prefix).await?,
+            None => self.databases().await?,
         };
         let mut timelines = Vec::new();
-        for database in databases.iter().filter(|name| *name != WATERMARKS) {
+        for database in &databases {
             for shard in self.folders(&self.path(&[database])).await? {
                 let ids = self.folders(&self.path(&[database, &shard])).await?;
                 for (cluster, log) in ids.iter().filter_map(|id| names::parse_timeline_id(id)) {
@@ -197,6 +222,12 @@ impl BackupStore {
             }
         }
         Ok(timelines)
+    }
+
+    pub(super) async fn databases(&self) -> Result<Vec<String>, BackupError> {
+        let mut folders = self.folders(&self.prefix).await?;
+        folders.retain(|name| !name.contains('.'));
+        Ok(folders)
     }
 
     /// Lists all objects of a timeline.
@@ -245,38 +276,59 @@ impl BackupStore {
         segment: Segment,
     ) -> Result<(), BackupError> {
         let path = self.segment_path(timeline, segment.name());
+        let (recipients, file) = (self.recipients.clone(), names::segment_file(segment.name()));
         let encode = move || {
-            let mut encoder = compressor()?;
             let plain = postcard::to_extend(&segment, [SEGMENT_MAGIC, &[SEGMENT_FORMAT]].concat());
-            std::io::Write::write_all(&mut encoder, &plain.map_err(std::io::Error::other)?)?;
-            encoder.finish()
+            recipients.encode_segment(&file, &plain.map_err(std::io::Error::other)?)
         };
         let bytes = tokio::task::spawn_blocking(encode).await.map_err(std::io::Error::other)??;
-        self.objects.put(&path, bytes.into()).await?;
-        Ok(())
+        self.put(&path, bytes).await
     }
 
-    /// Reads a segment, and returns it with its stored size.
+    /// Checks a segment as far as is possible without a private key. Returns its stored size.
+    pub(super) async fn check_segment(
+        &self,
+        timeline: &Timeline,
+        name: SegmentName,
+    ) -> Result<u64, BackupError> {
+        let path = self.segment_path(timeline, name);
+        let stored = self.get(&path).await?;
+        if encrypted_segment(&path, &stored)?.is_none() {
+            self.decode_segment(&path, name, &stored)?;
+        }
+        Ok(stored.len() as u64)
+    }
+
     pub(super) async fn get_segment(
         &self,
         timeline: &Timeline,
         name: SegmentName,
-    ) -> Result<(Segment, u64), BackupError> {
+    ) -> Result<Segment, BackupError> {
         let path = self.segment_path(timeline, name);
-        let compressed = self.objects.get(&path).await.map_err(missing)?.bytes().await?;
-        let plain = zstd::decode_all(&compressed[..]).map_err(|error| damaged(&path, error))?;
+        self.decode_segment(&path, name, &self.get(&path).await?)
+    }
+
+    fn decode_segment(
+        &self,
+        path: &Path,
+        name: SegmentName,
+        stored: &[u8],
+    ) -> Result<Segment, BackupError> {
+        let encrypted = encrypted_segment(path, stored)?;
+        let plain =
+            self.identities.decode_all((path, encrypted.is_some()), encrypted.unwrap_or(stored))?;
         let body = match plain.strip_prefix(SEGMENT_MAGIC).and_then(<[u8]>::split_first) {
             Some((&SEGMENT_FORMAT, body)) => body,
             Some((&found, _)) => {
                 return Err(BackupError::Format { object: path.to_string(), found });
             }
-            None => return Err(damaged(&path, "it is not a log segment")),
+            None => return Err(damaged(path, "it is not a log segment")),
         };
-        let segment: Segment = postcard::from_bytes(body).map_err(|error| damaged(&path, error))?;
+        let segment: Segment = postcard::from_bytes(body).map_err(|error| damaged(path, error))?;
         if segment.name() != name {
-            return Err(damaged(&path, "its content does not match its name"));
+            return Err(damaged(path, "its content does not match its name"));
         }
-        Ok((segment, compressed.len() as u64))
+        Ok(segment)
     }
 
     /// Deletes the objects before the snapshot at `index`. Snapshots go first, so that an
@@ -288,13 +340,25 @@ impl BackupStore {
             return Ok(());
         }
         let Catalog { snapshots, segments } = catalog.before(index);
-        let snapshots = snapshots.into_iter().map(|name| self.snapshot_path(timeline, name));
-        self.delete(snapshots.collect()).await?;
+        self.delete(snapshots.iter().map(|name| self.snapshot_path(timeline, *name)).collect())
+            .await?;
+        let encrypted = snapshots.into_iter().filter(|name| name.is_encrypted);
+        self.delete(encrypted.map(|name| self.snapshot_hash_path(timeline, name)).collect())
+            .await?;
         self.delete(segments.into_iter().map(|name| self.segment_path(timeline, name)).collect())
             .await
     }
 
-    async fn delete(&self, paths: Vec<Path>) -> Result<(), BackupError> {
+    /// Deletes all objects of a timeline, snapshots first.
+    pub(super) async fn delete_timeline(&self, timeline: &Timeline) -> Result<(), BackupError> {
+        for folder in [SNAPSHOTS, LOG] {
+            let objects = self.objects.list(Some(&self.folder(timeline, folder)));
+            self.delete(objects.map_ok(|object| object.location).try_collect().await?).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), BackupError> {
         let mut results = self.objects.delete_stream(stream::iter(paths).map(Ok).boxed());
         while let Some(result) = results.next().await {
             // A former owner may be deleting the same objects.
@@ -331,13 +395,6 @@ impl BackupStore {
         }
         Ok(marks)
     }
-}
-
-/// A compressor that writes one frame with a checksum to a buffer.
-pub(super) fn compressor() -> std::io::Result<zstd::Encoder<'static, Vec<u8>>> {
-    let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
-    encoder.include_checksum(true)?;
-    Ok(encoder)
 }
 
 fn invalid(reason: impl ToString) -> BackupError {

@@ -2,15 +2,19 @@
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use age::pq::Identity;
+use age::secrecy::ExposeSecret as _;
 use quorate_core::backup::{
-    Audit, AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, Loss,
-    RestoreTarget, Segment, SnapshotName, Stamp, Timeline, Uptime, Verdict, Watermark,
+    Audit, AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, Catalog, DatabaseManifest,
+    Loss, Manifest, ManifestName, RestoreTarget, Segment, SnapshotName, Stamp, Timeline, Uptime,
+    Verdict, Watermark,
 };
 use quorate_core::engine::{Engine as _, SqlLimits};
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::sql::{Position, Statement, Transaction};
-use quorate_core::{ClusterId, Generation, Index, LogId, NodeId, Term};
+use quorate_core::{ClusterId, ConfigVersion, Generation, Index, LogId, NodeId, Term};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -30,6 +34,23 @@ fn put_snapshot(generation: u64) -> BackupOp {
     BackupOp::PutSnapshot(timeline(1, 1), Generation(generation), wall, Uptime(0), true)
 }
 
+/// Opens the store in `dir` with a private key.
+fn reader(dir: &TempDir, key: Option<&Identity>) -> BackupReader {
+    let file = key.map(|key| {
+        let file = dir.path().join("key");
+        std::fs::write(&file, key.to_string().expose_secret()).unwrap();
+        file
+    });
+    let reader = BackupReader::open(&dir.path().join("store").display().to_string()).unwrap();
+    reader.with_identities(Identities::read(file.as_slice()).unwrap())
+}
+
+/// Runs a test without and with encryption, and passes it the suffix of snapshots.
+fn with_each_format(test: fn(Fixture, &str)) {
+    test(Fixture::new(), ".sqlite.zst");
+    test(Fixture::encrypted_to(&[Identity::generate(), Identity::generate()]), ".sqlite.zst.age");
+}
+
 /// A copy whose every write becomes one segment.
 struct Fixture {
     engine: SqliteEngine,
@@ -42,13 +63,21 @@ struct Fixture {
 impl Fixture {
     /// A table, created by entry 1, and a snapshot of it.
     fn new() -> Self {
+        Self::encrypted_to(&[])
+    }
+
+    /// The same with encryption. The reader has the last of the keys.
+    fn encrypted_to(keys: &[Identity]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let files = CopyFiles::new(&dir.path().join("data"));
         let engine = files.create(LOG, Generation(1)).unwrap();
         let location = dir.path().join("store").display().to_string();
         let (sender, results) = unbounded_channel();
-        let worker = BackupWorker::start(BackupStore::open(&location).unwrap(), files, sender);
-        let (worker, reader) = (worker.unwrap(), BackupReader::open(&location).unwrap());
+        let public: Vec<String> = keys.iter().map(|key| key.to_public().to_string()).collect();
+        let store = BackupStore::open(&location).unwrap();
+        let store = store.with_recipients(Recipients::parse(&public).unwrap());
+        let worker = BackupWorker::start(store, files, sender).unwrap();
+        let reader = reader(&dir, keys.last());
         let mut fixture = Self { engine, worker, results, reader, dir };
         fixture.write("CREATE TABLE t (id INTEGER PRIMARY KEY, data)");
         fixture.snapshot();
@@ -141,21 +170,22 @@ fn lsn(index: u64) -> RestoreTarget {
 
 #[test]
 fn any_damage_to_a_segment_is_detected() {
-    let mut fixture = Fixture::new();
-    fixture.insert(3);
-    assert_eq!((fixture.rows(lsn(4)), fixture.problems()), (Ok(3), vec![]));
-    let path = fixture.object(3, ".log.zst");
-    let intact = std::fs::read(&path).unwrap();
-    let mut flipped = intact.clone();
-    flipped[intact.len() - 6] ^= 1;
-    let other = std::fs::read(fixture.object(2, ".log.zst")).unwrap();
-    for content in [&flipped[..], &intact[..intact.len() - 1], &[], &other] {
-        std::fs::write(&path, content).unwrap();
-        let error = fixture.rows(lsn(4)).unwrap_err();
-        assert!(error.contains("is damaged") && error.contains("point is LSN 2 ("), "{error}");
-        assert_eq!(fixture.problems(), [error]);
-    }
-    assert_eq!(fixture.rows(lsn(2)), Ok(1));
+    with_each_format(|mut fixture, _| {
+        fixture.insert(3);
+        assert_eq!((fixture.rows(lsn(4)), fixture.problems()), (Ok(3), vec![]));
+        let path = fixture.object(3, ".log.zst");
+        let intact = std::fs::read(&path).unwrap();
+        let mut flipped = intact.clone();
+        flipped[intact.len() - 6] ^= 1;
+        let other = std::fs::read(fixture.object(2, ".log.zst")).unwrap();
+        for content in [&flipped[..], &intact[..intact.len() - 1], &[], &other] {
+            std::fs::write(&path, content).unwrap();
+            let error = fixture.rows(lsn(4)).unwrap_err();
+            assert!(error.contains("is damaged") && error.contains("point is LSN 2 ("), "{error}");
+            assert_eq!(fixture.problems(), [error]);
+        }
+        assert_eq!(fixture.rows(lsn(2)), Ok(1));
+    });
 }
 
 #[test]
@@ -197,40 +227,42 @@ fn damaged_snapshot_is_bypassed_and_pruning_keeps_later_points() {
 
 #[test]
 fn audit_finds_each_loss_from_the_depth_that_reads_it() {
-    let mut fixture = Fixture::new();
-    fixture.insert(3);
-    let snapshot = fixture.newest();
-    assert_eq!(fixture.audit(snapshot), [None; 3]);
-    let flip_last_byte = |path: &PathBuf| {
-        let mut content = std::fs::read(path).unwrap();
-        *content.last_mut().unwrap() ^= 1;
-        std::fs::write(path, content).unwrap();
-    };
+    with_each_format(|mut fixture, suffix| {
+        fixture.insert(3);
+        let snapshot = fixture.newest();
+        assert_eq!(fixture.audit(snapshot), [None; 3]);
+        let flip_last_byte = |path: &PathBuf| {
+            let mut content = std::fs::read(path).unwrap();
+            *content.last_mut().unwrap() ^= 1;
+            std::fs::write(path, content).unwrap();
+        };
 
-    let (path, name) =
-        (fixture.object(4, ".log.zst"), fixture.history().catalog.segments.pop_last());
-    flip_last_byte(&path);
-    assert_eq!(fixture.audit(snapshot), [None, None, name.map(Loss::DamagedSegment)]);
-    std::fs::remove_file(path).unwrap();
-    let missing = Some(Loss::MissingEntry(Index(4)));
-    assert_eq!(fixture.audit(snapshot), [None, missing, missing]);
+        let (path, name) =
+            (fixture.object(4, ".log.zst"), fixture.history().catalog.segments.pop_last());
+        flip_last_byte(&path);
+        assert_eq!(fixture.audit(snapshot), [None, None, name.map(Loss::DamagedSegment)]);
+        std::fs::remove_file(path).unwrap();
+        let missing = Some(Loss::MissingEntry(Index(4)));
+        assert_eq!(fixture.audit(snapshot), [None, missing, missing]);
 
-    let (path, damaged) = (fixture.object(1, ".sqlite.zst"), Some(Loss::DamagedSnapshot(snapshot)));
-    flip_last_byte(&path);
-    assert_eq!(fixture.audit(snapshot), [None, missing, damaged]);
-    std::fs::write(&path, []).unwrap();
-    assert_eq!(fixture.audit(snapshot), [damaged; 3]);
-    std::fs::remove_file(path).unwrap();
-    assert_eq!(fixture.audit(snapshot), [Some(Loss::MissingSnapshot(snapshot)); 3]);
+        let (path, damaged) = (fixture.object(1, suffix), Some(Loss::DamagedSnapshot(snapshot)));
+        flip_last_byte(&path);
+        assert_eq!(fixture.audit(snapshot), [None, missing, damaged]);
+        std::fs::write(&path, []).unwrap();
+        assert_eq!(fixture.audit(snapshot), [damaged; 3]);
+        std::fs::remove_file(path).unwrap();
+        assert_eq!(fixture.audit(snapshot), [Some(Loss::MissingSnapshot(snapshot)); 3]);
+    });
 }
 
 #[test]
 fn large_snapshot_is_transferred_in_parts() {
-    let mut fixture = Fixture::new();
-    (0..9).for_each(|_| fixture.write("INSERT INTO t (data) VALUES (randomblob(2000000))"));
-    fixture.snapshot();
-    assert_eq!(fixture.prune(), BackupOutput::Done);
-    assert_eq!(fixture.rows(lsn(10)), Ok(9));
+    with_each_format(|mut fixture, _| {
+        (0..9).for_each(|_| fixture.write("INSERT INTO t (data) VALUES (randomblob(2000000))"));
+        fixture.snapshot();
+        assert_eq!(fixture.prune(), BackupOutput::Done);
+        assert_eq!(fixture.rows(lsn(10)), Ok(9));
+    });
 }
 
 #[test]
@@ -238,6 +270,7 @@ fn timeline_is_selected_only_if_it_is_unambiguous() {
     let history = |cluster, log, times: [u64; 2]| {
         let snapshot = |time| SnapshotName {
             is_confirmed: true,
+            is_encrypted: false,
             at: Position::default(),
             uptime: Uptime(time),
             taken: Stamp::certain(WallTime(time)),
@@ -309,4 +342,59 @@ fn segment_of_an_earlier_build_is_refused_with_advice() {
     std::fs::write(fixture.object(2, ".log.zst"), earlier).unwrap();
     let message = fixture.rows(RestoreTarget::Index(Index(2))).unwrap_err();
     assert!(message.contains("has format 1") && message.contains("`quorate backup`"), "{message}");
+}
+
+#[test]
+fn only_a_recipients_key_restores_an_encrypted_backup() {
+    let keys = [Identity::generate(), Identity::generate()];
+    let mut fixture = Fixture::encrypted_to(&keys);
+    fixture.insert(2);
+    let snapshot = std::fs::read(fixture.object(1, ".age")).unwrap();
+    let compressed = age::decrypt(&keys[0], &snapshot).unwrap();
+    assert!(zstd::decode_all(&compressed[..]).unwrap().starts_with(b"SQLite format 3"));
+    let mut rows = |key| {
+        fixture.reader = reader(&fixture.dir, key);
+        fixture.rows(lsn(3))
+    };
+    assert_eq!(rows(Some(&keys[0])), Ok(2));
+    assert!(rows(None).unwrap_err().contains("is encrypted; pass"));
+    let other = Identity::generate();
+    assert!(rows(Some(&other)).unwrap_err().contains("no key given"));
+    let private = other.to_string().expose_secret().to_owned();
+    let error = Recipients::parse(std::slice::from_ref(&private)).err().unwrap();
+    assert!(!error.to_string().contains(&private));
+}
+
+/// A manifest of a cluster, in which `demo` has this log.
+fn manifest(cluster: u128, version: u64, log: u64) -> (ManifestName, Arc<Manifest>) {
+    let logs = [("main".to_owned(), LogId(log))].into();
+    let databases =
+        [("demo".to_owned(), DatabaseManifest { rules: Default::default(), logs })].into();
+    let (servers, tie_breakers, credentials) = Default::default();
+    let cluster = ClusterId(cluster);
+    let name =
+        ManifestName { version: ConfigVersion(version), uptime: Uptime(0), time: WallTime(1) };
+    (name, Arc::new(Manifest { cluster, servers, tie_breakers, databases, credentials }))
+}
+
+#[test]
+fn timeline_is_deleted_only_if_an_intact_manifest_of_its_cluster_has_dropped_it() {
+    with_each_format(|mut fixture, _| {
+        let (live, dropped) = (manifest(1, 5, 1), manifest(1, 6, 2));
+        let foreign = [manifest(2, 7, 1), manifest(2, 8, 2)];
+        for (name, manifest) in [&live, &dropped].into_iter().chain(&foreign).cloned() {
+            fixture.call(BackupOp::PutManifest(name, manifest));
+        }
+        let prune = |fixture: &mut Fixture, (name, manifest)| {
+            fixture.call(BackupOp::PruneManifests(name, manifest));
+            fixture.reader.timelines(None).unwrap().len()
+        };
+        assert_eq!(prune(&mut fixture, foreign[1].clone()), 1);
+        std::fs::write(fixture.object(6, ".json.zst"), "damaged").unwrap();
+        assert_eq!(prune(&mut fixture, dropped.clone()), 1);
+        fixture.call(BackupOp::PutManifest(dropped.0, dropped.1.clone()));
+        assert_eq!(fixture.reader.manifest(ClusterId(1), dropped.0).as_ref(), Ok(&*dropped.1));
+        assert_eq!(prune(&mut fixture, dropped.clone()), 0);
+        assert_eq!(fixture.reader.manifests().unwrap()[&ClusterId(1)], [dropped.0].into());
+    });
 }

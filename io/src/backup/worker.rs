@@ -1,11 +1,11 @@
 //! Executes a node's backup calls on threads of their own.
 
-use std::io::Write as _;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt as _};
 use quorate_core::backup::{
     AuditDepth, BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Stamp, Timeline,
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::audit::Auditor;
-use super::store::compressor;
+use super::encryption::Encoder;
 use super::{BackupError, BackupStore, store_runtime, wall_clock};
 use crate::snapshot::{CopyFiles, EvictionPolicy, SnapshotSource};
 use crate::sqlite::check_copy_pages;
@@ -164,6 +164,13 @@ impl Shared {
                 let verdict = self.with_auditor(timeline, move |auditor| auditor.audit(audit));
                 return verdict.await.map(BackupOutput::Audited);
             }
+            BackupOp::ListManifests(cluster) => {
+                return store.manifests(cluster).await.map(BackupOutput::Manifests);
+            }
+            BackupOp::PutManifest(name, manifest) => store.put_manifest(name, &manifest).await?,
+            BackupOp::PruneManifests(keep, current) => {
+                store.prune_manifests(keep, &current).await?
+            }
             BackupOp::PutWatermarks(cluster, node, marks) => {
                 store.put_watermarks(cluster, node, &marks).await?;
             }
@@ -209,12 +216,14 @@ impl Shared {
         let running = || !self.is_stopping();
         let source = SnapshotSource::pin(&self.files, timeline.log, live, export, keep, running)?;
         let (at, elapsed) = (source.position(), input_at.elapsed());
-        let name =
-            SnapshotName { at, uptime: uptime + elapsed, taken: wall + elapsed, is_confirmed };
+        let (uptime, taken) = (uptime + elapsed, wall + elapsed);
+        let is_encrypted = self.store.recipients.is_enabled();
+        let name = SnapshotName { at, uptime, taken, is_confirmed, is_encrypted };
+        let hash_path = is_encrypted.then(|| self.store.snapshot_hash_path(timeline, name));
         let path = self.store.snapshot_path(timeline, name);
         let mut upload = SnapshotUpload { shared: self, source };
         let mut multipart = None;
-        let result = upload.run(&path, &mut multipart);
+        let result = upload.run((&path, hash_path.as_ref()), &mut multipart);
         if let (Err(_), Some(mut multipart)) = (&result, multipart) {
             // Best effort. A lifecycle rule of the bucket has to remove what remains.
             Handle::current().spawn(async move { multipart.abort().await });
@@ -230,26 +239,27 @@ struct SnapshotUpload<'a> {
 }
 
 impl SnapshotUpload<'_> {
-    /// Stores the snapshot at `path`. Sets `multipart` if it needs more than one request.
+    /// Stores the snapshot at `path`, after its hash at `hash_path`. Sets `multipart` if it needs
+    /// more than one request.
     fn run(
         &mut self,
-        path: &object_store::path::Path,
+        (path, hash_path): (&Path, Option<&Path>),
         multipart: &mut Option<Box<dyn MultipartUpload>>,
     ) -> Result<(), BackupError> {
         let (objects, bytes) = (self.shared.store.objects.clone(), self.source.bytes());
         let part_bytes = usize::try_from(bytes / PARTS_MAX).unwrap_or(usize::MAX).max(PART_BYTES);
-        let mut encoder = compressor()?;
+        let mut encoder = Encoder::new(&self.shared.store.recipients)?;
+        let mut hasher = blake3::Hasher::new();
         for offset in (0..bytes).step_by(READ_BYTES as usize) {
             self.maintain()?;
             let len = u32::try_from(bytes - offset).unwrap_or(u32::MAX).min(READ_BYTES);
             let (_, ChunkData::Plain(chunk)) = self.source.read(offset, len, None, false)? else {
                 return Err(BackupError::Local("internal error: unexpected chunk encoding".into()));
             };
-            encoder.write_all(&chunk)?;
-            if encoder.get_ref().len() > part_bytes {
-                // Some stores require that all parts but the last have the same size.
-                let rest = encoder.get_mut().split_off(part_bytes);
-                let part = std::mem::replace(encoder.get_mut(), rest);
+            encoder.write(&chunk)?;
+            // Some stores require that all parts but the last have the same size.
+            if let Some(part) = encoder.take(part_bytes) {
+                hasher.update(&part);
                 let upload = match multipart {
                     Some(upload) => upload,
                     None => multipart.insert(self.wait(objects.put_multipart(path))?),
@@ -258,6 +268,10 @@ impl SnapshotUpload<'_> {
             }
         }
         let rest = encoder.finish()?;
+        if let Some(hash_path) = hash_path {
+            let hash = hasher.update(&rest).finalize().to_string();
+            self.wait(objects.put(hash_path, hash.into()))?;
+        }
         let Some(upload) = multipart else {
             return self.wait(objects.put(path, rest.into())).map(drop);
         };

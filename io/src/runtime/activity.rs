@@ -29,11 +29,14 @@ impl Worker {
         Self { stat_path: STAT_PATH.with(Clone::clone), watch, ticks: 0 }
     }
 
-    /// Whether the thread has used CPU time since the last call. Without procfs, whether it is
-    /// running a statement that is within its time limit.
+    /// Whether the thread has used CPU time since the last call, or waits for its turn. Without
+    /// procfs, whether it is running a statement that is within its time limit.
     pub(super) fn is_active(&mut self) -> bool {
         match self.stat_path.as_deref().and_then(cpu_ticks) {
-            Some(ticks) => std::mem::replace(&mut self.ticks, ticks) != ticks,
+            Some(ticks) => {
+                std::mem::replace(&mut self.ticks, ticks) != ticks
+                    || self.watch.as_ref().is_some_and(|watch| watch.is_waiting())
+            }
             None => self.watch.as_ref().is_some_and(|watch| watch.is_running()),
         }
     }

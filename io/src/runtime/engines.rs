@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
-use quorate_core::engine::SqlLimits;
 use quorate_core::node::DirectRead;
 use quorate_core::shard::{EngineCall, EngineCallKind, EngineResponse, Supervision};
 use quorate_core::sql::{Response, Transaction};
@@ -55,8 +54,6 @@ pub(super) struct Engines {
     copies: BTreeMap<LogId, CopyEntry>,
     /// The copies that may have open files.
     open: BTreeSet<LogId>,
-    /// The time limit of a query, in milliseconds.
-    query_time_ms: u64,
 }
 
 struct CopyEntry {
@@ -151,17 +148,11 @@ impl Engines {
             spooler,
             copies: BTreeMap::new(),
             open: BTreeSet::new(),
-            query_time_ms: SqlLimits::default().time_ms,
         })
     }
 
     pub(super) fn pool(&self) -> WorkerPool {
         self.shared.pool.clone()
-    }
-
-    /// Sets the time limit of queries.
-    pub(super) fn limit_queries(&mut self, time: Duration) {
-        self.query_time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     }
 
     /// Passes a call to a copy's engine. Never blocks.
@@ -176,20 +167,22 @@ impl Engines {
         if !matches!(call.kind, EngineCallKind::Hash(..)) {
             *lock(&engine.last_used) = queued_at;
         }
-        let (EngineCall { epoch, kind }, time_ms) = (call, self.query_time_ms);
-        let query = |id, transaction, snapshot, private| {
+        let EngineCall { epoch, kind } = call;
+        let query = |id, (transaction, time_ms), snapshot, private| {
             let path = Arc::clone(&copy.path);
             let query =
                 Query { epoch, path, id, transaction, time_ms, snapshot, private, queued_at };
             engine.serve_queries(engine.readers.enqueue(query))
         };
         let job = match kind {
-            EngineCallKind::Query(id, transaction) => query(id, transaction, None, None),
-            EngineCallKind::QuerySnapshot(id, snapshot, transaction) => {
-                query(id, transaction, Some(engine.readers.snapshot(snapshot)), None)
+            EngineCallKind::Query(id, transaction, time_ms) => {
+                query(id, (transaction, time_ms), None, None)
+            }
+            EngineCallKind::QuerySnapshot(id, snapshot, transaction, time_ms) => {
+                query(id, (transaction, time_ms), Some(engine.readers.snapshot(snapshot)), None)
             }
             EngineCallKind::PrivateStep(id, key, step, options) => {
-                query(id, step, None, Some((key, options)))
+                query(id, (step, options.limits.time_ms), None, Some((key, options)))
             }
             EngineCallKind::CloseSnapshot(snapshot) => {
                 // The engine is kept too, so that `EngineClosed` waits for this connection.
@@ -347,6 +340,7 @@ impl CopyEngine {
             return None;
         }
         *lock(&self.last_used) = Instant::now();
+        crate::tenant::note_work(transaction.caller.as_deref());
         let close = |connection| {
             // The engine is kept too, so that `EngineClosed` waits for this connection.
             let held = (connection, Arc::clone(self));

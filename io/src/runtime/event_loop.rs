@@ -142,9 +142,8 @@ impl Runtime {
         let (spool_reply_tx, spool_replies) = mpsc::unbounded_channel();
         let (reclaimed_tx, reclaimed) = mpsc::unbounded_channel();
         let respond = move |response| for_engines.on_engine_response(response);
-        let mut engines =
+        let engines =
             Engines::new(&data, spooler.clone(), respond).map_err(RuntimeError::Thread)?;
-        engines.limit_queries(config.shards.unwrap_or_default().statement_timeout);
         let (events, network) = mpsc::channel(NETWORK_EVENTS_MAX);
         let transport = Transport::start(net, id, events)?;
         config.addresses = addresses(transport.advertised_addr(), (http, client));

@@ -88,7 +88,9 @@ impl WorkerPool {
             drop(state);
             return idle.wake();
         }
-        let may_grow = state.threads < self.0.eager_threads;
+        // Long queries keep their threads, and mostly wait.
+        let occupied = usize::try_from(crate::tenant::long_queries()).unwrap_or(0);
+        let may_grow = state.threads < self.0.eager_threads + occupied;
         drop(state);
         if !may_grow || !self.grow() {
             self.wake_monitor();

@@ -19,12 +19,12 @@ use super::activity::Worker;
 use super::file_budget::{FileBudget, READER_FILES};
 use super::pool::MONITOR_INTERVAL;
 use super::workspaces::{Connection, Workspaces};
-use crate::lock;
 use crate::spool::Spooler;
 use crate::sqlite::{
     DamageWatch, ReadPurpose, SharedMarks, SqlSummary, SqliteReader, WalPin, check_copy_integrity,
     panic_to_fault,
 };
+use crate::{lock, tenant};
 
 /// The pool runs this many queries on one copy concurrently, or one per core if that is more.
 const CONCURRENT_QUERIES: usize = 4;
@@ -157,7 +157,10 @@ impl Readers {
 
     pub(super) fn dequeue(&self) -> Option<Query> {
         let mut queue = lock(&self.queue);
-        let query = queue.queries.pop_front();
+        // Each query of a user with too many long ones takes a while to be refused.
+        let is_first = |query: &Query| !tenant::is_at_limit(query.transaction.caller.as_deref());
+        let next = queue.queries.iter().position(is_first);
+        let query = queue.queries.remove(next.unwrap_or(0));
         queue.consumers -= usize::from(query.is_none());
         query
     }
@@ -171,10 +174,13 @@ impl Readers {
             .collect()
     }
 
-    /// Makes a query time out, if it is running.
+    /// Makes a query time out, if it is running or queued.
     pub(super) fn interrupt(&self, id: RequestId) {
         if let Some(query) = lock(&self.workers).iter().find(|query| query.id == id) {
             query.worker.interrupt();
+        }
+        if let Some(query) = lock(&self.queue).queries.iter_mut().find(|query| query.id == id) {
+            query.time_ms = 0;
         }
     }
 
@@ -224,7 +230,9 @@ impl Readers {
             let mut connection = lock(&self.idle).pop();
             let result = self.run_on(&mut connection, query);
             let mut idle = lock(&self.idle);
-            idle.extend(connection.take_if(|it| it.epoch == self.epoch()));
+            let has_room = idle.len() < 2 * crate::cores().max(CONCURRENT_QUERIES);
+            idle.extend(connection.take_if(|it| has_room && it.epoch == self.epoch()));
+            drop(idle);
             result
         };
         self.running.fetch_sub(1, Ordering::SeqCst);
@@ -272,10 +280,12 @@ impl Readers {
                 Connection::open((&query.path, epoch), Arc::clone(&self.marks), shared)?
             }
         };
-        let worker = Worker::current(Some(connection.workspace().watch()));
+        let watch = connection.workspace().watch();
+        let worker = Worker::current(Some(Arc::clone(&watch)));
         lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });
         let damage = DamageWatch::start();
-        let result = connection.step(&query.transaction, options);
+        let step = || connection.step(&query.transaction, options);
+        let result = tenant::run_for(query.transaction.caller.clone(), Some(watch), step);
         lock(&self.workers).retain(|query| query.id != id);
         match result {
             Ok(_) => self.workspaces.assign(key, connection),
@@ -308,10 +318,11 @@ impl Readers {
         if query.snapshot.is_some() {
             reader.hold_snapshot();
         }
-        let interrupt = reader.interrupt_handle();
+        let (interrupt, watch) = (reader.interrupt_handle(), reader.watch());
         let slot = query.snapshot.as_ref().map(|slot| Arc::downgrade(&slot.0));
         let pin = WalPin::new(&query.path, move || {
             interrupt.interrupt();
+            watch.expire();
             // An idle snapshot has no thread that would notice.
             if let Some(slot) = slot.as_ref().and_then(Weak::upgrade)
                 && let Ok(Some(idle)) = slot.try_lock().as_deref_mut()
@@ -341,7 +352,9 @@ impl Readers {
         let worker = Worker::current(Some(reader.watch()));
         lock(&self.workers).push(RunningQuery { id, started: Instant::now(), worker });
         let damage = DamageWatch::start();
-        let result = panic_to_fault(|| reader.query(&query.transaction, &limits));
+        let (caller, watch) = (query.transaction.caller.clone(), reader.watch());
+        let read = || panic_to_fault(|| reader.query(&query.transaction, &limits));
+        let result = tenant::run_for(caller, Some(watch), read);
         lock(&self.workers).retain(|query| query.id != id);
         if query.snapshot.is_none() {
             open.pin.finish();

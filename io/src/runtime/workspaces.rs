@@ -38,7 +38,7 @@ impl Connection {
     ) -> Result<Self, Fault> {
         let mut workspace = Workspace::open(path, marks)?;
         workspace.attach(closing, spooler);
-        let interrupt = workspace.interrupt_handle();
+        let (interrupt, watch) = (workspace.interrupt_handle(), workspace.watch());
         let workspace = Arc::new(Mutex::new(workspace));
         let shared = Arc::downgrade(&workspace);
         let close = move |only_dispensable: bool| {
@@ -54,6 +54,7 @@ impl Connection {
         let release = move || {
             if force(false) == Yielded::NotYet {
                 interrupt.interrupt();
+                watch.expire();
             }
         };
         let pin = WalPin::yielding(path, release, move || close(true));

@@ -23,6 +23,7 @@ use crate::sqlite::{
     DamageWatch, EndedReader, HashTask, ReadPurpose, ReadView, SharedMarks, SqlSummary,
     SqliteEngine, catch_panic, check_copy_integrity, panic_to_fault,
 };
+use crate::tenant::run_for;
 
 /// Time limit of the background integrity check of a suspect copy: one day.
 const INTEGRITY_CHECK_TIMEOUT_MS: u64 = 86_400_000;
@@ -199,14 +200,17 @@ impl Writer {
         let damage = DamageWatch::start();
         Ok(match kind {
             EngineCallKind::Execute(batch, limits) => {
-                EngineResponse::Executed(self.execute(&batch, &limits)?)
+                // The memory of a batch is charged to the user of its first transaction.
+                let caller = batch.first().and_then(|first| first.caller.clone());
+                EngineResponse::Executed(run_for(caller, None, || self.execute(&batch, &limits))?)
             }
             EngineCallKind::Begin(limits) => {
                 engine.begin(&limits).map(|()| EngineResponse::Begun)?
             }
             EngineCallKind::Step(statements) => {
                 let position_before = engine.position();
-                EngineResponse::Stepped(match engine.step(&statements) {
+                let stepped = run_for(statements.caller.clone(), None, || engine.step(&statements));
+                EngineResponse::Stepped(match stepped {
                     Err(Fault::Corrupt(cause)) if damage.is_clean() => {
                         let error = self.handle_corruption(position_before, cause)?;
                         StepResult::lost(error)

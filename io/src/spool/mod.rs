@@ -24,6 +24,7 @@ use rusqlite::ffi::{SQLITE_BUSY, SQLITE_FULL, SQLITE_IOERR};
 
 use crate::lock;
 use crate::snapshot::has_spare_space;
+use crate::tenant::Tenant;
 
 /// The default limit on the spooled rows of one request, in bytes.
 pub const RESULT_BYTES_DEFAULT: u64 = 4_000_000_000;
@@ -63,11 +64,15 @@ struct SpoolFile {
     file: File,
     bytes: AtomicU64,
     total_bytes: Arc<AtomicU64>,
+    /// The user against whose share it counts.
+    tenant: Arc<Tenant>,
 }
 
 impl Drop for SpoolFile {
     fn drop(&mut self) {
         self.total_bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+        self.tenant.spool_bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+        self.tenant.spools.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -87,17 +92,20 @@ impl Spooler {
     /// Creates the spool of one request.
     pub(crate) fn create(&self) -> Result<SpoolWriter, SqlError> {
         let Shared { holder, dir, total_bytes, spools, .. } = &*self.shared;
-        if lock(spools).len() >= SPOOLS_MAX {
+        let (tenant, count) = (Tenant::current(), lock(spools).len() as u64);
+        if !tenant.may_hold(tenant.spools.load(Ordering::Relaxed) + 1, count + 1, SPOOLS_MAX as u64)
+        {
             return Err(busy(&format!("{SPOOLS_MAX} results")));
         }
         let mut key = [0; 16];
         getrandom::fill(&mut key).map_err(|error| io_error(&error))?;
         let file = tempfile::tempfile_in(dir).map_err(|error| io_error(&error))?;
         let (bytes, total_bytes) = (AtomicU64::new(0), Arc::clone(total_bytes));
+        tenant.spools.fetch_add(1, Ordering::Relaxed);
         Ok(SpoolWriter {
             spooler: self.clone(),
             id: SpoolId { holder: *holder, key: u128::from_le_bytes(key) },
-            file: Arc::new(SpoolFile { file, bytes, total_bytes }),
+            file: Arc::new(SpoolFile { file, bytes, total_bytes, tenant }),
             block: Vec::new(),
             start: 0,
             hasher: Box::default(),
@@ -206,13 +214,14 @@ impl SpoolWriter {
         let Shared { dir, result_bytes_max: max, total_bytes, .. } = &*self.spooler.shared;
         let length = self.block.len() as u64;
         let total = total_bytes.fetch_add(length, Ordering::Relaxed) + length;
+        let held = self.file.tenant.spool_bytes.fetch_add(length, Ordering::Relaxed) + length;
         if self.file.bytes.fetch_add(length, Ordering::Relaxed) + length > *max {
             let advice = "select fewer rows or columns, or raise --max-result-size";
             let message = format!("the results are larger than {max} bytes; {advice}");
             return Err(error(SqlErrorKind::TooLarge, 0, message));
         }
         let total_max = max.saturating_mul(FULL_RESULTS_MAX);
-        if total > total_max {
+        if !self.file.tenant.may_hold(held, total, total_max) {
             return Err(busy(&format!("{total_max} bytes")));
         }
         if !has_spare_space(dir, length).map_err(|fault| io_error(&fault))? {
@@ -241,7 +250,8 @@ fn io_error(cause: &impl std::fmt::Display) -> SqlError {
 
 fn busy(limit: &str) -> SqlError {
     let message = format!(
-        "too many large results are waiting to be read (the limit is {limit} per node); retry later"
+        "too many large results are waiting to be read (the limit is {limit} per node, of which a \
+         user has a share); retry later"
     );
     error(SqlErrorKind::Engine, SQLITE_BUSY, message)
 }

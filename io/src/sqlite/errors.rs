@@ -78,6 +78,11 @@ fn excerpt(sql: &str) -> &str {
 pub(super) fn exec_error(error: &Error) -> ExecError {
     use SqlErrorKind as K;
     let (code, message) = code_and_message(error);
+    if matches!(code & 0xff, ffi::SQLITE_NOMEM | ffi::SQLITE_INTERRUPT)
+        && let Some(refusal) = crate::tenant::take_refusal()
+    {
+        return ExecError::Sql(refusal);
+    }
     let kind = match code & 0xff {
         ffi::SQLITE_CONSTRAINT if code == ffi::SQLITE_CONSTRAINT_DATATYPE => K::Type,
         ffi::SQLITE_CONSTRAINT => K::Constraint,

@@ -13,7 +13,7 @@ const FRAME_HEADER_BYTES: u64 = 24;
 const COMMIT_PAGES: u64 = 4;
 
 /// The sizes of a database as a connection sees it, in bytes.
-struct Sizes {
+pub(super) struct Sizes {
     page: u64,
     file: u64,
     free: u64,
@@ -21,15 +21,19 @@ struct Sizes {
 
 impl Sizes {
     fn of(conn: &Connection) -> Result<Self, Fault> {
+        Self::read(conn).map_err(fault)
+    }
+
+    pub(super) fn read(conn: &Connection) -> rusqlite::Result<Self> {
         let read = |pragma: &str| {
             let value = conn.pragma_query_value(Some("main"), pragma, |row| row.get::<_, i64>(0));
-            value.map(i64::unsigned_abs).map_err(fault)
+            value.map(i64::unsigned_abs)
         };
         let page = read("page_size")?;
         Ok(Self { page, file: read("page_count")? * page, free: read("freelist_count")? * page })
     }
 
-    fn used(&self) -> u64 {
+    pub(super) fn used(&self) -> u64 {
         self.file.saturating_sub(self.free)
     }
 }
@@ -56,7 +60,7 @@ impl SqliteEngine {
         }
         // SQLite does not count changed pages until it writes them. Only a limited call is kept
         // from using the space that is reserved for the logs.
-        let flushed = memory::limited(limits.memory_bytes, || conn.cache_flush());
+        let flushed = memory::internal(|| conn.cache_flush());
         match flushed.map_err(|error| (exec_error(&error), error)) {
             Ok(()) => {}
             Err((ExecError::Sql(error), _)) if error.is_disk_full() => {

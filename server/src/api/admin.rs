@@ -1,5 +1,6 @@
 //! Bodies of the routes that change servers, merge clusters and stop a node.
 
+use quorate_core::configuration::Credentials;
 use serde::{Deserialize, Serialize};
 
 /// The body of `/admin/server`.
@@ -54,6 +55,26 @@ pub(crate) struct StopResponse {
     /// Whether the cluster recorded a graceful departure.
     pub(crate) in_good_order: bool,
     pub(crate) reason: String,
+}
+
+/// The body of `/admin/tie-breakers`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TieBreakerRequest {
+    /// The names of masters, best first. Empty for an automatic choice.
+    pub(crate) servers: Vec<String>,
+}
+
+/// The body of `/admin/restoration`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestorationRequest {
+    /// The id of the cluster that wrote the backup, as 32 hexadecimal digits.
+    pub(crate) source: String,
+    /// The time that is restored, in Unix microseconds.
+    pub(crate) at_micros: Option<u64>,
+    /// If present, the restoration is finished with these. Otherwise it begins.
+    pub(crate) finish: Option<Credentials>,
 }
 
 /// The body of `/admin/merge`.

@@ -28,6 +28,8 @@ pub(crate) struct ShardBackupView {
     pub(crate) shard: String,
     /// The last log entry in the backup.
     pub(crate) lsn: u64,
+    /// The time of the oldest snapshot. No earlier point can be restored.
+    pub(crate) since: Option<String>,
     /// Every write acknowledged by this time is in the backup. `None` until that is first known.
     pub(crate) current_until: Option<String>,
     /// How far `current_until` is behind.
@@ -72,6 +74,7 @@ impl BackupView {
                 database: shard.database_name.to_owned(),
                 shard: shard.name.to_owned(),
                 lsn: report.archived.0,
+                since: report.first_snapshot.map(format_time),
                 current_until: report.current_until.map(format_time),
                 lag_ms: report.current_until.map(age_ms),
                 snapshot_age_ms: report.snapshot.map(age_ms),

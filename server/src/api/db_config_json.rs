@@ -21,6 +21,12 @@ pub(crate) struct DbConfigJson {
     read_your_writes: bool,
     #[serde(default)]
     pub(crate) concurrent_transactions: bool,
+    /// In megabytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) max_size: Option<u32>,
+    /// In seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) statement_timeout: Option<f64>,
     servers: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     data_centers: BTreeMap<String, DataCenterJson>,
@@ -89,6 +95,8 @@ impl DbConfigJson {
             write_quorum: quorum(settings.write_quorum),
             read_your_writes: settings.read_your_writes,
             concurrent_transactions: settings.concurrent_transactions,
+            max_size: settings.max_megabytes,
+            statement_timeout: settings.statement_timeout_ms.map(|ms| f64::from(ms) / 1000.0),
             servers: settings.roles.iter().map(|(name, r)| (name.clone(), role(r))).collect(),
             data_centers: settings.data_centers.iter().map(data_center).collect(),
             clusters,
@@ -167,6 +175,7 @@ mod tests {
             "{}",
             r#"{"autoDeploy": false, "executionMode": "asynchronous", "readQuorum": 2,
                 "writeQuorum": "all", "readYourWrites": false, "concurrentTransactions": true,
+                "maxSize": 500, "statementTimeout": 1.001,
                 "servers": {"*": "master", "archive": "replica"},
                 "clusters": {"usa": {"servers": ["a", "<NEW_NODE>"], "owner": "a", "writeQuorum": 1},
                              "notes": {"readQuorum": 3, "readYourWrites": true},

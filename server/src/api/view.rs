@@ -22,6 +22,10 @@ use super::cluster_stats::ClusterStats;
 use super::copy_status::{CopyStatusView, copy_views};
 use crate::auth::Visibility;
 
+/// The warning, and the error for writes, while the cluster is being rebuilt from a backup.
+pub(crate) const RESTORING: &str = "the cluster accepts no writes until `quorate restore-cluster` \
+    has finished; if that was interrupted, run it again";
+
 /// The response of `/status`: a node's view of itself and the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct StatusView {
@@ -42,6 +46,8 @@ pub(crate) struct StatusView {
     pub(crate) databases: Vec<String>,
     /// The quorum of the configuration log.
     pub(crate) quorum: QuorumView,
+    pub(crate) preferred_tie_breakers: Vec<String>,
+    pub(crate) restoring: bool,
     /// Everything that is wrong, most urgent first.
     pub(crate) conditions: Vec<ConditionReport>,
     /// Details if the quorum is lost.
@@ -164,8 +170,10 @@ pub(crate) struct LogView {
 
 impl StatusView {
     /// Builds the view from core's status and the process-level `warnings`.
-    pub(crate) fn new(status: &Status, warnings: Vec<String>) -> Self {
+    pub(crate) fn new(status: &Status, mut warnings: Vec<String>) -> Self {
         let configuration = status.configuration.as_deref();
+        let restoring = configuration.is_some_and(|config| config.restoration.is_some());
+        warnings.extend(restoring.then(|| RESTORING.to_owned()));
         Self {
             node: status.node.to_string(),
             name: status.name.clone(),
@@ -180,6 +188,10 @@ impl StatusView {
                 .map(|c| c.databases.keys().cloned().collect())
                 .unwrap_or_default(),
             quorum: quorum(status),
+            preferred_tie_breakers: configuration
+                .map(|c| c.tie_breakers.clone())
+                .unwrap_or_default(),
+            restoring,
             conditions: status.conditions.iter().map(Condition::report).collect(),
             no_quorum: status.no_quorum.clone(),
             needed_by: needed_by(status),

@@ -15,7 +15,7 @@ use crate::exit::Failure;
 const PASSWORD_ENV: &str = "QUORATE_PASSWORD";
 
 /// The credentials available to a command.
-#[derive(PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub(super) enum Authorization {
     /// The value of the `Authorization` header.
     Header(String),

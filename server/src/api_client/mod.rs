@@ -77,6 +77,14 @@ impl Client {
         Ok(Self { url: endpoint.url, authorization, agent, connected, label: endpoint.label })
     }
 
+    /// A client for the same node, to be used by another thread.
+    pub(crate) fn with_own_connections(&self) -> Self {
+        let (agent, connected) = socket::agent(self.agent.config().clone());
+        let Self { url, authorization, label, .. } = self;
+        let (url, authorization, label) = (url.clone(), authorization.clone(), label.clone());
+        Self { url, authorization, agent, connected, label }
+    }
+
     /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors

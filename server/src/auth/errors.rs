@@ -67,6 +67,8 @@ pub(super) enum AuthError {
     RateLimited { seconds: u64 },
     #[error("too many password verifications are in progress; try again or use a token")]
     Busy,
+    #[error("this user has too many connections to this node; close some, or use another node")]
+    TooManyConnections,
 }
 
 /// A rejected request, not yet rendered in the error format of its route.
@@ -112,6 +114,7 @@ impl From<&AuthError> for AuthRejection {
             AuthError::NotInCluster | AuthError::UsersOutdated | AuthError::Busy => {
                 (StatusCode::SERVICE_UNAVAILABLE, None)
             }
+            AuthError::TooManyConnections => (StatusCode::SERVICE_UNAVAILABLE, Some(1)),
             AuthError::RateLimited { seconds } => (StatusCode::TOO_MANY_REQUESTS, Some(*seconds)),
             _ => (StatusCode::UNAUTHORIZED, None),
         };

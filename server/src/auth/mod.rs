@@ -54,18 +54,21 @@ pub(crate) use self::signed::{format_public_key, parse_public_key};
 use self::tokens::Tokens;
 pub(crate) use self::tokens::{generate, is_expired, unix_time};
 use crate::api::users::Password;
+use crate::api::view::RESTORING;
 use crate::http::routes::sql::shard_error_response;
 use crate::http::{App, AppState, error_response};
+use crate::listener::Slot;
 
 /// The access that a route requires, given the database in its path.
 pub(crate) type RouteNeed = for<'a> fn(&'a str) -> Need<'a>;
 
 /// The remote end of a connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Peer {
     ip: IpAddr,
     /// The peer is on this host, so its traffic never crosses a network.
     local: bool,
+    slot: Option<Arc<Slot>>,
 }
 
 impl Peer {
@@ -75,14 +78,40 @@ impl Peer {
     pub(crate) fn new(peer: SocketAddr, local_addr: Option<SocketAddr>) -> Self {
         let ip = peer.ip().to_canonical();
         let local_addr = local_addr.map(|local_addr| local_addr.ip().to_canonical());
-        Self { ip, local: ip.is_loopback() || local_addr == Some(ip) }
+        Self { ip, local: ip.is_loopback() || local_addr == Some(ip), slot: None }
     }
 
-    fn authenticated_as(self, identity: Identity) -> Principal {
+    /// Ties the peer to its connection's place at the port.
+    pub(crate) fn in_slot(self, slot: Arc<Slot>) -> Self {
+        Self { slot: Some(slot), ..self }
+    }
+
+    /// Keeps the connection open when the port is full, and counts it against the share of `user`.
+    /// Returns false if that is used up.
+    pub(crate) fn keep(&self, user: Option<&str>) -> bool {
+        self.slot.as_ref().is_none_or(|slot| slot.authenticate(user))
+    }
+
+    /// Completes if the connection must be closed to make room for another.
+    pub(crate) async fn evicted(&self) {
+        match &self.slot {
+            Some(slot) => slot.evicted().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Accepts an authenticated client, unless its user has too many connections.
+    fn admit(&self, principal: Principal) -> Result<Principal, AuthError> {
+        let is_anonymous = matches!(principal.identity, Identity::Local);
+        let is_kept = is_anonymous || self.keep(principal.caller().map(|caller| caller.name()));
+        if is_kept { Ok(principal) } else { Err(AuthError::TooManyConnections) }
+    }
+
+    fn authenticated_as(&self, identity: Identity) -> Principal {
         Principal { identity, address: self.ip }
     }
 
-    fn with_password(self, user: String, hash: PasswordHash) -> Principal {
+    fn with_password(&self, user: String, hash: PasswordHash) -> Principal {
         self.authenticated_as(Identity::Caller(Arc::new(Caller::Password { user, hash })))
     }
 }
@@ -141,7 +170,7 @@ impl Authenticator {
     /// Like [`Authenticator::authenticate`], for an HTTP request. Also applies the browser checks.
     fn authenticate_request(
         &self,
-        peer: Peer,
+        peer: &Peer,
         headers: &HeaderMap,
         config: Option<&Arc<Configuration>>,
     ) -> AuthResult {
@@ -162,7 +191,7 @@ impl Authenticator {
 
     fn authenticate(
         &self,
-        peer: Peer,
+        peer: &Peer,
         credentials: Credentials<'_>,
         config: Option<&Arc<Configuration>>,
     ) -> AuthResult {
@@ -224,7 +253,7 @@ impl Authenticator {
     }
 
     /// Logs a rejection of credentials. `user` is the user that they named, if that exists.
-    fn record_failure(&self, peer: Peer, user: Option<&str>, error: &AuthError) {
+    fn record_failure(&self, peer: &Peer, user: Option<&str>, error: &AuthError) {
         // Browsers and probes first try without credentials.
         if *error != AuthError::MissingCredentials {
             self.audit.refusal((user, peer.ip), "login failed", error);
@@ -234,7 +263,7 @@ impl Authenticator {
     /// Counts an invalid token against its source address. Tokens cannot be guessed, but attempts
     /// are still throttled. The limiter is separate from the one for passwords, so password users
     /// behind the same address are unaffected.
-    fn throttle(&self, peer: Peer, error: AuthError) -> AuthError {
+    fn throttle(&self, peer: &Peer, error: AuthError) -> AuthError {
         if error == AuthError::InvalidCredentials
             && let Err(seconds) = self.token_limiter.attempt(peer.ip, Instant::now())
         {
@@ -245,7 +274,7 @@ impl Authenticator {
 
     async fn verify(
         &self,
-        peer: Peer,
+        peer: &Peer,
         user: String,
         password: Password,
         config: &Configuration,
@@ -281,11 +310,11 @@ fn is_behind(app: &App) -> bool {
 /// password that needs a slow verification.
 pub(crate) fn authenticate_now(
     app: &App,
-    peer: Peer,
+    peer: &Peer,
     headers: &HeaderMap,
 ) -> Option<Result<Principal, ()>> {
     match app.auth.authenticate_request(peer, headers, app.handle.configuration().as_ref()) {
-        AuthResult::Authenticated(principal) => Some(Ok(principal)),
+        AuthResult::Authenticated(principal) => Some(peer.admit(principal).map_err(drop)),
         AuthResult::Rejected(_) => Some(Err(())),
         AuthResult::VerifyPassword { .. } => None,
     }
@@ -298,7 +327,7 @@ pub(crate) fn authenticate_now(
 /// reject the client too.
 pub(crate) fn authenticate_client(
     app: &App,
-    peer: Peer,
+    peer: &Peer,
     token: Option<&str>,
 ) -> Result<Principal, (String, bool)> {
     let config = app.handle.configuration();
@@ -309,6 +338,7 @@ pub(crate) fn authenticate_client(
         && peer.local
         && app.handle.is_local_admin_token(hash)
     {
+        peer.keep(None);
         return Ok(peer.authenticated_as(Identity::PeerAdminToken(hash)));
     }
     let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
@@ -320,7 +350,9 @@ pub(crate) fn authenticate_client(
             let reason = "the admin token does not belong to a cluster member on this host";
             return Err((reason.to_owned(), app.handle.layout().coordinator.is_some()));
         }
-        AuthResult::Authenticated(principal) => return Ok(principal),
+        AuthResult::Authenticated(principal) => {
+            return peer.admit(principal).map_err(|error| (error.to_string(), false));
+        }
         AuthResult::Rejected(AuthError::MissingCredentials) => {
             let message = "authentication required: provide a token; an admin can create one with \
                 `quorate user token add NAME`";
@@ -372,7 +404,12 @@ impl AppState {
     ) -> Result<(), RequestError> {
         let role = if op.is_read_only() { UserRole::Reader } else { UserRole::Writer };
         let Err(denial) = self.check(principal, Need::Database(database, role)) else {
-            return Ok(());
+            let is_restoring =
+                || self.handle.configuration().is_some_and(|it| it.restoration.is_some());
+            return match role == UserRole::Writer && is_restoring() {
+                true => Err(RequestError::Unavailable(RESTORING.to_owned())),
+                false => Ok(()),
+            };
         };
         // This is how a plain `BEGIN` finds out that its client may only read.
         if denial != Denial::Role || op.begins().is_none() {
@@ -405,10 +442,10 @@ pub(crate) async fn guard(
     next: Next,
 ) -> Response {
     // The listener sets this on every request. Fail closed if it is missing.
-    let Some(peer) = request.extensions().get::<Peer>().copied() else {
+    let Some(peer) = request.extensions().get::<Peer>().cloned() else {
         return auth_error_response(&AuthError::NotLocal);
     };
-    let principal = match authenticate(&app, peer, request.headers()).await {
+    let principal = match authenticate(&app, &peer, request.headers()).await {
         Ok(principal) => principal,
         Err(rejection) => return rejection.into_response(),
     };
@@ -439,16 +476,17 @@ pub(crate) async fn guard(
 /// Authenticates an HTTP request.
 pub(crate) async fn authenticate(
     app: &App,
-    peer: Peer,
+    peer: &Peer,
     headers: &HeaderMap,
 ) -> Result<Principal, AuthRejection> {
     let config = app.handle.configuration();
+    let admit = |principal| peer.admit(principal).map_err(|error| AuthRejection::from(&error));
     let (error, user) = match app.auth.authenticate_request(peer, headers, config.as_ref()) {
-        AuthResult::Authenticated(principal) => return Ok(principal),
+        AuthResult::Authenticated(principal) => return admit(principal),
         AuthResult::Rejected(error) => (app.auth.throttle(peer, error), None),
         AuthResult::VerifyPassword { user, password } => match config.as_deref() {
             Some(config) => match app.auth.verify(peer, user.clone(), password, config).await {
-                Ok(principal) => return Ok(principal),
+                Ok(principal) => return admit(principal),
                 // An unknown name may be a password in the wrong field.
                 Err(error) => (error, Some(user).filter(|user| config.users.contains_key(user))),
             },

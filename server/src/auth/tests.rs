@@ -64,7 +64,7 @@ impl Fixture {
             headers.insert(header::AUTHORIZATION, authorization.parse().unwrap());
         }
         headers.extend(extra.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())));
-        self.access.authenticate_request(peer(from), &headers, self.config.as_ref())
+        self.access.authenticate_request(&peer(from), &headers, self.config.as_ref())
     }
 
     /// The highest access granted, or the name of the error.
@@ -81,7 +81,9 @@ impl Fixture {
             ("View", Need::Monitor),
         ];
         match self.authenticate(from, authorization, extra) {
-            AuthResult::Rejected(error) => format!("{:?}", self.access.throttle(peer(from), error)),
+            AuthResult::Rejected(error) => {
+                format!("{:?}", self.access.throttle(&peer(from), error))
+            }
             AuthResult::VerifyPassword { user, .. } => format!("verify {user}"),
             AuthResult::Authenticated(principal) => {
                 let allows =
@@ -255,7 +257,8 @@ async fn passwords_are_verified_counted_and_remembered() {
     let node = Fixture { config: Some(Arc::new(config.clone())), ..node };
     let verify = |from: &str, user: &str, password: &str| {
         let (user, password) = (user.to_owned(), password.to_owned().into());
-        node.access.verify(peer(from), user, password, &config)
+        let (peer, access, config) = (peer(from), &node.access, &config);
+        async move { access.verify(&peer, user, password, config).await }
     };
     let principal = verify("10.0.0.2", "ada", "correct horse").await.unwrap();
     assert!(principal.check(Need::Admin, Some(&config)).is_ok() && principal.name() == "ada");

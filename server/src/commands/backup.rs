@@ -101,7 +101,7 @@ fn shard_file_name(file: &Path, shard: &str) -> PathBuf {
 
 /// Downloads one shard to a temporary file, which is renamed to `file` once it is complete and
 /// fsynced.
-fn fetch(
+pub(super) fn fetch(
     client: &Client,
     database: &str,
     shard: &str,

@@ -7,8 +7,8 @@ use clap::Subcommand;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::database_file::DatabaseSource;
-use super::db_config::ConfigArgs;
-use super::{commit_change, db_config, warn_if_pending};
+use super::db_config::{ConfigArgs, SettingArgs};
+use super::{clone, commit_change, db_config, warn_if_pending};
 use crate::api::databases::{DatabaseRequest, DatabaseView, Preview};
 use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api::users::KeyRequest;
@@ -36,6 +36,7 @@ Examples:
   quorate db create demo
   quorate db create shop --from shop.sqlite
   sqlite3 shop.sqlite .dump | quorate db create shop --from -
+  quorate db create shop_test --from-db shop
   quorate db create world --db-config sharded-db-config.json")]
     Create {
         /// Database name: 1 to 64 letters, digits, '-' and '_'
@@ -46,12 +47,15 @@ Examples:
         /// Fill the shard main from an SQLite database or SQL dump; - for standard input
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
+        /// Copy the content and settings of this database, which stays in use. The node must hold
+        /// a copy of each of its shards
+        #[arg(long, value_name = "DB", conflicts_with = "from")]
+        from_db: Option<String>,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
         #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
         foreign_keys: Switch,
-        /// Whether BEGIN and BEGIN IMMEDIATE act as BEGIN CONCURRENT [default: off]
-        #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
-        concurrent_transactions: Option<Switch>,
+        #[command(flatten)]
+        settings: SettingArgs,
         #[command(flatten)]
         target: Target,
     },
@@ -79,6 +83,7 @@ Examples:
   quorate db config demo --file demo.json       preview the changes, confirm, and apply
   quorate db config demo --file demo.json --dry-run
   quorate db config demo --concurrent-transactions on
+  quorate db config demo --max-size 500 --statement-timeout 30
   quorate db config demo --drop notes --yes     drop a shard and archive its files
 
 Shards that are new in the file are created. Existing shards that the file omits are kept and use
@@ -110,11 +115,12 @@ The tokens of users are not affected.")]
 
 pub(crate) fn run(args: &Db) -> Result<(), Failure> {
     match args {
-        Db::Create { name, db_config, from, foreign_keys, concurrent_transactions, target } => {
+        Db::Create { name, db_config, from, from_db, foreign_keys, settings, target } => {
             let config = db_config.as_deref().map(read_text_file).transpose()?;
-            let details = match from {
-                Some(file) => create_from(target, name, config, file)?,
-                None => {
+            let details = match (from, from_db) {
+                (Some(file), _) => create_from(target, name, config, file)?,
+                (_, Some(source)) => clone::create(&Client::find(target)?, name, config, source)?,
+                (None, None) => {
                     let request = DatabaseRequest::Create { name: name.clone(), config };
                     let version = commit_change(&Client::find(target)?, "/admin/db", &request)?;
                     format!("(configuration version {version})")
@@ -128,16 +134,13 @@ pub(crate) fn run(args: &Db) -> Result<(), Failure> {
                     );
                 })?;
             }
-            if let Some(switch) = *concurrent_transactions {
-                let client = Client::find(target)?;
-                db_config::set_concurrent_transactions(&client, name, switch).inspect_err(
-                    |_| {
-                        eprintln!(
-                            "database {name} was created, but --concurrent-transactions may not be \
-                         in effect; pass it to `quorate db config {name}`"
-                        );
-                    },
-                )?;
+            if !settings.is_empty() {
+                settings.apply(&Client::find(target)?, name).inspect_err(|_| {
+                    eprintln!(
+                        "database {name} was created, but its settings may not be in effect; pass \
+                         them to `quorate db config {name}`"
+                    );
+                })?;
             }
             println!("created database {name} {details}");
             Ok(())

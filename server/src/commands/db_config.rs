@@ -19,14 +19,12 @@ pub(crate) struct ConfigArgs {
     /// Database name
     name: String,
     /// New configuration, in OrientDB's JSON format
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "SettingArgs")]
     file: Option<PathBuf>,
-    /// Whether BEGIN and BEGIN IMMEDIATE act as BEGIN CONCURRENT
-    #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
-    #[arg(conflicts_with_all = ["file", "drop"])]
-    concurrent_transactions: Option<Switch>,
+    #[command(flatten)]
+    settings: SettingArgs,
     /// Drop this shard on all servers and archive its files. May be repeated
-    #[arg(long, value_name = "SHARD")]
+    #[arg(long, value_name = "SHARD", conflicts_with = "SettingArgs")]
     drop: Vec<String>,
     /// Show the changes without applying them
     #[arg(long, conflicts_with = "yes")]
@@ -49,11 +47,11 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
         return Err(Failure::Usage(problem));
     };
     let client = Client::find(&args.target)?;
-    let config = match (&args.file, args.concurrent_transactions) {
-        (Some(file), _) => Some(read_text_file(file)?),
-        (None, Some(switch)) => Some(with_concurrent_transactions(&client, name, switch)?),
-        (None, None) if args.drop.is_empty() => return show(&client, name, args.json),
-        (None, None) => None,
+    let config = match &args.file {
+        Some(file) => Some(read_text_file(file)?),
+        None if !args.settings.is_empty() => Some(args.settings.changed_config(&client, name)?),
+        None if args.drop.is_empty() => return show(&client, name, args.json),
+        None => None,
     };
     let drop: BTreeSet<String> = args.drop.iter().cloned().collect();
     let request = |shown| DatabaseRequest::Configure {
@@ -79,30 +77,55 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The database's current configuration as JSON, with this one setting changed.
-fn with_concurrent_transactions(
-    client: &Client,
-    name: &str,
-    switch: Switch,
-) -> Result<String, Failure> {
-    let config = client.get::<DatabaseView>(&format!("/db/{name}"))?.config;
-    let mut config = config.ok_or_else(|| {
-        Failure::Refused(format!("database {name} is still being imported; try again later"))
-    })?;
-    config.concurrent_transactions = switch == Switch::On;
-    Ok(serde_json::json!(config).to_string())
+/// The flags that change single settings of a database.
+#[derive(Args, Debug)]
+pub(crate) struct SettingArgs {
+    /// Whether BEGIN and BEGIN IMMEDIATE act as BEGIN CONCURRENT
+    #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
+    concurrent_transactions: Option<Switch>,
+    /// Size quota of each shard, in megabytes; 0 for none. Deletes work beyond it
+    #[arg(long, value_name = "MB")]
+    max_size: Option<u32>,
+    /// How long the statements of one request may run; 0 for the limit of the node
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    statement_timeout: Option<f64>,
 }
 
-/// Changes the setting of a database that has just been created.
-pub(super) fn set_concurrent_transactions(
-    client: &Client,
-    name: &str,
-    switch: Switch,
-) -> Result<(), Failure> {
-    let config = Some(with_concurrent_transactions(client, name, switch)?);
-    let (name, drop) = (name.to_owned(), BTreeSet::new());
-    let request = DatabaseRequest::Configure { name, config, drop, shown: None };
-    commit_change(client, "/admin/db", &request).map(|_| ())
+fn seconds(text: &str) -> Result<f64, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (0.0..=4e6).contains(seconds));
+    let rounded = seconds.map(|seconds: f64| (seconds * 1000.0).ceil() / 1000.0);
+    rounded.ok_or("expected a number of seconds from 0 to 4000000")
+}
+
+impl SettingArgs {
+    pub(super) fn is_empty(&self) -> bool {
+        matches!(
+            self,
+            Self { concurrent_transactions: None, max_size: None, statement_timeout: None }
+        )
+    }
+
+    /// The database's current configuration as JSON, with these settings changed.
+    fn changed_config(&self, client: &Client, name: &str) -> Result<String, Failure> {
+        let config = client.get::<DatabaseView>(&format!("/db/{name}"))?.config;
+        let mut config = config.ok_or_else(|| {
+            Failure::Refused(format!("database {name} is still being imported; try again later"))
+        })?;
+        if let Some(switch) = self.concurrent_transactions {
+            config.concurrent_transactions = switch == Switch::On;
+        }
+        config.max_size = self.max_size.or(config.max_size);
+        config.statement_timeout = self.statement_timeout.or(config.statement_timeout);
+        Ok(serde_json::json!(config).to_string())
+    }
+
+    /// Changes the settings of a database that has just been created.
+    pub(super) fn apply(&self, client: &Client, name: &str) -> Result<(), Failure> {
+        let config = Some(self.changed_config(client, name)?);
+        let (name, drop) = (name.to_owned(), BTreeSet::new());
+        let request = DatabaseRequest::Configure { name, config, drop, shown: None };
+        commit_change(client, "/admin/db", &request).map(|_| ())
+    }
 }
 
 fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod backup;
 pub(crate) mod backups;
+mod clone;
 mod database_file;
 pub(crate) mod db;
 mod db_config;
@@ -13,6 +14,7 @@ pub(crate) mod playground;
 pub(crate) mod proxy;
 pub(crate) mod recover;
 pub(crate) mod restore;
+pub(crate) mod restore_cluster;
 mod script;
 pub(crate) mod server;
 pub(crate) mod shell;

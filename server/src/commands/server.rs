@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::commit_change;
 use super::db_config::{format_plan, preview};
-use crate::api::admin::{ChangeRequest, ServerAction};
+use crate::api::admin::{ChangeRequest, ServerAction, TieBreakerRequest};
 use crate::api::databases::DatabaseRequest;
 use crate::api_client::Client;
 use crate::cli::{Role, Target, parse_database_name};
@@ -37,6 +37,24 @@ pub(crate) enum Server {
     SetStatic {
         /// Server name or ID
         server: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Choose which half of an even number of masters keeps the quorum in a partition
+    #[command(after_help = "\
+Examples:
+  quorate server set-tie-breaker main1 main2    main2 takes over while main1 is down
+  quorate server set-tie-breaker --none         return to an automatic choice
+
+The first of the servers that is up and votes in a log becomes its tie-breaker. To accept writes
+with half of its copies, a database also needs a writeQuorum of that number.")]
+    SetTieBreaker {
+        /// Names of masters, in order of preference
+        #[arg(required_unless_present = "none", conflicts_with = "none")]
+        servers: Vec<String>,
+        /// Remove the preference
+        #[arg(long)]
+        none: bool,
         #[command(flatten)]
         target: Target,
     },
@@ -103,6 +121,7 @@ pub(crate) fn run(args: &Server) -> Result<(), Failure> {
         },
         Server::SetStatic { server, target } => (server, ServerAction::SetStatic, target),
         Server::SetDynamic { server, target } => (server, ServerAction::SetDynamic, target),
+        Server::SetTieBreaker { servers, target, .. } => return set_tie_breakers(servers, target),
         Server::SetOwner { database, server, target, .. } => {
             return set_owner(database, server.as_deref(), target);
         }
@@ -123,6 +142,14 @@ pub(crate) fn run(args: &Server) -> Result<(), Failure> {
         ServerAction::SetDynamic => "is dynamic: it is removed when it goes down",
     };
     println!("{server} {outcome} (configuration version {version})");
+    Ok(())
+}
+
+fn set_tie_breakers(servers: &[String], target: &Target) -> Result<(), Failure> {
+    let request = TieBreakerRequest { servers: servers.to_vec() };
+    let version = commit_change(&Client::find(target)?, "/admin/tie-breakers", &request)?;
+    let choice = if servers.is_empty() { "none".to_owned() } else { servers.join(", then ") };
+    println!("preferred tie-breaker: {choice} (configuration version {version})");
     Ok(())
 }
 

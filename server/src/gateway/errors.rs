@@ -11,6 +11,7 @@ pub(crate) fn classify(error: &RequestError) -> (StatusCode, &'static str) {
     match error {
         E::Sql(error) => match error.kind {
             SqlErrorKind::Timeout => (StatusCode::GATEWAY_TIMEOUT, "sql"),
+            SqlErrorKind::Busy => (StatusCode::TOO_MANY_REQUESTS, "busy"),
             SqlErrorKind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "sql"),
             _ => (StatusCode::BAD_REQUEST, "sql"),
         },

@@ -118,7 +118,7 @@ impl Gateway {
         selector: DatabaseSelector,
     ) -> Result<RequestContext, HranaRejection> {
         match self {
-            Self::Node(app, peer) => RequestContext::for_node(app, *peer, headers, selector).await,
+            Self::Node(app, peer) => RequestContext::for_node(app, peer, headers, selector).await,
             Self::Proxy(proxy) => {
                 Box::pin(RequestContext::for_proxy(proxy, headers, selector)).await
             }
@@ -183,7 +183,7 @@ struct RequestContext {
 impl RequestContext {
     async fn for_node(
         app: &App,
-        peer: Peer,
+        peer: &Peer,
         headers: &HeaderMap,
         selector: DatabaseSelector,
     ) -> Result<Self, HranaRejection> {

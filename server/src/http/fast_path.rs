@@ -72,7 +72,7 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
     fn call(&self, mut request: Request<BodyReadTimeout>) -> ResponseFuture {
         let length = request.body().size_hint().exact();
         let bounded = length.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX as u64);
-        let authenticate = || auth::authenticate_now(&self.app, self.peer, request.headers());
+        let authenticate = || auth::authenticate_now(&self.app, &self.peer, request.headers());
         if let Some((database, access)) = match_sql_route(&request).filter(|_| bounded)
             && let Some(Ok(principal)) = authenticate()
             && self.app.check(&principal, access.need(database)).is_ok()
@@ -92,9 +92,9 @@ impl Service<Request<BodyReadTimeout>> for FastPath {
         if let Some(route) = hrana::match_route(&request)
             && !route.shadowed_by().is_some_and(exists)
         {
-            return Box::pin(hrana::serve(self.app.clone(), self.peer, route, request));
+            return Box::pin(hrana::serve(self.app.clone(), self.peer.clone(), route, request));
         }
-        request.extensions_mut().insert(self.peer);
+        request.extensions_mut().insert(self.peer.clone());
         Box::pin(self.router.call(request))
     }
 }

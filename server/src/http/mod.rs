@@ -26,6 +26,8 @@
 //! | `/admin/db` | POST | admin | create, change or drop a database |
 //! | `/admin/db/preview` | POST | admin | preview a database change |
 //! | `/admin/server` | POST | admin | change or remove a server |
+//! | `/admin/tie-breakers` | POST | admin | choose the preferred tie-breakers |
+//! | `/admin/restoration` | POST | admin | begin or finish the restore of a whole cluster |
 //! | `/admin/merge` | POST | admin | start or renew a merge into another cluster |
 //! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
 //! | `/admin/stop` | POST | admin | stop the node; responds once it has stopped |
@@ -101,6 +103,8 @@ pub(crate) const CONFIGURATION_FROZEN: &str =
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of a request that may contain a database configuration, in bytes.
 const DATABASE_BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a request with all users of a cluster, in bytes.
+const CREDENTIALS_BODY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of concurrent `/events` subscribers.
 pub(crate) const EVENTS_MAX: usize = 2048;
 /// Timeout for the status and health routes.
@@ -293,12 +297,15 @@ fn router(app: App) -> Router {
         .route("/admin/db/preview", post(routes::databases::preview))
         .route("/db/{db}/sync", post(routes::copies::sync))
         .route("/db/{db}/import", post(routes::import::import))
-        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX));
+        .layer(DefaultBodyLimit::max(DATABASE_BODY_BYTES_MAX))
+        .route("/admin/restoration", post(routes::restoration::change))
+        .layer(DefaultBodyLimit::max(CREDENTIALS_BODY_BYTES_MAX));
     let admin = Router::new()
         .route("/admin/stop", post(routes::admin::stop))
         .route("/admin/merge", post(routes::admin::merge))
         .route("/admin/archives", get(routes::admin::archives))
         .route("/admin/server", post(routes::admin::change))
+        .route("/admin/tie-breakers", post(routes::admin::set_tie_breakers))
         .route("/admin/activity", get(routes::activity::list))
         .route("/admin/cancel", post(routes::activity::cancel))
         .route("/admin/keys", get(routes::keys::list).post(routes::keys::change))

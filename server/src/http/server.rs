@@ -26,7 +26,7 @@ use super::upgrade::UpgradeTracker;
 use super::write_timeout::{WRITE_TIMEOUT, WriteTimeout, with_write_timeout};
 use super::{App, router};
 use crate::auth::Peer;
-use crate::listener::BoundListener;
+use crate::listener::{BoundListener, Slot};
 use crate::shutdown::{DrainGuard, Phase, Shutdown};
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
@@ -74,7 +74,8 @@ pub(crate) async fn serve_with<S>(
         shutdown: shutdown.clone(),
         last_warning: Arc::default(),
     };
-    let connection = |stream, from| handler.clone().connection(stream, from, shutdown.track());
+    let connection =
+        |stream, from, slot| handler.clone().connection(stream, (from, slot), shutdown.track());
     let listening = shutdown.track();
     let open =
         listener.serve_each(CONNECTIONS_MAX, shutdown.reached(Phase::Draining), connection).await;
@@ -120,12 +121,12 @@ impl<F> ConnectionHandler<F> {
     async fn connection<S: HttpService>(
         self,
         stream: TcpStream,
-        from: SocketAddr,
+        (from, slot): (SocketAddr, Arc<Slot>),
         _guard: DrainGuard,
     ) where
         F: Fn(Peer) -> S,
     {
-        let peer = Peer::new(from, stream.local_addr().ok());
+        let peer = Peer::new(from, stream.local_addr().ok()).in_slot(slot);
         let service = (self.service)(peer);
         let Some(tls) = &self.tls else {
             let result =

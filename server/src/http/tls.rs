@@ -1,6 +1,6 @@
 //! Server-side TLS. The certificate and key are reloaded when their files change.
 
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -72,11 +72,7 @@ impl Tls {
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let provider = Arc::new(ring::default_provider());
         let current = files.read(&provider).map_err(Failure::Usage)?;
-        if let Ok(meta) = fs::metadata(key)
-            && meta.permissions().mode() & 0o077 != 0
-        {
-            warn!(file = %key.display(), "TLS key is accessible to other users; restrict it with chmod 600");
-        }
+        crate::secret_file::warn_if_exposed(key, "TLS key");
         Ok(Some(Arc::new(Self { files, provider, current: RwLock::new(Arc::new(current)) })))
     }
 

@@ -103,7 +103,7 @@ pub(super) async fn serve(
         }
         Some(Err(error)) => return Err(error.into()),
     };
-    let principal = match authenticate_client(&app, peer, hello.token.as_deref()) {
+    let principal = match authenticate_client(&app, &peer, hello.token.as_deref()) {
         Ok(principal) => principal,
         Err((reason, permanent)) => return Ok(refuse(&mut writer, &reason, permanent).await?),
     };

@@ -8,6 +8,7 @@ mod layouts;
 mod progress;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -17,7 +18,7 @@ use tokio_rustls::TlsAcceptor;
 use self::connection::ConnectionError;
 use crate::auth::Peer;
 use crate::http::{App, accept};
-use crate::listener::BoundListener;
+use crate::listener::{BoundListener, Slot};
 
 /// Maximum number of concurrent clients. Further connections wait in the listen backlog.
 const CLIENTS_MAX: u32 = 4096;
@@ -37,8 +38,8 @@ pub(crate) async fn serve(
     stop_rx: watch::Receiver<bool>,
 ) {
     let layouts = layouts::spawn_publisher(app.handle.clone(), listener.address.ip().is_loopback());
-    let connection = |stream, from| {
-        client(app.clone(), stream, from, tls.clone(), layouts.clone(), stop_rx.clone())
+    let connection = |stream, from, slot| {
+        client(app.clone(), stream, (from, slot), tls.clone(), layouts.clone(), stop_rx.clone())
     };
     let mut stopping = stop_rx.clone();
     let stop = connection::wait_for_shutdown(&mut stopping);
@@ -49,12 +50,12 @@ pub(crate) async fn serve(
 async fn client(
     app: App,
     stream: TcpStream,
-    from: SocketAddr,
+    (from, slot): (SocketAddr, Arc<Slot>),
     tls: Option<TlsAcceptor>,
     layouts: layouts::LayoutReceiver,
     stop_rx: watch::Receiver<bool>,
 ) {
-    let peer = Peer::new(from, stream.local_addr().ok());
+    let peer = Peer::new(from, stream.local_addr().ok()).in_slot(slot);
     let result = match tls {
         None => connection::serve(app, stream, peer, layouts, stop_rx).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept(&tls, stream)).await {

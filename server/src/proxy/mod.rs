@@ -32,7 +32,7 @@ pub(crate) use self::caller::ProxyCaller;
 use self::pool::ClientPool;
 pub(crate) use self::pool::TokenKey;
 use self::routes::{dispatch, routes};
-use crate::auth::{AuthRejection, Credentials, host_is_ip_or_localhost};
+use crate::auth::{AuthRejection, Credentials, Peer, host_is_ip_or_localhost};
 use crate::hrana::HranaState;
 use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
@@ -150,7 +150,12 @@ pub(crate) async fn serve(listener: BoundListener, proxy: Proxy, tls: Option<Tls
         shutdown.drain(delay).await;
         shutdown.advance(Phase::Stopped);
     };
-    tokio::join!(serve_with(listener, move |_| service.clone(), tls, shutdown.clone()), drain);
+    // Only the cluster can tell who a client is, so no connection gives way to another.
+    let service = move |peer: Peer| {
+        peer.keep(None);
+        service.clone()
+    };
+    tokio::join!(serve_with(listener, service, tls, shutdown.clone()), drain);
     sweeping.abort();
 }
 

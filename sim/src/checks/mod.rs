@@ -14,6 +14,7 @@ mod copy_tests;
 pub(crate) mod leadership;
 mod ledger;
 pub(crate) mod linearizability;
+mod manifests;
 mod messages;
 pub(crate) mod quorum;
 mod row_history;
@@ -33,6 +34,7 @@ pub(crate) use cluster_config::ReportedConfig;
 pub(crate) use consensus::RaftView;
 pub(crate) use content::{ShardContent, StagedFiles, restored_stage, sum_integers};
 pub(crate) use ledger::Ledger;
+pub(crate) use manifests::StoredManifests;
 pub(crate) use sessions::{OperationIntent, RequestKey};
 
 use std::collections::BTreeMap;

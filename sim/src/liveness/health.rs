@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_core::configuration::{
     AutoRemove, Configuration, Registration, Role, Server, ServerStatus,
 };
-use quorate_core::raft::Membership;
+use quorate_core::raft::{Membership, VoterSet};
 use quorate_core::{ClusterId, NodeId};
 
 use super::{Assessment, RunningNode, has_duplicate_name};
@@ -199,5 +199,21 @@ fn check_membership(
     if membership.incoming.tie_breaker.is_none_or(|id| !live.contains(&id)) {
         let holder = membership.incoming.tie_breaker;
         assessment.fail(format!("the tie-breaker {holder:?} is not running"));
+    }
+    check_chosen_tie_breaker(config, membership, |id| live.contains(&id), assessment);
+}
+
+/// Checks that the first of the operator's choices that votes and `is_healthy` is the tie-breaker.
+pub(super) fn check_chosen_tie_breaker(
+    config: &Configuration,
+    membership: &Membership,
+    is_healthy: impl Fn(NodeId) -> bool,
+    assessment: &mut Assessment,
+) {
+    let VoterSet { voters, tie_breaker } = &membership.incoming;
+    let chosen = config.tie_breakers.iter().filter_map(|name| Some(config.by_name(name)?.0));
+    let mut better = chosen.take_while(|id| Some(*id) != *tie_breaker);
+    if let Some(id) = better.find(|id| voters.contains(id) && is_healthy(*id)) {
+        assessment.fail(format!("{id:?} is the chosen tie-breaker, but {tie_breaker:?} holds it"));
     }
 }

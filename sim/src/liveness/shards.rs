@@ -410,6 +410,12 @@ impl ShardCheck<'_> {
         let to_vote: Vec<&NodeId> = masters.iter().filter(may_vote).collect();
         let change_blocked =
             to_vote.iter().filter(|id| is_running(id)).count() * 2 <= to_vote.len();
+        if !change_blocked {
+            let is_online = |id| self.shard.shard.copies.get(&id) == Some(&CopyStatus::Online);
+            let is_healthy = |id| is_running(&id) && is_online(id);
+            let config = self.shard.config;
+            super::health::check_chosen_tie_breaker(config, membership, is_healthy, assessment);
+        }
         for id in membership.incoming.voters.difference(&masters) {
             let server = self.shard.config.servers.get(id);
             let replica =

@@ -66,6 +66,7 @@ const KNOBS: &[Knob] = knobs! {
     node.snapshots_max: [0, 1, 2],
     node.early_messages_max: [0, 1, 2],
     node.outgoing_transfers_max: [1],
+    node.outgoing_uploads_max: [1],
     node.incoming_transfers_max: [1],
     node.catch_up_rounds_max: [0, 1],
     node.stats_collections_max: [1, 2],

@@ -164,6 +164,8 @@ pub struct Plan {
     pub seed: u64,
     /// Whether an operator first cancels all the work of a host to which it sends a request.
     pub cancels_work: bool,
+    /// Whether an operator chooses other tie-breakers before each request.
+    pub chooses_tie_breakers: bool,
     /// The hosts, including late starters and spares.
     pub hosts: Vec<HostPlan>,
     /// The timeouts and intervals of the nodes.
@@ -306,6 +308,7 @@ impl Plan {
         Self {
             seed,
             cancels_work: seed % 4 == 1,
+            chooses_tie_breakers: seed % 5 == 3,
             timings,
             limits: limits(&mut rng),
             node_limits: NodeLimits::default(),
@@ -389,7 +392,7 @@ impl Plan {
         (plan.shape_every_ms, plan.log_corruption_every_ms) = (0, 0);
         (plan.misplace_every_ms, plan.trigger_every_ms) = (0, 0);
         plan.workload = OperatorPlan::default();
-        plan.cancels_work = false;
+        (plan.cancels_work, plan.chooses_tie_breakers) = (false, false);
         plan
     }
 }

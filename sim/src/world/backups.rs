@@ -3,10 +3,11 @@
 //! or are damaged, and one host may see another store or be unable to read.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::backup::{
-    BackupCall, BackupOp, BackupOutput, BackupResult, SnapshotName, Timeline, Verdict,
+    BackupCall, BackupOp, BackupOutput, BackupResult, Manifest, SnapshotName, Timeline, Verdict,
 };
 use quorate_core::engine::memory::MemoryEngine;
 use quorate_core::engine::{Engine as _, Fault};
@@ -14,7 +15,7 @@ use quorate_core::{ClusterId, Index, Input, LogId, Node, Term, WallTime};
 
 use super::wall_clocks::WrongClockState;
 use super::{ProcessId, SimEvent, World};
-use crate::checks::{Location, ShardKey, StoredTimeline};
+use crate::checks::{Location, ShardKey, StoredManifests, StoredTimeline};
 use crate::counts::Count;
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
@@ -32,6 +33,8 @@ const LAG_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct BackupStore {
     timelines: BTreeMap<ShardKey, StoredTimeline>,
+    /// The manifests of each cluster, in all locations alike.
+    manifests: BTreeMap<ClusterId, StoredManifests>,
     /// The index that each backup must reach in the fault-free phase.
     targets: BTreeMap<ShardKey, Index>,
     /// Since when each owner has reported a healthy backup that cannot be restored.
@@ -53,8 +56,8 @@ pub(crate) struct StoreRequest {
 impl BackupStore {
     pub(super) fn new(seed: u64) -> Self {
         let rng = SimRng::new(seed ^ 0x5707e, RngStream::Backup);
-        let (timelines, targets, unreported) = Default::default();
-        Self { timelines, targets, unreported, wrong_clock: WrongClockState::default(), rng }
+        let (timelines, manifests, targets, unreported, wrong_clock) = Default::default();
+        Self { timelines, manifests, targets, unreported, wrong_clock, rng }
     }
 }
 
@@ -116,6 +119,7 @@ impl World {
                 uptime: *uptime,
                 taken: *taken,
                 is_confirmed: *is_confirmed,
+                is_encrypted: false,
             };
             snapshot = Some((name, (time, copy)));
         }
@@ -187,6 +191,9 @@ impl World {
                 Violation::new("uncommitted-entry-archived", format!("{timeline:?} has no log"))
             })
         };
+        let retention = u64::try_from(plan.settings.retention.as_micros()).unwrap_or(0);
+        let cutoff = WallTime(if may_prune_early { now.0 } else { now.0 + slack - retention });
+        let manifests = &mut self.store.manifests;
         let (timelines, mut output) = (&mut self.store.timelines, BackupOutput::Done);
         match op {
             BackupOp::List(timeline) => {
@@ -219,11 +226,29 @@ impl World {
                 trace_host!(self, host, Copies(timeline.log), "host {host} backs up {name:?}");
             }
             BackupOp::Prune(timeline, keep) => {
-                let retention = u64::try_from(plan.settings.retention.as_micros()).unwrap_or(0);
-                let cutoff = if may_prune_early { now.0 } else { now.0 + slack - retention };
                 let objects = timelines.entry(key(&timeline)).or_default().at_mut(location);
-                if let Some(loss) = objects.prune(keep, WallTime(cutoff))? {
+                if let Some(loss) = objects.prune(keep, cutoff)? {
                     output = BackupOutput::Audited(Verdict::Lost(loss));
+                }
+            }
+            BackupOp::ListManifests(cluster) => {
+                output = BackupOutput::Manifests(manifests.entry(cluster).or_default().listed());
+            }
+            BackupOp::PutManifest(name, manifest) => {
+                let ledger = self.checks.config_ledger(manifest.cluster);
+                let committed =
+                    ledger.and_then(|ledger| ledger.version(name.version)).map(Arc::as_ref);
+                manifests.entry(manifest.cluster).or_default().put(name, manifest, committed)?;
+            }
+            BackupOp::PruneManifests(keep, current) => {
+                let stored = manifests.entry(current.cluster).or_default();
+                let config = self.checks.config(current.cluster);
+                // The times in names are true only if no wall clock is wrong.
+                let cutoff = Some(cutoff).filter(|_| plan.wrong_clock.is_none());
+                for timeline in stored.prune((keep, cutoff), &current, config)? {
+                    let stored = timelines.entry(key(&timeline)).or_default();
+                    *stored.at_mut(location) = Default::default();
+                    self.counts.add(Count::BackupTimelinesDeleted);
                 }
             }
             BackupOp::PutWatermarks(cluster, _, marks) => {
@@ -248,6 +273,15 @@ impl World {
         let nodes = hosts.filter_map(|host| host.node.as_ref());
         for node in nodes.clone() {
             let Some(cluster) = node.cluster() else { continue };
+            let is_coordinator =
+                node.configuration_log().is_some_and(|raft| raft.is_established_leader());
+            if let Some(config) = node.configuration().filter(|_| is_coordinator)
+                && !config.databases.is_empty()
+                && self.store.manifests.get(&cluster).and_then(StoredManifests::newest)
+                    != Some(&Manifest::of(config))
+            {
+                lagging.push(format!("the newest manifest of {cluster:?} is not current"));
+            }
             for (log, shard) in
                 node.shards().filter(|(_, s)| s.is_owner() && !s.copy().is_disputed())
             {

@@ -408,12 +408,12 @@ impl World {
         };
         let open = self.open_generation(process.host, log);
         let answer = match call.kind {
-            EngineCallKind::Query(id, transaction) => {
+            EngineCallKind::Query(id, transaction, _) => {
                 let copy = self.copy_for_reader(dir, log, (open, None));
                 let result = copy.and_then(|copy| copy.query(&transaction, &SqlLimits::default()));
                 EngineResponse::Queried(id, result)
             }
-            EngineCallKind::QuerySnapshot(id, key, transaction) => {
+            EngineCallKind::QuerySnapshot(id, key, transaction, _) => {
                 let copy = self.copy_for_reader(dir, log, (open, Some(key)));
                 let limits = SqlLimits::default();
                 let result = copy.and_then(|copy| copy.snapshot(key).query(&transaction, &limits));
@@ -595,7 +595,7 @@ fn perform(memory: &mut MemoryEngine, kind: &EngineCallKind) -> Result<EngineRes
             unreachable!("snapshot calls go to the readers")
         }
         EngineCallKind::Supervise(_) => unreachable!("supervision bypasses the queue of calls"),
-        EngineCallKind::Query(id, transaction) => {
+        EngineCallKind::Query(id, transaction, _) => {
             EngineResponse::Queried(*id, memory.query(transaction, &SqlLimits::default()))
         }
     })

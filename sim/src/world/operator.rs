@@ -49,6 +49,7 @@ impl World {
             return Ok(());
         }
         self.cancel_activity(host)?;
+        self.choose_tie_breakers(host)?;
         if !self.hosts[host].is_up() {
             return Ok(());
         }
@@ -90,6 +91,17 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Prefers up to two of the masters that a host knows as tie-breakers, if the plan says so.
+    fn choose_tie_breakers(&mut self, host: usize) -> CheckResult {
+        let node = self.node(host).filter(|_| self.plan.chooses_tie_breakers);
+        let Some(config) = node.and_then(|node| node.configuration()) else { return Ok(()) };
+        let masters: Vec<_> = config.masters().map(|(_, server)| server.name.clone()).collect();
+        let turn = self.issued.len() / 4;
+        let names = masters.iter().cycle().skip(turn).take([1, 2, 2, 0][turn % 4]).cloned();
+        self.counts.add(Count::TieBreakersChosen);
+        self.issue_command(host, Command::Change(ConfigCommand::SetTieBreakers(names.collect())))
     }
 
     fn issue_command(&mut self, host: usize, command: Command) -> CheckResult {

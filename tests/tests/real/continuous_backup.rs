@@ -2,6 +2,7 @@
 
 mod audit;
 mod clocks;
+mod cluster;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,21 +12,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_tests::{
-    CheckOutput as _, HttpClient, Lab, Node, Process, SETTLE_TIMEOUT, await_exact_ids,
-    await_insert, await_rows, copy_dir, eventually, exchange, files_under, insert, insert_all,
-    is_duplicate_row, tool_path, under_load, with_database_on,
+    CheckOutput as _, HttpClient, Lab, Node, S3_SECRET, S3_VARIABLES, SETTLE_TIMEOUT,
+    await_exact_ids, await_insert, await_rows, copy_dir, eventually, exchange, files_under, insert,
+    insert_all, is_duplicate_row, start_seaweedfs, tool_path, under_load, with_database_on,
 };
 use serde_json::{Value, json};
 
-const SECRET: &str = "secret-that-is-never-shown";
-const S3_VARIABLES: [(&str, &str); 4] = [
-    ("AWS_ACCESS_KEY_ID", "testkey"),
-    ("AWS_SECRET_ACCESS_KEY", SECRET),
-    ("AWS_REGION", "us-east-1"),
-    ("AWS_ENDPOINT_URL", "http://127.0.0.1:8333"),
-];
-/// The bucket in SeaweedFS's own file API, which needs no signatures.
-const BUCKET_FOLDER: &str = "http://127.0.0.1:8888/buckets/backups/";
 /// Sized for a store that starts slowly on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(180);
 
@@ -173,7 +165,7 @@ fn survive_disaster(store: &Store, mut nodes: Vec<Node>, existing: BTreeSet<i64>
     for mut node in nodes {
         node.kill();
         fs::remove_dir_all(&node.data).expect("removed");
-        assert!(!node.log().contains(SECRET));
+        assert!(!node.log().contains(S3_SECRET));
     }
 
     let timelines = store.timelines();
@@ -202,25 +194,6 @@ fn directory_backup_restores_the_moment_before_a_drop() {
     let node = |name| store.node(name).with(["--backup-snapshot-interval", "1s"]);
     let nodes = with_database_on(&lab, ["n1", "n2", "n3"].map(node).into());
     survive_disaster(&store, nodes, BTreeSet::new());
-}
-
-fn start_seaweedfs(lab: &Lab) -> Process {
-    fs::create_dir(lab.path("weed")).expect("a directory");
-    let mut command = lab.program_command(1, &tool_path("weed"));
-    command.current_dir(lab.path("weed")).envs(S3_VARIABLES).args(
-        "server -dir=. -ip=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=64 \
-         -volume.max=50 -volume.minFreeSpace=0 -s3 -s3.port.iceberg=0"
-            .split_whitespace(),
-    );
-    let process = Process::spawn_logged(&mut command, &lab.path("weed.log"));
-    let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
-    eventually("the bucket is created", DEADLINE, || {
-        match lab.inside(1, || agent.post(BUCKET_FOLDER).send_empty().map(drop)) {
-            Ok(()) | Err(ureq::Error::StatusCode(409)) => Ok(()),
-            Err(error) => Err(error.to_string()),
-        }
-    });
-    process
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod bit_flips;
 mod bootstrap;
 mod client_strategies;
 mod clients;
+mod cloning;
 mod command_completion;
 mod commands;
 mod concurrent;

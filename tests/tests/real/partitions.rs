@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::{CheckOutput as _, Lab, Node, holds_for};
+use quorate_tests::{CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, eventually, holds_for};
 
 #[test]
 fn only_the_tie_breakers_side_of_two_dynamic_nodes_keeps_a_quorum() {
@@ -77,4 +77,32 @@ fn frozen_coordinator_is_replaced_and_does_not_disrupt_on_resume() {
         after.coordinator, after_failover.coordinator,
         "the resumed node must follow the new coordinator"
     );
+}
+
+#[test]
+fn site_of_the_chosen_tie_breaker_keeps_writing_in_a_partition() {
+    let lab = Lab::bridged(4);
+    let mut nodes = lab.nodes(4);
+    let before = lab.start(&mut nodes);
+    // The site that would lose by default.
+    let main = if matches!(before.tie_breaker(), Some("n1" | "n2")) { [3, 4] } else { [1, 2] };
+    let [first, second] = main.map(|number| &nodes[number - 1]);
+    let config = lab.file("two.json", r#"{ "writeQuorum": 2 }"#);
+    let databases = ["a", "b", "c", "d"];
+    for name in databases {
+        first.run_ok(&["db", "create", name, "--db-config", &config]);
+    }
+    first.run(&["server", "set-tie-breaker", "n9"]).assert(1, &["n9"]);
+    second.run_ok(&["server", "set-tie-breaker", &first.name, &second.name]);
+    lab.partition(&main);
+    for name in databases {
+        eventually("the main site writes", SETTLE_TIMEOUT, || {
+            second.execute(name, "CREATE TABLE IF NOT EXISTS t (id)")
+        });
+    }
+    for node in nodes.iter().filter(|node| node.name != first.name && node.name != second.name) {
+        lab.wait_until(node, "has no quorum", |view| view.no_quorum.is_some());
+    }
+    lab.heal();
+    assert_eq!(lab.await_cluster(&nodes).tie_breaker(), Some(first.name.as_str()));
 }

@@ -259,5 +259,71 @@ def activity():
     assert "rows 1" in quorate("sql", "demo", "SELECT 'rows ' || count(*) FROM t")
 
 
+def resources():
+    """One user runs more long queries than a node admits, and takes all the memory and spools it can."""
+    noisy, quiet = add_user("noisy", "reader"), add_user("quiet", "writer")
+
+    def query(token, sql):
+        return send("POST", f"{node}/db/demo/query", token, {"sql": sql})
+
+    def metric(name):
+        lines = send("GET", f"{node}/metrics", quiet)[1].splitlines()
+        return int(next(line.split()[1] for line in lines if line.startswith(f"quorate_{name} ")))
+
+    # The budget is 200 MB, of which a user gets three quarters.
+    status, text = query(noisy, "SELECT length(randomblob(170000000))")
+    assert (status, json.loads(text)["kind"]) == (429, "busy") and "--sql-memory" in text, text
+    assert "SQLITE_BUSY" in pipeline(f"{node}/db/demo", noisy, "SELECT length(randomblob(170000000))")[1]
+    assert query(noisy, "SELECT length(randomblob(60000000))")[0] == 200
+    assert metric("sql_memory_bytes") < 20_000_000
+
+    # The node keeps 80 MB of unread results, of which a user gets three quarters.
+    def unread(token, size):
+        body = json.dumps({"sql": f"SELECT zeroblob({size})"}).encode()
+        headers = {"content-type": "application/json", "authorization": f"Bearer {token}"}
+        try:
+            return opener.open(urllib.request.Request(f"{node}/db/demo/query", body, headers), timeout=120)
+        except urllib.error.HTTPError as error:
+            assert "share" in error.read().decode()
+
+    held = []
+    eventually(lambda: held.append(unread(noisy, 19_000_000)) or held[-1] is None)
+    assert unread(quiet, 15_000_000) is not None
+    held.clear()
+
+    pool = ThreadPoolExecutor(250)
+    replies = [pool.submit(query, noisy, ENDLESS) for _ in range(250)]
+    eventually(lambda: sum(reply.done() for reply in replies) == 250 - 192)
+    assert {reply.result()[0] for reply in replies if reply.done()} == {429} and metric("long_queries") == 192
+    # `randomblob` keeps a query from running on the thread of its connection.
+    for token in [quiet, noisy]:
+        assert query(token, "SELECT length(randomblob(2000000))")[0] == 200
+    assert query(quiet, ENDLESS.replace("FROM c)", "FROM c WHERE x < 500000)"))[0] == 200
+    assert send("POST", f"{node}/db/demo/execute", quiet, {"sql": "INSERT INTO t (id) VALUES (1)"})[0] == 200
+    quorate("user", "drop", "noisy")
+    assert all(reply.result()[0] != 200 for reply in replies)
+    eventually(lambda: metric("long_queries") == 0)
+
+
+def limits():
+    """Exceeds a quota with and without a transaction, and a timeout by reading and writing."""
+    token = add_user("app", "writer")
+    quorate("db", "create", "small", "--max-size", "1", "--statement-timeout", "2")
+    fill = "INSERT INTO t VALUES (zeroblob(700000))"
+
+    def attempt(sql, url=node):
+        return pipeline(f"{url}/db/small", token, sql)[1]
+
+    assert '"error"' not in attempt(f"CREATE TABLE t (data); {fill}")
+    for url, sql in [(node, fill), (proxy, fill), (node, f"BEGIN CONCURRENT; {fill}; COMMIT")]:
+        assert "SQLITE_FULL" in (text := attempt(sql, url)) and "quota of 1 MB" in text, text
+    assert '"error"' not in attempt(f"DELETE FROM t; {fill}")
+    quorate("db", "config", "small", "--max-size", "0", "--yes")
+    assert '"error"' not in attempt(fill)
+    for sql in [ENDLESS, f"INSERT INTO t {ENDLESS}", f"BEGIN READONLY; {ENDLESS}"]:
+        assert "timed out" in (text := attempt(sql)), text
+    assert json.loads(quorate("db", "config", "small"))["statementTimeout"] == 2
+
+
 globals()[scenario]()
 print("all done")

@@ -2,8 +2,8 @@
 //! `tenants.py`, where PyJWT issues the tokens.
 
 use quorate_tests::{
-    CheckOutput as _, Lab, Proxy, add_writer, await_copies_online, quorate, tool_path,
-    with_database_on,
+    CheckOutput as _, Lab, Proxy, SETTLE_TIMEOUT, add_user_with_token, add_writer,
+    await_copies_online, eventually, quorate, tool_path, with_database_on, with_user,
 };
 
 use super::proxy::seed_url;
@@ -12,7 +12,13 @@ use super::proxy::seed_url;
 fn run(scenario: &str, count: usize) -> String {
     let lab = Lab::loopback();
     let store = lab.path_string("store");
-    let nodes = with_database_on(&lab, lab.nodes_with(count, ["--backup-to", &store]));
+    let nodes = with_database_on(
+        &lab,
+        lab.nodes_with(
+            count,
+            ["--backup-to", &store, "--sql-memory", "200", "--max-result-size", "20"],
+        ),
+    );
     add_writer(&nodes);
     nodes[0].run_ok(&["user", "drop", "app"]);
     await_copies_online(&nodes);
@@ -63,4 +69,41 @@ fn signed_tokens_end_with_their_key_a_revocation_or_their_database() {
 fn running_work_is_listed_and_ended_by_cancel_or_revocation() {
     let log = run("activity", 3);
     assert_logged(&log, &["audit: cancellation requested", "\"user\":\"app\""]);
+}
+
+#[test]
+fn one_user_cannot_take_all_readers_memory_or_spools() {
+    run("resources", 1);
+}
+
+#[test]
+fn database_has_its_own_quota_and_statement_timeout() {
+    run("limits", 2);
+}
+
+#[test]
+fn anonymous_connections_give_way_and_a_user_leaves_some_for_others() {
+    let lab = Lab::loopback();
+    let (mut nodes, token) = with_user(&lab, 1);
+    let other = add_user_with_token(&nodes[0], "other", "reader");
+    // The port gets a quarter of the files.
+    nodes[0].launcher = ["prlimit", "--nofile=256"].map(String::from).into();
+    nodes[0].kill();
+    lab.start(&mut nodes);
+    let node = &nodes[0];
+    let headers = |token: &str| format!("host: node\r\nauthorization: Bearer {token}\r\n");
+    let is_served = |token: &str| {
+        let response = node.request("GET", "/db", &headers(token), "", SETTLE_TIMEOUT);
+        response.expect("a response").0 == 200
+    };
+    let _idle = node.connections(200, b"GET /healthz HTTP/1.1\r\nhost: node\r\n\r\n").unwrap();
+    assert!(is_served(&token));
+    node.await_log("closing connections that have not authenticated", SETTLE_TIMEOUT);
+
+    let request = format!("GET /db HTTP/1.1\r\n{}\r\n", headers(&token));
+    let _held = node.connections(100, request.as_bytes()).unwrap();
+    eventually("the user's share is used up", SETTLE_TIMEOUT, || {
+        if is_served(&token) { Err("it is served".to_owned()) } else { Ok(()) }
+    });
+    assert!(is_served(&other));
 }

@@ -113,3 +113,36 @@ fn evicted_revocation_applies_to_later_databases_only() {
     assert_eq!(roles, [None, Some(Writer)]);
     assert_eq!(signed_role(&config, 0, "blog"), Some(Reader));
 }
+
+fn restoration(source: u128, step: RestorationStep) -> ConfigCommand {
+    ConfigCommand::Restoration(Restoration { source: ClusterId(source), at: None }, step)
+}
+
+#[test]
+fn restoration_begins_only_without_databases_and_finishes_once() {
+    let (begin, fill) = (restoration(7, RestorationStep::Begin), create(&DatabaseRules::default()));
+    let finish = restoration(7, RestorationStep::Finish(Credentials::default()));
+    let used = after(&cluster(&["n1"]), &fill);
+    assert_eq!(refused(&used, &begin), Rejection::RestorationNeedsEmptyCluster);
+
+    let begun = after(&after(&cluster(&["n1"]), &begin), &fill);
+    assert_unchanged(&begun, &begin);
+    let other = restoration(8, RestorationStep::Begin);
+    assert_eq!(refused(&begun, &other), Rejection::OtherRestoration);
+    assert_eq!(refused(&after(&begun, &finish), &finish), Rejection::RestorationNeedsEmptyCluster);
+}
+
+#[test]
+fn restoration_brings_back_users_keys_and_revocations() {
+    let reader = || UserChange::Add { grants: grants([("shop", Reader)]), password: None };
+    let source = after(&after(&with_key(), &revoke("shop", 100)), &user("abe", reader()));
+    let admin = UserChange::Add { grants: Grants::cluster(Admin), password: None };
+    let target = after(&after(&cluster(&["n1"]), &user("abe", admin)), &user("bob", reader()));
+    let target = after(&target, &restoration(7, RestorationStep::Begin));
+    let finish = restoration(7, RestorationStep::Finish(Credentials::of(&source)));
+    let target = after(&target, &finish);
+    assert_eq!(Vec::from_iter(target.users.keys()), ["abe", "ada", "bob"]);
+    assert_eq!(target.users["abe"], source.users["abe"]);
+    assert_eq!(signed_role(&target, 100, "shop"), None);
+    assert_eq!(signed_role(&target, 101, "shop"), Some(Writer));
+}

@@ -201,3 +201,10 @@ fn configure_that_drops_a_shard_is_not_retried() {
     assert!(!dropping(&rules, &[]).is_unsafe_to_retry());
     assert!(dropping(&rules, &["mail"]).is_unsafe_to_retry());
 }
+
+#[test]
+fn servers_that_are_renamed_to_one_name_are_listed_once() {
+    let mut renamed = rules(&[("usa", "a b c"), ("asia", "c")]);
+    renamed.rename_servers(|name| if name == "b" { "a" } else { "x" }.to_owned());
+    assert_eq!(renamed, rules(&[("usa", "x a"), ("asia", "x")]));
+}

@@ -116,3 +116,23 @@ fn nothing_is_planned_during_joint_consensus() {
     current.outgoing = Some(current.incoming.clone());
     assert_eq!(planned(&config, &current, &[], &[]), None);
 }
+
+#[test]
+fn tie_breaker_follows_the_operators_order_of_healthy_voters() {
+    let choose = |names: &[&str]| {
+        ConfigCommand::SetTieBreakers(names.iter().map(|name| (*name).to_owned()).collect())
+    };
+    let config = after(&cluster(&["a", "b", "c", "d"]), &choose(&["d", "c"]));
+    let moves_to = |holder, down: &[u128], lagging: &[u128]| {
+        let change = planned(&config, &membership(&[1, 2, 3, 4], holder, &[]), down, lagging);
+        change.and_then(|change| change.voter_set.tie_breaker)
+    };
+    assert_eq!(moves_to(1, &[], &[]), Some(node(4)));
+    assert_eq!(moves_to(1, &[], &[4]), Some(node(3)));
+    assert_eq!(moves_to(4, &[4], &[]), Some(node(3)));
+    assert_eq!(moves_to(4, &[], &[4]), None, "a short lag does not move it");
+    assert_eq!(moves_to(1, &[3, 4], &[]), None);
+    assert!(matches!(refused(&config, &choose(&["e"])), Rejection::UnknownServer { .. }));
+    let config = after(&config, &role(2, Role::Replica));
+    assert!(matches!(refused(&config, &choose(&["b"])), Rejection::TieBreakerIsReplica { .. }));
+}

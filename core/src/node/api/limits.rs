@@ -46,6 +46,9 @@ pub struct NodeLimits {
     pub early_messages_max: usize,
     /// Maximum number of concurrent snapshot exports.
     pub outgoing_transfers_max: usize,
+    /// Maximum number of uploaded files that peers fetch at a time. These need no snapshot, and the
+    /// restore of a cluster has many.
+    pub outgoing_uploads_max: usize,
     /// Maximum number of concurrent inbound transfers.
     pub incoming_transfers_max: usize,
     /// After this many rounds a copy counts as caught up, even if it applies no faster than the
@@ -87,6 +90,7 @@ impl Default for NodeLimits {
             snapshots_max: 256,
             early_messages_max: 1024,
             outgoing_transfers_max: 4,
+            outgoing_uploads_max: 128,
             incoming_transfers_max: 4,
             catch_up_rounds_max: 10,
             stats_collections_max: 16,

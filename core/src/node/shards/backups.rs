@@ -10,8 +10,8 @@ use self::audits::Audits;
 use self::requests::SnapshotRequest;
 use crate::backup::{
     AgreedClock, Archiver, Attempts, BackupCall, BackupMessage, BackupOp, BackupOutput,
-    BackupReport, BackupResult, BackupSettings, BackupStatus, READING_INTERVAL, Stamp, Timeline,
-    UploadStep, WrongClock,
+    BackupReport, BackupResult, BackupSettings, BackupStatus, ManifestArchiver, READING_INTERVAL,
+    Stamp, Timeline, UploadStep, WrongClock,
 };
 use crate::ids::{Index, LinkId, LogId, NodeId, Term};
 use crate::node::Output;
@@ -30,6 +30,7 @@ enum Caller {
     Upload(LogId, Term),
     Maintenance(LogId, Term),
     Watermarks,
+    Manifests(Term),
     /// The audit with this ID, of the owner behind the link or of this node.
     Audit(Option<LinkId>, u64),
 }
@@ -66,6 +67,8 @@ pub(crate) struct Backups {
     uploads: WaitQueue,
     maintenance: WaitQueue,
     watermarks: Attempts,
+    /// Present while this node is the coordinator.
+    manifests: Option<ManifestArchiver>,
     errors: u64,
     next_tick: Option<Time>,
     next_report: Time,
@@ -187,6 +190,7 @@ impl Backups {
         let (Some(settings), Some(wall)) = (cx.config.backup, cx.shards.wall) else { return };
         if self.next_reading.is_none_or(|at| at <= cx.now) {
             self.read_clocks(cx);
+            self.drive_manifests(cx, settings, wall);
         }
         if cx.shards.all.is_empty() {
             self.next_tick = None;
@@ -199,17 +203,31 @@ impl Backups {
             self.drive_audits(cx, settings);
             self.update_reports(cx, settings, wall);
             self.store_watermarks(cx, settings);
+            self.drive_manifests(cx, settings, wall);
         }
         self.start_uploads(cx, wall.time);
         self.start_maintenance(cx, wall);
     }
 
+    fn drive_manifests(&mut self, cx: &mut Context, settings: BackupSettings, wall: Stamp) {
+        let term = cx.raft.filter(|raft| raft.is_established_leader()).map(|raft| raft.term());
+        self.manifests.take_if(|archiver| Some(archiver.term()) != term);
+        let (Some(term), Some(config)) = (term, cx.cluster_config) else { return };
+        let archiver = self.manifests.get_or_insert_with(|| ManifestArchiver::new(term, settings));
+        if let Some(op) = archiver.next(cx.now, wall, config) {
+            self.call(cx, Caller::Manifests(term), op);
+        }
+    }
+
     /// Starts and ends archivers as this node gains and loses shards.
     fn follow_ownership(&mut self, cx: &mut Context, settings: BackupSettings) {
         let Some(cluster) = cx.identity.known_cluster() else { return };
+        // Until a restoration has finished, the shards hold nothing that its source lacks.
+        let is_restoring = cx.cluster_config.is_some_and(|config| config.restoration.is_some());
         let mut ended = Vec::new();
         for (log, shard) in &mut cx.shards.all {
-            let term = shard.log().is_established_leader().then(|| shard.log().term());
+            let is_archived = shard.log().is_established_leader() && !is_restoring;
+            let term = is_archived.then(|| shard.log().term());
             match (self.archivers.get(log).map(Archiver::term), term) {
                 (Some(started), _) if Some(started) != term => ended.push(*log),
                 (None, Some(term)) => {
@@ -246,6 +264,12 @@ impl Backups {
         while let Some(log) = self.archivers.keys().next().copied() {
             self.finish(cx, log);
         }
+        if let (Some(archiver), Some(wall), Some(config)) =
+            (self.manifests.take(), cx.shards.wall, cx.cluster_config)
+            && let Some(op) = archiver.finish(cx.now, wall, config)
+        {
+            self.call(cx, Caller::Manifests(Term::default()), op);
+        }
     }
 
     /// Forgets the reports about shards that no longer exist.
@@ -267,7 +291,9 @@ impl Backups {
             let report = self.reports.entry(*log).or_default();
             if report.term <= archiver.term() {
                 archiver.update_report(now, wall.time, report);
-                report.error = report.error.take().or_else(|| self.watermarks.error().cloned());
+                let manifest_error = self.manifests.as_ref().and_then(ManifestArchiver::error);
+                let shared_error = self.watermarks.error().or(manifest_error);
+                report.error = report.error.take().or_else(|| shared_error.cloned());
                 advanced.extend(shard.set_archived(report.archived).then_some(*log));
                 outgoing.extend(is_due.then(|| (*log, report.clone())));
             }
@@ -406,6 +432,12 @@ impl Backups {
                 _ => None,
             });
             return self.answer_audit(cx, link, id, verdict.transpose());
+        }
+        if let Caller::Manifests(term) = caller {
+            if let Some(archiver) = self.manifests.as_mut().filter(|it| it.term() == term) {
+                archiver.on_outcome(cx.now, outcome);
+            }
+            return;
         }
         let (Caller::Upload(log, term) | Caller::Maintenance(log, term)) = caller else {
             return match outcome {

@@ -24,17 +24,20 @@ pub(super) struct PolicyInputs<'a> {
 impl PolicyInputs<'_> {
     pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
+        let settings = &shard.database.settings;
         ShardPolicy {
             shard: Some(ShardId::of(shard)),
             write_quorum: shard.write_quorum(),
             away_masters: shard.away_masters().collect(),
-            asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
+            asynchronous: settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: eligible.min_by_key(|node| self.ownership_level(shard, *node)),
             online: shard.shard.copies.get(&self.cx.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             local_shard_count: self.shards.all.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),
-            concurrent_transactions: shard.database.settings.concurrent_transactions,
+            concurrent_transactions: settings.concurrent_transactions,
+            quota_bytes: settings.max_megabytes.map(|size| u64::from(size) * 1_000_000),
+            statement_timeout_ms: settings.statement_timeout_ms,
             secret: shard.config.secret,
         }
     }

@@ -583,8 +583,8 @@ impl Node {
 /// Whether two versions agree on everything outside the databases that a shard's policy or a
 /// leader's tasks depend on.
 fn has_same_servers(a: &Configuration, b: &Configuration) -> bool {
-    (a.cluster, &a.servers, &a.owner_slots, &a.departed)
-        == (b.cluster, &b.servers, &b.owner_slots, &b.departed)
+    (a.cluster, &a.servers, &a.owner_slots, &a.departed, &a.tie_breakers)
+        == (b.cluster, &b.servers, &b.owner_slots, &b.departed, &b.tie_breakers)
 }
 
 /// Small Raft messages of several logs, grouped into one packet per link and sorted by link.

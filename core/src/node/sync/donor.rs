@@ -106,13 +106,19 @@ impl Exports {
             donor.add_receiver(cx.now, to);
             return;
         }
-        if self.outgoing.len() >= cx.config.node_limits.outgoing_transfers_max {
+        let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
+        let mut donor = new(self.last_export + 1, chunk);
+        let limits = &cx.config.node_limits;
+        let limit = match donor.is_upload() {
+            true => limits.outgoing_uploads_max,
+            false => limits.outgoing_transfers_max,
+        };
+        let alike = self.outgoing.values().filter(|(_, it)| it.is_upload() == donor.is_upload());
+        if alike.count() >= limit {
             refuse_copy(cx, log, to, CopyRefusal::Busy);
             return;
         }
         self.last_export += 1;
-        let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
-        let mut donor = new(self.last_export, chunk);
         donor.add_receiver(cx.now, to);
         self.outgoing.insert(self.last_export, (log, donor));
     }
@@ -227,9 +233,9 @@ mod tests {
         exports.on_message(cx, NodeId(2), LogId(1), &request(1, 0));
         exports.on_message(cx, NodeId(3), LogId(1), &request(2, 0));
         assert_eq!(exports.outgoing.len(), 1);
-        for upload in 1..10 {
+        for upload in 1..200 {
             exports.on_message(cx, NodeId(4), LogId(1), &request(upload, upload));
         }
-        assert_eq!(exports.outgoing.len(), cx.config.node_limits.outgoing_transfers_max);
+        assert_eq!(exports.outgoing.len(), cx.config.node_limits.outgoing_uploads_max);
     }
 }

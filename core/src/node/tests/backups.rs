@@ -4,8 +4,8 @@ use super::space::has_condition;
 use super::*;
 use crate::backup::{
     AuditFailure, BackupCall, BackupOp, BackupOutput, BackupResult, BackupSettings, Catalog,
-    ClockDoubt, Loss, Replay, ReplayEnd, RestoreTarget, Segment, SegmentName, SnapshotFailure,
-    SnapshotName, Verdict, Watermark,
+    ClockDoubt, Loss, Manifest, ManifestName, Replay, ReplayEnd, RestoreTarget, Segment,
+    SegmentName, SnapshotFailure, SnapshotName, Verdict, Watermark,
 };
 use crate::engine::Fault;
 use crate::time::{Time, WallTime};
@@ -17,6 +17,9 @@ pub(super) struct TestStore {
     snapshots: BTreeMap<SnapshotName, Vec<u8>>,
     segments: BTreeMap<SegmentName, Segment>,
     watermarks: BTreeMap<NodeId, Vec<Watermark>>,
+    manifests: BTreeMap<ManifestName, Manifest>,
+    /// The timelines that were deleted because their shards were dropped.
+    deleted: BTreeSet<LogId>,
     calls: usize,
     /// The servers that see an empty directory instead of the store.
     blind: BTreeSet<String>,
@@ -57,7 +60,13 @@ impl TestStore {
             }
             BackupOp::PutSnapshot(timeline, live, taken, uptime, is_confirmed) => {
                 let copy = &machine.files[&timeline.log].generations[&live];
-                let name = SnapshotName { at: copy.position(), uptime, taken, is_confirmed };
+                let name = SnapshotName {
+                    at: copy.position(),
+                    uptime,
+                    taken,
+                    is_confirmed,
+                    is_encrypted: false,
+                };
                 self.snapshots.insert(name, copy.to_file());
                 output = BackupOutput::Snapshot(name);
             }
@@ -76,6 +85,19 @@ impl TestStore {
                 self.segments.retain(|name, _| !obsolete.segments.contains(name));
             }
             BackupOp::PutWatermarks(_, node, marks) => _ = self.watermarks.insert(node, marks),
+            BackupOp::ListManifests(_) => {
+                output = BackupOutput::Manifests(self.manifests.keys().copied().collect());
+            }
+            BackupOp::PutManifest(name, manifest) => {
+                self.manifests.insert(name, Manifest::clone(&manifest));
+            }
+            BackupOp::PruneManifests(keep, _) => {
+                let kept: Vec<_> = self.manifests[&keep].timelines().collect();
+                for (_, old) in self.manifests.extract_if(..keep, |_, _| true) {
+                    let dropped = old.timelines().filter(|timeline| !kept.contains(timeline));
+                    self.deleted.extend(dropped.map(|timeline| timeline.log));
+                }
+            }
         }
         BackupResult { id: call.id, outcome: Ok(output) }
     }
@@ -436,4 +458,32 @@ fn only_a_snapshot_that_a_second_server_confirms_lets_others_be_pruned() {
     world.start(third);
     write_for(&mut world, 15);
     assert!(confirmed(&world).iter().all(|is_confirmed| *is_confirmed), "{:?}", confirmed(&world));
+}
+
+#[test]
+fn backup_of_a_dropped_database_is_deleted_after_the_retention_period() {
+    let (mut world, log) = backed_up(3, |machine| {
+        machine.config.backup.as_mut().unwrap().retention = SECOND * 20;
+    });
+    let (before, dropped_at) = (TestStore::wall(world.now), world.now);
+    change(&mut world, 0, drop_database("demo"));
+    world.run(SECOND * 19);
+    let names = world.store.manifests.keys().copied().collect();
+    let databases = |time| {
+        let name = ManifestName::current_at(&names, time).unwrap();
+        world.store.manifests[&name].databases.len()
+    };
+    assert_eq!((databases(Some(before)), databases(None)), (1, 0));
+    assert!(world.store.deleted.is_empty());
+    world.wait(SECOND * 10, |world| world.store.deleted.contains(&log));
+    assert!(world.now.since(dropped_at) >= SECOND * 20);
+    assert_eq!(world.store.manifests.len(), 1);
+}
+
+#[test]
+fn lost_manifest_is_stored_again() {
+    let (mut world, _) = backed_up(3, |_| {});
+    let stored = std::mem::take(&mut world.store.manifests);
+    world.wait(SECOND * 40, |world| !world.store.manifests.is_empty());
+    assert_eq!(world.store.manifests.last_key_value(), stored.last_key_value());
 }

@@ -183,7 +183,7 @@ impl Machine {
         let bad_page = Fault::Corrupt("a page fails its checksum".to_owned());
         let answer = engine.and_then(|engine| match &call.kind {
             _ if writes && self.disk_full => Err(Fault::Full("injected fault".to_owned())),
-            EngineCallKind::Query(id, _) if has_bad_page => {
+            EngineCallKind::Query(id, _, _) if has_bad_page => {
                 Ok(EngineResponse::Queried(*id, Err(bad_page)))
             }
             EngineCallKind::Hash(mark, _) if has_bad_page => {
@@ -211,13 +211,13 @@ impl Machine {
             }
             EngineCallKind::Trim => engine.trim().map(EngineResponse::Trimmed),
             EngineCallKind::Sync => engine.sync().map(EngineResponse::Synced),
-            EngineCallKind::Query(id, _) if self.corrupt_on_read.contains(&(log, live)) => {
+            EngineCallKind::Query(id, _, _) if self.corrupt_on_read.contains(&(log, live)) => {
                 Ok(EngineResponse::Queried(*id, Err(Fault::Corrupt("malformed".to_owned()))))
             }
-            EngineCallKind::Query(id, transaction) => {
+            EngineCallKind::Query(id, transaction, _) => {
                 Ok(EngineResponse::Queried(*id, engine.query(transaction, &limits)))
             }
-            EngineCallKind::QuerySnapshot(id, key, transaction) => {
+            EngineCallKind::QuerySnapshot(id, key, transaction, _) => {
                 Ok(EngineResponse::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
             }
             EngineCallKind::PrivateStep(id, key, step, options) => Ok(

@@ -481,7 +481,7 @@ impl World {
         let Some(EngineCall { epoch, kind }) = host.calls.pop_front() else { return false };
         let before = host.engine.position();
         let answer = match kind {
-            EngineCallKind::Query(id, transaction) => {
+            EngineCallKind::Query(id, transaction, _) => {
                 Some(EngineResponse::Queried(id, host.engine.query(&transaction, &sql)))
             }
             _ if host.failed_epoch == epoch => None,

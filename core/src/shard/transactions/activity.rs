@@ -46,7 +46,7 @@ impl Transactions {
         })
     }
 
-    /// Rolls back a transaction, if it is open. Its client is told the `reason`.
+    /// Rolls back a transaction, if it is open. Its client receives the `reason`.
     pub(in crate::shard) fn abort(
         &mut self,
         cx: &TransactionContext,

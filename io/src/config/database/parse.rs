@@ -18,10 +18,10 @@ const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
 const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
 #[rustfmt::skip]
-const KEYS: [&str; 13] = [
+const KEYS: [&str; 15] = [
     "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
     "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
-    "concurrentTransactions",
+    "concurrentTransactions", "maxSize", "statementTimeout",
 ];
 
 /// A JSON value with its path in the file.
@@ -43,6 +43,8 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
             "writeQuorum" => config.write_quorum = quorum(&field, &mut local_dc_uses, notes)?,
             "readYourWrites" => config.read_your_writes = field.bool()?,
             "concurrentTransactions" => config.concurrent_transactions = field.bool()?,
+            "maxSize" => config.max_megabytes = limit(&field, 1.0, "whole megabytes")?,
+            "statementTimeout" => config.statement_timeout_ms = limit(&field, 1000.0, "seconds")?,
             "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
             "servers" => config.servers = roles(&field)?,
             "dataCenters" => config.data_centers = data_centers(&field, notes)?,
@@ -302,6 +304,20 @@ fn owner(field: &Field<'_>) -> Result<Option<String>> {
         Kind::Text(name) if name.is_empty() => Ok(None),
         _ => field.server().map(Some),
     }
+}
+
+/// A positive number of `unit`, multiplied by `factor`; `None` for 0 or `null`.
+fn limit(field: &Field<'_>, factor: f64, unit: &str) -> Result<Option<u32>> {
+    let value = match &field.json.kind {
+        Kind::Null => Some(0.0),
+        Kind::Number(number) => number.as_f64().map(|value| value * factor),
+        _ => None,
+    };
+    let whole = value.filter(|value| (value - value.round()).abs() < 1e-6);
+    let value = whole.and_then(|value| format!("{value:.0}").parse::<u32>().ok());
+    let invalid =
+        || field.invalid_value(format!("a number of {unit}, or 0 for no limit of its own"));
+    Ok(Some(value.ok_or_else(invalid)?).filter(|value| *value > 0))
 }
 
 fn version(field: &Field<'_>) -> Result<u64> {

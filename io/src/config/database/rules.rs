@@ -27,6 +27,8 @@ impl DatabaseConfig {
             read_quorum: quorum(wildcard.read_quorum.unwrap_or(self.read_quorum)),
             read_your_writes: wildcard.read_your_writes.unwrap_or(self.read_your_writes),
             concurrent_transactions: self.concurrent_transactions,
+            max_megabytes: self.max_megabytes,
+            statement_timeout_ms: self.statement_timeout_ms,
             execution_mode: self.execution_mode,
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),

@@ -25,6 +25,10 @@ pub struct DatabaseConfig {
     /// `concurrentTransactions` (false): whether `BEGIN` and `BEGIN IMMEDIATE` act as
     /// `BEGIN CONCURRENT`. This key is a Quorate extension.
     pub concurrent_transactions: bool,
+    /// `maxSize` (none): the size quota of each shard in megabytes. A Quorate extension.
+    pub max_megabytes: Option<u32>,
+    /// `statementTimeout` (that of the node), converted from seconds. A Quorate extension.
+    pub statement_timeout_ms: Option<u32>,
     /// `newNodeStrategy` (static).
     pub new_node_strategy: Registration,
     /// `servers`: the role of each server by name, with `*` for all others (master). A server
@@ -93,6 +97,8 @@ impl Default for DatabaseConfig {
             write_quorum: QuorumRule::Majority,
             read_your_writes: true,
             concurrent_transactions: false,
+            max_megabytes: None,
+            statement_timeout_ms: None,
             new_node_strategy: Registration::Static,
             servers: BTreeMap::from([("*".to_owned(), Role::Master)]),
             data_centers: BTreeMap::new(),

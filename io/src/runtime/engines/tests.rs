@@ -3,7 +3,7 @@
 mod workspaces;
 
 use bytes::Bytes;
-use quorate_core::engine::{Effect, Fault};
+use quorate_core::engine::{Effect, Fault, SqlLimits};
 use quorate_core::shard::RequestId;
 use quorate_core::sql::{Outcome, Rows, SqlError};
 use tempfile::TempDir;
@@ -92,7 +92,7 @@ fn send(engines: &mut Engines, call: EngineCall) {
 }
 
 fn query(id: u64, sql: &str) -> EngineCallKind {
-    EngineCallKind::Query(RequestId(id), transaction(&[sql]))
+    EngineCallKind::Query(RequestId(id), transaction(&[sql]), 60_000)
 }
 
 #[test]

@@ -243,6 +243,7 @@ impl Executor {
     ) -> Result<Result<Rows, SqlError>, ExecError> {
         self.check_time(limits)?;
         self.failed_with_changes = false;
+        let quota = self.begin_quota_check(std::slice::from_ref(statement), limits)?;
         let rows = match self.run_statement(statement, limits, results, flags) {
             Err(ExecError::Sql(error)) if self.failed_with_changes => {
                 self.check_capture()?;
@@ -255,6 +256,7 @@ impl Executor {
             self.flush_virtual_tables()?;
         }
         self.check_capture()?;
+        self.check_quota(quota)?;
         Ok(rows)
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod interactive;
 mod journal;
 pub(crate) mod pragmas;
 pub(crate) mod query;
+mod quota;
 pub(crate) mod reader;
 pub(crate) mod results;
 pub(crate) mod savepoints;

@@ -184,6 +184,8 @@ impl StatementCache {
             }
         }
         drop(cursor);
+        // Some functions return NULL instead of reporting that they were refused memory.
+        crate::tenant::take_refusal().map_or(Ok(()), |refusal| Err(ExecError::Sql(refusal)))?;
         let columns = header.unwrap_or_else(|| columns(statement));
         rows.finish(columns)
     }

@@ -334,11 +334,13 @@ impl Executor {
         let mut budget = ResultBudget::new(limits, transaction.inline_bytes);
         let mut results = Vec::with_capacity(statements.len());
         let mut flags = TransactionFlags::default();
+        let quota = self.begin_quota_check(statements, limits)?;
         for (index, statement) in statements.iter().enumerate() {
             let result = self.run_statement(statement, limits, &mut budget, &mut flags);
             results.push(result.map_err(|error| with_statement_index(error, index))?);
         }
         self.finish_transaction(&flags, limits)
+            .and_then(|()| self.check_quota(quota))
             .map_err(|error| with_statement_index(error, statements.len()))?;
         Ok(results)
     }

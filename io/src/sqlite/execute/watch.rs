@@ -11,6 +11,7 @@ use rusqlite::{Connection, InterruptHandle};
 use super::watchdog;
 use crate::lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::ffi::memory;
 
 /// The number of SQLite VM instructions between deadline checks, about 20 µs.
 pub(crate) const STEPS: i32 = 2_000;
@@ -28,6 +29,8 @@ pub(crate) struct StatementWatch {
     /// The error to report while `too_large` is set.
     size_error: Mutex<Option<SqlError>>,
     timed_out: AtomicBool,
+    /// Whether the statement is waiting for its turn.
+    waiting: AtomicBool,
     /// Set when the copy is about to be closed.
     closing: OnceLock<Arc<AtomicBool>>,
 }
@@ -46,10 +49,14 @@ impl StatementWatch {
             too_large: AtomicBool::new(false),
             size_error: Mutex::new(None),
             timed_out: AtomicBool::new(false),
+            waiting: AtomicBool::new(false),
             closing: OnceLock::new(),
         });
         let watched = Arc::clone(&watch);
-        let should_interrupt = move || watched.is_too_large() || watched.is_timed_out();
+        let should_interrupt = move || {
+            let is_refused = memory::is_client_statement() && !crate::tenant::pace();
+            is_refused || watched.is_too_large() || watched.is_timed_out()
+        };
         conn.progress_handler(STEPS, Some(should_interrupt)).map_err(fault)?;
         let describe = |error| format!("cannot start the statement watchdog thread: {error}");
         watchdog::register(&watch).map_err(describe).map_err(Fault::Io)?;
@@ -127,6 +134,15 @@ impl StatementWatch {
     pub(crate) fn is_running(&self) -> bool {
         self.start.elapsed().as_nanos() < u128::from(self.deadline.load(Ordering::Relaxed))
             && self.deadline.load(Ordering::Relaxed) != u64::MAX
+    }
+
+    pub(crate) fn set_waiting(&self, is_waiting: bool) {
+        self.waiting.store(is_waiting, Ordering::Relaxed);
+    }
+
+    /// Whether the statement is waiting while other long queries run.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed)
     }
 
     /// Aborts the statement because its effects exceed the size limit or the disk space.

@@ -54,8 +54,13 @@ pub(crate) fn begin_statement() {
 
 /// Fills `out` with random bytes.
 pub(super) fn fill_random(out: &mut [u8]) {
+    // SQLite's generator has one lock for the process, which every restart of a WAL needs.
+    const LOCKED_BYTES_MAX: usize = 256;
     let draw = |out: &mut [u8]| {
-        for part in out.chunks_mut(1 << 20) {
+        if out.len() > LOCKED_BYTES_MAX && getrandom::fill(out).is_ok() {
+            return;
+        }
+        for part in out.chunks_mut(LOCKED_BYTES_MAX) {
             let bytes = c_int::try_from(part.len()).unwrap_or_default();
             // SAFETY: SQLite writes `bytes` bytes.
             unsafe { ffi::sqlite3_randomness(bytes, part.as_mut_ptr().cast()) }

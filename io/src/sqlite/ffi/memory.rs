@@ -4,7 +4,7 @@
 //! every other database on the node. Instead, SQLite's allocator is wrapped and each thread tracks
 //! its net allocation. [`limited`] sets the thread's budget. An allocation beyond it fails, and
 //! SQLite fails the statement with `SQLITE_NOMEM`. Each engine call runs on one thread, so this
-//! limits the call.
+//! limits the call. The wrapper also reports to the node's [budget](crate::tenant).
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -12,8 +12,12 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
+use crate::tenant::account_memory;
+
 /// A budget so large that it never reaches zero, with headroom against overflow.
 const UNLIMITED: i64 = i64::MAX / 2;
+/// A budget that is never used up, and is larger than that of any client.
+const INTERNAL: i64 = 1 << 50;
 
 thread_local! {
     /// This thread's remaining budget in bytes.
@@ -54,6 +58,17 @@ pub(crate) fn release_to_os() {
 /// Whether this thread currently has a memory limit.
 pub(super) fn is_limited() -> bool {
     REMAINING.get() < UNLIMITED / 2
+}
+
+/// Whether this thread is running a client's statement, which may be refused resources.
+pub(crate) fn is_client_statement() -> bool {
+    REMAINING.get() < INTERNAL / 2
+}
+
+/// Runs work that must not be refused memory. Unlike [`unlimited`] work, it may not spill into the
+/// disk space that is reserved for the logs.
+pub(crate) fn internal<T>(work: impl FnOnce() -> T) -> T {
+    limited_to(INTERNAL, work).0
 }
 
 /// Runs `work` with a budget of `bytes` for SQLite's net allocation.
@@ -159,17 +174,26 @@ unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
     };
     // SAFETY: forwards SQLite's arguments to its original allocator.
     let memory = unsafe { (inner.malloc)(bytes) };
-    if !memory.is_null() {
-        // SAFETY: `memory` was just returned by that allocator.
-        REMAINING.set(REMAINING.get() - i64::from(unsafe { (inner.size)(memory) }));
+    if memory.is_null() {
+        return memory;
     }
+    // SAFETY: `memory` was just returned by that allocator.
+    let size = i64::from(unsafe { (inner.size)(memory) });
+    if !account_memory(size, is_client_statement()) {
+        // SAFETY: as above, and the pointer is not used again.
+        unsafe { (inner.free)(memory) };
+        return std::ptr::null_mut();
+    }
+    REMAINING.set(REMAINING.get() - size);
     memory
 }
 
 unsafe extern "C" fn counted_free(memory: *mut c_void) {
     if let Some(inner) = INNER.get() {
         // SAFETY: SQLite frees only pointers that the wrappers got from the original allocator.
-        REMAINING.set(REMAINING.get() + i64::from(unsafe { (inner.size)(memory) }));
+        let size = i64::from(unsafe { (inner.size)(memory) });
+        account_memory(-size, false);
+        REMAINING.set(REMAINING.get() + size);
         // SAFETY: as above, and the pointer is not used again.
         unsafe { (inner.free)(memory) }
     }
@@ -179,15 +203,19 @@ unsafe extern "C" fn counted_realloc(memory: *mut c_void, bytes: c_int) -> *mut 
     let Some(inner) = INNER.get() else { return std::ptr::null_mut() };
     // SAFETY: SQLite reallocates only pointers that the wrappers got from the original allocator.
     let before = i64::from(unsafe { (inner.size)(memory) });
-    if i64::from(bytes) - before > REMAINING.get() {
+    let growth = i64::from(bytes) - before;
+    if growth > REMAINING.get() {
         REFUSED.set(true);
+        return std::ptr::null_mut();
+    }
+    if !account_memory(growth, is_client_statement()) {
         return std::ptr::null_mut();
     }
     // SAFETY: as above.
     let moved = unsafe { (inner.realloc)(memory, bytes) };
-    if !moved.is_null() {
-        // SAFETY: `moved` was just returned by that allocator.
-        REMAINING.set(REMAINING.get() + before - i64::from(unsafe { (inner.size)(moved) }));
-    }
+    // SAFETY: `moved` was just returned by that allocator.
+    let after = if moved.is_null() { before } else { i64::from(unsafe { (inner.size)(moved) }) };
+    account_memory(after - before - growth, false);
+    REMAINING.set(REMAINING.get() + before - after);
     moved
 }

@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -223,6 +222,7 @@ pub(super) fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Re
         }
         ConnectionRole::Reader => {
             conn.execute_batch(&cache_size_sql(READER_KIB.min(share())))?;
+            functions::install_random(conn)?;
             conn.execute_batch("PRAGMA query_only = ON")?;
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         }
@@ -232,7 +232,7 @@ pub(super) fn configure(conn: &Connection, role: ConnectionRole) -> rusqlite::Re
 
 /// Upper limit on the total page cache of all writing connections. Each copy has two.
 const CACHES_KIB_MAX: u64 = 1024 * 1024;
-/// Those caches use at most this fraction (1/n) of the memory available to the process.
+/// Those caches use at most this fraction (1/n) of the budget for SQLite's memory.
 const CACHE_MEMORY_DIVISOR: u64 = 4;
 /// The range of cache sizes for one writing connection.
 const CACHE_KIB: RangeInclusive<u64> = 1024..=32 * 1024;
@@ -276,11 +276,8 @@ impl Drop for CacheShare {
 
 /// The current cache size in KiB for one writing connection.
 fn share() -> u64 {
-    static TOTAL: OnceLock<u64> = OnceLock::new();
-    let total = *TOTAL.get_or_init(|| {
-        let allowed = memory_bytes().map_or(u64::MAX, |bytes| bytes / 1024 / CACHE_MEMORY_DIVISOR);
-        allowed.min(CACHES_KIB_MAX)
-    });
+    let total =
+        (crate::tenant::sql_memory_limit() / 1024 / CACHE_MEMORY_DIVISOR).min(CACHES_KIB_MAX);
     let share = total / 2 / OPEN_COPIES.load(Ordering::Relaxed).max(1);
     share.clamp(*CACHE_KIB.start(), *CACHE_KIB.end())
 }
@@ -288,22 +285,6 @@ fn share() -> u64 {
 /// The pragma that sets a connection's cache size.
 fn cache_size_sql(kib: u64) -> String {
     format!("PRAGMA cache_size = -{kib}")
-}
-
-/// The memory available to this process: the minimum of physical memory and the limits of its
-/// cgroup and that cgroup's ancestors. `None` if unknown.
-fn memory_bytes() -> Option<u64> {
-    let read = |path: &Path| std::fs::read_to_string(path).ok();
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
-        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
-    });
-    let limit = |dir: &Path| read(&dir.join("memory.max"))?.trim().parse::<u64>().ok();
-    let group = read(Path::new("/proc/self/cgroup")).and_then(|text| {
-        let group = text.lines().find_map(|line| line.strip_prefix("0::/"))?.to_owned();
-        Path::new("/sys/fs/cgroup").join(group).ancestors().filter_map(limit).min()
-    });
-    machine.into_iter().chain(group).min()
 }
 
 /// Checks that the file is a copy in the supported format, and reads its [`Meta`].

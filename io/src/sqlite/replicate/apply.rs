@@ -39,10 +39,6 @@ const CHILDREN_OF_GENERATED_KEYS: &str = r#"
 /// after a large row.
 const BLOCK_BYTES: usize = 1024 * 1024;
 
-/// A memory limit that is never reached. Unlike an unlimited call, a limited one may not spill into
-/// the disk space that is reserved for the logs.
-const AMPLE_MEMORY: u64 = 1 << 50;
-
 /// The connection that applies effects, and its cached table information.
 pub(crate) struct Applier {
     pub(crate) conn: Connection,
@@ -349,11 +345,11 @@ impl Applier {
         }
         let mut partial = std::mem::take(&mut stream.partial);
         if partial.is_empty() {
-            let used = memory::limited(AMPLE_MEMORY, || self.apply_segments(bytes, stream))?;
+            let used = memory::internal(|| self.apply_segments(bytes, stream))?;
             partial.extend_from_slice(&bytes[used..]);
         } else {
             partial.extend_from_slice(bytes);
-            let used = memory::limited(AMPLE_MEMORY, || self.apply_segments(&partial, stream))?;
+            let used = memory::internal(|| self.apply_segments(&partial, stream))?;
             if used > 0 {
                 partial.drain(..used);
                 partial.shrink_to(BLOCK_BYTES);

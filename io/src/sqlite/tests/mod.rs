@@ -21,6 +21,7 @@ mod lexer;
 mod limits;
 mod pinned;
 mod pragmas;
+mod quota;
 mod readers;
 mod recomputed;
 mod refusals;

@@ -8,7 +8,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use quorate_core::backup::RestorableRange;
-use quorate_io::backup::{BackupError, BackupReader, History, format_time, timeline_id};
+use quorate_io::backup::{
+    BackupError, BackupReader, History, Identities, format_time, timeline_id,
+};
+use quorate_io::sqlite::scratch_directory;
 use serde::Serialize;
 use tempfile::TempDir;
 
@@ -46,9 +49,29 @@ pub(crate) struct Selection {
     /// The location given to `quorate start --backup-to`
     #[arg(long, value_name = "URL")]
     from: String,
+    #[command(flatten)]
+    identities: IdentityArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+/// The keys that decrypt a backup.
+#[derive(Args, Debug)]
+pub(crate) struct IdentityArgs {
+    /// File with a private key of an encrypted backup, from age-keygen. May be repeated
+    #[arg(long, env = "QUORATE_BACKUP_IDENTITY", value_name = "FILE")]
+    identity: Vec<PathBuf>,
+}
+
+impl IdentityArgs {
+    /// Opens the backup at `location` with these keys.
+    pub(super) fn open(&self, location: &str) -> Result<BackupReader, Failure> {
+        let identities = Identities::read(&self.identity);
+        let identities =
+            identities.map_err(|error| Failure::Usage(format!("--identity {error}")))?;
+        Ok(BackupReader::open(location)?.with_identities(identities))
+    }
 }
 
 /// A timeline in the output of `list` and `verify`.
@@ -118,7 +141,7 @@ pub(crate) fn run(args: &Backups) -> Result<(), Failure> {
     };
     let (database, shard) =
         selection.database.as_deref().map(parse_database_name).transpose()?.unzip();
-    let reader = BackupReader::open(&selection.from)?;
+    let reader = selection.identities.open(&selection.from)?;
     let mut timelines = reader.timelines(database)?;
     timelines.retain(|timeline| shard.flatten().is_none_or(|shard| timeline.shard == shard));
     let histories = reader.histories(timelines)?;
@@ -169,12 +192,10 @@ fn format_ranges(views: &[TimelineView]) -> String {
     format!("{table}\n")
 }
 
-/// Creates a private directory in `parent`, or else in `TMPDIR` or `/var/tmp`. `/tmp` is often held
-/// in memory.
-fn working_dir(parent: Option<PathBuf>) -> Result<TempDir, Failure> {
+/// Creates a private directory in `parent`, or else in the [`scratch_directory`].
+pub(super) fn working_dir(parent: Option<PathBuf>) -> Result<TempDir, Failure> {
     use std::os::unix::fs::PermissionsExt as _;
-    let parent = parent.or_else(|| std::env::var_os("TMPDIR").map(PathBuf::from));
-    let parent = parent.unwrap_or_else(|| PathBuf::from("/var/tmp"));
+    let parent = parent.unwrap_or_else(scratch_directory);
     let private = std::fs::Permissions::from_mode(0o700);
     let dir = tempfile::Builder::new().prefix(".quorate-").permissions(private).tempdir_in(&parent);
     dir.map_err(|error| Failure::Refused(format!("cannot write to {}: {error}", parent.display())))

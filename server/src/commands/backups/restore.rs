@@ -16,7 +16,7 @@ use quorate_io::backup::{
 };
 use serde_json::json;
 
-use super::{TimelineView, format_ranges, working_dir};
+use super::{IdentityArgs, TimelineView, format_ranges, working_dir};
 use crate::api::databases::DatabaseRequest;
 use crate::api::view::StatusView;
 use crate::api_client::Client;
@@ -37,6 +37,8 @@ pub(crate) struct PointInTime {
     /// Restore from the continuous backup at this location instead of a file
     #[arg(long, value_name = "URL")]
     from: Option<String>,
+    #[command(flatten)]
+    identities: IdentityArgs,
     /// Include exactly the transactions committed by this time, such as 2026-03-01T12:00:05Z
     /// [default: everything in the backup]
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with_all = ["lsn", "file"])]
@@ -55,7 +57,7 @@ pub(crate) struct PointInTime {
     output: Option<PathBuf>,
 }
 
-fn time(text: &str) -> Result<WallTime, &'static str> {
+pub(crate) fn time(text: &str) -> Result<WallTime, &'static str> {
     parse_time(text).ok_or(
         "expected a time with a UTC offset, such as 2026-03-01T12:00:05Z or \
          '2026-03-01 13:00:05.250+01:00'",
@@ -64,7 +66,7 @@ fn time(text: &str) -> Result<WallTime, &'static str> {
 
 pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     let options = &args.backup;
-    let reader = BackupReader::open(options.from.as_deref().unwrap_or_default())?;
+    let reader = options.identities.open(options.from.as_deref().unwrap_or_default())?;
     if let Some(output) = &options.output {
         return to_file(args, &reader, output);
     }
@@ -88,6 +90,10 @@ pub(crate) fn run(args: &Restore) -> Result<(), Failure> {
     if !exists {
         let request = DatabaseRequest::Create { name: database.to_owned(), config: None };
         commit_change(&client, "/admin/db", &request)?;
+        eprintln!(
+            "note: {database} was created with the default settings. Change them with `quorate db \
+             config`; `quorate restore-cluster` restores them with all databases"
+        );
     }
     let description = format!("the backup of {} at {point}", args.database);
     replace_contents(args, destination, (&file, Some(description)), args.yes || !exists)
@@ -155,7 +161,7 @@ fn build(
     Ok((file, history.timeline, point))
 }
 
-fn clock_warning(point: RestorePoint) -> Option<String> {
+pub(crate) fn clock_warning(point: RestorePoint) -> Option<String> {
     let evidence = match point.doubt? {
         ClockDoubt::Disputed(index) => {
             format!("the clocks disagreed on whether LSN {index} was committed by then")

@@ -101,6 +101,11 @@ pub(crate) struct Start {
         default_value_t = RESULT_BYTES_DEFAULT / 1_000_000,
         value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(super) max_result_size: u64,
+    /// Memory for SQLite, for all databases together, in megabytes; statements that need more get a
+    /// retryable error [default: 4000, or half of the available memory if that is less]
+    #[arg(long, env = "QUORATE_SQL_MEMORY", value_name = "MB",
+        value_parser = clap::value_parser!(u32).range(16..))]
+    pub(super) sql_memory: Option<u32>,
     /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
     /// writes [default: unlimited]
     #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",

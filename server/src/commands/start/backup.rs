@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_core::backup::BackupSettings;
-use quorate_io::backup::BackupStore;
+use quorate_io::backup::{BackupStore, Recipients};
 
 use crate::exit::Failure;
 
@@ -21,6 +21,16 @@ pub(super) struct BackupArgs {
     // Parsed later, because clap's errors would repeat credentials in the value.
     #[arg(long, env = "QUORATE_BACKUP_TO", value_name = "URL", hide_env_values = true)]
     backup_to: Option<String>,
+    /// Encrypt the backup to this age public key (age1...). May be repeated. Nodes need no private
+    /// key
+    #[arg(
+        long,
+        env = "QUORATE_BACKUP_RECIPIENT",
+        value_name = "KEY",
+        value_delimiter = ',',
+        hide_env_values = true
+    )]
+    backup_recipient: Vec<String>,
     /// How often new writes are uploaded [default: 1s]
     #[arg(long, env = "QUORATE_BACKUP_INTERVAL", value_name = "DURATION", value_parser = duration)]
     backup_interval: Option<Duration>,
@@ -50,9 +60,10 @@ impl BackupArgs {
     pub(super) fn prepare(&self) -> Result<Option<(BackupSettings, BackupStore)>, Failure> {
         let Some(location) = &self.backup_to else {
             let tuning = self.backup_interval.or(self.backup_snapshot_interval);
-            return match tuning.or(self.backup_retention).or(self.backup_audit_interval) {
-                Some(_) => Err(Failure::usage("the other --backup flags require --backup-to")),
-                None => Ok(None),
+            let tuning = tuning.or(self.backup_retention).or(self.backup_audit_interval);
+            return match tuning.is_some() || !self.backup_recipient.is_empty() {
+                true => Err(Failure::usage("the other --backup flags require --backup-to")),
+                false => Ok(None),
             };
         };
         let defaults = BackupSettings::default();
@@ -69,10 +80,12 @@ impl BackupArgs {
         if settings.audit_interval > AUDIT_INTERVAL_MAX {
             return Err(Failure::usage("--backup-audit-interval must be at most 1d"));
         }
-        let store = BackupStore::open(location);
-        Ok(Some((
-            settings,
-            store.map_err(|error| Failure::Usage(format!("--backup-to: {error}")))?,
-        )))
+        let invalid = |flag: &str, error| Failure::Usage(format!("--backup-{flag}: {error}"));
+        let recipients = Recipients::parse(&self.backup_recipient);
+        let recipients = recipients.map_err(|error| invalid("recipient", error))?;
+        let store = BackupStore::open(location).map_err(|error| invalid("to", error))?;
+        // The library that writes to a directory has no option for the mode of its files.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+        Ok(Some((settings, store.with_recipients(recipients))))
     }
 }

@@ -76,6 +76,9 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     let _logging = logging::start(&args.log)?;
     raise_open_files();
     args.request_size.apply();
+    if let Some(megabytes) = args.sql_memory {
+        quorate_io::tenant::set_sql_memory_limit(u64::from(megabytes) * 1_000_000);
+    }
     // Peer links and timers have this thread to themselves, so that no number of clients can delay
     // a heartbeat. Short reads run on the clients' threads, so there is one for each core.
     let peers = build_runtime(&mut Builder::new_current_thread())?;

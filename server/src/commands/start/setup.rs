@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -201,11 +200,7 @@ fn password(path: &Path) -> Result<Secret, Failure> {
     if line.is_empty() {
         return Err(invalid("the first line is empty; it must contain the cluster password"));
     }
-    if let Ok(meta) = fs::metadata(path)
-        && meta.permissions().mode() & 0o077 != 0
-    {
-        warn!(%file, "password file is accessible to other users; restrict it with chmod 600");
-    }
+    crate::secret_file::warn_if_exposed(path, "password file");
     Ok(Secret::new(line.to_owned()))
 }
 

@@ -79,8 +79,13 @@ pub(super) async fn accept(
     let protocol = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
     let is_version_3 = protocol.is_some_and(|protocol| protocol == "hrana3");
     tokio::spawn(async move {
-        if let Some(socket) = handshake::socket(upgrade).await {
-            Connection { socket, guard, gateway, headers, selector }.run(is_version_3).await;
+        let Some(socket) = handshake::socket(upgrade).await else { return };
+        let peer = if let Gateway::Node(_, peer) = &gateway { Some(peer.clone()) } else { None };
+        let served = Connection { socket, guard, gateway, headers, selector }.run(is_version_3);
+        let Some(peer) = peer else { return served.await };
+        tokio::select! {
+            () = served => {}
+            () = peer.evicted() => {}
         }
     });
     Ok(response)

@@ -3,13 +3,15 @@
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use quorate_core::configuration::{Registration, Role};
+use quorate_core::configuration::{ConfigCommand, Registration, Role};
 use quorate_core::wire::BarrierScope;
 use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
 use serde_json::json;
 
 use super::barrier;
-use crate::api::admin::{ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse};
+use crate::api::admin::{
+    ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse, TieBreakerRequest,
+};
 use crate::auth::Principal;
 use crate::http::App;
 use crate::http::body::JsonBody;
@@ -31,6 +33,16 @@ pub(crate) async fn change(
         ServerAction::SetDynamic => register(server, Registration::Dynamic),
     };
     Json(barrier::commit(&app, command, BarrierScope::Membership).await).into_response()
+}
+
+pub(crate) async fn set_tie_breakers(
+    State(app): State<App>,
+    Extension(principal): Extension<Principal>,
+    JsonBody(request): JsonBody<TieBreakerRequest>,
+) -> Json<ChangeResponse> {
+    app.auth.audit.action(&principal, "tie-breaker change requested", json!(request));
+    let command = Command::Change(ConfigCommand::SetTieBreakers(request.servers));
+    Json(barrier::commit(&app, command, BarrierScope::Membership).await)
 }
 
 pub(crate) async fn merge(

@@ -21,6 +21,7 @@ use prometheus_client::encoding::{
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_io::metrics::{COMMIT_SECONDS, DIRECT_READS, FSYNC_SECONDS, OWNER_ELECTIONS};
+use quorate_io::tenant;
 
 use crate::api::view::StatusView;
 use crate::http::{App, ClientMetrics, unavailable};
@@ -154,6 +155,9 @@ fn node_metrics(metrics: &mut Metrics, view: &StatusView, client_metrics: &Clien
     scalar("request_memory_limit_bytes", "The budget for that memory.", memory.limit() as u64);
     let help = "Times that a request was refused or paused for lack of that memory.";
     scalar("request_memory_refusals_total", help, memory.refusals());
+    scalar("sql_memory_bytes", "Memory that SQLite has allocated.", tenant::sql_memory_used());
+    scalar("sql_memory_limit_bytes", "The budget for that memory.", tenant::sql_memory_limit());
+    scalar("long_queries", "Queries that take turns on the cores.", tenant::long_queries());
     let [clients, requests] =
         [&client_metrics.clients, &client_metrics.requests].map(|n| n.load(Ordering::Relaxed));
     scalar("clients", "Open connections on the client port.", clients);

@@ -14,6 +14,7 @@ pub(crate) mod openapi;
 pub(crate) mod overview;
 pub(crate) mod preview;
 pub(crate) mod readiness;
+pub(crate) mod restoration;
 pub(crate) mod restore;
 pub(crate) mod session;
 pub(crate) mod snapshot;

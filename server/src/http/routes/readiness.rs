@@ -43,7 +43,7 @@ pub(crate) async fn serve(
     let has_users = app.handle.configuration().is_some_and(|config| !config.users.is_empty());
     let mut is_detailed = !has_users;
     if has_users && (probe.db.is_some() || headers.contains_key(header::AUTHORIZATION)) {
-        match (auth::authenticate(&app, peer, &headers).await, &probe.db) {
+        match (auth::authenticate(&app, &peer, &headers).await, &probe.db) {
             (Ok(principal), Some(db)) if app.check(&principal, Need::Inspect(db)).is_err() => {
                 return readiness_response(Some(REASON_WITHHELD.to_owned()));
             }

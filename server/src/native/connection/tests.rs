@@ -42,7 +42,7 @@ impl AsyncWrite for BufferedWriter {
 fn connection() -> (ClientConnection, impl Sized) {
     let (app, inbox) = crate::test_support::app();
     let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
-    let principal = authenticate_client(&app, peer, None).expect("a local client is admitted");
+    let principal = authenticate_client(&app, &peer, None).expect("a local client is admitted");
     let (sender, layouts) = watch::channel(Arc::default());
     (ClientConnection::new(app, principal, layouts), (inbox, sender))
 }

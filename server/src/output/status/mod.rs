@@ -81,6 +81,9 @@ fn quorum(view: &StatusView) -> String {
     if q.tie_breaker_counts {
         let _ = write!(text, " (or {} with the tie-breaker)", q.voters / 2);
     }
+    if !view.preferred_tie_breakers.is_empty() {
+        let _ = write!(text, ", preferring {}", view.preferred_tie_breakers.join(" then "));
+    }
     if q.joint {
         text.push_str(", voters changing");
     }

@@ -46,6 +46,8 @@ pub(super) fn view() -> StatusView {
             server("db3", 2436, away),
         ],
         databases: vec![],
+        preferred_tie_breakers: Vec::new(),
+        restoring: false,
         quorum: QuorumView { voters: 3, needed: 2, tie_breaker_counts: false, joint: false },
         conditions: vec![],
         no_quorum: None,

@@ -1,5 +1,7 @@
 //! A store that loses or damages objects, is not shared, or does not answer range requests.
 
+use quorate_tests::Process;
+
 use super::*;
 
 /// A node that audits every 300 ms.
@@ -135,7 +137,7 @@ fn store_without_range_requests_is_audited_and_restored() {
     fs::create_dir_all(lab.path("rclone/backups")).expect("a bucket");
     let mut command = lab.program_command(1, &tool_path("rclone"));
     command.args(["serve", "s3", &lab.path_string("rclone"), "--addr", "127.0.0.1:8333"]);
-    command.args(["--auth-key", &format!("testkey,{SECRET}"), "--config", "/dev/null"]);
+    command.args(["--auth-key", &format!("testkey,{S3_SECRET}"), "--config", "/dev/null"]);
     let _rclone = Process::spawn_logged(&mut command, &lab.path("rclone.log"));
     let store = Store { lab: &lab, url: "s3://backups/prefix".to_owned() };
     let nodes = with_database_on(&lab, vec![store.node("n1")]);

@@ -1,17 +1,18 @@
 //! Binds the HTTP and client ports, and accepts connections within limits.
 
-use std::collections::HashMap;
+mod slots;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use quorate_io::net::Source;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
 
+pub(crate) use self::slots::Slot;
+use self::slots::Slots;
 use crate::exit::Failure;
 
 /// Delay after a failed `accept`.
@@ -132,20 +133,15 @@ impl BoundListener {
     /// Returns the connections that are still open.
     ///
     /// At most `slots` connections are served at once, or fewer if the open-file limit is low; the
-    /// rest wait in the listen backlog. One remote host may hold three quarters of the slots, and
-    /// its further connections are closed.
+    /// rest wait in the listen backlog, unless [anonymous ones](slots) give way. One remote host may
+    /// hold three quarters of the slots, and its further connections are closed.
     pub(crate) async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         self,
         slots: u32,
         stop: impl Future<Output = ()>,
-        connection: impl Fn(TcpStream, SocketAddr) -> F,
+        connection: impl Fn(TcpStream, SocketAddr, Arc<Slot>) -> F,
     ) -> OpenConnections {
-        let limit = connection_limit(slots);
-        let slots = Arc::new(Semaphore::new(usize::try_from(limit).unwrap_or(usize::MAX)));
-        let limiter = Arc::new(ConnectionLimiter {
-            per_host_max: limit / 4 * 3,
-            ..ConnectionLimiter::default()
-        });
+        let slots = Slots::new(connection_limit(slots));
         let mut closing = Box::pin(async {
             stop.await;
             ignore_new_connections(&self.listener);
@@ -153,9 +149,11 @@ impl BoundListener {
         });
         let mut is_closing = false;
         loop {
-            let next =
-                async { (slots.clone().acquire_owned().await, self.listener.accept().await) };
-            let (slot, accepted) = if is_closing {
+            let next = async {
+                let (stream, from) = self.listener.accept().await?;
+                io::Result::Ok((stream, from, slots.acquire(from.ip()).await))
+            };
+            let accepted = if is_closing {
                 // Empty the backlog, without waiting.
                 let Some(next) = tokio::task::unconstrained(next).now_or_never() else { break };
                 next
@@ -169,13 +167,17 @@ impl BoundListener {
                 }
             };
             match accepted {
-                Ok((stream, from)) => {
-                    let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
+                Ok((_, _, None)) => {}
+                Ok((stream, from, Some(slot))) => {
                     let _ = stream.set_nodelay(true);
-                    let task = connection(stream, from);
+                    let slot = Arc::new(slot);
+                    let task = connection(stream, from, Arc::clone(&slot));
                     tokio::spawn(async move {
-                        task.await;
-                        drop((slot, permit));
+                        tokio::select! {
+                            biased;
+                            () = task => {}
+                            () = slot.evicted() => {}
+                        }
                     });
                 }
                 Err(_) if is_closing => break,
@@ -188,20 +190,17 @@ impl BoundListener {
                 }
             }
         }
-        OpenConnections { slots, limit }
+        OpenConnections(slots)
     }
 }
 
 /// The connections of a listener that has closed.
-pub(crate) struct OpenConnections {
-    slots: Arc<Semaphore>,
-    limit: u32,
-}
+pub(crate) struct OpenConnections(Arc<Slots>);
 
 impl OpenConnections {
     /// Waits until all of them have ended.
     pub(crate) async fn ended(self) {
-        let _ = self.slots.acquire_many(self.limit).await;
+        self.0.ended().await;
     }
 }
 
@@ -222,47 +221,6 @@ fn ignore_new_connections(listener: &TcpListener) {
 
 #[cfg(not(target_os = "linux"))]
 fn ignore_new_connections(_: &TcpListener) {}
-
-/// Limits the number of connections per remote host. Loopback clients are exempt.
-#[derive(Default)]
-struct ConnectionLimiter {
-    per_host_max: u32,
-    open: Mutex<HashMap<Source, u32>>,
-}
-
-impl ConnectionLimiter {
-    /// Returns `None` if the host is at its limit.
-    fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
-        let host = Source::from(from);
-        if !from.to_canonical().is_loopback() {
-            let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-            let count = open.entry(host).or_default();
-            if *count >= self.per_host_max {
-                return None;
-            }
-            *count += 1;
-        }
-        Some(ConnectionPermit { host, limiter: Arc::clone(self) })
-    }
-}
-
-/// Counts one connection against its host until dropped.
-struct ConnectionPermit {
-    host: Source,
-    limiter: Arc<ConnectionLimiter>,
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        let mut open = self.limiter.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = open.get_mut(&self.host) {
-            *count -= 1;
-            if *count == 0 {
-                open.remove(&self.host);
-            }
-        }
-    }
-}
 
 /// Binds exactly `address`.
 pub(crate) async fn bind_exact(address: SocketAddr) -> io::Result<BoundListener> {
@@ -293,25 +251,6 @@ fn connection_limit(max: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn connections_are_limited_per_remote_host() {
-        let limiter =
-            Arc::new(ConnectionLimiter { per_host_max: 2, ..ConnectionLimiter::default() });
-        let acquire = |from: &str| limiter.try_acquire(from.parse().unwrap());
-        let mut permits = vec![acquire("192.0.2.1").unwrap(), acquire("::ffff:192.0.2.1").unwrap()];
-        assert!(acquire("192.0.2.1").is_none());
-        assert!(acquire("192.0.2.2").is_some());
-        permits.pop();
-        assert!(acquire("192.0.2.1").is_some());
-        let ipv6 = [acquire("2001:db8::1"), acquire("2001:db8::2")];
-        assert!(ipv6.iter().all(Option::is_some) && acquire("2001:db8::3").is_none());
-        assert!(acquire("2001:db8:0:1::1").is_some(), "a different /64 prefix");
-        let local: Vec<_> = (0..9).map(|_| acquire("127.0.0.1")).collect();
-        assert!(local.iter().all(Option::is_some));
-        drop((permits, ipv6, local));
-        assert!(limiter.open.lock().unwrap().is_empty());
-    }
 
     #[test]
     fn listen_parses_port_address_or_off() {

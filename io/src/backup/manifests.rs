@@ -1,0 +1,129 @@
+//! Reads, writes and prunes the manifests of clusters.
+//!
+//! Each manifest has an *index* beside it, which is never encrypted. From it a node learns whether
+//! the manifest is intact and which timelines it has. Their names are visible in the store anyway.
+
+use std::collections::BTreeSet;
+
+use object_store::path::Path;
+use quorate_core::ClusterId;
+use quorate_core::backup::{Manifest, ManifestName, Timeline};
+use serde::{Deserialize, Serialize};
+
+use super::encryption::AGE_MAGIC;
+use super::store::damaged;
+use super::{BackupError, BackupStore, names};
+
+/// Contains a dot, which no database name does.
+const MANIFESTS: &str = "quorate.manifests";
+const MANIFEST_SUFFIX: &str = ".json.zst";
+const INDEX_SUFFIX: &str = ".index";
+
+#[derive(Serialize, Deserialize)]
+struct ManifestIndex {
+    /// The BLAKE3 hash of the stored manifest, in hexadecimal.
+    hash: String,
+    timelines: BTreeSet<Timeline>,
+}
+
+impl BackupStore {
+    fn manifest_path(&self, cluster: ClusterId, name: ManifestName, suffix: &str) -> Path {
+        self.path(&[MANIFESTS, &cluster.to_string(), &(names::manifest_stem(name) + suffix)])
+    }
+
+    /// The clusters that have stored a manifest.
+    pub(super) async fn clusters(&self) -> Result<Vec<ClusterId>, BackupError> {
+        self.check_directory().await?;
+        let folders = self.folders(&self.path(&[MANIFESTS])).await?;
+        Ok(folders.iter().filter_map(|name| ClusterId::parse(name)).collect())
+    }
+
+    pub(super) async fn manifests(
+        &self,
+        cluster: ClusterId,
+    ) -> Result<BTreeSet<ManifestName>, BackupError> {
+        let parse = |file: &str| names::parse_manifest_stem(file.strip_suffix(MANIFEST_SUFFIX)?);
+        Ok(self
+            .files(&self.path(&[MANIFESTS, &cluster.to_string()]), parse)
+            .await?
+            .into_iter()
+            .collect())
+    }
+
+    pub(super) async fn get_manifest(
+        &self,
+        cluster: ClusterId,
+        name: ManifestName,
+    ) -> Result<Manifest, BackupError> {
+        let path = self.manifest_path(cluster, name, MANIFEST_SUFFIX);
+        let stored = self.get(&path).await?;
+        let json = self.identities.decode_all((&path, stored.starts_with(AGE_MAGIC)), &stored)?;
+        let manifest: Manifest =
+            serde_json::from_slice(&json).map_err(|error| damaged(&path, error))?;
+        match manifest.cluster == cluster {
+            true => Ok(manifest),
+            false => Err(damaged(&path, "it belongs to another cluster")),
+        }
+    }
+
+    /// The timelines of a manifest; `None` if it or its index is missing or damaged.
+    async fn indexed_timelines(
+        &self,
+        cluster: ClusterId,
+        name: ManifestName,
+    ) -> Result<Option<BTreeSet<Timeline>>, BackupError> {
+        let read = async {
+            let path = self.manifest_path(cluster, name, INDEX_SUFFIX);
+            let json = self.identities.decode_all((&path, false), &self.get(&path).await?)?;
+            let stored = self.get(&self.manifest_path(cluster, name, MANIFEST_SUFFIX)).await?;
+            let index = serde_json::from_slice::<ManifestIndex>(&json).ok();
+            Ok(index.filter(|index| index.hash == blake3::hash(&stored).to_string()))
+        };
+        match read.await {
+            Ok(index) => Ok(index.map(|index| index.timelines)),
+            Err(BackupError::Missing(_) | BackupError::Damaged { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// See [`quorate_core::backup::BackupOp::PutManifest`].
+    pub(super) async fn put_manifest(
+        &self,
+        name: ManifestName,
+        manifest: &Manifest,
+    ) -> Result<(), BackupError> {
+        // A store that cannot be read may still accept the manifest. Audits report that.
+        if let Ok(Some(_)) = self.indexed_timelines(manifest.cluster, name).await {
+            return Ok(());
+        }
+        let json = serde_json::to_vec(manifest).map_err(std::io::Error::other)?;
+        let stored = self.recipients.encode(&json)?;
+        let (hash, timelines) = (blake3::hash(&stored).to_string(), manifest.timelines().collect());
+        let index = serde_json::to_vec(&ManifestIndex { hash, timelines });
+        let index = super::Recipients::default().encode(&index.map_err(std::io::Error::other)?)?;
+        self.put(&self.manifest_path(manifest.cluster, name, INDEX_SUFFIX), index).await?;
+        self.put(&self.manifest_path(manifest.cluster, name, MANIFEST_SUFFIX), stored).await
+    }
+
+    /// See [`quorate_core::backup::BackupOp::PruneManifests`].
+    pub(super) async fn prune_manifests(
+        &self,
+        keep: ManifestName,
+        current: &Manifest,
+    ) -> Result<(), BackupError> {
+        let cluster = current.cluster;
+        let Some(mut skipped) = self.indexed_timelines(cluster, keep).await? else { return Ok(()) };
+        skipped.extend(current.timelines());
+        for name in self.manifests(cluster).await?.into_iter().take_while(|name| *name < keep) {
+            for timeline in self.indexed_timelines(cluster, name).await?.unwrap_or_default() {
+                if timeline.cluster == cluster && skipped.insert(timeline.clone()) {
+                    self.delete_timeline(&timeline).await?;
+                }
+            }
+            let paths =
+                [MANIFEST_SUFFIX, INDEX_SUFFIX].map(|it| self.manifest_path(cluster, name, it));
+            self.delete(paths.into()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,55 @@
+//! The size quota of a database.
+
+use super::*;
+
+const FILL: &str = "INSERT INTO t SELECT randomblob(100000) FROM (VALUES (1), (2), (3), (4))";
+
+/// Copies with 800 kB of rows and a quota of 1 MB.
+fn nearly_full() -> Copies {
+    let mut copies = Copies::with(&["CREATE TABLE t (data)", FILL]);
+    copies.limits.quota_bytes = Some(1_000_000);
+    copies.run(&[FILL]);
+    copies
+}
+
+#[test]
+fn growth_beyond_the_quota_fails_alone_and_deleting_makes_room() {
+    let mut copies = nearly_full();
+    let small = transaction(&["INSERT INTO t VALUES (1)"]);
+    let results = copies.batch(&[small.clone(), transaction(&[FILL]), small]);
+    assert!(results[0].is_ok() && results[2].is_ok());
+    assert_kind(results[1].as_ref().unwrap_err(), SqlErrorKind::Quota, "quota of 1 MB");
+    copies.run(&["DELETE FROM t WHERE rowid <= 4"]);
+    copies.run(&[FILL]);
+    copies.finish();
+}
+
+#[test]
+fn statement_beyond_the_quota_leaves_its_transaction_open() {
+    let mut copies = nearly_full();
+    copies.owner.begin(&copies.limits).unwrap();
+    let refused = copies.owner.step(&transaction(&[FILL])).unwrap();
+    assert_eq!(refused.outcome.error().map(|error| error.kind), Some(SqlErrorKind::Quota));
+    let retried = copies.owner.step(&transaction(&["DELETE FROM t", FILL])).unwrap();
+    assert!(!refused.lost && retried.outcome.result.is_ok());
+    let effects = copies.owner.finish().unwrap().effects;
+    copies.replicate(effects);
+    copies.finish();
+}
+
+#[test]
+fn deletes_work_over_the_quota_but_cannot_grow_the_database_without_bound() {
+    let mut copies = nearly_full();
+    copies.run(&[
+        "CREATE TABLE log (data)",
+        "CREATE TRIGGER keep AFTER DELETE ON t BEGIN INSERT INTO log VALUES (zeroblob(300000)); END",
+    ]);
+    copies.limits.quota_bytes = Some(700_000);
+    copies.run(&["DELETE FROM t WHERE rowid = 1"]);
+    copies.rejects(&["DELETE FROM t"], SqlErrorKind::Quota, "quota");
+    copies.limits.quota_bytes = Some(1);
+    copies.run(&["DELETE FROM log"]);
+    copies.run(&["DROP TABLE t"]);
+    copies.run(&["VACUUM"]);
+    copies.finish();
+}

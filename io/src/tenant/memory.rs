@@ -1,0 +1,104 @@
+//! The node's budget for all the memory that SQLite allocates.
+//!
+//! Everything counts, but only a client's statement is refused memory, and only beyond its
+//! allowance. Small statements and the application of the log therefore never fail for lack of it.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::{Call, Refusal, add, with_call};
+
+/// The bytes that a call may always allocate.
+const ALLOWANCE: i64 = 2 << 20;
+/// Filling an allocation of this size takes so long that the query counts as a long one. SQLite
+/// calls the progress handler by the number of instructions, which can be very small.
+const LARGE_BYTES: i64 = 4 << 20;
+/// The default limit, unless that is more than half of the available memory.
+const DEFAULT_LIMIT_MAX: u64 = 4_000_000_000;
+/// Keeps [`HELD`] below the allowance.
+const NO_CALL: i64 = i64::MIN / 2;
+
+static USED: AtomicU64 = AtomicU64::new(0);
+static LIMIT: OnceLock<u64> = OnceLock::new();
+
+thread_local! {
+    /// The net allocation of this thread's call.
+    static HELD: Cell<i64> = const { Cell::new(NO_CALL) };
+}
+
+/// Sets the budget of this process, in bytes. Has no effect once a database has been opened.
+pub fn set_sql_memory_limit(bytes: u64) {
+    LIMIT.get_or_init(|| bytes);
+}
+
+/// The budget for SQLite's memory, in bytes.
+#[must_use]
+pub fn sql_memory_limit() -> u64 {
+    *LIMIT.get_or_init(|| {
+        available_memory().map_or(DEFAULT_LIMIT_MAX, |bytes| DEFAULT_LIMIT_MAX.min(bytes / 2))
+    })
+}
+
+/// The memory that SQLite has allocated in this process, in bytes.
+#[must_use]
+pub fn sql_memory_used() -> u64 {
+    USED.load(Ordering::Relaxed)
+}
+
+/// Counts an allocation of `bytes`, or a release if that is negative. Returns false, and counts
+/// nothing, if it `may_fail` and does not fit.
+pub(crate) fn account_memory(bytes: i64, may_fail: bool) -> bool {
+    let (used, held) = (add(&USED, bytes), HELD.get());
+    let excess = (held + bytes - ALLOWANCE).max(0) - (held - ALLOWANCE).max(0);
+    if excess != 0 && with_call(|call| charge(call, excess, used, may_fail)) == Some(false) {
+        add(&USED, -bytes);
+        return false;
+    }
+    HELD.set(held + bytes);
+    true
+}
+
+fn charge(call: &mut Call, bytes: i64, used: u64, may_fail: bool) -> bool {
+    let held = add(&call.tenant().memory, bytes);
+    if bytes < 0 || !may_fail {
+        return true;
+    }
+    if !call.tenant().may_hold(held, used, sql_memory_limit()) {
+        let reason = "its memory for SQL (--sql-memory), or this user's share of it, is used up";
+        call.refusal = Some(Refusal::Busy(reason));
+    } else if bytes < LARGE_BYTES || call.pace(true) {
+        return true;
+    }
+    add(&call.tenant().memory, -bytes);
+    false
+}
+
+pub(super) fn begin_call() {
+    HELD.set(0);
+}
+
+/// What the call leaves allocated, such as its page cache, no longer counts against its user.
+pub(super) fn end_call() {
+    let excess = HELD.replace(NO_CALL) - ALLOWANCE;
+    if excess > 0 {
+        with_call(|call| add(&call.tenant().memory, -excess));
+    }
+}
+
+/// The memory available to this process: the minimum of physical memory and the limits of its
+/// cgroup and that cgroup's ancestors. `None` if unknown.
+fn available_memory() -> Option<u64> {
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
+        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
+    });
+    let limit = |dir: &Path| read(&dir.join("memory.max"))?.trim().parse::<u64>().ok();
+    let group = read(Path::new("/proc/self/cgroup")).and_then(|text| {
+        let group = text.lines().find_map(|line| line.strip_prefix("0::/"))?.to_owned();
+        Path::new("/sys/fs/cgroup").join(group).ancestors().filter_map(limit).min()
+    });
+    machine.into_iter().chain(group).min()
+}

@@ -1,0 +1,212 @@
+//! Lets long queries take turns, so that they leave cores for everything else.
+//!
+//! A query is *long* once it has used [`LONG_AFTER`] of CPU time. From then on it runs only in its
+//! turn. There is one turn per core, or one per two cores while several users are active. If
+//! queries then have to wait, each turn ends with a rest, which limits them to a third of the cores.
+//! Turns go round among the users, and among the queries of each.
+//!
+//! Thread priorities would be simpler, but a query would then also yield to every other process,
+//! and an unprivileged thread cannot get its priority back.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use quorate_core::configuration::Caller;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{Refusal, Tenant, add};
+use crate::lock;
+use crate::sqlite::StatementWatch;
+
+/// The CPU time of a query is measured only after this long, because that takes a system call.
+const MEASURED_AFTER: Duration = Duration::from_millis(2);
+const LONG_AFTER: Duration = Duration::from_millis(10);
+const TURN: Duration = Duration::from_millis(20);
+/// A query that keeps its turn for this long no longer counts. It may be waiting for a hung disk.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+/// How often a waiting query checks whether it has been interrupted.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// For how long users count as active.
+const ACTIVE_FOR: Duration = Duration::from_millis(500);
+/// Each long query takes a thread and a connection.
+pub(super) const LONG_QUERIES_MAX: u64 = 256;
+
+static SCHEDULE: Mutex<Schedule> =
+    Mutex::new(Schedule { queries: BTreeMap::new(), last_number: 0, shared_until: None });
+static LONG_QUERIES: AtomicU64 = AtomicU64::new(0);
+/// A hash of the user that was last active.
+static LAST_USER: AtomicU64 = AtomicU64::new(0);
+/// Set when that changes.
+static HAS_OTHER_USER: AtomicBool = AtomicBool::new(false);
+
+/// The number of long queries in this process.
+#[must_use]
+pub fn long_queries() -> u64 {
+    LONG_QUERIES.load(Ordering::Relaxed)
+}
+
+/// Records that a user is running a statement.
+pub(crate) fn note_work(caller: Option<&Caller>) {
+    if long_queries() > 0 {
+        note_user(caller.map(Caller::name));
+    }
+}
+
+fn note_user(name: Option<&str>) {
+    let user = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
+    if LAST_USER.swap(user, Ordering::Relaxed) != user {
+        HAS_OTHER_USER.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Whether another long query of this user would be refused.
+pub(crate) fn is_at_limit(caller: Option<&Caller>) -> bool {
+    long_queries() >= LONG_QUERIES_MAX / 2 && !has_room(&Tenant::of(caller))
+}
+
+fn has_room(tenant: &Tenant) -> bool {
+    let held = tenant.long_queries.load(Ordering::Relaxed);
+    tenant.may_hold(held + 1, long_queries() + 1, LONG_QUERIES_MAX)
+}
+
+/// The long queries, by number.
+struct Schedule {
+    queries: BTreeMap<u64, LongQuery>,
+    /// Numbers both queries and turns.
+    last_number: u64,
+    /// Until when several users count as active.
+    shared_until: Option<Instant>,
+}
+
+struct LongQuery {
+    tenant: Arc<Tenant>,
+    thread: Thread,
+    /// When its turn began; `None` while it waits.
+    turn: Option<Instant>,
+    /// The number of its last turn.
+    last_turn: u64,
+}
+
+impl Schedule {
+    fn is_shared(&self, now: Instant) -> bool {
+        self.shared_until.is_some_and(|until| now < until)
+    }
+
+    /// For how long a query keeps its turn without using it.
+    fn rest_after_turn(&self, number: u64) -> Option<Duration> {
+        let (began, now) = (self.queries.get(&number)?.turn?, Instant::now());
+        let is_contended = self.queries.values().any(|query| query.turn.is_none());
+        (is_contended && self.is_shared(now)).then(|| ((now - began) / 2).min(POLL_INTERVAL))
+    }
+
+    /// Gives the free turns to the queries that have waited longest.
+    fn assign_turns(&mut self) {
+        let now = Instant::now();
+        if HAS_OTHER_USER.swap(false, Ordering::Relaxed) {
+            self.shared_until = Some(now + ACTIVE_FOR);
+        }
+        let turns = if self.is_shared(now) { crate::cores().div_ceil(2) } else { crate::cores() };
+        let began = self.queries.values().filter_map(|query| query.turn);
+        for _ in began.filter(|began| now - *began < OVERDUE_AFTER).count()..turns {
+            let waiting = self.queries.values_mut().filter(|query| query.turn.is_none());
+            let next = waiting
+                .min_by_key(|it| (it.tenant.last_turn.load(Ordering::Relaxed), it.last_turn));
+            let Some(next) = next else { return };
+            self.last_number += 1;
+            (next.turn, next.last_turn) = (Some(now), self.last_number);
+            next.tenant.last_turn.store(self.last_number, Ordering::Relaxed);
+            note_user(next.tenant.name.as_deref());
+            next.thread.unpark();
+        }
+    }
+}
+
+/// A running query, as its own thread sees it.
+pub(super) struct Query {
+    watch: Arc<StatementWatch>,
+    /// Nothing is to be done before this time.
+    next_check: Instant,
+    /// The thread's CPU time at the first check.
+    cpu_time: Option<Duration>,
+    /// Its number in the schedule, once it is long.
+    number: Option<u64>,
+}
+
+impl Query {
+    pub(super) fn new(watch: Arc<StatementWatch>) -> Self {
+        Self { watch, next_check: Instant::now() + MEASURED_AFTER, cpu_time: None, number: None }
+    }
+
+    /// Waits for the query's turn, if it needs one.
+    pub(super) fn pace(
+        &mut self,
+        is_long: bool,
+        tenant: impl FnOnce() -> Arc<Tenant>,
+    ) -> Result<(), Refusal> {
+        let now = Instant::now();
+        if now < self.next_check && (self.number.is_some() || !is_long) {
+            return Ok(());
+        }
+        if self.number.is_none() {
+            let cpu_time = clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default();
+            let used = Duration::saturating_sub(cpu_time, *self.cpu_time.get_or_insert(cpu_time));
+            if !is_long && used < LONG_AFTER {
+                self.next_check = now + (LONG_AFTER - used);
+                return Ok(());
+            }
+            self.number = register(tenant());
+        }
+        let too_many = "too many long queries are running on this server or for this user";
+        let number = self.number.ok_or(Refusal::Busy(too_many))?;
+        self.watch.set_waiting(true);
+        self.wait_for_turn(number);
+        self.watch.set_waiting(false);
+        self.next_check = Instant::now() + TURN;
+        if self.watch.is_timed_out() { Err(Refusal::Interrupted) } else { Ok(()) }
+    }
+
+    fn wait_for_turn(&self, number: u64) {
+        let rest = lock(&SCHEDULE).rest_after_turn(number);
+        thread::sleep(rest.unwrap_or_default());
+        let mut schedule = lock(&SCHEDULE);
+        schedule.queries.entry(number).and_modify(|query| query.turn = None);
+        loop {
+            schedule.assign_turns();
+            if schedule.queries[&number].turn.is_some() || self.watch.is_timed_out() {
+                return;
+            }
+            drop(schedule);
+            thread::park_timeout(POLL_INTERVAL);
+            schedule = lock(&SCHEDULE);
+        }
+    }
+}
+
+/// Adds the calling thread's query to the schedule, if there is room.
+fn register(tenant: Arc<Tenant>) -> Option<u64> {
+    let mut schedule = lock(&SCHEDULE);
+    has_room(&tenant).then(|| {
+        add(&tenant.long_queries, 1);
+        add(&LONG_QUERIES, 1);
+        schedule.last_number += 1;
+        let (number, thread) = (schedule.last_number, thread::current());
+        schedule.queries.insert(number, LongQuery { tenant, thread, turn: None, last_turn: 0 });
+        number
+    })
+}
+
+impl Drop for Query {
+    fn drop(&mut self) {
+        let Some(number) = self.number else { return };
+        let mut schedule = lock(&SCHEDULE);
+        if let Some(query) = schedule.queries.remove(&number) {
+            add(&query.tenant.long_queries, -1);
+            add(&LONG_QUERIES, -1);
+        }
+        schedule.assign_turns();
+    }
+}

@@ -1,0 +1,56 @@
+//! `quorate db create --from-db`: copies a live database, through temporary files.
+
+use super::backup::fetch;
+use super::backups::working_dir;
+use super::database_file::DatabaseSource;
+use super::db_config::preview;
+use super::{commit_change, warn_if_pending};
+use crate::api::databases::{DatabaseRequest, DatabaseView};
+use crate::api_client::Client;
+use crate::cli::parse_database_name;
+use crate::exit::Failure;
+
+/// Creates `name` with the shards of `source`, and with its settings unless there is a `config`.
+/// Returns a description of the content.
+pub(super) fn create(
+    client: &Client,
+    name: &str,
+    config: Option<String>,
+    source: &str,
+) -> Result<String, Failure> {
+    let (source, None) = parse_database_name(source)? else {
+        return Err(Failure::usage("--from-db takes a whole database, not a shard"));
+    };
+    let view: DatabaseView = client.get(&format!("/db/{source}"))?;
+    let config = config.or_else(|| Some(serde_json::json!(view.config.as_ref()?).to_string()));
+    let request = DatabaseRequest::Create { name: name.to_owned(), config };
+    preview(client, &request)?;
+    let (dir, mut files, mut bytes) = (working_dir(None)?, Vec::new(), 0);
+    for shard in view.shards.keys() {
+        let file = dir.path().join(format!("{shard}.sqlite"));
+        let download = fetch(client, source, shard, &file)?;
+        if download.may_lack_writes {
+            return Err(Failure::NoQuorum(format!(
+                "the node cannot confirm that its copy of {source}/{shard} is up to date; nothing \
+                 was changed"
+            )));
+        }
+        bytes += download.bytes;
+        files.push((shard, DatabaseSource::open(&file)?.into_database()?));
+    }
+    drop(dir);
+    commit_change(client, "/admin/db", &request)?;
+    for (shard, file) in files {
+        match file.upload(client, &format!("/db/{name}/restore?shard={shard}")) {
+            Ok(response) => warn_if_pending(&response.pending),
+            Err(failure) => {
+                let drop = DatabaseRequest::Drop { name: name.to_owned() };
+                if commit_change(client, "/admin/db", &drop).is_err() {
+                    eprintln!("database {name} is incomplete; run `quorate db drop {name}`");
+                }
+                return Err(failure);
+            }
+        }
+    }
+    Ok(format!("from database {source} ({bytes} bytes)"))
+}

@@ -1,0 +1,239 @@
+//! Decides what `quorate restore-cluster` restores, and finds the obstacles before anything changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use quorate_core::backup::{Manifest, ManifestName, RestoreTarget};
+use quorate_core::configuration::{Credentials, DatabaseRules, Rejection};
+use quorate_core::{ClusterId, WallTime};
+use quorate_io::backup::{BackupReader, History, format_time};
+
+use super::RestoreCluster;
+use super::servers::ServerMap;
+use crate::api::databases::DatabaseRequest;
+use crate::api::db_config_json::DbConfigJson;
+use crate::api::view::StatusView;
+use crate::api_client::Client;
+use crate::commands::db_config::preview;
+use crate::exit::Failure;
+
+/// An error lists this many shards at most.
+const PROBLEMS_MAX: usize = 10;
+
+/// The cluster to rebuild.
+pub(super) struct Plan {
+    pub(super) source: ClusterId,
+    pub(super) databases: Vec<DatabasePlan>,
+    pub(super) tie_breakers: Vec<String>,
+    pub(super) credentials: Credentials,
+    at: Option<WallTime>,
+    /// When the manifest with the credentials was written.
+    credentials_time: WallTime,
+    servers: ServerMap,
+    /// The databases that were created too late for the manifest.
+    unlisted: BTreeSet<String>,
+}
+
+/// A database, placed on the new servers.
+pub(super) struct DatabasePlan {
+    pub(super) name: String,
+    rules: DatabaseRules,
+    pub(super) shards: Vec<ShardPlan>,
+}
+
+pub(super) struct ShardPlan {
+    pub(super) history: History,
+    pub(super) target: RestoreTarget,
+}
+
+impl DatabasePlan {
+    pub(super) fn creation(&self) -> DatabaseRequest {
+        let config = serde_json::json!(DbConfigJson::of(&self.rules, 0)).to_string();
+        DatabaseRequest::Create { name: self.name.clone(), config: Some(config) }
+    }
+}
+
+impl Plan {
+    pub(super) fn new(
+        args: &RestoreCluster,
+        reader: &BackupReader,
+        status: &StatusView,
+    ) -> Result<Self, Failure> {
+        let (source, names) = select_cluster(args, reader, status)?;
+        let current = |time| ManifestName::current_at(&names, time);
+        let (Some(name), Some(newest_name)) = (current(args.at), current(None)) else {
+            let first = names.iter().map(|name| name.time).min().unwrap_or_default();
+            let first = format_time(first);
+            return Err(Failure::Refused(format!("the backup of the cluster begins at {first}")));
+        };
+        let newest = reader.manifest(source, newest_name)?;
+        let mut manifest = reader.manifest(source, name)?;
+        let unlisted = unlisted(reader, &manifest, name.time, args.at)?;
+        if let Some(unknown) = args.skip.iter().find(|it| manifest.databases.remove(*it).is_none())
+        {
+            return Err(Failure::Usage(format!(
+                "--skip {unknown}: the backup has no such database"
+            )));
+        }
+        let live: BTreeSet<_> = newest.timelines().collect();
+        let (mut shards, mut problems) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for history in reader.histories(manifest.timelines().collect())? {
+            let (database, shard) = (history.timeline.database.clone(), &history.timeline.shard);
+            match target(&history, args.at, !live.contains(&history.timeline)) {
+                Ok(target) => {
+                    shards.entry(database).or_default().push(ShardPlan { history, target })
+                }
+                Err(problem) => problems.push((problem, format!("{database}/{shard}"))),
+            }
+        }
+        if !problems.is_empty() {
+            // The backup that ends first decides which time is possible, so it must be listed.
+            problems.sort();
+            let listed = problems.iter().take(PROBLEMS_MAX);
+            return Err(Failure::Refused(format!(
+                "cannot restore {} of the shards; nothing was changed. Choose another time, or leave \
+                 out their databases with --skip:{}",
+                problems.len(),
+                listed
+                    .map(|(problem, shard)| format!("\n  {shard}: {problem}"))
+                    .collect::<Vec<_>>()
+                    .concat()
+            )));
+        }
+        let servers = ServerMap::new(&manifest.servers, &status.servers, &args.map)?;
+        let mut databases = Vec::new();
+        for (name, database) in manifest.databases {
+            let rules = servers.place(&name, database.rules)?;
+            databases.push(DatabasePlan {
+                shards: shards.remove(&name).unwrap_or_default(),
+                name,
+                rules,
+            });
+        }
+        let tie_breakers = servers.masters_for(&manifest.tie_breakers);
+        let (credentials, credentials_time) = (newest.credentials, newest_name.time);
+        let at = args.at;
+        Ok(Self {
+            source,
+            databases,
+            tie_breakers,
+            credentials,
+            at,
+            credentials_time,
+            servers,
+            unlisted,
+        })
+    }
+
+    /// Asks the cluster whether it would accept the databases.
+    pub(super) fn validate(&self, client: &Client, status: &StatusView) -> Result<(), Failure> {
+        if !status.databases.is_empty() && !status.restoring {
+            return Err(Failure::refused(Rejection::RestorationNeedsEmptyCluster));
+        }
+        let mut checked = Vec::new();
+        for database in self.databases.iter().filter(|it| !status.databases.contains(&it.name)) {
+            if !checked.contains(&&database.rules) {
+                preview(client, &database.creation())
+                    .map_err(|it| it.with_context(&database.name))?;
+                checked.push(&database.rules);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let shards: usize = self.databases.iter().map(|database| database.shards.len()).sum();
+        let point = self.at.map_or_else(|| "the end of the backup".to_owned(), format_time);
+        let mut text = format!("cluster:    {}\n", self.source);
+        let _ =
+            writeln!(text, "databases:  {} (shards: {shards}) at {point}", self.databases.len());
+        let (users, changed) = (&self.credentials.users, format_time(self.credentials_time));
+        let (tokens, users) =
+            (users.values().map(|it| it.tokens.len()).sum::<usize>(), users.len());
+        let _ = writeln!(
+            text,
+            "users:      {users} (tokens: {tokens}) at {changed}, the newest backup"
+        );
+        let _ = writeln!(text, "servers:    {}", self.servers);
+        for name in &self.unlisted {
+            let _ = writeln!(
+                text,
+                "left out:   {name}, whose settings were not backed up yet; `quorate restore {name} \
+                 --from URL` restores its rows"
+            );
+        }
+        text
+    }
+}
+
+/// The cluster to restore, and its manifests.
+fn select_cluster(
+    args: &RestoreCluster,
+    reader: &BackupReader,
+    status: &StatusView,
+) -> Result<(ClusterId, BTreeSet<ManifestName>), Failure> {
+    let (mut found, prefix) = (reader.manifests()?, args.cluster.as_deref().unwrap_or_default());
+    found.retain(|id, _| {
+        let id = id.to_string();
+        id.starts_with(prefix) && Some(&id) != status.cluster.as_ref()
+    });
+    if found.len() > 1 {
+        let mut text = "the location has the backups of several clusters; nothing was changed. \
+            Choose one with --cluster:"
+            .to_owned();
+        for (id, names) in &found {
+            let times = || names.iter().map(|name| name.time);
+            let [first, last] =
+                [times().min(), times().max()].map(|it| format_time(it.unwrap_or_default()));
+            let _ = write!(text, "\n  {id}  configurations from {first} to {last}");
+        }
+        return Err(Failure::Usage(text));
+    }
+    found.pop_first().ok_or_else(|| {
+        Failure::refused(
+            "this location has no matching backup of another cluster; nothing was changed",
+        )
+    })
+}
+
+/// The databases whose backup began after `manifest` was `written`, and by the time `at`.
+fn unlisted(
+    reader: &BackupReader,
+    manifest: &Manifest,
+    written: WallTime,
+    at: Option<WallTime>,
+) -> Result<BTreeSet<String>, Failure> {
+    let mut timelines = Vec::new();
+    for name in reader.databases()?.iter().filter(|it| !manifest.databases.contains_key(*it)) {
+        timelines.extend(reader.timelines(Some(name))?);
+    }
+    timelines.retain(|timeline| timeline.cluster == manifest.cluster);
+    let is_late = |history: &History| {
+        let began = history.catalog.snapshots.first().map(|first| first.taken.time);
+        began.is_some_and(|began| began > written && at.is_none_or(|at| began <= at))
+    };
+    let late = reader.histories(timelines)?.into_iter().filter(is_late);
+    Ok(late.map(|history| history.timeline.database).collect())
+}
+
+/// The point to which a shard is restored, or why the names of its objects rule that out.
+fn target(
+    history: &History,
+    at: Option<WallTime>,
+    is_dropped: bool,
+) -> Result<RestoreTarget, String> {
+    let ranges = history.catalog.ranges();
+    let end = ranges.iter().map(|range| history.end_time(range)).max();
+    let (Some(first), Some(end)) = (ranges.first(), end) else {
+        return Err("its backup has no snapshot".to_owned());
+    };
+    match at {
+        Some(time) if RestoreTarget::Time(time).snapshot_in(&history.catalog).is_none() => {
+            Err(format!("its backup begins at {}", format_time(first.start.taken.time)))
+        }
+        Some(time) if time <= end => Ok(RestoreTarget::Time(time)),
+        Some(_) if !is_dropped => Err(format!("its backup ends at {}", format_time(end))),
+        // A dropped shard has no watermark to show that it was idle after its last write.
+        _ => Ok(RestoreTarget::Index(history.last_index())),
+    }
+}
