@@ -40,6 +40,39 @@ const ACTIONS = {
       if (how in NOT_STARTED) throw new Error(`Cannot resync: ${NOT_STARTED[how]}.`);
       return `Started a full sync of ${shardName(target)}.`;
     }],
+  snapshot: (target) => [`Store a snapshot of ${shardName(target)}?`, "A full copy is uploaded to the continuous backup now.",
+    async () => {
+      const { lsn } = await (await request(shardPath(target, "snapshot"), { body: {} })).json();
+      return `Stored a snapshot of ${shardName(target)} up to entry ${lsn}.`;
+    }],
+  cancel: ({ id, user }) => [`Cancel ${id} of ${user}?`, "Its changes are rolled back, and its client gets an error.",
+    async () => {
+      const { outcome } = await (await request("admin/cancel", { body: { id } })).json();
+      if (outcome === "still-running") throw new Error(`${id} is committing, or its server does not respond.`);
+      return outcome === "ended" ? `Ended ${id}.` : `${id} had already ended.`;
+    }],
+  addUser: ({ user, role, databases }) => [`Add user ${user}?`,
+    `The user is ${role} of ${databases.trim() || "the whole cluster"}. Once there are users, every client needs a token.`,
+    async () => {
+      await change("users", { todo: "add", user, role, databases: databases.split(/[\s,]+/).filter(Boolean) });
+      byId("add-user").reset();
+      return `Added user ${user}.`;
+    }],
+  dropUser: ({ user }) => [`Drop user ${user}?`, "All of the user's tokens are revoked, and running statements end.",
+    async () => {
+      await change("users", { todo: "drop", user });
+      return `Dropped user ${user}.`;
+    }],
+  addToken: ({ user }) => [`Create a token for ${user}?`, "It has the user's roles and does not expire.",
+    async () => {
+      const { name, token } = await change("users", { todo: "add-token", user });
+      return [`Copy the token ${name} now; it is not shown again: `, h("code", {}, token)];
+    }],
+  dropToken: ({ user, name }) => [`Revoke token ${name} of ${user}?`, "Its running statements and transactions end.",
+    async () => {
+      await change("users", { todo: "drop-token", user, name });
+      return `Revoked token ${name}.`;
+    }],
 };
 
 function report(text, tone) {
@@ -63,4 +96,8 @@ document.addEventListener("click", ({ target }) => {
 byId("create").addEventListener("submit", (event) => {
   event.preventDefault();
   perform("create", { name: byId("new-name").value.trim() });
+});
+byId("add-user").addEventListener("submit", (event) => {
+  event.preventDefault();
+  perform("addUser", Object.fromEntries(new FormData(event.target)));
 });

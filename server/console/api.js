@@ -1,5 +1,7 @@
 // Requests to this node's HTTP API.
 
+import { byId, h, patch } from "./dom.js";
+
 const TOKEN_KEY = "quorate-token";
 
 export const hasToken = () => sessionStorage.getItem(TOKEN_KEY) !== null;
@@ -45,4 +47,21 @@ export async function query(target, sql, args = []) {
 export async function change(path, body) {
   const result = await (await request(path, { body })).json();
   if (result.outcome !== "done") throw new Error(result.error);
+  return result;
+}
+
+/** A function that passes a fresh response of `path` to `show`, or puts the error in the element `id`. */
+export function polled(path, id, show) {
+  let isLoading = false;
+  return async () => {
+    if (isLoading) return;
+    isLoading = true;
+    try {
+      show(await (await request(path)).json());
+    } catch (error) {
+      patch(byId(id), [h("p", { class: "bad" }, error.message)]);
+    } finally {
+      isLoading = false;
+    }
+  };
 }

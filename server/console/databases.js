@@ -2,7 +2,7 @@
 
 import { query } from "./api.js";
 import { isReachable, tolerance } from "./cluster.js";
-import { byId, count, formatBytes, h, patch, shardName, table } from "./dom.js";
+import { actionButton, byId, count, formatBytes, h, patch, shardName, table } from "./dom.js";
 
 const ROWS_MAX = 250;
 const REMOTE_SIZE_TTL_MS = 30_000;
@@ -40,8 +40,7 @@ function copyCell(status, row, server) {
 function shardRow({ status, role }, row) {
   const [survives, tone] = tolerance(row.survives);
   const name = shardName(row);
-  const button = (action, label) => h("button",
-    { "data-action": action, "data-database": row.database, "data-shard": row.shard, "aria-label": `${label} ${name}` }, label);
+  const button = (action, label) => actionButton(action, label, name, { database: row.database, shard: row.shard });
   const isLocal = row.copies.some(({ server }) => server === status.name);
   return h("tr", { "data-name": name },
     h("th", { scope: "row" }, h("a", { href: `#/sql/${encodeURIComponent(name)}` }, name)),

@@ -65,3 +65,17 @@ export function formatBytes(bytes) {
 
 /** The name of a shard as commands accept it. */
 export const shardName = ({ database, shard }) => (shard === "main" ? database : `${database}/${shard}`);
+
+export function formatDuration(ms) {
+  const [unit, size] = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000]].find(([, size]) => ms >= 2 * size) ?? ["s", 1000];
+  return `${(ms / size).toFixed(ms < 10_000 ? 1 : 0)} ${unit}`;
+}
+
+/** A time in UTC, as `--at` accepts it. */
+export const formatTime = (time) => `${new Date(time).toISOString().slice(0, 19)}Z`;
+
+/** A button for an action of `admin.js`, which receives `data`. */
+export function actionButton(action, label, subject, data) {
+  const attributes = Object.entries({ ...data, action }).map(([name, value]) => [`data-${name}`, value]);
+  return h("button", { ...Object.fromEntries(attributes), "aria-label": `${label} ${subject}` }, label);
+}

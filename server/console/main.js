@@ -1,16 +1,23 @@
 // Signing in, navigation and polling.
 
+import { renderActivity } from "./activity.js";
 import { ApiError, hasToken, request, setToken } from "./api.js";
+import { renderBackups } from "./backups.js";
 import { drawCharts, recordSample } from "./charts.js";
 import { renderCluster, renderProblems } from "./cluster.js";
 import { renderDatabases } from "./databases.js";
 import { byId, h, patch } from "./dom.js";
 import { renderSql } from "./sql.js";
+import { renderUsers } from "./users.js";
 import "./admin.js";
 
 const POLL_MS = 1000;
 const POLL_TIMEOUT_MS = 8000;
-const VIEWS = { cluster: renderCluster, databases: renderDatabases, sql: renderSql };
+const VIEWS = {
+  cluster: renderCluster, databases: renderDatabases, sql: renderSql,
+  activity: renderActivity, users: renderUsers, backups: renderBackups,
+};
+const ADMIN_VIEWS = ["activity", "users"];
 
 /** The latest response of `/overview`; null while signed out. */
 let overview = null;
@@ -26,7 +33,8 @@ function adoptTokenFromLink() {
 
 function render() {
   const [, name, argument] = location.hash.split("/");
-  const current = Object.hasOwn(VIEWS, name) ? name : "cluster";
+  const isAllowed = (view) => overview?.role === "admin" || !ADMIN_VIEWS.includes(view);
+  const current = Object.hasOwn(VIEWS, name) && isAllowed(name) ? name : "cluster";
   const isShown = overview !== null && !needsLogin;
   byId("login").hidden = !needsLogin;
   for (const element of [document.querySelector("nav"), byId("problems"), byId("session"), byId("identity")]) {
@@ -35,6 +43,7 @@ function render() {
   for (const view of Object.keys(VIEWS)) byId(view).hidden = !isShown || view !== current;
   if (!isShown) return;
   for (const link of document.querySelectorAll("nav a")) {
+    link.hidden = !isAllowed(link.hash.slice(2));
     if (link.hash === `#/${current}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
@@ -114,11 +123,11 @@ byId("login").addEventListener("submit", (event) => {
 });
 byId("session").addEventListener("click", () => {
   if (!hasToken()) return showLogin("");
-  setToken(null);
+  sessionStorage.clear();
   // Reloading discards the results that the previous user has read.
   location.reload();
 });
-byId("filter").addEventListener("input", render);
+for (const id of ["filter", "user-filter"]) byId(id).addEventListener("input", render);
 addEventListener("hashchange", () => {
   adoptTokenFromLink();
   byId("message").hidden = true;

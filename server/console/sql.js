@@ -2,6 +2,7 @@
 
 import { ApiError, query, request, shardPath } from "./api.js";
 import { byId, count, h, patch, save, shardName, table } from "./dom.js";
+import { remember, setSchema, setText, textToRun } from "./editor.js";
 
 const ROWS_SHOWN = 1000;
 const CELL_CHARACTERS_SHOWN = 500;
@@ -14,6 +15,8 @@ let role = null;
 let target = null;
 /** The result that is shown and can be exported. */
 let result = null;
+/** Stops the running statements: a node interrupts those whose client has disconnected. */
+let running = null;
 
 /** Splits a script as `sqlite3_complete` does: a trigger ends only at `; END ;`. */
 function splitScript(script) {
@@ -70,17 +73,20 @@ function showResult(shown, outcome, tone) {
 }
 
 async function run() {
-  const statements = splitScript(byId("text").value);
-  if (!target || statements.length === 0 || byId("run").ariaBusy) return;
+  const text = textToRun();
+  const statements = splitScript(text);
+  if (!target || statements.length === 0 || running) return;
+  remember(text.trim());
   // WITH and PRAGMA may write, but a reader can still use them to read.
   const reads = ["select", "values", "explain", ...(role === "reader" ? ["with", "pragma"] : [])];
   const isRead = statements.every(({ keyword }) => reads.includes(keyword));
   const body = { statements: statements.map(({ sql }) => ({ sql })) };
   const start = performance.now();
-  byId("run").ariaBusy = "true";
+  const { signal } = (running = new AbortController());
+  [byId("run").ariaBusy, byId("stop").hidden] = ["true", false];
   showResult(null, "Running…", "muted");
   try {
-    const results = await readResults(await request(shardPath(target, isRead ? "query" : "execute"), { body }));
+    const results = await readResults(await request(shardPath(target, isRead ? "query" : "execute"), { body, signal }));
     const shown = results.findLast(({ columns }) => columns.length > 0);
     const changed = results.reduce((sum, { affected }) => sum + Number(affected.number), 0);
     const parts = [
@@ -91,10 +97,10 @@ async function run() {
     showResult(shown, parts.filter(Boolean).join(" · "), "good");
     if (statements.some(({ keyword }) => ["create", "alter", "drop"].includes(keyword))) loadSchema();
   } catch (error) {
-    const unknown = isRead ? "The connection failed." : "The connection failed. Check whether the statements were applied.";
+    const unknown = (signal.aborted ? "Stopped." : "The connection failed.") + (isRead ? "" : " Check whether the statements were applied.");
     showResult(null, error instanceof ApiError ? error.message : unknown, "bad");
   } finally {
-    byId("run").ariaBusy = null;
+    [running, byId("run").ariaBusy, byId("stop").hidden] = [null, null, true];
   }
 }
 
@@ -112,7 +118,7 @@ function schemaEntry([type, name], objects) {
   const columns = h("ul");
   const select = h("button", { type: "button" }, "Show rows");
   select.addEventListener("click", () => {
-    byId("text").value = `SELECT * FROM "${name.replaceAll('"', '""')}" LIMIT 100`;
+    setText(`SELECT * FROM "${name.replaceAll('"', '""')}" LIMIT 100`);
     run();
   });
   const definitions = objects.filter(([, , owner]) => owner === name).map(([, , , sql]) => h("pre", {}, sql));
@@ -140,6 +146,11 @@ async function loadSchema() {
     content = [h("p", { class: "bad" }, error.message)];
   }
   if (target === requested) byId("schema").replaceChildren(...content);
+  // A view over a missing table fails this query, so views are completed without their columns.
+  const columns = await query(requested, "SELECT t.name, iif(t.type = 'table', (SELECT json_group_array(name) "
+    + "FROM pragma_table_info(t.name)), '[]') FROM sqlite_schema t WHERE t.type IN ('table', 'view') AND t.name NOT GLOB '_quorate_*'",
+  ).catch(() => []);
+  if (target === requested) setSchema(Object.fromEntries(columns.map(([name, names]) => [name, JSON.parse(names)])));
 }
 
 /** `argument` is the URL-encoded name of the shard to select, if any. */
@@ -168,6 +179,4 @@ byId("query").addEventListener("submit", (event) => {
   event.preventDefault();
   run();
 });
-byId("text").addEventListener("keydown", (event) => {
-  if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) run();
-});
+byId("stop").addEventListener("click", () => running?.abort());

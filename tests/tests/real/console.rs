@@ -6,15 +6,17 @@ use std::process::Stdio;
 
 use quorate_tests::drivers::{Browser, browser};
 use quorate_tests::{
-    Lab, Process, SETTLE_TIMEOUT, add_token, add_user_with_token, await_copies_online,
-    await_insert, with_user,
+    Lab, Process, SETTLE_TIMEOUT, add_token, add_user_with_token, add_writer, await_copies_online,
+    await_insert, with_database_on,
 };
 
 #[test]
 fn console_runs_queries_shows_failures_and_respects_roles() {
     let Browser { node, script, chromium } = browser("console.mjs");
     let lab = Lab::loopback();
-    let (mut nodes, _) = with_user(&lab, 3);
+    let store = lab.path_string("store");
+    let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--backup-to", &store]));
+    add_writer(&nodes);
     let admin = add_token(&nodes[0], "root", "console");
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
     await_copies_online(&nodes);

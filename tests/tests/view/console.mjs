@@ -9,6 +9,7 @@ import { chromium } from "playwright-core";
 
 const [, , executablePath, url, adminToken, readerToken, screenshots] = process.argv;
 const MARKUP = `<img src=x onerror="document.title='injected'"><b>bold</b>`;
+const ENDLESS = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 async function ask(command) {
@@ -37,9 +38,10 @@ const see = (selector, hasText) => page.locator(selector, { hasText }).first().w
 const press = (name) => page.getByRole("button", { name, exact: true }).press("Enter");
 const open = (name) => page.getByRole("link", { name, exact: true }).press("Enter");
 const screenshot = (name) => page.screenshot({ path: `${screenshots}/console-${name}.png` });
+const editor = page.getByLabel("SQL text");
 async function run(sql) {
   await page.locator("#run:enabled").waitFor();
-  await page.locator("#text").fill(sql);
+  await editor.fill(sql);
   await page.keyboard.press("Control+Enter");
 }
 async function download(action) {
@@ -75,6 +77,67 @@ try {
   await screenshot("sql");
   await run("SELECT * FROM missing");
   await see("#outcome.bad", "no such table: missing");
+
+  // The editor runs only the selection, completes names, and keeps its text and history.
+  await editor.fill("SELECT 'selected';\nDROP TABLE t;");
+  await page.keyboard.press("Control+Home");
+  await page.keyboard.press("Shift+End");
+  await page.keyboard.press("Control+Enter");
+  await see("#result td", "selected");
+  await see(".tok-keyword", "DROP");
+  await editor.fill("SELECT * FROM t WHERE t.");
+  await editor.pressSequentially("nu");
+  await see(".cm-tooltip-autocomplete li", "number");
+  await screenshot("completion");
+  await page.reload();
+  await see(".cm-content", "WHERE t.nu");
+  await page.getByLabel("History").selectOption("SELECT * FROM missing");
+  await see(".cm-content", "FROM missing");
+
+  // Another user's long query is found and cancelled. The editor can stop its own.
+  const endless = fetch(`${url}db/demo/query`, {
+    method: "POST", body: JSON.stringify({ sql: ENDLESS }),
+    headers: { authorization: `Bearer ${readerToken}`, "content-type": "application/json" },
+  });
+  await run(`SELECT * FROM (${ENDLESS})`);
+  await open("Activity");
+  await see("#activity-count", "2 statements");
+  await screenshot("activity");
+  await page.locator("#activity-list tr", { hasText: "viewer" }).getByRole("button").press("Enter");
+  await press("Confirm");
+  assert.equal((await (await endless).json()).kind, "cancelled");
+  await see("#message.good", "Ended");
+  await open("SQL");
+  await press("Stop");
+  await see("#outcome", "Stopped.");
+  await open("Activity");
+  await see("#activity-list", "Nothing is running");
+
+  // A new user's token opens its database until it is revoked.
+  await open("Users");
+  await page.getByLabel("Name of the new user").fill("shop");
+  await page.getByLabel("Databases of the new user").fill("demo, shop_*");
+  await press("Add");
+  await press("Confirm");
+  await see('tr[data-user="shop"]', "reader of demo, reader of shop_*");
+  await press("New token for shop");
+  await press("Confirm");
+  const headers = { authorization: `Bearer ${await page.locator("#message code").textContent()}` };
+  assert.equal((await fetch(`${url}db/demo`, { headers })).status, 200);
+  const revoke = page.getByRole("button", { name: /^Revoke .* of shop$/ });
+  await revoke.waitFor();
+  await screenshot("users");
+  await revoke.press("Enter");
+  await press("Confirm");
+  await see("#message.good", "Revoked");
+  assert.equal((await fetch(`${url}db/demo`, { headers })).status, 401);
+
+  await open("Backups");
+  await see('#backup-list tr[data-name="demo"]', /behind.*Z.*Z/);
+  await press("Snapshot demo");
+  await press("Confirm");
+  await see("#message.good", "Stored a snapshot of demo");
+  await screenshot("backups");
 
   // Admin actions happen only after confirmation.
   await open("Databases");
@@ -118,7 +181,9 @@ try {
   await open("Databases");
   await see("#shards", "demo");
   assert.equal(await page.locator("main button:visible").count(), 0, "a reader has no admin actions");
+  assert.equal(await page.locator("nav a:visible").count(), 4, "a reader has no admin pages");
   await open("demo");
+  assert.equal(await editor.innerText(), "\n", "signing out discards the text");
   await run('DELETE FROM "<i>notes</i>"');
   await see("#outcome.bad", "writer");
   await run('SELECT count(*) FROM "<i>notes</i>"');
