@@ -5,11 +5,12 @@ COPY . .
 RUN cargo install --locked --profile dist --path server --root /out && strip /out/bin/quorate
 
 FROM debian:bookworm-slim
-# EC2 discovery needs the CA certificates; the health check needs curl.
+# S3 and EC2 discovery need the CA certificates; the health check needs curl.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates curl \
     && rm -rf /var/lib/apt/lists/* \
-    && useradd --uid 10001 --user-group --create-home --home-dir /var/lib/quorate quorate
+    && useradd --uid 10001 --user-group --create-home --home-dir /var/lib/quorate quorate \
+    && install -d -m 700 -o quorate -g quorate /backups
 COPY --from=build /out/bin/quorate /usr/local/bin/quorate
 USER 10001:10001
 ENV QUORATE_DATA=/var/lib/quorate/data

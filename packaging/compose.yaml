@@ -13,6 +13,13 @@ x-environment: &environment
   QUORATE_JOIN: db1,db2,db3
   QUORATE_EXPECT: "3"
   QUORATE_PASSWORD_FILE: /run/secrets/password
+  # Continuous backup is on if the shell or .env sets QUORATE_BACKUP_TO, to /backups or to an S3 URL.
+  QUORATE_BACKUP_TO:
+  QUORATE_BACKUP_RECIPIENT:
+  AWS_REGION:
+  AWS_ENDPOINT_URL:
+  AWS_ACCESS_KEY_ID:
+  AWS_SECRET_ACCESS_KEY:
 
 services:
   db1:
@@ -21,26 +28,27 @@ services:
       <<: *environment
       QUORATE_NAME: db1
     ports: ["127.0.0.1:2480:2480"]
-    volumes: ["db1:/var/lib/quorate"]
+    volumes: ["db1:/var/lib/quorate", "backups:/backups"]
   db2:
     <<: *node
     environment:
       <<: *environment
       QUORATE_NAME: db2
     ports: ["127.0.0.1:2481:2480"]
-    volumes: ["db2:/var/lib/quorate"]
+    volumes: ["db2:/var/lib/quorate", "backups:/backups"]
   db3:
     <<: *node
     environment:
       <<: *environment
       QUORATE_NAME: db3
     ports: ["127.0.0.1:2482:2480"]
-    volumes: ["db3:/var/lib/quorate"]
+    volumes: ["db3:/var/lib/quorate", "backups:/backups"]
 
 volumes:
   db1:
   db2:
   db3:
+  backups:
 
 secrets:
   password:

@@ -19,6 +19,9 @@ install -Ds "$binary" "$root/usr/bin/quorate"
 install -Dt "$root/DEBIAN" "$repo"/packaging/debian/{postinst,prerm,postrm}
 sed 's|/usr/local/bin/|/usr/bin/|' "$repo/packaging/quorate.service" |
     put lib/systemd/system/quorate.service
+# Only systemd reads the settings, which may hold credentials.
+install -Dm 600 -t "$root/etc" "$repo/packaging/debian/quorate.env"
+echo /etc/quorate.env | put DEBIAN/conffiles
 "$binary" completions bash | put usr/share/bash-completion/completions/quorate
 "$binary" completions zsh | put usr/share/zsh/vendor-completions/_quorate
 "$binary" completions fish | put usr/share/fish/vendor_completions.d/quorate.fish
@@ -37,6 +40,7 @@ Section: database
 Priority: optional
 Depends: ${libraries#*=}, passwd
 Recommends: ca-certificates
+Suggests: age
 Description: self-forming, Raft-replicated SQLite cluster
  Quorate nodes discover each other, replicate SQLite databases and fail over
  automatically. Applications connect with libSQL drivers or plain HTTP.

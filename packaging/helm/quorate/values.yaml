@@ -37,6 +37,17 @@ persistence:
   # Empty selects the default storage class.
   storageClass: ""
 
+backup:
+  # s3://BUCKET/PREFIX enables continuous backup.
+  to: ""
+  # Public keys from age-keygen, to which the backup is encrypted.
+  recipients: []
+  # How far back every point in time stays restorable.
+  retention: 7d
+  # Name of a Secret with AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, for other stores
+  # than S3, AWS_ENDPOINT_URL.
+  credentialsSecret: ""
+
 # Additional environment variables; see `quorate start --help`.
 extraEnv: []
 resources: {}

@@ -26,6 +26,8 @@ fn the_debian_package_contains_a_working_binary_unit_and_completions() {
         package=$("$REPO/packaging/debian/build.sh" "$BINARY" .)
         dpkg-deb --field "$package" Depends | grep libc6
         dpkg-deb --extract "$package" root
+        dpkg-deb --info "$package" conffiles | grep /etc/quorate.env
+        test "$(stat -c %a root/etc/quorate.env)" = 600
         root/usr/bin/quorate --version
         source root/usr/share/bash-completion/completions/quorate
         COMP_WORDS=(quorate db cr) COMP_CWORD=2

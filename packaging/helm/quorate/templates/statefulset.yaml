@@ -73,9 +73,20 @@ spec:
             - { name: QUORATE_TLS_CERT, value: /etc/quorate/tls/tls.crt }
             - { name: QUORATE_TLS_KEY, value: /etc/quorate/tls/tls.key }
             {{- end }}
+            {{- if .Values.backup.to }}
+            - { name: QUORATE_BACKUP_TO, value: {{ .Values.backup.to | quote }} }
+            - { name: QUORATE_BACKUP_RETENTION, value: {{ .Values.backup.retention | quote }} }
+            {{- with .Values.backup.recipients }}
+            - { name: QUORATE_BACKUP_RECIPIENT, value: {{ join "," . | quote }} }
+            {{- end }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.backup.credentialsSecret }}
+          envFrom:
+            - secretRef: { name: {{ . }} }
+          {{- end }}
           ports:
             - { name: cluster, containerPort: 2434 }
             - { name: http, containerPort: 2480 }
@@ -100,6 +111,8 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/quorate }
             - { name: tmp, mountPath: /tmp }
+            # A restore builds each database here.
+            - { name: tmp, mountPath: /var/tmp }
             - { name: password, mountPath: /etc/quorate/cluster, readOnly: true }
             {{- if .Values.tlsSecret }}
             - { name: tls, mountPath: /etc/quorate/tls, readOnly: true }

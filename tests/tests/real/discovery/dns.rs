@@ -125,7 +125,8 @@ fn the_settings_of_the_compose_file_form_a_cluster() {
         let secret = service["secrets"][0]["source"].as_str().unwrap();
         std::fs::write(lab.path("run/secrets").join(secret), "cluster password").unwrap();
         let variables: Vec<_> = (service["environment"].as_object().unwrap().iter())
-            .map(|(key, value)| format!("{key}={}", value.as_str().unwrap()))
+            // Compose omits a variable without a value unless its own environment has it.
+            .filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
             .collect();
         let mut node = lab.named(name, host);
         node.flags.clear();
