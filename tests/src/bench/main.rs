@@ -11,6 +11,8 @@ mod lifecycle;
 mod overload;
 mod postgres;
 mod report;
+mod restore;
+mod tenants;
 mod writers;
 mod writes;
 
@@ -59,6 +61,12 @@ enum Command {
     Copies(copies::Options),
     /// Write throughput with and without continuous backup, and the backup's lag
     Backup(backup::Options),
+    /// Rebuilding a cluster with one command, compared with a loop over `restore` on another build
+    ///
+    /// Needs the Debian package age, and SeaweedFS from tests/install-cloud-tools.sh.
+    Restore(restore::Options),
+    /// One tenant's rate while another runs long and large queries and idles in transactions
+    Tenants(tenants::Options),
 }
 
 /// The write load of a measurement.
@@ -92,6 +100,8 @@ fn main() {
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
         Command::Backup(options) => in_lab(|lab| backup::run(lab, &options)),
+        Command::Restore(options) => restore::run(&options),
+        Command::Tenants(options) => in_lab(|lab| tenants::run(lab, &options)),
     }
 }
 

@@ -37,7 +37,11 @@ impl Http {
         })
     }
 
-    async fn post(&mut self, path: &str, json: String) -> Result<(StatusCode, Bytes), Error> {
+    pub(crate) async fn post(
+        &mut self,
+        path: &str,
+        json: String,
+    ) -> Result<(StatusCode, Bytes), Error> {
         let request = Request::post(path)
             .header(HOST, HeaderValue::from_static("localhost"))
             .header(AUTHORIZATION, &self.authorization)
