@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_core::WallTime;
-use quorate_core::configuration::Credentials;
+use quorate_core::configuration::{Credentials, MAIN};
 use quorate_io::backup::{BackupReader, format_time};
 use serde_json::{Value, json};
 
@@ -161,7 +161,12 @@ impl Restorer<'_> {
     }
 
     fn restore(&self, client: &Client, database: &DatabasePlan) -> Result<(), Failure> {
-        let (name, exists) = (&database.name, self.existing.contains(&database.name));
+        let (name, mut exists) = (&database.name, self.existing.contains(&database.name));
+        // Someone else may have created an empty one, with other settings.
+        if exists && !has_schema(client, name, MAIN)? {
+            commit_change(client, "/admin/db", &DatabaseRequest::Drop { name: name.clone() })?;
+            exists = false;
+        }
         if !exists {
             commit_change(client, "/admin/db", &database.creation())?;
         }

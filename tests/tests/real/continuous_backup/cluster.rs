@@ -171,6 +171,8 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
     assert!(insert(&new[0], 99).expect("a response").1.to_string().contains("accepts no writes"));
     store.run(&restore[..4]).assert(1, &["another time"]);
 
+    new[0].run_ok(&["db", "drop", "broken"]);
+    new[0].run_ok(&["db", "create", "broken", "--max-size", "7"]);
     fs::write(&snapshots[0].0, &snapshots[0].1).expect("repaired");
     // A shard that has been restored is not read again.
     let is_segment = |file: &PathBuf| file.to_string_lossy().ends_with(".log.zst");
@@ -180,6 +182,7 @@ fn restore_to_a_time_keeps_later_revocations_and_continues_after_a_failure() {
     store.run(&[&restore[..], &["--skip", "broken_too"]].concat()).assert(0, &["databases: 3"]);
     let databases = new[0].get("/status").expect("a status").1["databases"].take();
     assert_eq!(databases, json!(["broken", "demo", "dropped_after"]));
+    assert_eq!(config(&new[0], "broken")["maxSize"], Value::Null);
     await_exact_ids(&new, &(0..5).collect());
     for name in ["broken", "dropped_after"] {
         new[0].run(&["sql", name, "SELECT text FROM notes"]).assert(0, &["a note"]);
