@@ -184,8 +184,8 @@ fn create_partial_file(file: &Path) -> io::Result<NamedTempFile> {
         .prefix(&prefix)
         .rand_bytes(PARTIAL_RANDOM_CHARS)
         .suffix(PARTIAL_SUFFIX)
-        // The usual mode for a new file; the umask still applies.
-        .permissions(fs::Permissions::from_mode(0o666))
+        // As private as the data directory.
+        .permissions(fs::Permissions::from_mode(0o600))
         .tempfile_in(dir)?;
     // Without file locks, only the file's age shows that it is in use.
     let _ = partial.as_file().try_lock();
