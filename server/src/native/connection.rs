@@ -222,6 +222,10 @@ impl ClientConnection {
                     while let Some((id, result)) = completed {
                         let Ok(response) = result else { return Ok(()) };
                         self.queue_response(id, response)?;
+                        // A client must not count as slow before it has been offered any of them.
+                        if !self.accepts_requests() {
+                            break;
+                        }
                         completed = in_flight.next().now_or_never().flatten();
                     }
                 }
