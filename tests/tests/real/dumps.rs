@@ -66,6 +66,8 @@ fn assert_same_content(actual: &str, expected: &str) {
 /// Compares the node's copy of `database`, and what `sqlite3` makes of its dump, with `expected`.
 fn assert_copy_and_dump(lab: &Lab, node: &Node, database: &str, expected: &str) {
     let (backup, reloaded) = (lab.path_string(database), lab.path_string(&format!("{database}2")));
+    // A backup shows the node's own copy, which may be behind.
+    await_verified(node, database);
     node.run_ok(&["backup", database, &backup]);
     assert_same_content(&backup, expected);
     let dump = node.run_with(&["shell", database], &[], ".dump\n").assert(0, &[]);
