@@ -1,6 +1,6 @@
 //! Shares a node's SQL memory, cores and spools among its users.
 //!
-//! The runtime wraps each engine call for a client in [`run_for`]. SQLite's allocator, its progress
+//! The runtime wraps each engine call for a client in `run_for`. SQLite's allocator, its progress
 //! handler and the spooler all run on the thread of that call, and charge its user from there.
 //! Every limit is divided by [`is_within_share`]. Calls with a node's admin token have no user, and
 //! may use all of a limit.
