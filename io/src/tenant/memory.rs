@@ -79,7 +79,7 @@ pub(super) fn begin_call() {
     HELD.set(0);
 }
 
-/// What the call leaves allocated, such as its page cache, no longer counts against its user.
+/// Stops charging the user for memory that outlives the call, such as the page cache.
 pub(super) fn end_call() {
     let excess = HELD.replace(NO_CALL) - ALLOWANCE;
     if excess > 0 {
