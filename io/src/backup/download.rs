@@ -5,8 +5,8 @@ use std::io::Read;
 use bytes::{Buf as _, Bytes};
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
-use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
+use object_store::{GetOptions, ObjectStoreExt as _};
 use tokio::runtime::Handle;
 
 use super::store::missing;
@@ -38,9 +38,23 @@ impl<'a> Download<'a> {
         path: &'a Path,
         range_bytes: u64,
     ) -> Result<Self, BackupError> {
-        let size = runtime.block_on(store.objects.head(path)).map_err(missing)?.size;
-        let (buffer, body, error) = (Bytes::new(), None, None);
-        Ok(Self { store, runtime, path, range_bytes, offset: 0, size, buffer, body, error })
+        // The first response gives the size, so a small object needs only one request.
+        let (size, buffer, body) = runtime.block_on(async {
+            let first = GetOptions::new().with_range(Some(0..range_bytes));
+            match store.objects.get_opts(path, first).await {
+                // The library has no error of its own for a 200 in place of a 206.
+                Err(object_store::Error::Generic { .. }) => {
+                    let whole = store.streams.get(path).await.map_err(missing)?;
+                    Ok((whole.meta.size, Bytes::new(), Some(whole.into_stream())))
+                }
+                first => {
+                    let first = first.map_err(missing)?;
+                    Ok::<_, BackupError>((first.meta.size, first.bytes().await?, None))
+                }
+            }
+        })?;
+        let offset = buffer.len() as u64;
+        Ok(Self { store, runtime, path, range_bytes, offset, size, buffer, body, error: None })
     }
 
     /// The number of bytes received.
@@ -54,17 +68,9 @@ impl<'a> Download<'a> {
     }
 
     async fn next_chunk(&mut self) -> Result<Bytes, BackupError> {
-        let body = match &mut self.body {
-            Some(body) => body,
-            None => {
-                let range = self.offset..self.size.min(self.offset + self.range_bytes);
-                match self.store.objects.get_range(self.path, range).await {
-                    // The library has no error of its own for a 200 in place of a 206.
-                    Err(object_store::Error::Generic { .. }) if self.offset == 0 => {}
-                    chunk => return Ok(chunk?),
-                }
-                self.body.insert(self.store.streams.get(self.path).await?.into_stream())
-            }
+        let Some(body) = &mut self.body else {
+            let range = self.offset..self.size.min(self.offset + self.range_bytes);
+            return Ok(self.store.objects.get_range(self.path, range).await?);
         };
         let ended = || BackupError::Store(format!("the response for {} ended early", self.path));
         body.try_next().await?.ok_or_else(ended)
