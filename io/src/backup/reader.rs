@@ -135,6 +135,22 @@ impl BackupReader {
         target: RestoreTarget,
         dir: &Path,
     ) -> Result<(PathBuf, RestorePoint), BackupError> {
+        let (file, point) = self.restore_for_upload(history, target, dir)?;
+        adopt(&file, true).map_err(|error| BackupError::Local(error.to_string()))?;
+        Ok((file, point))
+    }
+
+    /// Like [`Self::restore`], but verifies only the checksums of the pages, and does not sync the
+    /// file. A node that receives it runs the other checks.
+    ///
+    /// # Errors
+    /// As for [`Self::restore`].
+    pub fn restore_for_upload(
+        &self,
+        history: &History,
+        target: RestoreTarget,
+        dir: &Path,
+    ) -> Result<(PathBuf, RestorePoint), BackupError> {
         let (mut catalog, mut damage) = (history.catalog.clone(), None);
         let (snapshot, mut engine) = loop {
             let Some(snapshot) = target.snapshot_in(&catalog) else {
@@ -158,7 +174,6 @@ impl BackupReader {
         let file = dir.join(FILE);
         // Adopting seals every page, which would hide damage.
         checkpoint_all(&file).and_then(|_| verify_file(&file))?;
-        adopt(&file, true).map_err(|error| BackupError::Local(error.to_string()))?;
         Ok((file, point))
     }
 

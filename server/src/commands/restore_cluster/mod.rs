@@ -176,7 +176,7 @@ impl Restorer<'_> {
                 continue;
             }
             let dir = working_dir(None)?;
-            let (file, point) = self.reader.restore(history, *target, dir.path())?;
+            let (file, point) = self.reader.restore_for_upload(history, *target, dir.path())?;
             if let Some(warning) = clock_warning(point) {
                 eprintln!("warning: {name}/{shard}: {warning}");
             }
