@@ -63,6 +63,8 @@ pub(super) fn stream_chunks(
     on_fault: impl FnOnce(&Fault),
 ) {
     if let Err(fault) = try_stream_chunks(&mut source, chunks) {
+        // The consumer has already sent its headers, and can only end the connection.
+        tracing::warn!(%fault, "cannot send the rest of a snapshot");
         on_fault(&fault);
         // The consumer may be gone.
         let _ = chunks.blocking_send(Err(fault));
