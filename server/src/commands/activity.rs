@@ -49,7 +49,12 @@ pub(crate) struct Cancel {
 }
 
 pub(crate) fn ps(Ps { database, json, target }: &Ps) -> Result<(), Failure> {
-    let mut list: ActivityList = Client::find(target)?.get("/admin/activity")?;
+    let client = Client::find(target)?;
+    if let Some(database) = database {
+        // Otherwise a misspelled name would look like an idle database.
+        client.get::<serde_json::Value>(&format!("/db/{database}"))?;
+    }
+    let mut list: ActivityList = client.get("/admin/activity")?;
     list.activity.retain(|view| database.as_ref().is_none_or(|name| *name == view.database));
     if *json {
         return print_json(&list);

@@ -81,7 +81,10 @@ pub(super) fn replace_contents(
     // Catch a misspelled name before uploading the file.
     let view: DatabaseView = client.get(&format!("/db/{database}"))?;
     if !view.shards.contains_key(shard) {
-        let problem = format!("database '{database}' has no shard '{shard}'");
+        let problem = format!(
+            "database '{database}' has no shard '{shard}'; `quorate db list` shows its \
+             shards"
+        );
         return Err(Failure::Refused(problem));
     }
     if !confirmed {
