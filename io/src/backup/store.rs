@@ -137,7 +137,15 @@ impl BackupStore {
     }
 
     pub(super) async fn put(&self, path: &Path, bytes: Vec<u8>) -> Result<(), BackupError> {
-        Ok(self.objects.put(path, bytes.into()).await.map(drop)?)
+        let directory = self.check_directory().await?;
+        self.objects.put(path, bytes.into()).await?;
+        if self.check_directory().await? == directory {
+            return Ok(());
+        }
+        // The directory has disappeared since the first check, and the request has created another.
+        // Deleting the object removes that one too, unless it holds anything else.
+        self.delete(vec![path.clone()]).await?;
+        Err(BackupError::Store("the directory was replaced during an upload".to_owned()))
     }
 
     /// Creates the location if it is a directory, but not its parents, which may be a missing
@@ -150,10 +158,12 @@ impl BackupStore {
     }
 
     /// Fails if the location is a directory that has disappeared. Recreating it could fill the disk
-    /// beneath a mount point.
-    pub(super) async fn check_directory(&self) -> Result<(), BackupError> {
-        let Some(directory) = &self.directory else { return Ok(()) };
-        let checked = tokio::fs::read_dir(directory).await.map(drop);
+    /// beneath a mount point. Returns the device and inode of a directory.
+    pub(super) async fn check_directory(&self) -> Result<Option<(u64, u64)>, BackupError> {
+        use std::os::unix::fs::MetadataExt as _;
+        let Some(directory) = &self.directory else { return Ok(None) };
+        let checked = tokio::fs::metadata(directory.join(".")).await;
+        let checked = checked.map(|metadata| Some((metadata.dev(), metadata.ino())));
         checked.map_err(|error| BackupError::Store(format!("{}: {error}", directory.display())))
     }
 
@@ -377,8 +387,7 @@ impl BackupStore {
     ) -> Result<(), BackupError> {
         let path = self.path(&[WATERMARKS, &cluster.to_string(), &format!("{node}.json")]);
         let json = serde_json::to_vec(marks).map_err(std::io::Error::other)?;
-        self.objects.put(&path, json.into()).await?;
-        Ok(())
+        self.put(&path, json).await
     }
 
     /// The watermarks of all nodes of a cluster. Unreadable ones are skipped, which only makes the

@@ -185,7 +185,9 @@ impl Shared {
     ) -> Result<T, BackupError> {
         let shared = self.clone();
         let read = move || read(Auditor::new(&shared.store, &timeline, &shared.stopping));
-        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
+        let found = tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?;
+        // The objects in a directory that has just been unmounted are not lost.
+        self.store.check_directory().await.and(found)
     }
 
     fn is_stopping(&self) -> bool {
@@ -246,7 +248,7 @@ impl SnapshotUpload<'_> {
         (path, hash_path): (&Path, Option<&Path>),
         multipart: &mut Option<Box<dyn MultipartUpload>>,
     ) -> Result<(), BackupError> {
-        let (objects, bytes) = (self.shared.store.objects.clone(), self.source.bytes());
+        let (store, bytes) = (&self.shared.store, self.source.bytes());
         let part_bytes = usize::try_from(bytes / PARTS_MAX).unwrap_or(usize::MAX).max(PART_BYTES);
         let mut encoder = Encoder::new(&self.shared.store.recipients)?;
         let mut hasher = blake3::Hasher::new();
@@ -262,7 +264,10 @@ impl SnapshotUpload<'_> {
                 hasher.update(&part);
                 let upload = match multipart {
                     Some(upload) => upload,
-                    None => multipart.insert(self.wait(objects.put_multipart(path))?),
+                    None => {
+                        self.wait(store.check_directory())?;
+                        multipart.insert(self.wait(store.objects.put_multipart(path))?)
+                    }
                 };
                 self.wait(upload.put_part(part.into()))?;
             }
@@ -270,10 +275,10 @@ impl SnapshotUpload<'_> {
         let rest = encoder.finish()?;
         if let Some(hash_path) = hash_path {
             let hash = hasher.update(&rest).finalize().to_string();
-            self.wait(objects.put(hash_path, hash.into()))?;
+            self.wait(store.put(hash_path, hash.into()))?;
         }
         let Some(upload) = multipart else {
-            return self.wait(objects.put(path, rest.into())).map(drop);
+            return self.wait(store.put(path, rest));
         };
         for part in rest.chunks(part_bytes) {
             self.wait(upload.put_part(part.to_vec().into()))?;
@@ -284,12 +289,12 @@ impl SnapshotUpload<'_> {
     /// Waits for a request. A slow store must not let the pinned copy's WAL grow without bound.
     fn wait<T>(
         &mut self,
-        request: impl Future<Output = object_store::Result<T>>,
+        request: impl Future<Output = Result<T, impl Into<BackupError>>>,
     ) -> Result<T, BackupError> {
         let mut request = pin!(request);
         loop {
             match Handle::current().block_on(timeout(POLL_INTERVAL, &mut request)) {
-                Ok(result) => return Ok(result?),
+                Ok(result) => return result.map_err(Into::into),
                 Err(_) => self.maintain()?,
             }
         }

@@ -16,6 +16,7 @@ use quorate_tests::{
     await_exact_ids, await_insert, await_rows, copy_dir, eventually, exchange, files_under, insert,
     insert_all, is_duplicate_row, start_seaweedfs, tool_path, under_load, with_database_on,
 };
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::{Value, json};
 
 /// Sized for a store that starts slowly on a busy machine.
@@ -63,6 +64,16 @@ fn take_ids(file: &str) -> BTreeSet<i64> {
     let ids = query.query_map([], |row| row.get(0)).expect("rows").flatten().collect();
     fs::remove_file(file).expect("removed");
     ids
+}
+
+/// Makes the directory `store` unreachable, or brings it back. A file takes its place in the same
+/// step, so that a request in flight fails like any later one.
+fn swap_mount(lab: &Lab) {
+    let (store, other) = (lab.path("store"), lab.path("unmounted"));
+    if !other.exists() {
+        fs::write(&other, "").expect("written");
+    }
+    renameat_with(CWD, store, CWD, other, RenameFlags::EXCHANGE).expect("exchanged");
 }
 
 /// The current time, and its text as an operator would get it.
@@ -301,7 +312,7 @@ fn unreachable_directory_shows_in_status_and_metrics_and_leaves_no_gap() {
     let store = Store { lab: &lab, url: lab.path_string("store") };
     let mut nodes = with_database_on(&lab, vec![store.node("n1")]);
     await_current(&nodes[0]);
-    fs::rename(lab.path("store"), lab.path("unmounted")).expect("renamed");
+    swap_mount(&lab);
     insert_all(&nodes[0], 0..10);
     let (_, during_outage) = now();
     insert_all(&nodes[0], 10..20);
@@ -315,8 +326,7 @@ fn unreachable_directory_shows_in_status_and_metrics_and_leaves_no_gap() {
 
     // The commit times survive a crash.
     nodes[0].kill();
-    let _ = fs::remove_dir_all(lab.path("store"));
-    fs::rename(lab.path("unmounted"), lab.path("store")).expect("renamed");
+    swap_mount(&lab);
     lab.start(&mut nodes);
     await_current(&nodes[0]);
     assert_eq!(store.ids(&["--at", &during_outage]), (0..10).collect());

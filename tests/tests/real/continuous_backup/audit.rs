@@ -122,7 +122,7 @@ fn snapshot_is_taken_on_request_through_any_node() {
         assert_eq!(store.timelines()[0]["newest_snapshot_lsn"], lsn);
     }
     nodes[0].run(&["backups", "snapshot", "other"]).assert(1, &["no database 'other'"]);
-    fs::rename(lab.path("store"), lab.path("unmounted")).expect("renamed");
+    swap_mount(&lab);
     let (code, output) = nodes[0].run(&["backups", "snapshot", "demo"]);
     assert!(code != 0 && output.contains("was not stored"), "{output}");
 
