@@ -60,6 +60,7 @@ pub mod client;
 pub mod configuration;
 pub mod connection;
 pub mod engine;
+pub mod feed;
 mod ids;
 mod layout;
 mod local_peers;

@@ -21,7 +21,7 @@ pub struct Protocol(pub u16);
 
 impl Protocol {
     /// The version of this build.
-    pub const CURRENT: Self = Self(9);
+    pub const CURRENT: Self = Self(10);
 }
 
 impl fmt::Display for Protocol {

@@ -142,6 +142,14 @@ counts! {
     RequestsFailed = "requests-failed",
     /// A default read was checked against the writes that were acknowledged before it.
     FreshReads = "fresh-reads",
+    /// A consumer of a change feed received an event.
+    FeedEvents = "feed-events",
+    /// A consumer of a change feed received a snapshot.
+    FeedSnapshots = "feed-snapshots",
+    /// A consumer of a change feed restarted from its position.
+    FeedResumptions = "feed-resumptions",
+    /// A consumer of a change feed was told that its position is gone.
+    FeedResets = "feed-resets",
     /// A client opened a session.
     SessionsOpened = "sessions-opened",
     /// A request failed because its session had expired.

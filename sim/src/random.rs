@@ -48,6 +48,8 @@ pub(crate) enum RngStream {
     Contention = 58,
     /// The size of the disks, and what other programs take of them.
     Space = 61,
+    /// The plan for the change feed.
+    Feed = 62,
 }
 
 /// A seeded random number generator that keeps a hash of all its draws.

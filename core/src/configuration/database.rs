@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::server::{Role, Server};
+use crate::feed::FeedSettings;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId};
 use crate::raft::Membership;
 
@@ -80,6 +81,8 @@ pub struct Settings {
     /// How long the statements of one request may run, in milliseconds, instead of the limit of the
     /// node that runs them.
     pub statement_timeout_ms: Option<u32>,
+    /// The change feed of each shard, if it is on.
+    pub change_feed: Option<FeedSettings>,
     /// When a write is acknowledged.
     pub execution_mode: ExecutionMode,
     /// Whether a server automatically fetches a copy of each shard placed on it.
@@ -139,6 +142,7 @@ impl Default for Settings {
             concurrent_transactions: false,
             max_megabytes: None,
             statement_timeout_ms: None,
+            change_feed: None,
             execution_mode: ExecutionMode::Undefined,
             auto_deploy: true,
             roles: BTreeMap::from([(WILDCARD.to_owned(), Role::Master)]),
@@ -158,6 +162,9 @@ pub struct Database {
     pub created: ConfigVersion,
     /// The settings for all shards.
     pub settings: Settings,
+    /// The configuration version that last changed [`Settings::change_feed`], unless that has always
+    /// been off.
+    pub feed_version: Option<ConfigVersion>,
     /// The shards by name, always including [`MAIN`]. Unchanged shards are shared between
     /// configuration versions.
     pub shards: BTreeMap<String, Arc<Shard>>,

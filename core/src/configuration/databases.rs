@@ -82,7 +82,9 @@ pub(super) fn new_database(
         return Err(Rejection::TooManyDatabases { max: Configuration::DATABASES_MAX });
     }
     let created = config.version.next();
-    Ok(Database { id, created, settings: rules.settings.clone(), shards: BTreeMap::new() })
+    let settings = rules.settings.clone();
+    let feed_version = settings.change_feed.as_ref().map(|_| created);
+    Ok(Database { id, created, settings, feed_version, shards: BTreeMap::new() })
 }
 
 /// The database with the new settings and without the dropped shards.
@@ -102,6 +104,9 @@ pub(super) fn changed_database(
             return Err(Rejection::DroppedAndNamed { database, shard });
         }
         database.shards.remove(shard).ok_or_else(|| unknown_shard(name, shard))?;
+    }
+    if database.settings.change_feed != rules.settings.change_feed {
+        database.feed_version = Some(config.version.next());
     }
     database.settings = rules.settings.clone();
     Ok(database)

@@ -82,6 +82,8 @@ pub struct SqlLimits {
     pub quota_bytes: Option<u64>,
     /// Whether [`ExecuteResult::footprint`] is required. Measuring it takes time.
     pub measures_footprint: bool,
+    /// Whether a disk is too full for the database to grow. The change feed then gives way.
+    pub is_short_of_space: bool,
     /// The epoch of the [`RowidMarks`] that generated rowids must respect.
     pub rowid_epoch: RowidEpoch,
     /// The key for the [`Inputs`] of steps.
@@ -121,6 +123,7 @@ impl Default for SqlLimits {
             spool_bytes: 0,
             quota_bytes: None,
             measures_footprint: false,
+            is_short_of_space: false,
             rowid_epoch: RowidEpoch::default(),
             secret: ClusterSecret::default(),
         }
@@ -324,7 +327,8 @@ pub trait Engine {
     /// Runs a batch of transactions in order, inside one engine transaction that stays open if
     /// anything was written. Each sees the changes of the earlier ones. A failed transaction is
     /// rolled back alone; if it takes the others with it (`ON CONFLICT ROLLBACK`), they are rerun
-    /// without it. A transaction with a [journal](Transaction::after) has no statements of its own.
+    /// without it. A transaction with a [journal](Transaction::after) has no statements of its own,
+    /// nor has one with a [feed order](Transaction::following), which is alone in its batch.
     ///
     /// # Errors
     /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.

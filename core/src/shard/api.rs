@@ -1,5 +1,6 @@
 //! Inputs and outputs of the shard state machine: requests, replies, engine calls and limits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use crate::engine::{
     ContentHash, Effect, ExecuteResult, Fault, MetadataRecord, Pace, PrivateOptions, PrivateResult,
     SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
 };
+use crate::feed::FeedOrder;
 use crate::ids::{ClusterSecret, Generation, NodeId};
 use crate::raft::{Membership, Quorum};
 use crate::sql::{Op, Outcome, Position, RequestError, RowidEpoch, ShardId, Transaction};
@@ -61,6 +63,8 @@ pub struct ShardPolicy {
     pub quota_bytes: Option<u64>,
     /// Replaces [`ShardLimits::statement_timeout`], in milliseconds.
     pub statement_timeout_ms: Option<u32>,
+    /// `None` if the database has never had a change feed.
+    pub feed: Option<Arc<FeedOrder>>,
     /// The cluster's secret.
     pub secret: ClusterSecret,
 }

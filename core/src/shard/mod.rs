@@ -80,7 +80,7 @@ use handover::Handover;
 use progress::{Progress, ProgressContext};
 use reads::{Read, ReadAction, ReadContext, Reads};
 use transactions::{Action, TransactionContext, Transactions};
-use writer::{Writer, WriterAction, WriterContext};
+use writer::{UPKEEP_REQUEST, Writer, WriterAction, WriterContext};
 
 pub use api::{
     CopyHash, EngineCall, EngineCallKind, EngineResponse, RequestId, ShardLimits, ShardPolicy,
@@ -1379,7 +1379,10 @@ impl Shard {
     }
 
     fn respond(&mut self, id: RequestId, response: Response) {
-        self.replies.push_back((id, response));
+        match id {
+            UPKEEP_REQUEST => self.writer.on_feed_upkeep(self.env.now, &response.reply),
+            _ => self.replies.push_back((id, response)),
+        }
     }
 
     fn fail(&mut self, id: RequestId, error: RequestError) {

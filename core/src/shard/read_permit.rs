@@ -28,6 +28,7 @@ impl ReadPermit {
         let is_fresh = match consistency {
             Consistency::Local | Consistency::AtLeast(_) => true,
             Consistency::AsConfigured | Consistency::Since(_) => self.is_owner,
+            Consistency::After(index) => self.position.index > index,
             Consistency::Linearizable | Consistency::LinearizableAtLeast(_) => false,
         };
         let has_token = consistency.at_least().is_none_or(|at| {

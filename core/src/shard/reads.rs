@@ -10,6 +10,7 @@ use super::owner_poll::{OwnerPoll, WAIT_MAX};
 use super::read_permit::ReadPermit;
 use crate::engine::Fault as EngineFault;
 use crate::engine::{PrivateOptions, SnapshotKey};
+use crate::feed::{FeedError, FeedQuery};
 use crate::ids::{Index, NodeId};
 use crate::marks::sometimes;
 use crate::raft::Raft;
@@ -58,7 +59,7 @@ pub(super) enum QueryEnd {
     At(Position),
 }
 
-/// A default read that waits, until `until` at most, for more than it must see.
+/// A read that waits, until `until` at most, for more than it must see.
 #[derive(Debug)]
 struct FreshRead {
     read: Read,
@@ -72,6 +73,8 @@ enum FreshWait {
     Answer(u64),
     /// For the copy to apply this index.
     Applied(Index),
+    /// For the copy to commit an entry beyond this index.
+    Beyond(Index),
 }
 
 /// A request that waits for a quorum to confirm this replica's leadership.
@@ -110,7 +113,7 @@ pub(super) struct Reads {
     last_token: u64,
     /// Reads that wait for the copy to apply an index.
     waiting: BTreeMap<(Index, RequestId), Read>,
-    /// Default reads that wait for what the owner has acknowledged.
+    /// Reads that wait for what the owner has acknowledged, or for a change.
     fresh: Vec<FreshRead>,
     poll: OwnerPoll,
     /// Queries submitted to the engine, in execution order, with the minimum index each must see.
@@ -157,9 +160,11 @@ impl Reads {
         } else if matches!(read.consistency, Consistency::Local | Consistency::AtLeast(_)) {
             self.wait_for_required(Index::ZERO, read);
         } else {
-            let (wait, until) = match self.acknowledged_index(cx.raft, cx.copy) {
-                Some(index) => (FreshWait::Applied(index), cx.env.now + WAIT_MAX),
-                None => {
+            let acknowledged = self.acknowledged_index(cx.raft, cx.copy);
+            let (wait, until) = match (read.consistency, acknowledged) {
+                (Consistency::After(index), _) => (FreshWait::Beyond(index), cx.env.now + WAIT_MAX),
+                (_, Some(index)) => (FreshWait::Applied(index), cx.env.now + WAIT_MAX),
+                (_, None) => {
                     let (query, until) = self.poll.register(cx.env.now);
                     (FreshWait::Answer(query), until)
                 }
@@ -234,6 +239,8 @@ impl Reads {
             }
             let reached = match fresh.wait {
                 FreshWait::Applied(index) if index <= cx.copy.applied() => Some(index),
+                FreshWait::Beyond(index) if index < cx.copy.position().index => Some(index),
+                FreshWait::Beyond(_) if now >= fresh.until => Some(Index::ZERO),
                 _ => None,
             };
             if reached.is_some() || now >= fresh.until {
@@ -347,9 +354,14 @@ impl Reads {
         }
     }
 
-    fn start_query(&mut self, cx: &mut ReadContext, Read { id, transaction, snapshot, .. }: Read) {
+    fn start_query(&mut self, cx: &mut ReadContext, read: Read) {
+        let Read { id, transaction, consistency, snapshot, .. } = read;
         if let Some(error) = cx.copy.dispute_error() {
             return self.fail_read(id, error);
+        }
+        let is_feed_on = cx.env.policy.feed.as_ref().is_some_and(|feed| feed.settings.is_some());
+        if !is_feed_on && !consistency.can_use_any_copy() && FeedQuery::is_poll(&transaction) {
+            return self.fail_read(id, FeedError::off());
         }
         let at_least = match snapshot {
             Some(SnapshotAccess::Existing(_) | SnapshotAccess::Workspace(..)) => Index::ZERO,

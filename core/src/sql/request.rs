@@ -11,7 +11,7 @@ use super::ids::{
 use super::journal::Journal;
 use super::spool::SpoolRequest;
 use super::value::Transaction;
-use crate::ids::NodeId;
+use crate::ids::{Index, NodeId};
 
 /// A request for one shard of a database.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -235,6 +235,9 @@ pub enum Consistency {
     Since(ConsistencyToken),
     /// Like [`Consistency::Linearizable`], and the log must contain the entry at this position.
     LinearizableAtLeast(Position),
+    /// Like [`Consistency::Local`], once the copy has committed an entry beyond this index or a
+    /// second has passed. For a reader that waits for changes.
+    After(Index),
 }
 
 impl Consistency {
@@ -250,7 +253,7 @@ impl Consistency {
         match self {
             Self::AtLeast(at) | Self::LinearizableAtLeast(at) => Some(at),
             Self::Since(token) => Some(token.at),
-            Self::Local | Self::Linearizable | Self::AsConfigured => None,
+            Self::Local | Self::Linearizable | Self::AsConfigured | Self::After(_) => None,
         }
     }
 }

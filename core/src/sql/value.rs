@@ -9,6 +9,7 @@ use super::journal::Journal;
 use super::spool::SpooledRows;
 use super::state::ConnectionState;
 use crate::configuration::Caller;
+use crate::feed::FeedOrder;
 
 /// A SQL parameter or column value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -104,6 +105,9 @@ pub struct Transaction {
     /// Only the owner sets this, so it is never sent.
     #[serde(skip)]
     journal: Option<Arc<Journal>>,
+    /// Only the owner sets this too.
+    #[serde(skip)]
+    feed_order: Option<Arc<FeedOrder>>,
 }
 
 impl Transaction {
@@ -111,7 +115,20 @@ impl Transaction {
     #[must_use]
     pub fn new(statements: Vec<Statement>) -> Self {
         let statements = Arc::new(statements);
-        Self { statements, state: None, inline_bytes: None, caller: None, journal: None }
+        let (state, inline_bytes, caller, journal, feed_order) = Default::default();
+        Self { statements, state, inline_bytes, caller, journal, feed_order }
+    }
+
+    /// A transaction without statements that makes the change feed [follow](crate::feed::FeedWriter::follow) `order`.
+    #[must_use]
+    pub fn following(order: Arc<FeedOrder>) -> Self {
+        Self { feed_order: Some(order), ..Self::default() }
+    }
+
+    /// The order that was given to [`Self::following`].
+    #[must_use]
+    pub fn feed_order(&self) -> Option<&FeedOrder> {
+        self.feed_order.as_deref()
     }
 
     /// These statements as the continuation of `journal`. The engine first repeats its steps with

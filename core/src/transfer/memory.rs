@@ -207,7 +207,7 @@ impl MemoryFiles {
         self.take_fault()?;
         let staged = self.staged.get(&stage);
         let staged = staged.ok_or_else(|| Fault::Missing(format!("stage {stage}")))?;
-        self.generations.insert(to, staged.with_position(at, metadata));
+        self.generations.insert(to, staged.with_position(at, metadata).without_feed());
         Ok(())
     }
 

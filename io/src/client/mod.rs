@@ -115,6 +115,7 @@ macro_rules! for_tuples {
     };
 }
 
+pub mod changes;
 mod connection;
 mod driver;
 mod params;

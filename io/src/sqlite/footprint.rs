@@ -14,9 +14,9 @@ const COMMIT_PAGES: u64 = 4;
 
 /// The sizes of a database as a connection sees it, in bytes.
 pub(super) struct Sizes {
-    page: u64,
+    pub(super) page: u64,
     file: u64,
-    free: u64,
+    pub(super) free: u64,
 }
 
 impl Sizes {

@@ -68,6 +68,7 @@ mod auto_vacuum;
 mod checksum;
 mod errors;
 mod execute;
+mod feed;
 mod ffi;
 mod files;
 mod footprint;

@@ -118,7 +118,8 @@ impl ShardContent {
             );
             return Err(Violation::new("restore-of-unstaged-file", detail));
         };
-        let before = std::mem::replace(&mut self.last, staged.with_position(at, &[]));
+        let before =
+            std::mem::replace(&mut self.last, staged.with_position(at, &[]).without_feed());
         self.pre_restore.push((at.index, before));
         self.rows.replace(at.index, self.last.all_rows());
         self.sessions.reset(at, self.last.rows(COUNTERS));
@@ -242,6 +243,11 @@ impl ShardContent {
     pub(crate) fn sum_at(&self, at: Index) -> Option<i64> {
         let count = self.sums.partition_point(|(from, _)| *from <= at);
         self.sums[..count].last().and_then(|(_, sum)| *sum)
+    }
+
+    /// Whether the accounts have ever had this total balance.
+    pub(super) fn has_had_total(&self, total: i64) -> bool {
+        self.sums.iter().any(|(_, sum)| *sum == Some(total))
     }
 
     /// The position of a copy that has applied all entries up to `index`: the last of them that

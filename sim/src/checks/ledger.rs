@@ -177,6 +177,11 @@ impl Ledger {
         ledger
     }
 
+    /// Whether the history continues another, after an unsafe recovery or an import.
+    pub(super) fn is_continuation(&self) -> bool {
+        self.base > Index::ZERO
+    }
+
     /// Replays the log that ends with the given entry, whether committed or not. An empty log
     /// yields empty content, because such a node never received the base either.
     fn content_at(&self, index: Index, term: Term) -> Result<ShardContent, Violation> {

@@ -55,6 +55,18 @@ impl RowHistory {
         entry.clone().map(move |state| (state, &self.changes[state..entry.end]))
     }
 
+    /// Each change from `state` on, with the state before it.
+    pub(super) fn changes_from(&self, state: usize) -> impl Iterator<Item = (usize, &RowChange)> {
+        (state..).zip(&self.changes[state..])
+    }
+
+    /// The table, key and value of every row in a state.
+    pub(super) fn rows_in(&self, state: usize) -> impl Iterator<Item = (&str, i64, &Value)> {
+        self.tables.iter().flat_map(move |(table, rows)| {
+            rows.keys().filter_map(move |&key| Some((&**table, key, self.row(state, table, key)?)))
+        })
+    }
+
     /// The value of a row in a state.
     pub(super) fn row(&self, state: usize, table: &str, key: i64) -> Option<&Value> {
         let versions = self.tables.get(table)?.get(&key)?;

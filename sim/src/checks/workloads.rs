@@ -569,7 +569,7 @@ fn check_read(
         _ => return Ok(()),
     };
     let min_index = match consistency {
-        Consistency::Local | Consistency::AsConfigured => Index::ZERO,
+        Consistency::Local | Consistency::AsConfigured | Consistency::After(_) => Index::ZERO,
         Consistency::Since(token) => token.at.index.min(ledger.content.position().index),
         Consistency::AtLeast(position) | Consistency::LinearizableAtLeast(position) => {
             position.index.min(ledger.content.position().index)

@@ -11,7 +11,7 @@ use quorate_core::configuration::{
 };
 use quorate_core::shard::ShardLimits;
 
-use super::{HostPlan, SessionPlan, SmallLimits, knobs, zero_or_up_to};
+use super::{FeedPlan, HostPlan, SessionPlan, SmallLimits, knobs, zero_or_up_to};
 use crate::network::MS;
 use crate::random::SimRng;
 
@@ -119,6 +119,8 @@ pub struct DatabasePlan {
     pub databases: Vec<DatabaseRules>,
     /// The direct clients.
     pub clients: Vec<ClientPlan>,
+    /// The change feed of every database, if there is one.
+    pub feed: Option<FeedPlan>,
     /// The hosts that start isolated.
     pub isolated_hosts: Vec<IsolatedHost>,
     /// The mean interval between backups or restores in milliseconds, or 0 for none.

@@ -8,6 +8,7 @@ mod backup;
 mod case;
 mod databases;
 mod failover;
+mod feed;
 mod hosts;
 mod knobs;
 mod merges;
@@ -24,6 +25,7 @@ pub use backup::{BackupPlan, WrongClockPlan};
 pub use case::{Case, RANDOM_FAULTS, RandomFault};
 pub use databases::{ClientPlan, ClientWorkload, DatabasePlan, IsolatedHost};
 pub use failover::{AppPlan, AppWorkload, FailoverPlan};
+pub use feed::FeedPlan;
 pub use hosts::{AddressKnowledge, Credentials, HostPlan};
 pub use knobs::SmallLimits;
 pub use merges::MergePlan;
@@ -296,6 +298,10 @@ impl Plan {
                 plan.limits.retain_bytes_max = defaults.retain_bytes_max;
             }
         }
+        let mut feed = SimRng::new(seed, RngStream::Feed);
+        if let Some(plan) = databases.as_mut().filter(|_| feed.one_in(4)) {
+            plan.feed = Some(FeedPlan::draw(&mut feed, plan.clients.len()));
+        }
         if databases.as_ref().is_some_and(|plan| !plan.isolated_hosts.is_empty()) {
             // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;
@@ -344,6 +350,11 @@ impl Plan {
     /// The direct clients.
     pub fn clients(&self) -> &[ClientPlan] {
         self.databases.as_ref().map_or(&[], |databases| &databases.clients)
+    }
+
+    /// The change feed, if databases have one.
+    pub fn feed(&self) -> Option<&FeedPlan> {
+        self.databases.as_ref()?.feed.as_ref()
     }
 
     /// The failover clients.

@@ -355,6 +355,9 @@ impl World {
         if let Some(verdict) = self.snapshot_replied(id, reply) {
             return verdict;
         }
+        if self.consumer_replied(id, reply) {
+            return Ok(());
+        }
         let event = TraceEvent::Response(RequestRef::Request(id.0), RequestOutcome::from(reply));
         trace_event!(self, event, "host {host} replies to {}: {reply:?}", id.0);
         let replier = self.process_of(host);

@@ -135,6 +135,7 @@ impl World {
             settled &= self.run_probes(&assessment.probes)?.is_empty();
             settled &= assessment.problems_after_probes.is_empty();
             settled &= self.lagging_backups().is_empty();
+            settled &= self.lagging_consumers(&assessment.probes).is_empty();
             settled &= self.unfinished_operations(&assessment.probes).is_empty();
             for stall in self.stalled_clients(&assessment.probes) {
                 match stall {
@@ -173,6 +174,7 @@ impl World {
             [] => {
                 let failed = self.run_probes(&probes)?;
                 let backups = self.lagging_backups().join("; ");
+                let consumers = self.lagging_consumers(&probes).join("; ");
                 let unfinished = self.unfinished_operations(&probes).join("; ");
                 let unexpected_stall = |stall| match stall {
                     ClientStall::Unexpected(reason) => Some(reason),
@@ -184,7 +186,7 @@ impl World {
                 let (failed, remaining) = (failed.join("; "), problems_after_probes.join("; "));
                 format!(
                     "the cluster did not stabilize; failed probe writes: {failed}; {remaining}; \
-                     unfinished session operations: {unfinished}; {clients}; {backups}"
+                     unfinished session operations: {unfinished}; {clients}; {backups}; {consumers}"
                 )
             }
             problems => problems.join("; "),

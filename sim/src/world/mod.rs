@@ -17,6 +17,7 @@ mod engines;
 mod event;
 mod failover;
 mod faults;
+mod feed;
 mod files;
 mod fresh_reads;
 mod host;
@@ -109,6 +110,7 @@ pub(crate) struct World {
     /// All operator commands issued so far, indexed by command id.
     issued: Vec<IssuedCommand>,
     clients: DirectClients,
+    consumers: feed::Consumers,
     /// The shard backups that operators have made, oldest first.
     backups: Vec<Vec<u8>>,
     /// The store for continuous backup.
@@ -156,6 +158,10 @@ impl World {
         for client in (0..direct_clients.len()).filter(|i| !plan.idle_clients.contains(i)) {
             queue.push(2_000_000_000, SimEvent::ClientTurn(client));
         }
+        let consumers = plan.feed().map_or(0, |feed| feed.pauses_ms.len());
+        for consumer in 0..consumers.min(direct_clients.len()) {
+            queue.push(2_000_000_000, SimEvent::ConsumerTurn(consumer));
+        }
         if plan.databases.as_ref().is_some_and(|plan| plan.disk_bytes.is_some()) {
             queue.push(0, SimEvent::MeasureDisks);
         }
@@ -172,6 +178,7 @@ impl World {
             trace,
             issued: Vec::new(),
             clients: DirectClients::of(direct_clients),
+            consumers: feed::Consumers::default(),
             backups: Vec::new(),
             store: backups::BackupStore::new(seed),
             poison: None,
@@ -305,6 +312,7 @@ impl World {
             }
             SimEvent::StoreReply { process, result } => self.on_store_reply(process, *result)?,
             SimEvent::ClientTurn(client) => self.client_turn(client)?,
+            SimEvent::ConsumerTurn(consumer) => self.consumer_turn(consumer)?,
             SimEvent::SessionTurn { operation, turn } => self.session_turn(operation, turn)?,
             SimEvent::DiskSpaceFreed(host) => self.hosts[host].disk_full = false,
             SimEvent::MeasureDisks => self.measure_disks()?,

@@ -169,7 +169,7 @@ impl World {
         &self,
         receiver: usize,
         name: String,
-        request: DatabaseRequest,
+        mut request: DatabaseRequest,
     ) -> Option<ConfigCommand> {
         let node = self.node(receiver)?;
         let existing = node.configuration().and_then(|existing| existing.databases.get(&name));
@@ -179,6 +179,11 @@ impl World {
             let config = node.configuration()?;
             Some(config.servers.get(&server(host)?)?.name.clone())
         };
+        if let DatabaseRequest::Create(rules) | DatabaseRequest::Configure(rules, _) = &mut request
+        {
+            let feed = self.plan.feed().and_then(|feed| feed.settings_of(self.issued.len()));
+            rules.settings.change_feed = feed;
+        }
         Some(match request {
             DatabaseRequest::Create(rules) => {
                 let id = DatabaseId(self.issued.len() as u128 + 1);

@@ -65,6 +65,8 @@ pub(super) enum DeferredCheck {
     OnlineRequested(OnlineGrant, Index),
     /// A default read was served from the first index, after the second was acknowledged.
     FreshRead(ShardKey, Index, Index),
+    /// The consumer of a change feed with this index has received a reply.
+    FeedReply(usize, quorate_core::sql::Reply),
 }
 
 /// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
@@ -574,6 +576,7 @@ impl World {
                 DeferredCheck::FreshRead(shard, at, acknowledged) => {
                     self.checks.check_fresh_read(shard, at, acknowledged)?
                 }
+                DeferredCheck::FeedReply(consumer, reply) => self.consume(consumer, reply)?,
                 DeferredCheck::NotExecuted(shard, key) => {
                     self.checks.check_not_executed(shard, key)?
                 }

@@ -112,7 +112,10 @@ impl MemoryEngine {
 
     pub(super) fn finish_interactive(&mut self) -> Result<ExecuteResult, Fault> {
         let Interactive { limits, .. } = self.interactive.take().ok_or(not_open("finish"))?;
-        self.open.take_if(|changes| changes.is_empty());
+        let mut changes = self.open.take().unwrap_or_default();
+        let written = self.write_feed(None, &limits, &mut changes);
+        assert!(written.is_ok(), "the feed of this engine cannot fail");
+        self.open = Some(changes).filter(|changes| !changes.is_empty());
         Ok(self.execute_result(vec![Ok(Vec::new()).into()], &limits))
     }
 }

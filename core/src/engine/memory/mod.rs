@@ -14,6 +14,7 @@
 //! State is modified in place, with an undo log for the open transaction and for unsynced commits.
 //! The cost of a call therefore depends on the size of its changes, not of the copy.
 
+mod feed;
 mod flaw;
 mod inputs;
 mod interactive;
@@ -29,6 +30,7 @@ use super::{
     ContentHash, Effect, Engine, ExecuteResult, Fault, Footprint, MetadataRecord, Reader,
     SnapshotKey, SqlLimits, StepResult, Trimmed, WriteRights,
 };
+use crate::feed::TABLE as FEED_TABLE;
 use crate::sql::{Outcome, Position, Rows, SqlError, SqlErrorKind, Transaction, Value};
 pub use flaw::Flaw;
 use inputs::Sources;
@@ -66,7 +68,7 @@ pub struct RowChange {
 }
 
 impl RowChange {
-    /// The changes to rows in an entry's effects, in order.
+    /// The changes to the rows of clients in an entry's effects, in order.
     ///
     /// # Errors
     /// The effects do not come from a [`MemoryEngine`].
@@ -76,7 +78,7 @@ impl RowChange {
             Change::Row { table, key, after, .. } => Some(Self { table, key, value: after }),
             Change::Create(_) | Change::Drop(_) => None,
         });
-        Ok(rows.collect())
+        Ok(rows.filter(|row| row.table != FEED_TABLE).collect())
     }
 }
 
@@ -260,12 +262,12 @@ impl MemoryEngine {
     /// Whether any table has a committed row.
     #[must_use]
     pub fn has_rows(&self) -> bool {
-        self.tables.keys().any(|name| !self.table(name).is_empty())
+        self.tables.keys().any(|name| name != FEED_TABLE && !self.table(name).is_empty())
     }
 
     pub(crate) fn user_content(&self) -> crate::wire::Content {
         use crate::wire::Content;
-        match (self.has_rows(), self.tables.is_empty()) {
+        match (self.has_rows(), self.tables.keys().all(|name| name == FEED_TABLE)) {
             (true, _) => Content::Rows,
             (false, true) => Content::NoTables,
             (false, false) => Content::Written,
@@ -278,10 +280,10 @@ impl MemoryEngine {
         self.committed_tables().remove(name).unwrap_or_default()
     }
 
-    /// The insertions that would create all committed rows.
+    /// The insertions that would create all committed rows of clients.
     #[must_use]
     pub fn all_rows(&self) -> Vec<RowChange> {
-        let tables = self.committed_tables().into_iter();
+        let tables = self.committed_tables().into_iter().filter(|(name, _)| name != FEED_TABLE);
         let rows = tables.flat_map(|(table, rows)| {
             let change = move |(key, v)| RowChange { table: table.clone(), key, value: Some(v) };
             rows.into_iter().map(change)
@@ -401,11 +403,15 @@ impl MemoryEngine {
         ExecuteResult { outcomes, effects, spooled, footprint }
     }
 
-    /// Commits `changes`, which must already be applied to `tables`.
-    fn record_commit(&mut self, at: Position, changes: Vec<Change>, metadata: &[MetadataRecord]) {
-        for change in &changes {
+    fn add_to_checksum(&mut self, changes: &[Change]) {
+        for change in changes {
             self.checksum = self.checksum.wrapping_add(checksum_delta(change));
         }
+    }
+
+    /// Commits `changes`, which must already be applied to `tables`.
+    fn record_commit(&mut self, at: Position, changes: Vec<Change>, metadata: &[MetadataRecord]) {
+        self.add_to_checksum(&changes);
         self.file_bytes = self.file_bytes.max(self.used_bytes());
         self.wal_bytes += changed_bytes(&changes);
         let records = &mut self.metadata;
@@ -465,7 +471,11 @@ impl Engine for MemoryEngine {
                 break;
             }
             let mut changes = Vec::new();
-            let mut outcome = self.run_in_batch(transaction, limits, &mut changes);
+            let mut outcome =
+                self.run_in_batch(transaction, limits, &mut changes).and_then(|rows| {
+                    let own = self.write_feed(transaction.feed_order(), limits, &mut changes)?;
+                    Ok(if own.is_empty() { rows } else { own })
+                });
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
             let deferred =
                 outcome.is_ok() && !batch_changes.is_empty() && bytes + size > limits.effect_bytes;

@@ -1,7 +1,10 @@
 //! Derives a shard's [`ShardPolicy`] from the configuration and from the state of its servers.
 
+use std::sync::Arc;
+
 use super::registry::ShardRegistry;
 use crate::configuration::{CopyStatus, ExecutionMode, ShardRef};
+use crate::feed::{FeedOrder, FeedSettings};
 use crate::ids::NodeId;
 use crate::node::context::View;
 use crate::node::control::requests::Requests;
@@ -25,6 +28,15 @@ impl PolicyInputs<'_> {
     pub(super) fn policy_of(&self, shard: ShardRef<'_>) -> ShardPolicy {
         let eligible = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         let settings = &shard.database.settings;
+        let quota_bytes = settings.max_megabytes.map(|size| u64::from(size) * 1_000_000);
+        let feed = shard.database.feed_version.map(|version| {
+            // The feed does not count towards the quota, but keeps no more than that.
+            let settings = settings.change_feed.clone().map(|feed| FeedSettings {
+                max_bytes: feed.max_bytes.min(quota_bytes.unwrap_or(u64::MAX)),
+                ..feed
+            });
+            Arc::new(FeedOrder { shard: ShardId::of(shard), version, settings })
+        });
         ShardPolicy {
             shard: Some(ShardId::of(shard)),
             write_quorum: shard.write_quorum(),
@@ -36,7 +48,8 @@ impl PolicyInputs<'_> {
             local_shard_count: self.shards.all.len(),
             ddl_refusal: self.sqlite_versions.ddl_refusal(self.cx, shard),
             concurrent_transactions: settings.concurrent_transactions,
-            quota_bytes: settings.max_megabytes.map(|size| u64::from(size) * 1_000_000),
+            quota_bytes,
+            feed,
             statement_timeout_ms: settings.statement_timeout_ms,
             secret: shard.config.secret,
         }

@@ -273,6 +273,11 @@ impl Writer {
         if blocks { Vec::from_iter(servers) } else { Vec::new() }
     }
 
+    /// Whether full disks keep the database from growing.
+    pub(super) fn is_short_of_space(&self, raft: &Raft, env: &Environment) -> bool {
+        !self.blocking_servers(raft, env, |_, disk| disk.level >= SpaceLevel::Full).is_empty()
+    }
+
     /// The servers whose full disks make this owner refuse ordinary writes, if any.
     pub(in crate::shard) fn servers_without_room(
         &self,

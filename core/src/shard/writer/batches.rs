@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::interactive::is_held_back;
-use super::{ExecutedBatch, ExecutingBatch, Writer, WriterAction, WriterContext};
+use super::{ExecutedBatch, ExecutingBatch, UPKEEP_REQUEST, Writer, WriterAction, WriterContext};
 use crate::backup::Stamp;
 use crate::engine::{ExecuteResult, SqlLimits};
 use crate::ids::Index;
@@ -30,6 +30,7 @@ impl Writer {
     /// including one from this term. If no batch is at the head of the queue, returns the log time
     /// at which an interactive transaction may take the lock instead.
     pub(in crate::shard) fn start_batch(&mut self, cx: &mut WriterContext) -> Option<u64> {
+        self.keep_up_feed(cx);
         if !self.prepare_start(cx) {
             return None;
         }
@@ -41,7 +42,7 @@ impl Writer {
         self.on_lock_taken(cx);
         self.served = cx.env.now;
         let batch = self.schema_gate.filter_batch(&writes, cx.env.policy.ddl_refusal.as_deref());
-        let call = EngineCallKind::Execute(batch, Self::sql_limits(cx, &writes));
+        let call = EngineCallKind::Execute(batch, self.sql_limits(cx, &writes));
         self.execute(cx, writes, time, call);
         None
     }
@@ -113,9 +114,9 @@ impl Writer {
     }
 
     /// The limits for a batch.
-    fn sql_limits(cx: &WriterContext, writes: &[ShardRequest]) -> SqlLimits {
+    fn sql_limits(&self, cx: &WriterContext, writes: &[ShardRequest]) -> SqlLimits {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let base = Self::base_sql_limits(cx);
+        let base = self.base_sql_limits(cx);
         let time_ms = match writes {
             [_] => base.time_ms,
             _ => base.time_ms.min(ms(SHARED_BATCH_TIMEOUT)),
@@ -124,10 +125,12 @@ impl Writer {
     }
 
     /// The rights and limits of a transaction that has the engine's writer to itself.
-    pub(super) fn base_sql_limits(cx: &WriterContext) -> SqlLimits {
+    pub(super) fn base_sql_limits(&self, cx: &WriterContext) -> SqlLimits {
         let epoch = cx.transactions.rowid_epoch(cx.raft);
         let measures_footprint = cx.env.disks.needs_footprints();
-        SqlLimits { measures_footprint, ..cx.env.limits.sql_limits(&cx.env.policy, epoch) }
+        let is_short_of_space = self.is_short_of_space(cx.raft, cx.env);
+        let limits = cx.env.limits.sql_limits(&cx.env.policy, epoch);
+        SqlLimits { measures_footprint, is_short_of_space, ..limits }
     }
 
     /// The leader's log time in milliseconds.
@@ -142,8 +145,11 @@ impl Writer {
         let (mut picked, mut deferred) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
         let slow = self.slow;
-        let alone =
-            |write: &ShardRequest| write.transaction.is_indivisible() || slow == Some(write.id);
+        let alone = |write: &ShardRequest| {
+            write.transaction.is_indivisible()
+                || slow == Some(write.id)
+                || write.id == UPKEEP_REQUEST
+        };
         let batch_max = if self.admission.runs_singly() { 1 } else { cx.env.limits.batch_max };
         while picked.len() < batch_max
             && !picked.last().is_some_and(alone)

@@ -96,7 +96,7 @@ impl Writer {
             WriteLock::Transaction,
             "a transaction begins under the lock"
         );
-        let limits = Self::base_sql_limits(cx);
+        let limits = self.base_sql_limits(cx);
         cx.copy.submit(PendingEngineCall::Begin(id), EngineCallKind::Begin(limits));
     }
 

@@ -4,6 +4,7 @@
 mod admission;
 mod batches;
 mod commit_delay;
+mod feed_upkeep;
 mod interactive;
 mod log_clock;
 mod replies;
@@ -28,6 +29,7 @@ use crate::raft::{Membership, Raft};
 use crate::sql::{Op, Outcome, Position, RequestError};
 use crate::time::Time;
 
+pub(super) use feed_upkeep::UPKEEP_REQUEST;
 pub use restore::RestoreState;
 pub use write_wait::WriteWait;
 
@@ -109,6 +111,7 @@ pub(super) struct Writer {
     admission: admission::Admission,
     schema_gate: schema_gate::SchemaGate,
     commit_delay: commit_delay::CommitDelay,
+    feed: feed_upkeep::FeedUpkeep,
     /// The last request that ran for too long in a batch with others.
     slow: Option<RequestId>,
     clock: log_clock::LogClock,

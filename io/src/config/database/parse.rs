@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::configuration::{
     Configuration, ExecutionMode, PlacementRule, Registration, Role, check_server_name,
 };
+use quorate_core::feed::FeedSettings;
 
 use super::types::{DataCenter, DatabaseConfig, QuorumRule, ShardRules};
 use crate::config::error::{ConfigError, Location, Result};
@@ -18,10 +19,10 @@ const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
 const OBSOLETE_NOTE: &str = "ignored: this setting was removed in OrientDB 2.2";
 #[rustfmt::skip]
-const KEYS: [&str; 15] = [
+const KEYS: [&str; 16] = [
     "autoDeploy", "executionMode", "readQuorum", "writeQuorum", "readYourWrites", "newNodeStrategy",
     "dataCenters", "servers", "clusters", "version", "autoRemoveOfflineServers", "owner",
-    "concurrentTransactions", "maxSize", "statementTimeout",
+    "concurrentTransactions", "maxSize", "statementTimeout", "changeFeed",
 ];
 
 /// A JSON value with its path in the file.
@@ -45,6 +46,7 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
             "concurrentTransactions" => config.concurrent_transactions = field.bool()?,
             "maxSize" => config.max_megabytes = limit(&field, 1.0, "whole megabytes")?,
             "statementTimeout" => config.statement_timeout_ms = limit(&field, 1000.0, "seconds")?,
+            "changeFeed" => config.change_feed = change_feed(&field)?,
             "newNodeStrategy" => config.new_node_strategy = strategy(&field)?,
             "servers" => config.servers = roles(&field)?,
             "dataCenters" => config.data_centers = data_centers(&field, notes)?,
@@ -139,6 +141,46 @@ fn note_unknown_key(name: &str, field: &Field<'_>, notes: &mut Notes) {
         }
         None => notes.info(field.location(), "ignored: not used by Quorate"),
     }
+}
+
+fn change_feed(field: &Field<'_>) -> Result<Option<FeedSettings>> {
+    let mut feed = FeedSettings::default();
+    match field.json.kind {
+        Kind::Bool(is_on) => return Ok(is_on.then_some(feed)),
+        Kind::Object(_) => {}
+        _ => return Err(field.invalid_value(format!("true, false or {OBJECT}"))),
+    }
+    let positive = |field: &Field<'_>, unit: &str| {
+        let number = field.integer().and_then(|number| u32::try_from(number).ok());
+        let expected = || field.invalid_value(format!("a positive number of whole {unit}"));
+        number.filter(|number| *number > 0).ok_or_else(expected)
+    };
+    let table = |(number, item): (usize, Field<'_>)| match &item.json.kind {
+        Kind::Text(name) if number < FeedSettings::TABLES_MAX && name.len() <= 256 => {
+            Ok(name.to_ascii_lowercase())
+        }
+        _ => Err(item.invalid_value("at most 256 table names of at most 256 bytes")),
+    };
+    for (name, field) in field.fields()? {
+        match name {
+            // In a canonical form, because a different list begins a new feed.
+            "tables" => {
+                let tables: Result<BTreeSet<_>> = field.items()?.enumerate().map(table).collect();
+                feed.tables = Vec::from_iter(tables?);
+            }
+            "maxAge" => feed.max_age_seconds = positive(&field, "seconds")?,
+            "maxSize" => feed.max_bytes = u64::from(positive(&field, "megabytes")?) * 1_000_000,
+            // A misspelled `tables` would capture everything.
+            _ => {
+                return Err(ConfigError::value(
+                    field.location(),
+                    name,
+                    "tables, maxAge or maxSize",
+                ));
+            }
+        }
+    }
+    Ok(Some(feed))
 }
 
 fn execution_mode(field: &Field<'_>) -> Result<ExecutionMode> {

@@ -29,6 +29,7 @@ impl DatabaseConfig {
             concurrent_transactions: self.concurrent_transactions,
             max_megabytes: self.max_megabytes,
             statement_timeout_ms: self.statement_timeout_ms,
+            change_feed: self.change_feed.clone(),
             execution_mode: self.execution_mode,
             auto_deploy: self.auto_deploy,
             roles: self.servers.clone(),

@@ -29,6 +29,8 @@ pub struct DatabaseConfig {
     pub max_megabytes: Option<u32>,
     /// `statementTimeout` (that of the node), converted from seconds. A Quorate extension.
     pub statement_timeout_ms: Option<u32>,
+    /// `changeFeed` (off). A Quorate extension.
+    pub change_feed: Option<quorate_core::feed::FeedSettings>,
     /// `newNodeStrategy` (static).
     pub new_node_strategy: Registration,
     /// `servers`: the role of each server by name, with `*` for all others (master). A server
@@ -99,6 +101,7 @@ impl Default for DatabaseConfig {
             concurrent_transactions: false,
             max_megabytes: None,
             statement_timeout_ms: None,
+            change_feed: None,
             new_node_strategy: Registration::Static,
             servers: BTreeMap::from([("*".to_owned(), Role::Master)]),
             data_centers: BTreeMap::new(),

@@ -183,10 +183,11 @@ impl Executor {
         Ok(())
     }
 
-    /// Reloads the cached schema flags and sequences.
+    /// Reloads the cached schema flags, sequences and feed.
     pub(crate) fn refresh(&mut self) -> rusqlite::Result<()> {
         self.detect_virtual_tables()?;
         self.sequences = Arc::new(Sequences::read(&self.conn)?);
+        self.load_feed()?;
         self.stale = false;
         Ok(())
     }

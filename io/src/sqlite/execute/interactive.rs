@@ -330,7 +330,8 @@ impl Executor {
         let InteractiveState { limits, memory, flags, merge_settings, .. } = &mut txn;
         let result = memory.limited(|| {
             self.finish_transaction(flags, limits)?;
-            self.restore_auto_merge(merge_settings)
+            self.restore_auto_merge(merge_settings)?;
+            self.append_to_feed(limits)
         });
         self.set_capture_mode(CaptureMode::Off);
         self.watch.end();

@@ -55,8 +55,9 @@ impl Executor {
         Err(ExecError::Sql(SqlError { kind, code, message, statement: 0 }))
     }
 
+    /// The size of the used pages, without the change feed.
     fn used_bytes(&self) -> Result<u64, ExecError> {
-        let sizes = Sizes::read(&self.conn).map_err(|error| self.statements.map_error(&error))?;
-        Ok(sizes.used())
+        let used = || Ok(Sizes::read(&self.conn)?.used().saturating_sub(self.feed_bytes()?));
+        used().map_err(|error| self.statements.map_error(&error))
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_core::Index;
 use quorate_core::engine::{Fault, Reader, SqlLimits};
+use quorate_core::feed::FeedQuery;
 use quorate_core::sql::{Outcome, Position, Rows, SqlErrorKind, StateChange, Transaction};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, InterruptHandle};
@@ -22,6 +23,7 @@ use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::checksum::damage::DamageWatch;
 use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::feed;
 use crate::sqlite::ffi::file::data_version;
 use crate::sqlite::ffi::{cached_reads, memory};
 use crate::sqlite::files::integrity::check_integrity;
@@ -281,6 +283,9 @@ impl SqliteReader {
         let sql = statement.sql.as_str();
         if statement.describe {
             return self.statements.describe(&self.conn, sql, limits);
+        }
+        if let Some(query) = FeedQuery::parse(statement) {
+            return feed::query((&self.conn, &self.statements), &query, budget);
         }
         // A reload would keep a rollback from removing the temporary objects.
         if checks_integrity(sql) && !self.has_temp {

@@ -17,6 +17,7 @@ use super::visible_schema;
 use super::watch::StatementWatch;
 use crate::spool::Spooler;
 use crate::sqlite::errors::{ExecError, exec_error, refusal};
+use crate::sqlite::feed;
 use crate::sqlite::ffi::memory;
 use crate::sqlite::files::open::{CACHED_MAX, INTERNAL_STATEMENTS};
 use crate::sqlite::replicate::alter_column::AlterColumn;
@@ -90,7 +91,8 @@ impl StatementCache {
             statement.discard();
         }
         check_sql(sql, limits)?;
-        if self.infos.len() >= CACHED_MAX || self.oversized || INTERNAL_STATEMENTS.contains(&sql) {
+        let is_internal = INTERNAL_STATEMENTS.contains(&sql) || feed::STATEMENTS.contains(&sql);
+        if self.infos.len() >= CACHED_MAX || self.oversized || is_internal {
             self.clear(conn);
         }
         let (mut statement, mut info) = self.compile(conn, sql)?;

@@ -17,6 +17,7 @@ use super::statement::{ResultBudget, bind, set_length_limit};
 use super::temp_schema::{TempLifetime, TempSchema};
 use super::workspace::needs_lock;
 use crate::sqlite::errors::{ExecError, fault, refusal};
+use crate::sqlite::feed::SchemaStatement;
 use crate::sqlite::ffi::{has_deferred_violations, inputs, memory};
 use crate::sqlite::files::open::{
     BEGIN_IMMEDIATE, FLUSH_RELEASE, FLUSH_SAVEPOINT, RELEASE, ROLLBACK, ROLLBACK_TO, SAVEPOINT,
@@ -241,6 +242,9 @@ impl Executor {
         let (foreign_keys, virtual_tables) = (self.foreign_keys, self.has_virtual_tables);
         self.watch.begin(limits.time_ms);
         let result = memory::limited(limits.memory_bytes, || {
+            if let Some(order) = transaction.feed_order() {
+                return self.follow_feed_order(order, limits);
+            }
             let merge_disabled = self.disable_auto_merge(merge_disabled)?;
             self.statements.authorizer.set_enforcing(true);
             self.open_temp_schema(lifetime)?;
@@ -249,6 +253,7 @@ impl Executor {
                 None => self.run_statements(transaction, limits)?,
             };
             self.restore_auto_merge(&merge_disabled)?;
+            self.append_to_feed(limits).map_err(|error| with_statement_index(error, rows.len()))?;
             Ok(rows)
         });
         // Disarm the time limit, so that it cannot interrupt the cleanup below.
@@ -388,13 +393,15 @@ impl Executor {
         if self.private.is_some() && matches!(statement.kind(), Ddl | Vacuum) {
             return Err(needs_lock());
         }
+        let ddl = SchemaStatement { sql: &statement.sql, altered: None, rewrites: false };
         if let Some(alter) = AlterColumn::parse(&statement.sql) {
             flags.schema = true;
-            return self.alter_column(&alter);
+            let ddl = SchemaStatement { altered: Some(&alter.table), rewrites: true, ..ddl };
+            return self.with_schema_events(ddl, |executor| executor.alter_column(&alter));
         }
         if let Some(table) = Declaration::parse(&statement.sql) {
             flags.schema = true;
-            return self.declare_virtual_table(&table, limits);
+            return self.with_schema_events(ddl, |it| it.declare_virtual_table(&table, limits));
         }
         if let Some(command) = VacuumCommand::parse(&statement.sql) {
             return self.vacuum_statement(command);
@@ -429,7 +436,12 @@ impl Executor {
         if info.changes_schema || info.analyzes || info.reindexes {
             drop(prepared);
             flags.schema |= info.changes_schema;
-            return self.schema_statement(statement, &info, limits, budget);
+            let mut run = |it: &mut Self| it.schema_statement(statement, &info, limits, budget);
+            if info.analyzes {
+                return run(self);
+            }
+            let ddl = SchemaStatement { altered: info.altered.as_deref(), ..ddl };
+            return self.with_schema_events(ddl, run);
         }
         if info.nested_changes_call {
             self.align_changes()?;

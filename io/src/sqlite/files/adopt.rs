@@ -9,6 +9,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 use quorate_core::engine::{Fault, MetadataRecord};
+use quorate_core::feed::TABLE as FEED;
 use quorate_core::sql::Position;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
@@ -83,6 +84,9 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), AdoptError> {
              into a new file"
         )));
     }
+    // The feed of another history must not be continued.
+    conn.execute_batch(&format!("DROP TABLE IF EXISTS {FEED}"))
+        .map_err(|error| invalid_internal_table(FEED, &error))?;
     check_collations(&conn)?;
     check_integrity(&conn)?;
     check_schema(&conn)?;

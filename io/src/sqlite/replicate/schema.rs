@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::engine::SqlLimits;
+use quorate_core::feed;
 use quorate_core::sql::{Rows, SqlErrorKind, Statement};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -270,14 +271,14 @@ impl Executor {
         })
     }
 
-    fn schema_version(&mut self) -> Result<i64, ExecError> {
+    pub(crate) fn schema_version(&mut self) -> Result<i64, ExecError> {
         self.try_sql(|executor| {
             executor.conn.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))
         })
     }
 
     /// Runs internal statements within a client transaction, with the authorizer's checks disabled.
-    pub(super) fn as_internal<T>(
+    pub(crate) fn as_internal<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ExecError>,
     ) -> Result<T, ExecError> {
@@ -287,7 +288,7 @@ impl Executor {
         result
     }
 
-    pub(super) fn try_sql<T>(
+    pub(crate) fn try_sql<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> rusqlite::Result<T>,
     ) -> Result<T, ExecError> {
@@ -310,12 +311,12 @@ pub(crate) fn find_forbidden_name(conn: &Connection) -> rusqlite::Result<Option<
 fn find_reserved_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT type, name, tbl_name FROM sqlite_schema
-         WHERE (substr(name, 1, length(?1)) = ?1 COLLATE NOCASE AND name NOT IN (?2, ?3))
-            OR (type IN ('index', 'trigger') AND tbl_name IN (?2, ?3))
+         WHERE (substr(name, 1, length(?1)) = ?1 COLLATE NOCASE AND name NOT IN (?2, ?3, ?5))
+            OR (type IN ('index', 'trigger') AND tbl_name IN (?2, ?3, ?5))
             OR (type IN ('table', 'view') AND substr(name, 1, length(?4)) = ?4 COLLATE NOCASE)
          LIMIT 1",
     )?
-    .query_row((RESERVED_PREFIX, META, RECORDS, PRAGMA_PREFIX), |row| {
+    .query_row((RESERVED_PREFIX, META, RECORDS, PRAGMA_PREFIX, feed::TABLE), |row| {
         let (kind, name, table): (String, String, String) = (row.get(0)?, row.get(1)?, row.get(2)?);
         Ok(if is_reserved(&name) {
             format!(

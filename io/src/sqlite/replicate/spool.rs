@@ -93,6 +93,20 @@ impl Spool {
     }
 }
 
+impl quorate_core::feed::Buffer for Spool {
+    fn size(&self) -> u64 {
+        self.len()
+    }
+
+    fn tail(&mut self) -> &mut Vec<u8> {
+        &mut self.tail
+    }
+
+    fn cut(&mut self, size: u64) {
+        self.truncate(size);
+    }
+}
+
 /// The effects of a finished batch.
 #[derive(Default)]
 pub(crate) struct CapturedEffects {

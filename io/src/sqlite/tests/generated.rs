@@ -1,10 +1,14 @@
 //! Random schemas and statements must give identical content on three copies: one that executes
 //! them, one that applies each entry, and one that applies many at a time with restarts in between.
+//! With an even seed the change feed is on, and a mirror that is built from it must be equal too.
 //!
 //! `QUORATE_ENGINE_SEEDS` sets the number of seeds, and `QUORATE_ENGINE_SEED` the first one.
 
 use std::fmt::Write as _;
 
+use quorate_core::feed::FeedSettings;
+
+use super::feed::{Mirror, order};
 use super::*;
 use crate::test_util::TestRng;
 /// The columns that every randomly created table has.
@@ -298,6 +302,7 @@ struct CopySet {
     follower: SqliteEngine,
     lagging: SqliteEngine,
     pending: Vec<Effect>,
+    mirror: Option<Mirror>,
     index: u64,
     counts: [usize; 2],
     /// The number of interactive transactions that were finished.
@@ -309,8 +314,18 @@ impl CopySet {
         let dir = TempDir::new().unwrap();
         let create = |name| SqliteEngine::create(&dir.path().join(name)).unwrap();
         let (owner, follower, lagging) = (create("a.db"), create("b.db"), create("c.db"));
-        let pending = Vec::new();
-        Self { dir, owner, follower, lagging, pending, index: 0, counts: [0; 2], finished: 0 }
+        let (pending, mirror) = (Vec::new(), None);
+        Self {
+            dir,
+            owner,
+            follower,
+            lagging,
+            pending,
+            mirror,
+            index: 0,
+            counts: [0; 2],
+            finished: 0,
+        }
     }
 
     fn batch(&mut self, batch: &[Transaction], interactive: bool) {
@@ -337,6 +352,7 @@ impl CopySet {
         let same = self.owner.content_hash().unwrap() == self.follower.content_hash().unwrap();
         assert!(same, "differs after {batch:#?}");
         self.pending.push(effect);
+        self.mirror.as_mut().map(|mirror| mirror.follow(&self.follower));
     }
 
     /// Runs the transactions as steps of one interactive transaction, continuing after failed
@@ -371,6 +387,9 @@ impl CopySet {
             assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
         }
         assert_eq!(self.lagging.content_hash().unwrap(), self.owner.content_hash().unwrap());
+        if self.mirror.is_some() {
+            assert_eq!(Mirror::of(&self.lagging).follow(&self.owner), []);
+        }
         if rng.one_in(2) {
             reopen(&mut self.lagging);
         }
@@ -387,6 +406,10 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
     let mut generator =
         SqlGenerator { rng: TestRng(seed), tables: Vec::new(), serial: 0, full_text: false };
     let mut copies = CopySet::new();
+    if seed.is_multiple_of(2) {
+        copies.batch(&[order(1, Some(FeedSettings::default()))], false);
+        copies.mirror = Some(Mirror::of(&copies.owner));
+    }
     let create = "CREATE TABLE t0(k INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE, n, x)";
     copies.batch(&[transaction(&[create])], false);
     generator.tables.push("t0".into());

@@ -5,7 +5,7 @@ use super::*;
 const NOTES: &str = "CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)";
 
 /// `INSERT INTO {table} SELECT {columns}` for `i` from 1 to `count`.
-fn fill(table: &str, columns: &str, count: u32) -> String {
+pub(super) fn fill(table: &str, columns: &str, count: u32) -> String {
     format!(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})
          INSERT INTO {table} SELECT {columns} FROM n"
@@ -13,7 +13,7 @@ fn fill(table: &str, columns: &str, count: u32) -> String {
 }
 
 /// Copies whose log entries hold 20,000 bytes.
-fn spooling(statements: &[&str]) -> Copies {
+pub(super) fn spooling(statements: &[&str]) -> Copies {
     let mut copies = Copies::with(statements);
     copies.limits =
         SqlLimits { effect_bytes: 20_000, spool_bytes: 1 << 30, time_ms: 600_000, ..copies.limits };
@@ -40,13 +40,13 @@ impl Copies {
     }
 
     #[track_caller]
-    fn run_large(&mut self, statements: &[&str]) {
+    pub(super) fn run_large(&mut self, statements: &[&str]) {
         let executed = self.execute(statements);
         self.replicate_chunks(executed);
     }
 
     /// The number of unlinked files that this process has open in the copies' directory.
-    fn spool_files(&self) -> usize {
+    pub(super) fn spool_files(&self) -> usize {
         let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         open.filter_map(|fd| std::fs::read_link(fd.path()).ok())
             .filter(|path| path.starts_with(self.dir.path()))

@@ -10,6 +10,7 @@ mod describing;
 mod effects;
 mod extensions;
 mod faults;
+mod feed;
 mod footprint;
 mod fts4;
 mod functions;

@@ -8,6 +8,7 @@ use super::progress::cancel_locally;
 use super::{PendingSql, SqlLocation, SqlRouter};
 use crate::activity::{Activity, ActivityId, ActivityState};
 use crate::configuration::{Caller, Configuration, UserRole};
+use crate::feed::FeedQuery;
 use crate::ids::LogId;
 use crate::node::context::Context;
 use crate::node::shards::registry::ShardRegistry;
@@ -19,7 +20,8 @@ impl SqlRouter {
     /// The requests and transactions of this node: lock holders first, and then the oldest.
     pub(crate) fn activity(&self, now: Time, shards: &ShardRegistry) -> Vec<Activity> {
         let user = |caller: Option<&Caller>| caller.map(|caller| caller.name().to_owned());
-        let mut requests: BTreeMap<_, _> = self.own_requests().collect();
+        let requests = self.own_requests().filter(|(_, it)| !FeedQuery::is_poll(&it.transaction));
+        let mut requests: BTreeMap<_, _> = requests.collect();
         let mut all = Vec::new();
         for (log, open) in open_transactions(shards) {
             if let Some(request) = open.request {

@@ -8,7 +8,7 @@ use quorate_core::sql::lexer::{Lexeme, Token, lexemes};
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct AlterColumn<'s> {
     pub(super) schema: Option<String>,
-    pub(super) table: String,
+    pub(crate) table: String,
     pub(super) column: String,
     /// The name with which `definition` begins.
     pub(super) new_name: String,

@@ -9,13 +9,15 @@
 //! The first transaction that writes in a batch may outgrow a log entry. Its effects then move to a
 //! [`Spool`] file as they are captured.
 
+mod feed;
 mod row;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_core::engine::{Fingerprint, SqlLimits};
+use quorate_core::feed::{Definition, Recorder, RecorderMark};
 use quorate_core::sql::{SqlError, SqlErrorKind};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -26,6 +28,7 @@ use super::tables::{TableError, TableInfo, quoted};
 use crate::sqlite::execute::watch::StatementWatch;
 use crate::sqlite::ffi::preupdate::{ChangeKind, RowChange, ValueUnavailable};
 use crate::sqlite::files::temp::data_space_shortage;
+use feed::FeedCapture;
 use row::{
     encoded, fingerprint, old_value, put_delete, put_insert, put_update, replaces_stale_value,
     stored_checksum,
@@ -56,6 +59,7 @@ pub(crate) struct CaptureMark {
     declared: usize,
     first_number: usize,
     needs_normalizing: bool,
+    feed: RecorderMark,
 }
 
 /// Why the captured effects are invalid.
@@ -110,6 +114,7 @@ pub(crate) struct Capture {
     /// The names of the virtual tables. All writers change the same rows of their shadow tables,
     /// and no client sees those.
     pub(crate) virtual_tables: Vec<String>,
+    pub(crate) feed: FeedCapture,
     scratch: Vec<u8>,
     needs_normalizing: bool,
 }
@@ -121,8 +126,8 @@ impl Capture {
 
     /// Starts a batch.
     pub(crate) fn start(&mut self, limits: &SqlLimits) {
-        self.discard();
         self.limits = *limits;
+        self.discard();
         self.transaction_start = self.effects.len();
         self.may_spool = limits.spool_bytes > 0;
         self.declared.clear();
@@ -132,6 +137,12 @@ impl Capture {
         self.blob_write = None;
         self.fts_tables.clear();
         self.mode = CaptureMode::Off;
+    }
+
+    /// Sets the copy's feed. Call before a transaction has changed anything.
+    pub(crate) fn set_feed(&mut self, definition: Option<Definition>) {
+        self.feed.set_definition(definition);
+        self.feed.begin_transaction(self.limits.is_short_of_space);
     }
 
     /// Whether nothing was captured in this batch.
@@ -144,6 +155,7 @@ impl Capture {
         self.effects.truncate(0);
         self.effects = Spool::from(std::mem::take(&mut self.effects.tail));
         self.effects.tail.push(effects::VERSION);
+        self.feed.begin_transaction(self.limits.is_short_of_space);
     }
 
     /// Takes the captured effects. The next batch starts with a new buffer.
@@ -171,6 +183,7 @@ impl Capture {
         self.transaction_start = self.size();
         self.may_spool = self.limits.spool_bytes > 0 && self.is_empty();
         self.fts_tables.clear();
+        self.feed.begin_transaction(self.limits.is_short_of_space);
         self.current_mark()
     }
 
@@ -181,12 +194,14 @@ impl Capture {
             declared: self.declared.len(),
             first_number: self.first_number,
             needs_normalizing: self.needs_normalizing,
+            feed: self.feed.recorder.mark(),
         }
     }
 
     /// Discards everything captured after `mark`.
     pub(crate) fn rollback_to(&mut self, mark: CaptureMark) {
         self.effects.truncate(mark.length);
+        self.feed.recorder.rollback_to(mark.feed);
         self.needs_normalizing = mark.needs_normalizing;
         self.capture_error = None;
         self.blob_write = None;
@@ -225,16 +240,27 @@ impl Capture {
         let error = if self.is_oversized() {
             Some(self.limits.too_large())
         } else if self.may_spool && self.effects.tail.len() > threshold {
-            let shortage = data_space_shortage(self.effects.tail.len() as u64);
-            shortage.map(SqlError::disk_full).or_else(|| {
-                let reason = self.effects.spill(&self.dir).err()?;
-                let message = format!("cannot spool the transaction's changes to disk: {reason}");
-                Some(SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 })
-            })
+            spill(&mut self.effects, &self.dir)
         } else {
             None
         };
         if let Some(error) = error {
+            self.capture_error.get_or_insert(CaptureError::Overflow(error));
+        }
+    }
+
+    /// Records events that do not come from the hook. Returns whether further ones are of any use.
+    pub(crate) fn record_event(&mut self, record: impl FnOnce(&mut Recorder<Spool>)) -> bool {
+        record(&mut self.feed.recorder);
+        self.after_event();
+        self.capture_error.is_none() && !self.feed.recorder.has_overflowed()
+    }
+
+    fn after_event(&mut self) {
+        let events = self.feed.recorder.buffer();
+        if events.tail.len() > self.limits.effect_bytes.max(SPILL_BYTES)
+            && let Some(error) = spill(events, &self.dir)
+        {
             self.capture_error.get_or_insert(CaptureError::Overflow(error));
         }
     }
@@ -294,6 +320,7 @@ impl Capture {
     /// Drops cached table information because the schema may have changed.
     pub(crate) fn forget_tables(&mut self) {
         self.tables.clear();
+        self.feed.forget_tables();
     }
 
     /// Records SQL for followers to run.
@@ -380,7 +407,8 @@ impl Capture {
             self.blob_write = Some(BlobWrite { table, rowid: row.old_rowid, old, checksum });
             return Ok(());
         }
-        self.write(row, &table).map_err(|ValueUnavailable| CaptureError::Memory)
+        self.write(row, &table).map_err(|ValueUnavailable| CaptureError::Memory)?;
+        self.feed.on_row_change(row, &table).map(|()| self.after_event())
     }
 
     /// Records the new content of a BLOB that was written in place. Call after every statement.
@@ -481,6 +509,15 @@ impl Capture {
         self.declared.push(table.name.as_str().into());
         self.declared.len() - 1 - self.first_number
     }
+}
+
+/// Moves the bytes in memory to a file in `dir`. Returns the error for the client if that fails.
+fn spill(spool: &mut Spool, dir: &Path) -> Option<SqlError> {
+    data_space_shortage(spool.tail.len() as u64).map(SqlError::disk_full).or_else(|| {
+        let reason = spool.spill(dir).err()?;
+        let message = format!("cannot spool the transaction's changes to disk: {reason}");
+        Some(SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 })
+    })
 }
 
 /// Whether a table is replicated by other means, or not at all.

@@ -110,11 +110,24 @@ pub(super) fn old_value<'a>(
     row: &RowChange<'a>,
     column: &Column,
 ) -> Result<ValueRef<'a>, ValueUnavailable> {
-    Ok(match row.old_value(column.number)? {
+    Ok(with_affinity(row.old_value(column.number)?, column))
+}
+
+/// A column's value after the change, as a query would return it. SQLite reports an inserted value
+/// as it is stored, which may be as an integer in a REAL column.
+pub(super) fn new_value<'a>(
+    row: &RowChange<'a>,
+    column: &Column,
+) -> Result<ValueRef<'a>, ValueUnavailable> {
+    Ok(with_affinity(row.new_value(column.number)?, column))
+}
+
+fn with_affinity<'a>(value: ValueRef<'a>, column: &Column) -> ValueRef<'a> {
+    match value {
         #[expect(clippy::cast_precision_loss, reason = "matches SQLite's conversion")]
         ValueRef::Integer(number) if column.is_real => ValueRef::Real(number as f64),
         value => value,
-    })
+    }
 }
 
 fn key<'a>(row: &RowChange<'a>, table: &TableInfo) -> Result<RowKey<'a>, ValueUnavailable> {

@@ -1,0 +1,424 @@
+//! The content of the feed's table.
+//!
+//! | Key | Row |
+//! |---|---|
+//! | -1 | The [`Definition`] |
+//! | The lowest other one | The *base*: the header of the last pruned record, without its body |
+//! | Each further one | A record, under the sequence number of its last event |
+//!
+//! A transaction has one record or several. A fragment of a large event takes a sequence number of
+//! its own, which no consumer sees.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::recorder::{Buffer, RECORD_BYTES, Recorder};
+use super::{FeedOrder, FeedPosition, FeedSettings, MalformedFeed, encode};
+use crate::ids::ConfigVersion;
+use crate::sql::{Position, Rows, ShardId};
+
+const DEFINITION_KEY: i64 = -1;
+/// The space that a record is assumed to take in addition to its body.
+const RECORD_OVERHEAD_BYTES: u64 = 72;
+/// A page ends with the record that reaches this size.
+const PAGE_BYTES: usize = RECORD_BYTES * 3 / 4;
+/// The most that a feed keeps while a disk is full.
+const SHORTAGE_BYTES_MAX: u64 = 1024 * 1024;
+/// Pruning removes an eighth of the limit at a time, but no more than this.
+const PRUNE_BYTES_MAX: u64 = 1024 * 1024;
+const PRUNE_MS_MAX: u64 = 10_000;
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredRow<'a> {
+    /// Its key.
+    pub key: i64,
+    /// Its small part.
+    pub header: &'a [u8],
+    /// Its large part.
+    pub body: &'a [u8],
+}
+
+/// How an engine reads the table.
+pub trait FeedRows {
+    /// The failure of any call.
+    type Error: From<MalformedFeed>;
+
+    /// Whether the table exists. The other calls require that.
+    ///
+    /// # Errors
+    /// The engine fails.
+    fn exists(&mut self) -> Result<bool, Self::Error>;
+
+    /// The key and header of the first row from `key` on, or of the last row if that is `None`.
+    ///
+    /// # Errors
+    /// The engine fails.
+    fn header(&mut self, key: Option<i64>) -> Result<Option<(i64, Vec<u8>)>, Self::Error>;
+
+    /// Visits the rows from `key` on, in order, until `visit` returns false.
+    ///
+    /// # Errors
+    /// The engine fails.
+    fn scan(
+        &mut self,
+        key: i64,
+        visit: &mut dyn FnMut(StoredRow<'_>) -> bool,
+    ) -> Result<(), Self::Error>;
+}
+
+/// How the owner's engine changes the table. Each change is replicated with the transaction.
+#[expect(clippy::missing_errors_doc, reason = "as for `FeedRows`")]
+pub trait FeedRowsMut: FeedRows {
+    /// Creates the empty table.
+    fn create(&mut self) -> Result<(), Self::Error>;
+
+    /// Drops the table.
+    fn destroy(&mut self) -> Result<(), Self::Error>;
+
+    /// Inserts a row with an unused key.
+    fn insert(&mut self, row: StoredRow<'_>) -> Result<(), Self::Error>;
+
+    /// Deletes the rows with these keys.
+    fn delete(&mut self, keys: Range<i64>) -> Result<(), Self::Error>;
+
+    /// Whether `bytes` can be stored without enlarging the file.
+    fn has_room(&mut self, bytes: u64) -> Result<bool, Self::Error>;
+}
+
+/// The order that the feed follows.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Definition {
+    shard: ShardId,
+    version: ConfigVersion,
+    /// What the feed captures and keeps.
+    pub settings: FeedSettings,
+}
+
+impl Definition {
+    /// Reads the definition, if there is a feed.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn read<R: FeedRows>(rows: &mut R) -> Result<Option<Self>, R::Error> {
+        let first = if rows.exists()? { rows.header(Some(DEFINITION_KEY))? } else { None };
+        Ok(first.and_then(|(_, bytes)| postcard::from_bytes(&bytes).ok()))
+    }
+
+    /// The most bytes that the feed keeps, depending on whether a disk is full.
+    #[must_use]
+    pub fn bytes_max(&self, is_short_of_space: bool) -> u64 {
+        self.settings.max_bytes.min(if is_short_of_space { SHORTAGE_BYTES_MAX } else { u64::MAX })
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Header {
+    pub feed: u32,
+    /// The checksum of the preceding record.
+    pub previous: u64,
+    pub checksum: u64,
+    /// The size of the feed since it began, up to the end of this record.
+    total_bytes: u64,
+    pub time_ms: u64,
+    /// The first sequence number of the transaction.
+    pub transaction: u64,
+    /// The number of the transaction's events in earlier records.
+    pub earlier_events: u64,
+    /// The number of events that end in this record; 0 in a fragment.
+    pub events: u32,
+    /// Whether the transaction ends with this record.
+    pub is_last: bool,
+}
+
+/// A record without its body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub sequence: u64,
+    pub header: Header,
+}
+
+impl Entry {
+    pub(super) fn decode(key: i64, header: &[u8]) -> Result<Self, MalformedFeed> {
+        let sequence = u64::try_from(key).map_err(|_| MalformedFeed)?;
+        Ok(Self { sequence, header: postcard::from_bytes(header)? })
+    }
+
+    /// The first record from `sequence` on, or the last one if that is `None`.
+    fn find<R: FeedRows>(rows: &mut R, sequence: Option<u64>) -> Result<Self, R::Error> {
+        let (key, header) = rows.header(sequence.map(u64::cast_signed))?.ok_or(MalformedFeed)?;
+        Ok(Self::decode(key, &header)?)
+    }
+
+    /// The position at its end.
+    pub(super) fn position(&self) -> FeedPosition {
+        let Header { feed, checksum, .. } = self.header;
+        FeedPosition { feed, sequence: self.sequence, checksum }
+    }
+
+    /// The record that follows this one.
+    fn next(&self, time_ms: u64, (body, events): (&[u8], u32), is_last: bool) -> Self {
+        let last = self.header;
+        let (transaction, earlier_events) = match last.is_last {
+            true => (self.sequence + 1, 0),
+            false => (last.transaction, last.earlier_events + u64::from(last.events)),
+        };
+        let header = Header {
+            feed: last.feed,
+            previous: last.checksum,
+            checksum: checksum(&(last.checksum, time_ms, is_last), body),
+            total_bytes: size_after(last.total_bytes, body.len() as u64 + RECORD_OVERHEAD_BYTES),
+            time_ms,
+            transaction,
+            earlier_events,
+            events,
+            is_last,
+        };
+        Self { sequence: self.sequence + u64::from(events.max(1)), header }
+    }
+}
+
+/// The space that a table of `size` takes once a row of `bytes` is appended. Limits and quotas must
+/// allow for the unused ends of pages, which can be half of it. This follows SQLite's
+/// [b-tree pages](https://sqlite.org/fileformat.html#b_tree_pages) at their default size.
+fn size_after(size: u64, bytes: u64) -> u64 {
+    const FILE_PAGE_BYTES: u64 = 4096;
+    const LEAF_BYTES_MIN: u64 = 489;
+    let overflow = bytes / FILE_PAGE_BYTES * FILE_PAGE_BYTES;
+    let leaf = (bytes - overflow).max(overflow.min(LEAF_BYTES_MIN));
+    let fits = size % FILE_PAGE_BYTES + leaf <= FILE_PAGE_BYTES;
+    overflow + leaf + if fits { size } else { size.next_multiple_of(FILE_PAGE_BYTES) }
+}
+
+fn checksum(prefix: &impl Serialize, body: &[u8]) -> u64 {
+    let mut bytes = [0; 8];
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&encode(prefix, Vec::new())).update(body).finalize_xof().fill(&mut bytes);
+    u64::from_le_bytes(bytes)
+}
+
+/// Changes the feed within one of the owner's transactions.
+#[derive(Debug)]
+pub struct FeedWriter<R> {
+    rows: R,
+    now_ms: u64,
+    is_short_of_space: bool,
+}
+
+impl<R: FeedRowsMut> FeedWriter<R> {
+    /// `now_ms` is the time since the Unix epoch. If a disk `is_short_of_space`, the feed gives way:
+    /// it keeps little, and never enlarges the file.
+    pub fn new(rows: R, now_ms: u64, is_short_of_space: bool) -> Self {
+        Self { rows, now_ms, is_short_of_space }
+    }
+
+    /// Begins, changes or ends the feed of the copy at `at` as `order` says, and prunes some of it.
+    /// Returns the rows of the reply, of which there are some only if more may be left to prune.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn follow(mut self, order: &FeedOrder, at: Position) -> Result<Vec<Rows>, R::Error> {
+        let FeedOrder { shard, version, settings } = order.clone();
+        let wanted = settings.map(|settings| Definition { shard, version, settings });
+        let current = Definition::read(&mut self.rows)?.filter(|it| it.shard == shard);
+        let has_pruned = match (current, wanted) {
+            (Some(current), _) if current.version > version => self.prune(&current, 0)?,
+            (Some(current), Some(wanted)) if current.settings.tables == wanted.settings.tables => {
+                if current != wanted {
+                    self.rows.delete(DEFINITION_KEY..0)?;
+                    self.put_definition(&wanted)?;
+                }
+                self.prune(&wanted, 0)?
+            }
+            (_, wanted) => {
+                if self.rows.exists()? {
+                    self.rows.destroy()?;
+                }
+                wanted.map_or(Ok(()), |wanted| self.begin(&wanted, at))?;
+                false
+            }
+        };
+        Ok(Vec::from_iter(has_pruned.then(Rows::default)))
+    }
+
+    fn begin(&mut self, definition: &Definition, at: Position) -> Result<(), R::Error> {
+        // No other feed begins in this shard at this position.
+        let seed = checksum(&(definition, at), &[]);
+        let header = Header {
+            feed: u32::try_from(seed >> 32).unwrap_or_default(),
+            checksum: checksum(&seed, &[]),
+            time_ms: self.now_ms,
+            is_last: true,
+            ..Header::default()
+        };
+        self.create(definition, &Entry { sequence: 0, header })
+    }
+
+    fn create(&mut self, definition: &Definition, base: &Entry) -> Result<(), R::Error> {
+        self.rows.create()?;
+        self.put_definition(definition)?;
+        self.put(base, &[])
+    }
+
+    /// Removes all records. Unlike deleting them, dropping the table writes few pages.
+    fn clear(&mut self, definition: &Definition, base: &Entry) -> Result<(), R::Error> {
+        self.rows.destroy()?;
+        self.create(definition, base)
+    }
+
+    fn put_definition(&mut self, definition: &Definition) -> Result<(), R::Error> {
+        let header = &encode(definition, Vec::new());
+        self.rows.insert(StoredRow { key: DEFINITION_KEY, header, body: &[] })
+    }
+
+    fn put(&mut self, entry: &Entry, body: &[u8]) -> Result<(), R::Error> {
+        let header = &encode(&entry.header, Vec::new());
+        self.rows.insert(StoredRow { key: entry.sequence.cast_signed(), header, body })
+    }
+
+    /// Appends the events of a transaction, and prunes the feed if that is due. `read` returns bytes
+    /// of the recorder's buffer.
+    ///
+    /// A transaction that the feed has no room for is pruned at once, with everything before it.
+    ///
+    /// # Errors
+    /// The engine or `read` fails.
+    pub fn append<B: Buffer>(
+        mut self,
+        definition: &Definition,
+        recorder: &mut Recorder<B>,
+        read: impl Fn(&B, Range<u64>) -> Result<Vec<u8>, R::Error>,
+    ) -> Result<(), R::Error> {
+        let (head, records) = (Entry::find(&mut self.rows, None)?, recorder.records());
+        let bytes = recorder.buffer().size() + records.len() as u64 * RECORD_OVERHEAD_BYTES;
+        let mut fits = !recorder.has_overflowed();
+        if fits && self.is_short_of_space && !self.rows.has_room(bytes)? {
+            self.clear(definition, &head)?;
+            fits = self.rows.has_room(bytes)?;
+        }
+        if !fits {
+            return self.clear(definition, &head.next(self.now_ms, (&[], 0), true));
+        }
+        let (mut last, count) = (head, records.len());
+        for (number, (range, events)) in records.into_iter().enumerate() {
+            let body = read(recorder.buffer(), range)?;
+            last = last.next(self.now_ms, (&body, events), number + 1 == count);
+            self.put(&last, &body)?;
+        }
+        let (step_bytes, step_ms) = self.steps(definition);
+        let step =
+            |Entry { header, .. }| (header.total_bytes / step_bytes, header.time_ms / step_ms);
+        if step(head) == step(last) { Ok(()) } else { self.prune(definition, bytes).map(drop) }
+    }
+
+    /// The size and the time by which the feed grows before it is pruned again.
+    fn steps(&self, definition: &Definition) -> (u64, u64) {
+        let age_ms = u64::from(definition.settings.max_age_seconds) * 1000;
+        let bytes = definition.bytes_max(self.is_short_of_space);
+        ((bytes / 8).clamp(1, PRUNE_BYTES_MAX), (age_ms / 8).clamp(1, PRUNE_MS_MAX))
+    }
+
+    /// Removes records that are too old, or that leave no room for another step, and returns whether
+    /// there were any. To keep the transaction small, it stops two steps beyond `appended_bytes`.
+    fn prune(&mut self, definition: &Definition, appended_bytes: u64) -> Result<bool, R::Error> {
+        let (base, head) =
+            (Entry::find(&mut self.rows, Some(0))?, Entry::find(&mut self.rows, None)?);
+        let (step_bytes, _) = self.steps(definition);
+        let kept_bytes = definition.bytes_max(self.is_short_of_space).saturating_sub(step_bytes);
+        let most_bytes = appended_bytes + 2 * (step_bytes + RECORD_BYTES as u64);
+        let age_ms = u64::from(definition.settings.max_age_seconds) * 1000;
+        let oldest_ms = self.now_ms.saturating_sub(age_ms);
+        let must_go = |Entry { header, .. }: &Entry| {
+            let is_excess = head.header.total_bytes - header.total_bytes >= kept_bytes;
+            (is_excess || header.time_ms < oldest_ms)
+                && header.total_bytes - base.header.total_bytes <= most_bytes
+        };
+        // A binary search for the last record that must go. If a clock was set back, it finds one of
+        // several.
+        let (mut cut, mut limit) = (base, head.sequence);
+        while cut.sequence < limit {
+            let middle = cut.sequence + (limit - cut.sequence).div_ceil(2);
+            match Entry::find(&mut self.rows, Some(middle))? {
+                entry if must_go(&entry) => cut = entry,
+                _ => limit = middle - 1,
+            }
+        }
+        while cut != base && cut.header.events == 0 {
+            cut = Entry::find(&mut self.rows, Some(cut.sequence + 1))?;
+        }
+        if cut != base {
+            self.rows.delete(0..cut.sequence.cast_signed() + 1)?;
+            self.put(&cut, &[])?;
+        }
+        Ok(cut != base)
+    }
+}
+
+/// Records after a position, and the extent of the feed in the copy that was read.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Page {
+    pub start: FeedPosition,
+    pub end: FeedPosition,
+    /// The key, header and body of each.
+    pub records: Vec<(i64, Bytes, Bytes)>,
+}
+
+/// The value that answers [`FeedQuery::Page`](super::FeedQuery::Page).
+///
+/// # Errors
+/// The engine fails.
+pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8>, R::Error> {
+    if !rows.exists()? {
+        return Ok(encode(&None::<Page>, Vec::new()));
+    }
+    let (start, end) =
+        (Entry::find(rows, Some(0))?.position(), Entry::find(rows, None)?.position());
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    if let Some(after) = after.filter(|after| (start.sequence..end.sequence).contains(after)) {
+        rows.scan(after.cast_signed() + 1, &mut |StoredRow { key, header, body }| {
+            records.push((key, Bytes::copy_from_slice(header), Bytes::copy_from_slice(body)));
+            bytes += header.len() + body.len();
+            bytes < PAGE_BYTES
+        })?;
+    }
+    Ok(encode(&Some(Page { start, end, records }), Vec::new()))
+}
+
+/// The end of the feed in the state that a snapshot lists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FeedHead {
+    /// The position from which the feed continues the snapshot.
+    pub position: FeedPosition,
+    /// The time of the last transaction before it, as in [`Event`](super::Event).
+    pub time_ms: u64,
+    /// The size of the stored records.
+    pub feed_bytes: u64,
+}
+
+impl FeedHead {
+    /// Reads the header from a table that exists.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn read<R: FeedRows>(rows: &mut R) -> Result<Self, R::Error> {
+        let (base, head) = (Entry::find(rows, Some(0))?, Entry::find(rows, None)?);
+        let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
+        Ok(Self { position: head.position(), time_ms: head.header.time_ms, feed_bytes })
+    }
+
+    /// The first value of a snapshot.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        encode(self, Vec::new())
+    }
+
+    /// The inverse of [`Self::encode`].
+    ///
+    /// # Errors
+    /// `bytes` come from elsewhere.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MalformedFeed> {
+        Ok(postcard::from_bytes(bytes)?)
+    }
+}

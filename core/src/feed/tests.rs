@@ -1,0 +1,92 @@
+//! Tests of positions, the filter and the cursor. Those of the engines cover the table.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::engine::memory::MemoryEngine;
+use crate::engine::{Engine as _, Reader as _, SqlLimits};
+use crate::ids::{ClusterId, DatabaseId, Index, LogId, Term};
+use crate::sql::{Consistency, Op, Position, Reply};
+
+fn commit(copy: &mut MemoryEngine, transaction: Transaction) {
+    let at = Position { index: copy.position().index.next(), term: Term(1) };
+    let executed = copy.execute(&[transaction], &SqlLimits::default()).unwrap();
+    assert_eq!(executed.outcomes[0].error(), None);
+    copy.commit(at, &[]).unwrap();
+}
+
+fn insert(copy: &mut MemoryEngine, key: i64) {
+    let args = [key, 0].map(Value::Integer);
+    commit(
+        copy,
+        Transaction::new(vec![Statement::with("INSERT INTO t (k, v) VALUES (?, ?)", args)]),
+    );
+}
+
+fn with_feed(settings: FeedSettings) -> MemoryEngine {
+    let mut copy = MemoryEngine::default();
+    let create = Statement::new("CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
+    commit(&mut copy, Transaction::new(vec![create]));
+    let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
+    let order = FeedOrder { shard, version: ConfigVersion(1), settings: Some(settings) };
+    commit(&mut copy, Transaction::following(Arc::new(order)));
+    copy
+}
+
+/// The number of events in one read.
+fn read(cursor: &mut Cursor, copy: &mut MemoryEngine) -> Result<Option<usize>, FeedError> {
+    let (at, outcome) = copy.query(&cursor.read().1, &SqlLimits::default()).unwrap();
+    let events = cursor.on_reply(Reply::Done { at, rows: outcome.result.unwrap() })?;
+    Ok(events.map(|events| events.len()))
+}
+
+#[test]
+fn only_the_exact_text_of_a_position_is_accepted() {
+    let text = "0000002a-7-00000000000000ff";
+    assert_eq!(text.parse(), Ok(FeedPosition { feed: 42, sequence: 7, checksum: 255 }));
+    let too_large = text.replace("-7-", &format!("-{}-", u64::MAX));
+    for bad in ["", "7", &text[..26], &text[1..], &text.replace("-7", "-+7"), &too_large] {
+        assert_eq!(bad.parse::<FeedPosition>(), Err(MalformedPosition), "{bad}");
+    }
+}
+
+#[test]
+fn filter_marks_the_last_selected_event_of_each_transaction() {
+    let mut filter = TableFilter::new(vec!["A".to_owned()]);
+    let mut delivered = Vec::new();
+    let events = [("a", false), ("a", false), ("b", true), ("b", true), ("a", true)];
+    for (number, (table, is_last)) in events.into_iter().enumerate() {
+        let event = filter.selects(Some(table)).then_some(number);
+        delivered.extend(filter.push(event, is_last));
+        assert_eq!(filter.is_holding(), !is_last);
+    }
+    assert_eq!(delivered, [(0, false), (1, true), (4, true)]);
+}
+
+#[test]
+fn lagging_copy_makes_the_cursor_ask_the_owner() {
+    let mut owner = with_feed(FeedSettings::default());
+    let (mut lagging, mut cursor) = (owner.clone(), Cursor::new(Start::Now));
+    assert_eq!(read(&mut cursor, &mut owner), Ok(Some(0)));
+    insert(&mut owner, 1);
+    assert_eq!(read(&mut cursor, &mut owner), Ok(Some(1)));
+    assert_eq!(cursor.read().0, Op::Read(Consistency::After(Index(3))));
+    assert_eq!(read(&mut cursor, &mut lagging), Ok(None));
+    assert_eq!(cursor.read().0, Op::Read(Consistency::Linearizable));
+    assert_eq!(read(&mut cursor.clone(), &mut owner), Ok(Some(0)));
+    assert_eq!(read(&mut cursor, &mut lagging), Err(FeedError::OtherHistory));
+}
+
+#[test]
+fn old_events_are_pruned_and_recent_ones_are_kept() {
+    // This engine's clock advances by 10 ms with each entry.
+    let mut copy = with_feed(FeedSettings { max_age_seconds: 1, ..FeedSettings::default() });
+    let mut cursors = [(); 2].map(|()| Cursor::new(Start::Now));
+    for (cursor, keys) in cursors.iter_mut().zip([0..60, 60..150]) {
+        read(cursor, &mut copy).unwrap();
+        keys.for_each(|key| insert(&mut copy, key));
+    }
+    let [old, recent] = &mut cursors;
+    assert_eq!(read(recent, &mut copy), Ok(Some(7)));
+    assert_eq!([(); 2].map(|()| read(old, &mut copy)), [Ok(None), Err(FeedError::Pruned)]);
+}

@@ -1,0 +1,75 @@
+//! Makes the owner's engine follow the configuration of the change feed, and prune an idle one.
+//!
+//! The owner does this with a write of its own, which takes the ordinary path through the queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Writer, WriterContext};
+use crate::feed::FeedOrder;
+use crate::ids::Term;
+use crate::shard::api::{RequestId, ShardRequest};
+use crate::shard::batch::WriteLock;
+use crate::sql::{Op, Reply, Transaction};
+use crate::time::Time;
+
+/// The id of that write. A node numbers its requests from 1.
+pub(in crate::shard) const UPKEEP_REQUEST: RequestId = RequestId(0);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A feed without writes is pruned at an eighth of its age limit, but at least this often.
+const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(600);
+
+/// What may make another write necessary: the term, the copy's epoch, the order, and whether space
+/// is short.
+type Conditions = (Term, u64, Arc<FeedOrder>, bool);
+
+#[derive(Debug, Default)]
+pub(super) struct FeedUpkeep {
+    /// The conditions of the last write.
+    last: Option<Conditions>,
+    is_pending: bool,
+    /// When to write again under the same conditions. No timer is set, so this may be late.
+    due: Option<Time>,
+}
+
+impl Writer {
+    /// Queues the write if it is due.
+    pub(super) fn keep_up_feed(&mut self, cx: &mut WriterContext) {
+        let Some(order) = &cx.env.policy.feed else { return };
+        // A waiting write would shorten the time for which the holder of the lock may idle.
+        let is_free = self.lock(cx.transactions) == WriteLock::Free;
+        if self.feed.is_pending || !is_free || !cx.raft.is_established_leader() || cx.env.sealed {
+            return;
+        }
+        let is_short = self.is_short_of_space(cx.raft, cx.env);
+        let conditions = Some((cx.raft.term(), cx.copy.epoch(), Arc::clone(order), is_short));
+        let is_repeated = self.feed.last == conditions;
+        if is_repeated && self.feed.due.is_none_or(|due| cx.env.now < due) {
+            return;
+        }
+        let due = order.settings.as_ref().map(|settings| {
+            let interval = Duration::from_secs(settings.max_age_seconds.into()) / 8;
+            cx.env.now + interval.clamp(RETRY_INTERVAL, PRUNE_INTERVAL_MAX)
+        });
+        self.feed = FeedUpkeep { last: conditions, is_pending: true, due };
+        let transaction = Transaction::following(Arc::clone(order));
+        let deadline = cx.env.now + TIMEOUT;
+        let write = ShardRequest { id: UPKEEP_REQUEST, op: Op::Write, transaction, deadline };
+        match is_repeated {
+            true => self.queue.push_back(write),
+            // So that a client's write which follows the change of configuration is captured.
+            false => self.queue.push_front(write),
+        }
+    }
+
+    /// Takes the outcome of [`UPKEEP_REQUEST`].
+    pub(in crate::shard) fn on_feed_upkeep(&mut self, now: Time, reply: &Reply) {
+        self.feed.is_pending = false;
+        if reply.error().is_some() {
+            self.feed.due = Some(now + RETRY_INTERVAL);
+        } else if !reply.rows().is_empty() {
+            self.feed.due = Some(now);
+        }
+    }
+}

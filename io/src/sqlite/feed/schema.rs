@@ -1,0 +1,119 @@
+//! Turns a change of the schema into events, by comparing the captured tables before and after it.
+//!
+//! A change of columns is described, so that consumers can repeat it on their rows. Any other way in
+//! which a table gets rows without inserts, such as a rename, lists the rows.
+
+use std::collections::BTreeMap;
+
+use quorate_core::feed::{ColumnOrigin, FeedSettings, RowOp, SchemaChange, Table};
+use quorate_core::sql::{Rows, Value};
+
+use super::tables::{FeedTable, captured_tables};
+use crate::sqlite::errors::ExecError;
+use crate::sqlite::execute::executor::Executor;
+
+/// A statement that may change the schema.
+#[derive(Clone, Copy)]
+pub(in crate::sqlite) struct SchemaStatement<'a> {
+    pub sql: &'a str,
+    /// The table that it alters.
+    pub altered: Option<&'a str>,
+    /// Whether it may change the values in that table.
+    pub rewrites: bool,
+}
+
+/// The captured tables before a statement.
+struct Before {
+    tables: BTreeMap<String, String>,
+    altered: Option<Table>,
+}
+
+impl Executor {
+    /// Calls `run`, which executes `statement`, and records the events for it.
+    pub(in crate::sqlite) fn with_schema_events(
+        &mut self,
+        statement: SchemaStatement<'_>,
+        run: impl FnOnce(&mut Self) -> Result<Rows, ExecError>,
+    ) -> Result<Rows, ExecError> {
+        let definition = self.capture().feed.definition().cloned();
+        let Some(settings) = definition.as_ref().map(|it| &it.settings) else { return run(self) };
+        let read = |executor: &mut Self| {
+            let tables = captured_tables(&executor.conn, settings)?;
+            let is_altered =
+                |name: &&String| statement.altered.is_some_and(|it| it.eq_ignore_ascii_case(name));
+            let altered = tables.keys().find(is_altered);
+            let altered = altered.map(|name| FeedTable::load(&executor.conn, name)).transpose()?;
+            Ok(Before { tables, altered: altered.map(|table| table.described) })
+        };
+        let before = self.as_internal(|executor| executor.try_sql(read))?;
+        let version = self.as_internal(Self::schema_version)?;
+        let rows = run(self)?;
+        if self.as_internal(Self::schema_version)? != version {
+            let record = |executor: &mut Self| executor.record_schema(statement, settings, &before);
+            self.as_internal(|executor| executor.try_sql(record))?;
+        }
+        self.check_capture().map(|()| rows)
+    }
+
+    fn record_schema(
+        &self,
+        statement: SchemaStatement<'_>,
+        settings: &FeedSettings,
+        before: &Before,
+    ) -> rusqlite::Result<()> {
+        let after = captured_tables(&self.conn, settings)?;
+        let start = self.capture().feed.recorder.mark();
+        let record = |table, reload, origins| {
+            let change =
+                SchemaChange { sql: statement.sql.trim().to_owned(), table, reload, origins };
+            self.capture().record_event(|recorder| recorder.schema(&change));
+        };
+        for name in before.tables.keys().filter(|name| !after.contains_key(*name)) {
+            let (columns, key, rowid) = Default::default();
+            record(Some(Table { name: name.clone(), columns, key, rowid }), true, Vec::new());
+        }
+        for name in after.keys() {
+            let old = before.altered.as_ref().filter(|old| old.name == *name);
+            if old.is_none() && before.tables.contains_key(name) {
+                continue;
+            }
+            let table = FeedTable::load(&self.conn, name)?;
+            let new = &table.described;
+            // A column that takes or frees the name of the rowid changes the name of the key.
+            let keeps_key = |old: &&Table| old.rowid == new.rowid || !old.key.is_empty();
+            if let Some(old) = old.filter(|_| !statement.rewrites).filter(keeps_key) {
+                record(Some(new.clone()), false, self.origins(old, &table)?);
+                continue;
+            }
+            record(Some(new.clone()), true, Vec::new());
+            let op = if statement.altered.is_some() { RowOp::Read } else { RowOp::Insert };
+            table.scan(&self.conn, |row| {
+                self.capture().record_event(|recorder| recorder.existing(table.of_rows(), op, row))
+            })?;
+        }
+        if settings.tables.is_empty() && self.capture().feed.recorder.mark() == start {
+            record(None, false, Vec::new());
+        }
+        Ok(())
+    }
+
+    /// Where the columns that `old` lacks come from. One statement adds or renames one at most.
+    fn origins(
+        &self,
+        old: &Table,
+        table: &FeedTable,
+    ) -> rusqlite::Result<Vec<(usize, ColumnOrigin)>> {
+        let columns = &table.described.columns;
+        let is_new = |at: &usize| old.columns.iter().all(|it| it.name != columns[*at].name);
+        let Some(at) = (0..columns.len()).find(is_new) else { return Ok(Vec::new()) };
+        if let Some(column) = old.columns.get(at) {
+            return Ok(vec![(at, ColumnOrigin::Renamed(column.name.clone()))]);
+        }
+        let mut value = Value::Null;
+        table.scan(&self.conn, |row| {
+            value = row.values[at].into();
+            false
+        })?;
+        Ok(vec![(at, ColumnOrigin::Added(value))])
+    }
+}

@@ -1,0 +1,419 @@
+//! The change feed: what it captures, and what it keeps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::feed::{
+    Change, ColumnOrigin, Cursor, Event, FeedError, FeedHead, FeedOrder, FeedQuery, FeedSettings,
+    RowChange, SchemaChange, Start, decode_changes,
+};
+use quorate_core::sql::{Reply, ShardId};
+use quorate_core::{ClusterId, ConfigVersion, DatabaseId, LogId};
+
+use super::large::{fill, spooling};
+use super::workspaces::Concurrent;
+use super::*;
+
+const T: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+
+/// The owner's transaction for the settings of a configuration version.
+pub(super) fn order(version: u64, settings: Option<FeedSettings>) -> Transaction {
+    let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
+    Transaction::following(Arc::new(FeedOrder { shard, version: ConfigVersion(version), settings }))
+}
+
+/// The events that `copy` has after `cursor`.
+fn read_events(cursor: &mut Cursor, copy: &SqliteEngine) -> Result<Vec<Event>, FeedError> {
+    let (mut reader, mut events) = (copy.reader().unwrap(), Vec::new());
+    loop {
+        let (at, outcome) = reader.query(&cursor.read().1, &default_limits()).unwrap();
+        events.extend(cursor.on_reply(Reply::Done { at, rows: outcome.result.unwrap() })?);
+        if cursor.caught_up_at().is_some() {
+            return Ok(events.concat());
+        }
+    }
+}
+
+#[derive(Default, Debug)]
+struct MirroredTable {
+    columns: Vec<String>,
+    /// By whether the key is the rowid, and by its text.
+    rows: BTreeMap<(bool, String), Vec<Value>>,
+}
+
+/// Tables that are built from a snapshot and from the events after it.
+#[derive(Debug)]
+pub(super) struct Mirror {
+    cursor: Cursor,
+    tables: BTreeMap<String, MirroredTable>,
+}
+
+impl Mirror {
+    pub(super) fn of(copy: &SqliteEngine) -> Self {
+        let query = FeedQuery::Snapshot(Vec::new()).into_transaction();
+        let rows = read_request(copy, &query).unwrap().remove(0).rows.concat();
+        let mut parts = rows.iter().map(|part| match part {
+            Value::Blob(bytes) => bytes,
+            other => panic!("{other:?}"),
+        });
+        let start = Start::After(FeedHead::decode(parts.next().unwrap()).unwrap().position);
+        let mut mirror = Self { cursor: Cursor::new(start), tables: BTreeMap::new() };
+        parts.flat_map(|bytes| decode_changes(bytes).unwrap()).for_each(|it| mirror.apply(&it));
+        mirror
+    }
+
+    /// Applies the further events of `copy`, checks that the tables equal its own, and returns the
+    /// events.
+    #[track_caller]
+    pub(super) fn follow(&mut self, copy: &SqliteEngine) -> Vec<Event> {
+        let events = read_events(&mut self.cursor, copy).unwrap();
+        events.iter().for_each(|event| self.apply(&event.change));
+        assert!(events.last().is_none_or(|event| event.is_last));
+        let conn = open_plain(copy.path());
+        crate::sqlite::execute::extensions::install(&conn).unwrap();
+        let tables = "SELECT t.name, group_concat(format('\"%w\"', c.name) ORDER BY cid)
+            FROM pragma_table_list t, pragma_table_xinfo(t.name) c
+            WHERE t.type = 'table' AND NOT hidden AND NOT t.name GLOB 'sqlite_*'
+              AND NOT t.name GLOB '_quorate*' GROUP BY 1";
+        let sorted = |rows: &mut dyn Iterator<Item = &Vec<Value>>| {
+            let mut rows = Vec::from_iter(rows.map(|row| format!("{row:?}")));
+            rows.sort_unstable();
+            rows
+        };
+        let mut expected = BTreeMap::new();
+        for table in plain_rows(&conn, tables).rows {
+            let [Value::Text(name), Value::Text(columns)] = &table[..] else { panic!() };
+            let rows = plain_rows(&conn, &format!("SELECT {columns} FROM \"{name}\" NOT INDEXED"));
+            let columns = Vec::from_iter(rows.columns.into_iter().map(|column| column.name));
+            expected.insert(name.clone(), (columns, sorted(&mut rows.rows.iter())));
+        }
+        let actual = self.tables.iter().map(|(name, table)| {
+            (name.clone(), (table.columns.clone(), sorted(&mut table.rows.values())))
+        });
+        assert_eq!(BTreeMap::from_iter(actual), expected);
+        events
+    }
+
+    fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Row(row) => self.apply_row(row),
+            Change::Schema(schema) => self.apply_schema(schema),
+        }
+    }
+
+    fn apply_row(&mut self, change: &RowChange) {
+        let table = self.tables.get_mut(&change.table.name).unwrap();
+        assert!(change.table.columns.iter().map(|column| &column.name).eq(&table.columns));
+        let (names, values): (Vec<_>, Vec<_>) = change.key().into_iter().unzip();
+        let key = (table.columns.iter().all(|name| name != names[0]), format!("{values:?}"));
+        let known = match &change.after {
+            Some(row) => table.rows.insert(key, row.values.clone()),
+            None => table.rows.remove(&key),
+        };
+        assert_eq!(known.as_ref(), change.before.as_ref().map(|row| &row.values), "{change:?}");
+    }
+
+    fn apply_schema(&mut self, SchemaChange { table, reload, origins, .. }: &SchemaChange) {
+        let Some(new) = table else { return };
+        let mut table = self.tables.remove(&new.name).filter(|_| !reload).unwrap_or_default();
+        let columns = Vec::from_iter(new.columns.iter().map(|column| column.name.clone()));
+        for row in table.rows.values_mut() {
+            let old = |name| row[table.columns.iter().position(|it| it == name).unwrap()].clone();
+            let value = |(index, name)| match origins.iter().find(|(at, _)| *at == index) {
+                Some((_, ColumnOrigin::Added(value))) => value.clone(),
+                Some((_, ColumnOrigin::Renamed(name))) => old(name),
+                None => old(name),
+            };
+            *row = columns.iter().enumerate().map(value).collect();
+        }
+        if !columns.is_empty() {
+            self.tables.insert(new.name.clone(), MirroredTable { columns, ..table });
+        }
+    }
+}
+
+impl Copies {
+    fn set_feed(&mut self, version: u64, settings: Option<FeedSettings>) {
+        self.batch(&[order(version, settings)]).remove(0).unwrap();
+    }
+
+    /// Turns the feed on with the default settings.
+    fn mirrored(mut self) -> (Self, Mirror) {
+        self.set_feed(1, Some(FeedSettings::default()));
+        let mirror = Mirror::of(&self.follower);
+        (self, mirror)
+    }
+
+    fn cursor(&self, start: Start) -> Cursor {
+        let mut cursor = Cursor::new(start);
+        read_events(&mut cursor, &self.follower).unwrap();
+        cursor
+    }
+
+    fn file_pages(&self) -> Value {
+        plain_rows(&open_plain(self.owner.path()), "PRAGMA page_count").rows[0][0].clone()
+    }
+}
+
+/// One line per transaction, such as `Delete t 1, Insert t 2`.
+fn summary(events: &[Event]) -> Vec<String> {
+    let describe = |(event, order): (&Event, u64)| {
+        assert_eq!(event.order, order);
+        match &event.change {
+            Change::Row(row) => {
+                let Value::Integer(key) = row.key()[0].1 else { panic!("{row:?}") };
+                format!("{:?} {} {key}", row.op, row.table.name)
+            }
+            Change::Schema(_) => format!("Schema {}", event.change.table().unwrap_or("-")),
+        }
+    };
+    let transactions = events.split_inclusive(|event| event.is_last);
+    transactions.map(|it| Vec::from_iter(it.iter().zip(1..).map(describe)).join(", ")).collect()
+}
+
+#[test]
+fn triggers_cascades_and_replaced_rows_are_part_of_their_transaction() {
+    let (mut copies, mut mirror) = Copies::with(&[
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)",
+        "CREATE TABLE child(id INTEGER PRIMARY KEY, t REFERENCES t ON DELETE CASCADE)",
+        "CREATE TRIGGER g AFTER INSERT ON t BEGIN INSERT INTO child VALUES(new.id * 10, new.id); END",
+    ])
+    .mirrored();
+    let batch = [
+        "INSERT INTO t VALUES(1, 'a'), (2, 'b')",
+        "UPDATE OR REPLACE t SET v = 'a' WHERE id = 2",
+        "UPDATE t SET v = v",
+        "UPDATE child SET id = 21",
+        "DELETE FROM t",
+    ];
+    copies.batch(&batch.map(|sql| transaction(&[sql])));
+    let expected = [
+        "Insert t 1, Insert child 10, Insert t 2, Insert child 20",
+        "Delete t 1, Delete child 10, Update t 2",
+        "Delete child 20, Insert child 21",
+        "Delete t 2, Delete child 21",
+    ];
+    assert_eq!(summary(&mirror.follow(&copies.follower)), expected);
+    copies.finish();
+}
+
+#[test]
+fn nothing_that_is_rolled_back_appears() {
+    let (mut copies, mut mirror) = Copies::with(&[T]).mirrored();
+    let batch = [
+        "INSERT INTO t VALUES(1, 0)",
+        "INSERT INTO t VALUES(2, 0), (1, 0)",
+        "INSERT INTO t VALUES(4, 0)",
+        "INSERT OR ROLLBACK INTO t VALUES(3, 0), (1, 0)",
+    ];
+    copies.batch(&batch.map(|sql| transaction(&[sql])));
+    copies.execute(&["DELETE FROM t"]);
+    copies.owner.rollback().unwrap();
+    copies.begin();
+    for sql in [
+        "INSERT INTO t VALUES(5, 0)",
+        "SAVEPOINT s",
+        "CREATE TABLE gone AS SELECT * FROM t",
+        "DELETE FROM t",
+        "ROLLBACK TO s",
+        "INSERT INTO t VALUES(6, 0), (1, 0)",
+        "INSERT OR FAIL INTO t VALUES(7, 0), (1, 0)",
+    ] {
+        assert!(!copies.try_step(&[sql]).lost);
+    }
+    let effects = copies.owner.finish().unwrap().effects;
+    copies.replicate(effects);
+    let expected = ["Insert t 1", "Insert t 4", "Insert t 5, Insert t 7"];
+    assert_eq!(summary(&mirror.follow(&copies.follower)), expected);
+    copies.finish();
+}
+
+#[test]
+fn concurrent_transactions_appear_in_commit_order_unless_they_conflict() {
+    let (mut copies, mut mirror) = Copies::with(&[T, "INSERT INTO t VALUES(9, 0)"]).mirrored();
+    let mut txns = [(); 3].map(|()| Concurrent::new(&copies));
+    for (id, txn) in txns.iter_mut().enumerate() {
+        txn.run(&format!("INSERT INTO t VALUES({id}, 0)"));
+        txn.run("UPDATE t SET v = v + 1 WHERE id = 9");
+    }
+    txns[1].run("SELECT v FROM t WHERE id = 9");
+    assert_eq!(mirror.follow(&copies.owner), []);
+    copies.batch(&[2, 1, 0].map(|index| txns[index].finish()));
+    let expected = ["Insert t 2, Update t 9", "Insert t 0, Update t 9"];
+    assert_eq!(summary(&mirror.follow(&copies.follower)), expected);
+    copies.finish();
+}
+
+#[test]
+fn schema_events_keep_a_mirror_equal() {
+    let (mut copies, mut mirror) = Copies::with(&[
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, a, g AS (a * 2), b)",
+        "INSERT INTO t(id, a, b) VALUES(1, 2, '3')",
+    ])
+    .mirrored();
+    for (sql, expected) in [
+        ("ALTER TABLE t ADD COLUMN r REAL DEFAULT 7", "Schema t"),
+        ("UPDATE t SET a = 5", "Update t 1"),
+        ("ALTER TABLE t RENAME COLUMN a TO c", "Schema t"),
+        ("ALTER TABLE t ALTER COLUMN b TO b INTEGER", "Schema t, Read t 1"),
+        ("ALTER TABLE t DROP COLUMN b", "Schema t"),
+        ("UPDATE t SET r = 8", "Update t 1"),
+        ("CREATE INDEX i ON t(r)", "Schema -"),
+        ("CREATE TABLE u AS SELECT r FROM t", "Schema u, Insert u 1"),
+        ("ALTER TABLE u RENAME COLUMN r TO rowid", "Schema u, Read u 1"),
+        ("ALTER TABLE t RENAME TO v", "Schema t, Schema v, Read v 1"),
+        ("DROP TABLE v", "Schema v"),
+        ("CREATE VIRTUAL TABLE f USING fts5(x)", "Schema -"),
+    ] {
+        copies.run(&[sql]);
+        assert_eq!(summary(&mirror.follow(&copies.follower)), [expected], "{sql}");
+        copies.swap();
+    }
+    copies.run(&["INSERT INTO f VALUES('x')", "CREATE TABLE IF NOT EXISTS u(x)", "ANALYZE"]);
+    copies.run(&["CREATE TEMP TABLE u(x)", "INSERT INTO u VALUES(1)"]);
+    assert_eq!(mirror.follow(&copies.follower), []);
+    copies.finish();
+}
+
+#[test]
+fn rows_without_a_key_keep_their_identity_across_a_vacuum() {
+    let rows = "INSERT INTO n VALUES('a'), ('b'), ('c')";
+    let (mut copies, mut mirror) = Copies::with(&["CREATE TABLE n(v)", rows]).mirrored();
+    for sql in ["DELETE FROM n WHERE v = 'a'", "VACUUM", "UPDATE n SET v = 'd' WHERE v = 'c'"] {
+        copies.run(&[sql]);
+    }
+    assert_eq!(summary(&mirror.follow(&copies.follower)), ["Delete n 1", "Update n 3"]);
+}
+
+#[test]
+fn large_transaction_resumes_after_any_of_its_events() {
+    let (mut copies, mut mirror) = spooling(&[T]).mirrored();
+    let large = "INSERT INTO t VALUES(0, randomblob(3000000))";
+    copies.run_large(&[
+        &fill("t", "i, randomblob(400)", 9_000),
+        large,
+        "DELETE FROM t WHERE id < 2",
+    ]);
+    let events = mirror.follow(&copies.follower);
+    assert_eq!((events.len(), summary(&events).len()), (9_003, 1));
+    for index in [0, 150, 8_999, 9_000, 9_001, 9_002] {
+        let position = events[index].position.to_string().parse().unwrap();
+        let rest = read_events(&mut Cursor::new(Start::After(position)), &copies.owner).unwrap();
+        assert!(rest == events[index + 1..], "after event {index}");
+    }
+    assert_eq!(copies.spool_files(), 0);
+    copies.finish();
+}
+
+#[test]
+fn pruning_bounds_the_file_and_never_reuses_a_position() {
+    let mut copies = Copies::with(&[T, "INSERT INTO t VALUES(1, 0)"]);
+    copies.set_feed(1, Some(FeedSettings { max_bytes: 100_000, ..FeedSettings::default() }));
+    let (mut stalled, mut mirror) = (copies.cursor(Start::Now), Mirror::of(&copies.owner));
+    let mut sequence = 0;
+    for _ in 0..30 {
+        copies.batch(&vec![transaction(&["UPDATE t SET v = randomblob(1000)"]); 10]);
+        for event in mirror.follow(&copies.follower) {
+            sequence += 1;
+            assert_eq!(event.position.sequence(), sequence);
+        }
+    }
+    assert!(matches!(copies.file_pages(), Value::Integer(..35)), "{:?}", copies.file_pages());
+    assert_eq!(read_events(&mut stalled, &copies.follower), Err(FeedError::Pruned));
+    let kept = read_events(&mut Cursor::new(Start::Earliest), &copies.follower).unwrap();
+    assert!((18..25).contains(&kept.len()), "{}", kept.len());
+
+    // A transaction that exceeds the limit succeeds, and is reported as pruned.
+    copies.run(&["UPDATE t SET v = randomblob(200000)"]);
+    assert_eq!(read_events(&mut mirror.cursor, &copies.follower), Err(FeedError::Pruned));
+    copies.finish();
+}
+
+#[test]
+fn deletes_work_over_the_quota_and_do_not_enlarge_a_file_on_a_full_disk() {
+    let (mut copies, mut mirror) =
+        Copies::with(&[T, &fill("t", "i, randomblob(3000)", 200)]).mirrored();
+    copies.limits.quota_bytes = Some(100_000);
+    copies.run(&["DELETE FROM t WHERE id <= 100"]);
+    assert_eq!(mirror.follow(&copies.follower).len(), 100);
+
+    let pages = copies.file_pages();
+    copies.limits.is_short_of_space = true;
+    for id in 101..=200 {
+        copies.run(&[&format!("DELETE FROM t WHERE id = {id}")]);
+    }
+    assert_eq!(copies.file_pages(), pages);
+    copies.finish();
+}
+
+#[test]
+fn feed_does_not_use_up_the_quota_whatever_the_size_of_its_records() {
+    for bytes in [10, 700, 1_050, 2_100, 40_000] {
+        let (mut copies, _) = Copies::with(&[T, "INSERT INTO t VALUES(1, 0)"]).mirrored();
+        copies.limits.quota_bytes = Some(150_000);
+        let update = transaction(&[&format!("UPDATE t SET v = randomblob({bytes})")]);
+        copies.batch(&vec![update; 500_000 / (bytes + 50)]);
+        copies.run(&["INSERT INTO t VALUES(2, randomblob(20000))"]);
+        copies.rejects(
+            &["INSERT INTO t VALUES(3, randomblob(400000))"],
+            SqlErrorKind::Quota,
+            "quota",
+        );
+    }
+}
+
+#[test]
+fn other_tables_a_pause_or_a_restore_begin_another_history() {
+    let mut copies = Copies::with(&[T, "CREATE TABLE other(v)"]);
+    let only_t = FeedSettings { tables: vec!["T".to_owned()], ..FeedSettings::default() };
+    copies.set_feed(2, Some(only_t.clone()));
+    let mut cursor = copies.cursor(Start::Now);
+    // An owner with an older configuration changes nothing, and other limits keep the feed.
+    copies.set_feed(1, None);
+    copies.set_feed(3, Some(FeedSettings { max_age_seconds: 600, ..only_t.clone() }));
+    copies.run(&["INSERT INTO t VALUES(1, 0)", "INSERT INTO other VALUES(0)", "DROP TABLE other"]);
+    assert_eq!(summary(&read_events(&mut cursor, &copies.follower).unwrap()), ["Insert t 1"]);
+
+    let file = copies.dir.path().join("restored.db");
+    open_plain(copies.owner.path()).execute("VACUUM INTO ?", [file.to_str()]).unwrap();
+    crate::sqlite::adopt(&file, true).unwrap();
+    let restored = SqliteEngine::open(&file).unwrap();
+    assert_eq!(read_events(&mut cursor, &restored), Err(FeedError::OtherHistory));
+
+    for (version, settings) in [(4, Some(FeedSettings::default())), (5, None), (6, Some(only_t))] {
+        copies.set_feed(version, settings);
+        copies.run(&["UPDATE t SET v = v + 1"]);
+        assert_eq!(read_events(&mut cursor, &copies.follower), Err(FeedError::OtherHistory));
+    }
+    copies.finish();
+}
+
+#[test]
+fn position_on_a_lost_fork_is_not_continued() {
+    let (mut copies, mut mirror) = Copies::with(&[T]).mirrored();
+    let mut write = |copy: fn(&mut Copies) -> &mut SqliteEngine, index, sql| {
+        copy(&mut copies).execute(&[transaction(&[sql])], &default_limits()).unwrap();
+        copy(&mut copies).commit(at(index), &[]).unwrap();
+    };
+    write(|it| &mut it.owner, 3, "INSERT INTO t VALUES(1, 'lost')");
+    write(|it| &mut it.follower, 3, "INSERT INTO t VALUES(1, 'kept')");
+    write(|it| &mut it.follower, 4, "INSERT INTO t VALUES(2, 'kept')");
+    mirror.follow(&copies.owner);
+    assert_eq!(read_events(&mut mirror.cursor, &copies.follower), Err(FeedError::OtherHistory));
+}
+
+#[test]
+fn clients_can_neither_read_nor_change_the_table() {
+    let (mut copies, _) = Copies::with(&[T]).mirrored();
+    for sql in [
+        "SELECT * FROM _quorate_changes",
+        "DELETE FROM _quorate_changes",
+        "INSERT INTO _quorate_changes VALUES(?1, ?2, ?3)",
+        "DROP TABLE _quorate_changes",
+        "CREATE INDEX i ON _quorate_changes(body)",
+    ] {
+        copies.run(&["INSERT INTO t(v) VALUES(1)"]);
+        copies.refused(&[sql]);
+    }
+    assert_eq!(query(&copies.follower, "SELECT name FROM sqlite_schema"), [[text("t")]]);
+}

@@ -1,0 +1,140 @@
+//! Checks what a consumer of a change feed receives against the committed changes of its shard.
+
+use std::collections::BTreeMap;
+
+use quorate_core::Index;
+use quorate_core::engine::memory::RowChange as Committed;
+use quorate_core::feed::{Change, Event, FeedSettings, Row};
+use quorate_core::sql::Value;
+
+use super::workloads::BANK;
+use super::{Ledger, ShardKey, sum_integers};
+use crate::outcome::{CheckResult, Violation, ensure};
+
+type Rows = BTreeMap<(String, i64), Value>;
+
+/// The rows that a consumer has built from a feed, and its place in the history of the shard.
+#[derive(Debug)]
+pub(crate) struct Mirror {
+    settings: FeedSettings,
+    rows: Rows,
+    /// The shard and the index at which it began.
+    origin: (ShardKey, Index),
+    /// The state in the shard's row history. `None` once another shard of the same name has replied,
+    /// as after an import or an unsafe recovery. Only the rows are compared then.
+    state: Option<usize>,
+    /// The transaction and order of the last event, unless that ended its transaction.
+    unfinished: Option<(u64, u64)>,
+}
+
+/// The table, key, and old and new value in a change.
+fn parts(change: &Change) -> ((String, i64), [Option<Value>; 2]) {
+    let Change::Row(row) = change else { unreachable!("the memory engine reports only rows") };
+    let key = row.after.as_ref().or(row.before.as_ref()).map_or(0, |row| row.rowid);
+    let value = |row: &Option<Row>| row.as_ref().map(|row| row.values[1].clone());
+    ((row.table.name.clone(), key), [value(&row.before), value(&row.after)])
+}
+
+impl Mirror {
+    /// A mirror of the shard's rows at `at`.
+    pub(crate) fn new(ledger: &Ledger, at: Index, settings: FeedSettings) -> Self {
+        let (origin, state) =
+            (((ledger.cluster, ledger.log), at), ledger.content.rows.state_at(at));
+        let rows = rows_in(ledger, state, &settings);
+        Self { settings, rows, origin, state: Some(state), unfinished: None }
+    }
+
+    /// Reports `feed-snapshot-differs` unless `changes` list the rows of a new mirror.
+    pub(crate) fn check_snapshot(&self, changes: &[Change]) -> CheckResult {
+        let listed = changes.iter().map(parts).filter_map(|(key, [_, value])| Some((key, value?)));
+        ensure(
+            changes.len() == self.rows.len() && listed.eq(self.rows.clone()),
+            "feed-snapshot-differs",
+            || {
+                format!(
+                    "a snapshot at {:?} lists {changes:?} instead of {:?}",
+                    self.origin, self.rows
+                )
+            },
+        )
+    }
+
+    /// Notes the shard that a reply comes from.
+    pub(crate) fn on_reply(&mut self, ledger: &Ledger) {
+        self.state.take_if(|_| self.origin.0 != (ledger.cluster, ledger.log));
+    }
+
+    /// Applies the next event. Reports:
+    /// - `feed-out-of-order`: it is not the next committed change, so one was skipped, repeated or
+    ///   made up.
+    /// - `feed-old-value-differs`: its old row is not the one that the earlier events left.
+    /// - `feed-transaction-torn`: it is misnumbered, or ends a transaction in the middle of a transfer.
+    pub(crate) fn apply(&mut self, ledger: &Ledger, event: &Event) -> CheckResult {
+        let (key, [before, after]) = parts(&event.change);
+        if let Some(state) = self.state {
+            let next = self.next_change(ledger, state);
+            let Some((state, _)) = next.filter(|(_, next)| {
+                (&next.table, next.key, &next.value) == (&key.0, key.1, &after)
+            }) else {
+                let detail = format!("{:?} has {event:?} instead of {next:?}", self.origin);
+                return Err(Violation::new("feed-out-of-order", detail));
+            };
+            self.state = Some(state + 1);
+        }
+        let known = match after {
+            Some(value) => self.rows.insert(key, value),
+            None => self.rows.remove(&key),
+        };
+        ensure(known == before, "feed-old-value-differs", || {
+            format!("{event:?} changes a row that is {known:?}")
+        })?;
+        let is_in_sequence = match self.unfinished {
+            Some((transaction, order)) => {
+                (event.transaction, event.order) == (transaction, order + 1)
+            }
+            None => event.order == 1,
+        };
+        let accounts = self.rows.range((BANK.to_owned(), i64::MIN)..=(BANK.to_owned(), i64::MAX));
+        let total = sum_integers(accounts.map(|(_, balance)| balance));
+        let is_whole = !event.is_last || total == 0 || ledger.content.has_had_total(total);
+        ensure(is_in_sequence && is_whole, "feed-transaction-torn", || {
+            format!("{event:?} follows {:?} and leaves a total of {total}", self.unfinished)
+        })?;
+        self.unfinished = (!event.is_last).then_some((event.transaction, event.order));
+        Ok(())
+    }
+
+    /// The first change from `state` on that the feed must report, and the state before it.
+    fn next_change<'a>(&self, ledger: &'a Ledger, state: usize) -> Option<(usize, &'a Committed)> {
+        let history = &ledger.content.rows;
+        history.changes_from(state).find(|(state, Committed { table, key, value })| {
+            self.settings.captures(table) && history.row(*state, table, *key) != value.as_ref()
+        })
+    }
+
+    /// Checks a consumer that has read all that a copy at `at` has. Reports `feed-incomplete` if a
+    /// change up to there is missing.
+    pub(crate) fn check_complete(&self, ledger: &Ledger, at: Index) -> CheckResult {
+        let end = ledger.content.rows.state_at(at);
+        let is_complete = match self.state {
+            Some(state) => self.next_change(ledger, state).is_none_or(|(next, _)| next >= end),
+            None => rows_in(ledger, end, &self.settings) == self.rows,
+        };
+        ensure(is_complete && self.unfinished.is_none(), "feed-incomplete", || {
+            let missing = self.state.and_then(|state| self.next_change(ledger, state));
+            format!("the feed from {:?} ends at entry {at} without {missing:?}", self.origin)
+        })
+    }
+
+    /// Whether a restore, an import or a recovery may have begun a new feed since the mirror began.
+    pub(crate) fn may_be_of_other_history(&self, ledger: &Ledger) -> bool {
+        self.state.is_none()
+            || ledger.is_continuation()
+            || ledger.content.restore_indexes().any(|index| index > self.origin.1)
+    }
+}
+
+fn rows_in(ledger: &Ledger, state: usize, settings: &FeedSettings) -> Rows {
+    let rows = ledger.content.rows.rows_in(state).filter(|(table, ..)| settings.captures(table));
+    rows.map(|(table, key, value)| ((table.to_owned(), key), value.clone())).collect()
+}

@@ -1,0 +1,186 @@
+//! Consumers of change feeds. Each read goes to any node, and a consumer often restarts from the text
+//! of its position.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::CommandId;
+use quorate_core::feed::{
+    Cursor, FeedError, FeedHead, FeedPosition, FeedQuery, Start, decode_changes,
+};
+use quorate_core::sql::{Consistency, Op, Reply, Request, Value};
+
+use super::outputs::DeferredCheck;
+use super::{Probe, SimEvent, World};
+use crate::checks::{Mirror, ShardKey};
+use crate::counts::Count;
+use crate::network::MS;
+use crate::outcome::{CheckResult, Violation, ensure};
+use crate::plan::FeedPlan;
+use crate::trace::trace_event;
+use crate::view::{EventKind, Lane, TraceEvent};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// After this long a consumer assumes that its node has died.
+const PATIENCE: u64 = 2_500 * MS;
+
+#[derive(Debug, Default)]
+struct Consumer {
+    /// `None` while it needs a snapshot.
+    cursor: Option<Cursor>,
+    /// `None` until it has a position.
+    mirror: Option<Mirror>,
+    /// The request that it waits for, and since when.
+    pending: Option<(CommandId, u64)>,
+    /// The shard of its last request.
+    shard: Option<ShardKey>,
+    /// When it last caught up, or learned that the feed is off.
+    settled_at: u64,
+}
+
+/// All consumers of a run.
+#[derive(Debug, Default)]
+pub(super) struct Consumers {
+    all: BTreeMap<usize, Consumer>,
+    /// The consumer that has sent each unanswered request.
+    senders: BTreeMap<CommandId, usize>,
+}
+
+impl World {
+    fn feed_plan(&self) -> &FeedPlan {
+        self.plan.feed().expect("only a plan with a feed has consumers")
+    }
+
+    /// Sends a consumer's next read, unless it is still waiting, and schedules its next turn.
+    pub(super) fn consumer_turn(&mut self, index: usize) -> CheckResult {
+        let pause = self.feed_plan().pauses_ms[index] * MS;
+        let pause =
+            if self.fault_free.is_some() { 30 * MS } else { self.rng.client.long_tailed(pause) };
+        self.schedule_in(1 + pause, SimEvent::ConsumerTurn(index));
+        let (client, host) = (self.clients.plan(index), self.rng.client.index(self.hosts.len()));
+        let (database, shard) = (format!("db{}", client.database), client.shard);
+        let key = self.shard_at(host, &database, shard);
+        let consumer = self.consumers.all.entry(index).or_default();
+        if key.is_none() || consumer.pending.is_some_and(|(_, at)| self.now < at + PATIENCE) {
+            return Ok(());
+        }
+        if let Some(position) = consumer.cursor.as_ref().and_then(Cursor::position)
+            && self.rng.client.one_in(10)
+        {
+            let position: FeedPosition = position.to_string().parse().expect("a position");
+            consumer.cursor = Some(Cursor::new(Start::After(position)));
+            self.counts.add(Count::FeedResumptions);
+        }
+        let (op, transaction) = consumer.cursor.as_ref().map_or_else(
+            || (Op::Read(Consistency::Local), FeedQuery::Snapshot(Vec::new()).into_transaction()),
+            Cursor::read,
+        );
+        let id = CommandId(self.clients.next());
+        (consumer.pending, consumer.shard) = (Some((id, self.now)), key);
+        self.consumers.senders.insert(id, index);
+        let shard = Some(shard.to_owned());
+        self.deliver_sql(host, id, Request { database, shard, op, transaction, timeout: TIMEOUT })
+    }
+
+    /// Takes a reply if it is for a consumer, and returns whether it is.
+    pub(super) fn consumer_replied(&mut self, id: CommandId, reply: &Reply) -> bool {
+        let Some(index) = self.consumers.senders.remove(&id) else { return false };
+        let consumer = self.consumers.all.entry(index).or_default();
+        if consumer.pending.take_if(|(pending, _)| *pending == id).is_some() {
+            self.defer(DeferredCheck::FeedReply(index, reply.clone()));
+        }
+        true
+    }
+
+    /// Passes a reply to its consumer, and checks the outcome. Besides the violations of [`Mirror`],
+    /// reports `feed-reset-without-cause`.
+    pub(super) fn consume(&mut self, index: usize, reply: Reply) -> CheckResult {
+        let at = reply.applied_at().unwrap_or_default().index;
+        let (plan, may_prune) = (self.feed_plan().clone(), self.may_prune_feed());
+        let consumer = self.consumers.all.entry(index).or_default();
+        let ledger = consumer.shard.and_then(|(cluster, log)| self.checks.shard(cluster, log));
+        let Some(ledger) = ledger else { return Ok(()) };
+        let Some(cursor) = &mut consumer.cursor else {
+            let rows = reply.rows().first().map_or(&[][..], |rows| &rows.rows);
+            let mut parts = rows.iter().flatten().map(|value| match value {
+                Value::Blob(bytes) => &bytes[..],
+                _ => unreachable!("a snapshot has only blobs"),
+            });
+            // Without a feed there is no snapshot, but a cursor finds out why.
+            let start = parts.next().map_or(Start::Now, |head| {
+                Start::After(FeedHead::decode(head).expect("a head").position)
+            });
+            consumer.cursor = Some(Cursor::new(start));
+            if start == Start::Now {
+                return Ok(());
+            }
+            let changes = parts.flat_map(|bytes| decode_changes(bytes).expect("changes"));
+            self.counts.add(Count::FeedSnapshots);
+            let mirror = consumer.mirror.insert(Mirror::new(ledger, at, plan.settings));
+            return mirror.check_snapshot(&Vec::from_iter(changes));
+        };
+        consumer.mirror.iter_mut().for_each(|mirror| mirror.on_reply(ledger));
+        let error = match cursor.on_reply(reply) {
+            Ok(None) => return Ok(()),
+            Ok(Some(events)) => {
+                let mirror =
+                    consumer.mirror.get_or_insert_with(|| Mirror::new(ledger, at, plan.settings));
+                for event in &events {
+                    self.counts.add(Count::FeedEvents);
+                    mirror.apply(ledger, event)?;
+                }
+                if cursor.caught_up_at().is_none() {
+                    return Ok(());
+                }
+                consumer.settled_at = self.now;
+                return mirror.check_complete(ledger, at);
+            }
+            Err(error) => error,
+        };
+        let has_cause = match &error {
+            FeedError::Request(_) if error.is_transient() => return Ok(()),
+            FeedError::Request(quorate_core::sql::RequestError::Sql(_)) => {
+                return Err(Violation::new(
+                    "feed-unreadable",
+                    format!("consumer {index}: {error}"),
+                ));
+            }
+            FeedError::Request(_) => return Ok(()),
+            // Not every operator's database has a feed.
+            FeedError::Off => {
+                consumer.settled_at = self.now;
+                return Ok(());
+            }
+            FeedError::Pruned => may_prune,
+            FeedError::OtherHistory => {
+                plan.is_reconfigured
+                    || consumer.mirror.as_ref().is_some_and(|it| it.may_be_of_other_history(ledger))
+            }
+        };
+        (consumer.cursor, consumer.mirror) = (None, None);
+        self.counts.add(Count::FeedResets);
+        let event = TraceEvent::InLane(Lane::World, EventKind::Clients);
+        trace_event!(self, event, "consumer {index} starts again: {error}");
+        ensure(has_cause, "feed-reset-without-cause", || format!("consumer {index}: {error}"))
+    }
+
+    /// Whether the plan has limits that a feed can reach.
+    fn may_prune_feed(&self) -> bool {
+        let FeedPlan { settings, is_reconfigured, .. } = self.feed_plan();
+        let has_finite_disks = self.plan.databases.iter().any(|plan| plan.disk_bytes.is_some());
+        settings.max_bytes < 1_000_000
+            || settings.max_age_seconds < 3600
+            || *is_reconfigured
+            || has_finite_disks
+    }
+
+    /// The consumers of writable shards that have not caught up since the faults ended.
+    pub(super) fn lagging_consumers(&self, probes: &[Probe]) -> Vec<String> {
+        let since = self.fault_free.as_ref().map_or(0, |phase| phase.since);
+        let lagging = self.consumers.all.iter().filter(|(_, consumer)| {
+            let mut writable = probes.iter().map(|(_, cluster, log)| Some((*cluster, *log)));
+            consumer.settled_at < since && writable.any(|shard| shard == consumer.shard)
+        });
+        lagging.map(|(index, it)| format!("consumer {index} lags at {:?}", it.cursor)).collect()
+    }
+}
