@@ -9,7 +9,8 @@ set -euo pipefail
 directory=${QUORATE_CLOUD_TOOLS:-$HOME/.cache/quorate/cloud-tools}
 # The `server` extra would add the dependencies of every AWS service; EC2 needs only Flask.
 python_packages=('moto[ec2]==5.2.7' 'flask==3.1.2' 'flask-cors==6.0.1'
-    'openapi-spec-validator==0.9.0' 'pyjwt[crypto]==2.15.1' 'websocket-client==1.9.2')
+    'openapi-spec-validator==0.9.0' 'pyjwt[crypto]==2.15.1' 'websocket-client==1.9.2'
+    'httpx==0.29.0' 'httpx-sse==0.4.3')
 conda_packages=(kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0
     etcd=3.4.16 coredns=1.8.4 docker-compose=5.5.1)
 

@@ -164,6 +164,39 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Sql" }
         default: { $ref: "#/components/responses/Error" }
+  /db/{db}/changes:
+    get:
+      summary: Read the change feed of a shard
+      description: >-
+        Returns a page, or server-sent events if `Accept` names `text/event-stream`. The status is 409 if
+        the feed is off, and 410 if the position is gone. The guide describes the events.
+      x-role: reader
+      x-scope: database
+      parameters:
+        - $ref: "#/components/parameters/db"
+        - $ref: "#/components/parameters/shard"
+        - { name: after, in: query, description: "A position, `now` or `earliest`.", schema: { type: string, default: now } }
+        - { name: Last-Event-ID, in: header, description: A position that replaces `after`., schema: { type: string } }
+        - { name: tables, in: query, description: Names separated by commas., schema: { type: string } }
+        - { name: snapshot, in: query, description: "List all rows at `now`, or if the position is gone.", schema: { type: boolean }, example: true }
+        - { name: limit, in: query, description: The most events in a page that is not a snapshot., schema: { type: integer, minimum: 1, default: 1000 } }
+        - { name: wait_ms, in: query, description: "How long a page waits for an event, up to a minute.", schema: { type: integer, default: 0 } }
+      responses:
+        "200":
+          description: The next events. Apply `reset`, then `schemas`, then `changes`.
+          content:
+            text/event-stream: {}
+            application/json:
+              schema:
+                type: object
+                required: [changes, schemas, reset, next, more]
+                properties:
+                  changes: { type: array, items: { type: object }, description: "Row events, in Debezium's envelope." }
+                  schemas: { type: array, items: { type: object } }
+                  reset: { type: boolean, description: The page is a snapshot that replaces everything so far. }
+                  next: { type: string, description: The position after this page. }
+                  more: { type: boolean, description: Further events may be available at once. }
+        default: { $ref: "#/components/responses/Error" }
   /db/{db}/session:
     post:
       summary: Open a session for exactly-once writes
@@ -717,7 +750,7 @@ components:
         name: { type: string }
         id: { type: string }
         awaited_from: { type: string }
-        config: { type: object, description: "OrientDB's JSON format, plus `concurrentTransactions`, `maxSize` and `statementTimeout`." }
+        config: { type: object, description: "OrientDB's JSON format, plus `changeFeed`, `concurrentTransactions`, `maxSize` and `statementTimeout`." }
         shards:
           type: object
           additionalProperties:

@@ -3,6 +3,7 @@
 import { renderActivity } from "./activity.js";
 import { ApiError, hasToken, request, setToken } from "./api.js";
 import { renderBackups } from "./backups.js";
+import { renderChanges } from "./changes.js";
 import { drawCharts, recordSample } from "./charts.js";
 import { renderCluster, renderProblems } from "./cluster.js";
 import { renderDatabases } from "./databases.js";
@@ -14,7 +15,7 @@ import "./admin.js";
 const POLL_MS = 1000;
 const POLL_TIMEOUT_MS = 8000;
 const VIEWS = {
-  cluster: renderCluster, databases: renderDatabases, sql: renderSql,
+  cluster: renderCluster, databases: renderDatabases, sql: renderSql, changes: renderChanges,
   activity: renderActivity, users: renderUsers, backups: renderBackups,
 };
 const ADMIN_VIEWS = ["activity", "users"];

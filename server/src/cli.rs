@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::commands::activity::{Cancel, Ps};
 use crate::commands::backup::Backup;
 use crate::commands::backups::Backups;
+use crate::commands::changes::Changes;
 use crate::commands::db::Db;
 use crate::commands::key::Key;
 use crate::commands::merge::Merge;
@@ -83,6 +84,8 @@ pub(crate) enum Command {
     Sql(Sql),
     /// Run SQL interactively or from a script, with automatic failover
     Shell(Shell),
+    /// Print the changes to a database, and optionally keep following them
+    Changes(Changes),
     /// Run a local proxy that gives HTTP and libSQL clients automatic failover
     Proxy(ProxyArgs),
     /// Run a local demo cluster with a live writer, and kill or freeze its nodes

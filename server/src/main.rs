@@ -6,6 +6,7 @@ mod admission;
 mod api;
 mod api_client;
 mod auth;
+mod changes;
 mod cli;
 mod commands;
 mod exit;
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         Command::Cancel(args) => commands::activity::cancel(&args),
         Command::Sql(args) => commands::sql::run(&args),
         Command::Shell(args) => commands::shell::run(&args),
+        Command::Changes(args) => commands::changes::run(&args),
         Command::Proxy(args) => commands::proxy::run(&args),
         Command::Playground(args) => commands::playground::run(&args),
         Command::Verify(args) => commands::verify::run(&args),

@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use quorate_core::configuration::Caller;
-use quorate_core::sql::{Op, Request, Response};
+use quorate_core::sql::{Consistency, Op, Request, Response};
 use quorate_io::metrics::latency_histogram;
 use quorate_io::runtime::{Handle, Stopped};
 use quorate_io::sqlite::SqlSummary;
@@ -55,8 +55,13 @@ impl RequestStats {
             let (database, sql) = (request.database.clone(), &request.transaction);
             (database, sql.caller.clone(), SqlSummary::of(sql))
         });
-        node.sql_with_progress(request, on_progress)
-            .inspect_ok(move |response| self.record(kind, start, summary, response))
+        // The duration of such a read is mostly the wait for a change.
+        let is_timed = !matches!(request.op, Op::Read(Consistency::After(_)));
+        node.sql_with_progress(request, on_progress).inspect_ok(move |response| {
+            if is_timed {
+                self.record(kind, start, summary, response);
+            }
+        })
     }
 
     fn record(

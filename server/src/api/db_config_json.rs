@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::configuration::{
     DatabaseRules, ExecutionMode, PlacementRule, QuorumRule, Role, ShardRules, WILDCARD,
 };
+use quorate_core::feed::FeedSettings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -27,10 +28,31 @@ pub(crate) struct DbConfigJson {
     /// In seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) statement_timeout: Option<f64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) change_feed: Option<FeedJson>,
     servers: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     data_centers: BTreeMap<String, DataCenterJson>,
     clusters: BTreeMap<String, ShardJson>,
+}
+
+/// `changeFeed`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FeedJson {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) tables: Vec<String>,
+    /// In seconds.
+    pub(crate) max_age: u32,
+    /// In megabytes.
+    pub(crate) max_size: u64,
+}
+
+impl FeedJson {
+    pub(crate) fn of(settings: &FeedSettings) -> Self {
+        let (tables, max_age) = (settings.tables.clone(), settings.max_age_seconds);
+        Self { tables, max_age, max_size: settings.max_bytes / 1_000_000 }
+    }
 }
 
 /// One entry of `dataCenters`.
@@ -97,6 +119,7 @@ impl DbConfigJson {
             concurrent_transactions: settings.concurrent_transactions,
             max_size: settings.max_megabytes,
             statement_timeout: settings.statement_timeout_ms.map(|ms| f64::from(ms) / 1000.0),
+            change_feed: settings.change_feed.as_ref().map(FeedJson::of),
             servers: settings.roles.iter().map(|(name, r)| (name.clone(), role(r))).collect(),
             data_centers: settings.data_centers.iter().map(data_center).collect(),
             clusters,
@@ -176,6 +199,7 @@ mod tests {
             r#"{"autoDeploy": false, "executionMode": "asynchronous", "readQuorum": 2,
                 "writeQuorum": "all", "readYourWrites": false, "concurrentTransactions": true,
                 "maxSize": 500, "statementTimeout": 1.001,
+                "changeFeed": {"tables": ["b", "A"], "maxAge": 60, "maxSize": 5},
                 "servers": {"*": "master", "archive": "replica"},
                 "clusters": {"usa": {"servers": ["a", "<NEW_NODE>"], "owner": "a", "writeQuorum": 1},
                              "notes": {"readQuorum": 3, "readYourWrites": true},

@@ -84,6 +84,7 @@ Examples:
   quorate db config demo --file demo.json --dry-run
   quorate db config demo --concurrent-transactions on
   quorate db config demo --max-size 500 --statement-timeout 30
+  quorate db config demo --change-feed on
   quorate db config demo --drop notes --yes     drop a shard and archive its files
 
 Shards that are new in the file are created. Existing shards that the file omits are kept and use

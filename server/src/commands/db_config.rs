@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_core::feed::FeedSettings;
 
 use super::commit_change;
 use super::db::{Switch, format_databases, read_text_file};
 use crate::api::databases::{ChangePlan, DatabaseRequest, DatabaseView, Preview};
+use crate::api::db_config_json::FeedJson;
 use crate::api_client::Client;
 use crate::cli::{Target, parse_database_name};
 use crate::exit::Failure;
@@ -78,7 +80,7 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), Failure> {
 }
 
 /// The flags that change single settings of a database.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default, PartialEq)]
 pub(crate) struct SettingArgs {
     /// Whether BEGIN and BEGIN IMMEDIATE act as BEGIN CONCURRENT
     #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
@@ -89,6 +91,23 @@ pub(crate) struct SettingArgs {
     /// How long the statements of one request may run; 0 for the limit of the node
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     statement_timeout: Option<f64>,
+    /// Whether changes are captured for `quorate changes`. Turning this off deletes the feed
+    #[arg(long, value_enum, value_name = "on|off", ignore_case = true)]
+    change_feed: Option<Switch>,
+    /// Capture only these tables, or `*` for all. A different list begins a new feed
+    #[arg(long, value_name = "TABLES", value_delimiter = ',')]
+    change_feed_tables: Option<Vec<String>>,
+    /// How long the feed keeps changes, such as 90m or 7d [default: 24h]
+    #[arg(long, value_name = "DURATION", value_parser = whole_seconds)]
+    change_feed_max_age: Option<u32>,
+    /// The most that the feed of each shard keeps, in megabytes [default: 1000]
+    #[arg(long, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..))]
+    change_feed_max_size: Option<u32>,
+}
+
+fn whole_seconds(text: &str) -> Result<u32, &'static str> {
+    let seconds = humantime::parse_duration(text).ok().and_then(|it| it.as_secs().try_into().ok());
+    seconds.filter(|seconds| *seconds > 0).ok_or("expected a duration from 1s, such as 90m or 7d")
 }
 
 fn seconds(text: &str) -> Result<f64, &'static str> {
@@ -99,10 +118,21 @@ fn seconds(text: &str) -> Result<f64, &'static str> {
 
 impl SettingArgs {
     pub(super) fn is_empty(&self) -> bool {
-        matches!(
-            self,
-            Self { concurrent_transactions: None, max_size: None, statement_timeout: None }
-        )
+        *self == Self::default()
+    }
+
+    /// The feed's settings after these flags. Any of its limits or tables turns it on.
+    fn changed_feed(&self, current: Option<FeedJson>) -> Option<FeedJson> {
+        let (tables, max_age, max_size) =
+            (&self.change_feed_tables, self.change_feed_max_age, self.change_feed_max_size);
+        let is_on = current.is_some() || tables.is_some() || max_age.or(max_size).is_some();
+        let feed = current.unwrap_or_else(|| FeedJson::of(&FeedSettings::default()));
+        let tables = tables.clone().unwrap_or(feed.tables);
+        self.change_feed.map_or(is_on, |switch| switch == Switch::On).then(|| FeedJson {
+            tables: if tables == ["*"] { Vec::new() } else { tables },
+            max_age: max_age.unwrap_or(feed.max_age),
+            max_size: max_size.map_or(feed.max_size, u64::from),
+        })
     }
 
     /// The database's current configuration as JSON, with these settings changed.
@@ -116,6 +146,7 @@ impl SettingArgs {
         }
         config.max_size = self.max_size.or(config.max_size);
         config.statement_timeout = self.statement_timeout.or(config.statement_timeout);
+        config.change_feed = self.changed_feed(config.change_feed.take());
         Ok(serde_json::json!(config).to_string())
     }
 

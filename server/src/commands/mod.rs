@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod backup;
 pub(crate) mod backups;
+pub(crate) mod changes;
 mod clone;
 mod database_file;
 pub(crate) mod db;

@@ -15,6 +15,7 @@
 //! | `/db/{db}` | GET | reader | one database, with its configuration |
 //! | `/db/{db}/copies` | GET | reader | the status of each copy |
 //! | `/db/{db}/query` | POST | reader | run a read-only transaction; `?shard=` |
+//! | `/db/{db}/changes` | GET | reader | the change feed; see [`crate::changes`] |
 //! | `/db/{db}/execute` | POST | writer | run a transaction; `?shard=` |
 //! | `/db/{db}/v2/pipeline` … | POST | reader or writer | the libSQL API; see [`crate::hrana`] |
 //! | `/db/{db}/session` | POST | writer | open a session for exactly-once writes; `?shard=` |
@@ -91,6 +92,7 @@ use crate::api::admin::ArchiveView;
 use crate::api::view::{LayoutView, StatusView};
 use crate::auth::admin_token::AdminToken;
 use crate::auth::{Authenticator, Need, Principal, RouteNeed, guard};
+use crate::changes::{Feeds, keep_reconnecting};
 use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
 use crate::shutdown::Shutdown;
@@ -119,6 +121,7 @@ pub(crate) struct AppState {
     pub(crate) handle: Handle,
     pub(crate) auth: Authenticator,
     pub(crate) hrana: Arc<HranaState>,
+    feeds: Feeds,
     pub(crate) timeouts: ClientTimeouts,
     pub(crate) shutdown: Shutdown,
     warnings: Vec<String>,
@@ -173,6 +176,7 @@ impl AppState {
         Ok(Arc::new(Self {
             auth: Authenticator::new(admin)?,
             hrana: Arc::new(HranaState::new(database)),
+            feeds: Feeds::default(),
             timeouts,
             shutdown: Shutdown::default(),
             warnings,
@@ -280,6 +284,10 @@ fn router(app: App) -> Router {
     let query = Router::new()
         .route("/db/{db}/query", post(routes::sql::query))
         .layer(require(|database| Need::Database(database, UserRole::Reader)));
+    let changes = Router::new()
+        .route("/db/{db}/changes", get(routes::changes::serve))
+        .layer(require(|database| Need::Database(database, UserRole::Reader)))
+        .layer(middleware::from_fn(keep_reconnecting));
     let write = Router::new()
         .route("/db/{db}/execute", post(routes::sql::execute))
         .route("/db/{db}/session", post(routes::session::open))
@@ -315,7 +323,7 @@ fn router(app: App) -> Router {
         .layer(require(|_| Need::Admin));
     let managed = listings.merge(monitoring).merge(placement).merge(maintenance).merge(admin);
     let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
-    open.merge(managed.merge(query).merge(write)).with_state(app)
+    open.merge(managed.merge(query).merge(changes).merge(write)).with_state(app)
 }
 
 /// Withholds the answers that depend on knowing every database, if this node may not.

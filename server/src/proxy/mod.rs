@@ -33,6 +33,7 @@ use self::pool::ClientPool;
 pub(crate) use self::pool::TokenKey;
 use self::routes::{dispatch, routes};
 use crate::auth::{AuthRejection, Credentials, Peer, host_is_ip_or_localhost};
+use crate::changes::Feeds;
 use crate::hrana::HranaState;
 use crate::http::EVENTS_MAX;
 use crate::http::server::serve_with;
@@ -49,6 +50,7 @@ pub(crate) struct ProxyState {
     /// The operator's token, used for requests without one.
     default_token: Option<Arc<str>>,
     pub(crate) hrana: Arc<HranaState>,
+    feeds: Feeds,
     timeouts: ClientTimeouts,
     subscriber_slots: Arc<Semaphore>,
     pub(crate) shutdown: Shutdown,
@@ -68,6 +70,7 @@ impl ProxyState {
             pool: ClientPool::new(options),
             default_token,
             hrana: Arc::new(HranaState::new(database)),
+            feeds: Feeds::default(),
             timeouts,
             subscriber_slots: Arc::new(Semaphore::new(EVENTS_MAX)),
             shutdown: Shutdown::default(),

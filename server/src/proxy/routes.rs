@@ -3,8 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderMap, Request, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
@@ -14,6 +15,7 @@ use hyper_util::service::TowerToHyperService;
 
 use super::{Proxy, ProxyCaller, layout};
 use crate::api::sql::SqlBody;
+use crate::changes::{ChangesParams, keep_reconnecting};
 use crate::gateway::Backend;
 use crate::hrana;
 use crate::http::body_timeout::BodyReadTimeout;
@@ -50,6 +52,7 @@ pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
     let authenticated = Router::new()
         .route("/db/{db}/query", post(query))
         .route("/db/{db}/execute", post(execute))
+        .route("/db/{db}/changes", get(changes).layer(middleware::from_fn(keep_reconnecting)))
         .route("/layout", get(layout::show))
         .route("/events", get(layout::events))
         .layer(middleware::from_fn_with_state(proxy.clone(), identify_caller));
@@ -92,6 +95,17 @@ async fn execute(
     sql::run(&Backend::Cluster(caller), database, params.shard, body, SqlAccess::Write).await
 }
 
+async fn changes(
+    State(proxy): State<Proxy>,
+    Extension(caller): Extension<ProxyCaller>,
+    Path(database): Path<String>,
+    params: Result<Query<ChangesParams>, QueryRejection>,
+    headers: HeaderMap,
+) -> Response {
+    let served_by = (Backend::Cluster(caller), &proxy.feeds, &proxy.shutdown);
+    crate::changes::serve(served_by, database, params, &headers).await
+}
+
 /// Reports whether any server is reachable. A server that rejects anonymous clients counts, because
 /// requests carry their own tokens.
 async fn readyz(State(proxy): State<Proxy>) -> Response {
@@ -103,7 +117,8 @@ async fn readyz(State(proxy): State<Proxy>) -> Response {
 
 /// List of routes, for error messages.
 const ROUTES_HINT: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL \
-    API (/db/NAME, and /db/NAME/v1 to v3), and GET /layout, /events, /healthz and /readyz";
+    API (/db/NAME, and /db/NAME/v1 to v3), and GET /db/NAME/changes, /layout, /events, /healthz \
+    and /readyz";
 
 async fn not_found() -> Response {
     let message = format!("no such path: {ROUTES_HINT}; send other requests directly to a node");

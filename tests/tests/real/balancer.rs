@@ -15,7 +15,8 @@ use serde_json::Value;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 /// The address on which both configurations listen.
-const BALANCER: &str = "127.0.0.1:8080";
+pub(crate) const BALANCER: &str = "127.0.0.1:8080";
+pub(crate) const NGINX: &str = include_str!("../../../packaging/balancer/nginx.conf");
 
 /// Returns the writer's token once all copies are online.
 fn add_writer(nodes: &[Node]) -> String {
@@ -39,29 +40,55 @@ fn row_count(node: &Node) -> usize {
     reply["results"][0]["rows"][0][0].to_string().parse().expect("a count")
 }
 
-fn await_readiness(node: &Node, status: u16) {
+pub(crate) fn await_readiness(node: &Node, status: u16) {
     eventually(&format!("/readyz returns {status}"), DEADLINE, || match node.get("/readyz")? {
         (actual, _) if actual == status => Ok(()),
         (_, body) => Err(body.to_string()),
     });
 }
 
-/// Restarts each node in turn under load. `start` runs a balancer with the given configuration.
-fn rolling_restart(name: &str, config: &str, start: impl FnOnce(&Lab, String) -> Command) {
-    let lab = Lab::loopback();
-    let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--shutdown-delay", "2"]));
-    let token = add_writer(&nodes);
+/// Starts a balancer for `nodes`. `command` gets the path of its configuration.
+pub(crate) fn start_balancer(
+    lab: &Lab,
+    nodes: &[Node],
+    (name, config): (&str, &str),
+    command: impl FnOnce(&Lab, &str) -> Command,
+) -> Process {
     let mut config = config.to_owned();
-    for (number, node) in (1..).zip(&nodes) {
+    for (number, node) in (1..).zip(nodes) {
         await_readiness(node, 200);
         let address = node.http().expect("an HTTP port");
         config = config.replace(&format!("10.0.0.{number}:2480"), &address);
     }
-    let mut command = start(&lab, lab.file(name, &config));
-    let _balancer = Process::spawn_logged(&mut command, &lab.path("balancer.log"));
+    let mut command = command(lab, &lab.file(name, &config));
+    let balancer = Process::spawn_logged(&mut command, &lab.path("balancer.log"));
     eventually("the balancer listens", DEADLINE, || {
         lab.inside(1, || exchange(BALANCER, "GET", "/healthz", "", ""))
     });
+    balancer
+}
+
+pub(crate) fn nginx(lab: &Lab, included: &str) -> Command {
+    let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|kind| format!("{kind}_temp_path {};", lab.path_string(kind)))
+        .concat();
+    // One process, so that no worker outlives the test.
+    let main = format!(
+        "daemon off; master_process off; pid {}; error_log stderr; events {{}}
+         http {{ access_log off; {temp_paths} include {included}; }}",
+        lab.path_string("nginx.pid")
+    );
+    let mut command = lab.program_command(1, Path::new("/usr/sbin/nginx"));
+    command.args(["-e", "stderr", "-c", &lab.file("nginx.conf", &main)]);
+    command
+}
+
+/// Restarts each node in turn under load. `start` runs a balancer with the given configuration.
+fn rolling_restart(name: &str, config: &str, start: impl FnOnce(&Lab, &str) -> Command) {
+    let lab = Lab::loopback();
+    let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--shutdown-delay", "2"]));
+    let token = add_writer(&nodes);
+    let _balancer = start_balancer(&lab, &nodes, (name, config), start);
 
     let writer = |language, name, scheme: &str, id| {
         let url = format!("{scheme}://{BALANCER}/db/demo/");
@@ -96,21 +123,7 @@ fn rolling_restart(name: &str, config: &str, start: impl FnOnce(&Lab, String) ->
 
 #[test]
 fn drivers_behind_nginx_see_no_error_in_a_rolling_restart() {
-    let config = include_str!("../../../packaging/balancer/nginx.conf");
-    rolling_restart("quorate.conf", config, |lab, included| {
-        let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-            .map(|kind| format!("{kind}_temp_path {};", lab.path_string(kind)))
-            .concat();
-        // One process, so that no worker outlives the test.
-        let main = format!(
-            "daemon off; master_process off; pid {}; error_log stderr; events {{}}
-             http {{ access_log off; {temp_paths} include {included}; }}",
-            lab.path_string("nginx.pid")
-        );
-        let mut command = lab.program_command(1, Path::new("/usr/sbin/nginx"));
-        command.args(["-e", "stderr", "-c", &lab.file("nginx.conf", &main)]);
-        command
-    });
+    rolling_restart("quorate.conf", NGINX, nginx);
 }
 
 #[test]
@@ -118,7 +131,7 @@ fn drivers_behind_haproxy_see_no_error_in_a_rolling_restart() {
     let config = include_str!("../../../packaging/balancer/haproxy.cfg");
     rolling_restart("haproxy.cfg", config, |lab, file| {
         let mut command = lab.program_command(1, Path::new("/usr/sbin/haproxy"));
-        command.args(["-db", "-n", "256", "-f", &file]);
+        command.args(["-db", "-n", "256", "-f", file]);
         command
     });
 }

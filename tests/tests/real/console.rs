@@ -17,6 +17,7 @@ fn console_runs_queries_shows_failures_and_respects_roles() {
     let store = lab.path_string("store");
     let mut nodes = with_database_on(&lab, lab.nodes_with(3, ["--backup-to", &store]));
     add_writer(&nodes);
+    nodes[0].run_ok(&["db", "config", "demo", "--change-feed", "on", "--yes"]);
     let admin = add_token(&nodes[0], "root", "console");
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");
     await_copies_online(&nodes);

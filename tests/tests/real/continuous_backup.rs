@@ -105,7 +105,7 @@ fn await_current(node: &Node) {
     });
 }
 
-fn owner(nodes: &[Node]) -> usize {
+pub(crate) fn owner(nodes: &[Node]) -> usize {
     eventually("the shard has an owner", SETTLE_TIMEOUT, || {
         let database = nodes[0].get("/db/demo")?.1;
         let owner = &database["shards"]["main"]["owner"];

@@ -150,6 +150,24 @@ fn server_without_room_hands_over_its_shard_and_catches_up_later() {
 }
 
 #[test]
+fn full_disks_admit_deletes_with_the_change_feed_on() {
+    let lab = Lab::loopback();
+    let _disks = small_disks(&lab, 3);
+    let nodes = with_database(&lab, 3);
+    let node = &nodes[0];
+    node.run_ok(&["db", "config", "demo", "--change-feed", "on", "--yes"]);
+    await_copies_online(&nodes);
+    (0..1_000).find_map(|_| refusal(node, &insert(100))).expect("a refusal");
+    for last in (250..=3_000).step_by(250) {
+        write(node, &format!("DELETE FROM t WHERE id <= {last}"));
+    }
+    (0..20).for_each(|_| write(node, &insert(100)));
+    await_readiness(&nodes, 200);
+    await_verified(node, "demo");
+    node.run(&["changes", "demo"]).assert(0, &["INSERT t"]);
+}
+
+#[test]
 fn full_disks_admit_deletes_and_return_the_space() {
     let lab = Lab::loopback();
     let disks = small_disks(&lab, 3);

@@ -8,6 +8,7 @@ mod bad_input;
 mod balancer;
 mod bit_flips;
 mod bootstrap;
+mod change_feed;
 mod client_strategies;
 mod clients;
 mod cloning;

@@ -10,6 +10,7 @@ fn every_described_operation_works_as_described() {
     let lab = Lab::loopback();
     let store = lab.path_string("store");
     let nodes = with_database_on(&lab, lab.nodes_with(1, ["--backup-to", &store]));
+    nodes[0].run_ok(&["db", "config", "demo", "--change-feed", "on", "--yes"]);
     let writer = add_writer(&nodes);
     let admin = add_token(&nodes[0], "root", "openapi");
     let reader = add_user_with_token(&nodes[0], "viewer", "reader");

@@ -135,6 +135,8 @@ def invalid_tokens(key):
 def routes():
     """Tries every operation of the OpenAPI description with every kind of credentials."""
     quorate("db", "create", OTHER)
+    for database in ["demo", OTHER]:
+        quorate("db", "config", database, "--change-feed", "on", "--yes")
     key = add_key("app")
     scoped, invalid = tenants(key), invalid_tokens(key)
     whole = [(add_user(role, role), role) for role in ["reader", "writer"]]
@@ -173,6 +175,8 @@ def interfaces():
     quorate("db", "create", OTHER)
     key = add_key("app")
     write = "DELETE FROM t"
+    for database in ["demo", OTHER]:
+        quorate("db", "config", database, "--change-feed", "on", "--yes")
     for token, role in tenants(key)[:-1]:
         for url in [node, proxy]:
             attempts = [
@@ -186,6 +190,8 @@ def interfaces():
                 assert ("writer role" in own) == (role == "reader") and "exist" not in own, own
                 hidden, missing = (attempt(db, "SELECT 1").replace(db, "NAME") for db in [OTHER, MISSING])
                 assert hidden == missing and "'NAME'" in hidden and OTHER not in missing, (hidden, missing)
+            own, hidden, missing = (send("GET", f"{url}/db/{db}/changes", token) for db in ["demo", OTHER, MISSING])
+            assert own[0] == 200 and hidden == (404, missing[1].replace(MISSING, OTHER)), (own, hidden, missing)
             # The only database that a token sees is its default.
             assert '"ok"' in pipeline(url, token, "SELECT * FROM t")[1]
             for path in ["layout", "events"]:

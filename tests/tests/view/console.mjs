@@ -139,6 +139,24 @@ try {
   await see("#message.good", "Stored a snapshot of demo");
   await screenshot("backups");
 
+  // The live view shows changes as text.
+  await open("Changes");
+  await see("#change-list", "Waiting for changes");
+  const statements = [
+    { sql: "INSERT INTO t VALUES (50, 1, ?)", args: [MARKUP] },
+    { sql: "UPDATE t SET writer = 2 WHERE id = 50" },
+    { sql: "DELETE FROM t WHERE id = 50" },
+    { sql: "CREATE INDEX by_writer ON t (writer)" },
+  ];
+  await fetch(`${url}db/demo/execute`, {
+    method: "POST", body: JSON.stringify({ statements }),
+    headers: { authorization: `Bearer ${adminToken}`, "content-type": "application/json" },
+  });
+  await see("#change-count", "4 changes");
+  await see("#change-list td", "writer=1 → 2");
+  assert.equal(await page.locator("main :is(img, b)").count(), 0, "markup must be shown as text");
+  await screenshot("changes");
+
   // Admin actions happen only after confirmation.
   await open("Databases");
   for (const [name, answer] of [["cancelled", "Cancel"], ["second", "Confirm"]]) {
@@ -181,7 +199,7 @@ try {
   await open("Databases");
   await see("#shards", "demo");
   assert.equal(await page.locator("main button:visible").count(), 0, "a reader has no admin actions");
-  assert.equal(await page.locator("nav a:visible").count(), 4, "a reader has no admin pages");
+  assert.equal(await page.locator("nav a:visible").count(), 5, "a reader has no admin pages");
   await open("demo");
   assert.equal(await editor.innerText(), "\n", "signing out discards the text");
   await run('DELETE FROM "<i>notes</i>"');

@@ -87,6 +87,7 @@ impl DumpParser {
 
 fn is_skipped(table: &str) -> bool {
     matches!(table, "sqlite_stat2" | "sqlite_stat3" | "_quorate_meta" | "_quorate_notes")
+        || table == quorate_core::feed::TABLE
 }
 
 #[cfg(test)]

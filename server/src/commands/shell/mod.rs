@@ -2,7 +2,7 @@
 
 mod cluster_tables;
 mod completion;
-mod connect;
+pub(super) mod connect;
 mod dot;
 mod dump;
 mod editor;
@@ -14,7 +14,6 @@ mod server_tracker;
 mod session;
 mod write_queue;
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -29,7 +28,6 @@ use self::output::OutputMode;
 pub(crate) use self::server_tracker::ServerTracker;
 use self::session::Session;
 use super::script::{standard_input, statement};
-use crate::cli::DATA_DEFAULT;
 use crate::exit::Failure;
 use crate::output::terminal;
 use crate::output::terminal::printable;
@@ -55,21 +53,8 @@ over to other machines, use a user's token and open their client ports (quorate 
 pub(crate) struct Shell {
     /// DB or DB/SHARD [default: the only database, shard main]
     database: Option<String>,
-    /// Cluster URL listing one or more servers: `quorate://HOST[:PORT],HOST/DB[/SHARD][?key=value]`
-    #[arg(long, value_name = "URL")]
-    url: Option<String>,
-    /// Data directory of a local node, from which its address and admin token are read
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
-    data: PathBuf,
-    /// User token. Prefer the environment variable, which other local users cannot see
-    #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    token: Option<String>,
-    /// File containing a user token or a node's admin token
-    #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
-    token_file: Option<PathBuf>,
-    /// Connect with TLS, trusting the CA certificates in this PEM file
-    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
-    tls_ca: Option<PathBuf>,
+    #[command(flatten)]
+    connect: connect::ConnectArgs,
     /// Output format for results
     #[arg(long, value_enum, default_value_t = OutputMode::Table)]
     mode: OutputMode,
@@ -78,7 +63,7 @@ pub(crate) struct Shell {
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
     // The client keeps running in the background while the user types.
     let runtime = terminal::runtime()?;
-    let connected = runtime.block_on(connect::connect(args))?;
+    let connected = runtime.block_on(connect::connect(args.database.as_deref(), &args.connect))?;
     let mut session = Session::new(runtime, connected, args.mode)?;
     let result = match terminal::is_interactive() {
         true => session.catch_interrupts().and_then(|()| interactive(&mut session)),

@@ -29,6 +29,7 @@ const FILES: &[(&str, &str)] = embed![
     "" "admin.js",
     "" "api.js",
     "" "backups.js",
+    "" "changes.js",
     "" "charts.js",
     "" "cluster.js",
     "" "databases.js",

@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod barrier;
+pub(crate) mod changes;
 pub(crate) mod console;
 pub(crate) mod copies;
 pub(crate) mod databases;

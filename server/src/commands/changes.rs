@@ -1,0 +1,240 @@
+//! `quorate changes`: prints a shard's change feed.
+
+use std::fmt::Write as _;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use quorate_core::WallTime;
+use quorate_core::configuration::MAIN;
+use quorate_core::sql::{RequestError, Value};
+use quorate_io::backup::format_time;
+use quorate_io::client::changes::{
+    Change, ChangeOptions, FeedError, FeedHead, Message, RowChange, RowOp, Start,
+};
+
+use super::script::literals::{blob_literal, quoted};
+use super::shell::connect::{ConnectArgs, connect};
+use crate::changes::json::{self, Encoder};
+use crate::changes::parse_start;
+use crate::exit::Failure;
+use crate::output::print;
+use crate::output::terminal::{self, printable};
+
+/// The readable form shows this many characters of a value or a statement.
+const VALUE_CHARS_MAX: usize = 60;
+const SQL_CHARS_MAX: usize = 200;
+/// Without `--follow`, the command fails once the cluster has been unavailable for this long.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Arguments of `quorate changes`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  quorate db config demo --change-feed on --yes
+  quorate changes demo --follow
+  quorate changes demo --tables orders,items --json
+  quorate changes demo --snapshot --follow --json    all rows, and then their changes
+
+If its node fails, the command continues at another, and prints each change exactly once.")]
+pub(crate) struct Changes {
+    /// DB or DB/SHARD [default shard: main]
+    database: String,
+    /// Keep waiting for further changes
+    #[arg(long, short)]
+    follow: bool,
+    /// Begin after this position, `now`, or with the `earliest` change that is kept [default: now
+    /// with --follow or --snapshot, otherwise earliest]
+    #[arg(long, value_name = "POSITION", value_parser = parse_start)]
+    after: Option<Start>,
+    /// Show only these tables
+    #[arg(long, value_name = "TABLES", value_delimiter = ',')]
+    tables: Vec<String>,
+    /// First list all rows, unless --after is still valid; and again whenever the position is gone
+    #[arg(long)]
+    snapshot: bool,
+    /// Print one JSON object per line: Debezium's envelope for a row, or else one with the key "event"
+    #[arg(long)]
+    json: bool,
+    /// Print only rows, which is all that parsers of Debezium's format accept
+    #[arg(long)]
+    rows_only: bool,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+pub(crate) fn run(args: &Changes) -> Result<(), Failure> {
+    terminal::runtime()?.block_on(follow(args))
+}
+
+async fn follow(args: &Changes) -> Result<(), Failure> {
+    let connection = connect(Some(&args.database), &args.connect).await?;
+    let database = connection.database.unwrap_or_default();
+    let encoder = Encoder::new(&database, connection.shard.as_deref().unwrap_or(MAIN));
+    let default = if args.follow || args.snapshot { Start::Now } else { Start::Earliest };
+    let (start, tables) = (args.after.unwrap_or(default), args.tables.clone());
+    let mut stream =
+        connection.client.changes(ChangeOptions { start, tables, snapshot: args.snapshot });
+    let mut printer = Printer { args, encoder, head: None, out: Vec::new() };
+    let mut waiting_since = None;
+    loop {
+        if !stream.has_buffered() {
+            printer.flush()?;
+        }
+        match stream.next().await.map_err(failure)? {
+            Message::CaughtUp(position) if !args.follow => {
+                printer.flush()?;
+                eprintln!("no further changes; continue with --after {position}");
+                return Ok(());
+            }
+            Message::Waiting(error) => match waiting_since {
+                None => {
+                    eprintln!("waiting for the cluster: {}", printable(&error.to_string()));
+                    waiting_since = Some(Instant::now());
+                }
+                Some(since) if !args.follow && since.elapsed() > WAIT_MAX => {
+                    return Err(Failure::NoQuorum(error.to_string()));
+                }
+                Some(_) => {}
+            },
+            message => {
+                waiting_since = None;
+                printer.add(&message);
+            }
+        }
+    }
+}
+
+fn failure(error: FeedError) -> Failure {
+    match error {
+        FeedError::Request(RequestError::Denied(_) | RequestError::Unauthenticated(_)) => {
+            Failure::PermissionDenied(error.to_string())
+        }
+        _ if error.is_gone() => Failure::Refused(format!("{error} with --snapshot")),
+        _ => Failure::refused(error),
+    }
+}
+
+struct Printer<'a> {
+    args: &'a Changes,
+    encoder: Encoder,
+    /// The state that the current snapshot lists.
+    head: Option<FeedHead>,
+    out: Vec<u8>,
+}
+
+impl Printer<'_> {
+    fn flush(&mut self) -> Result<(), Failure> {
+        print(&String::from_utf8_lossy(&std::mem::take(&mut self.out)))
+    }
+
+    fn add(&mut self, message: &Message) {
+        let change = match message {
+            Message::Event(event) => Some(&event.change),
+            Message::Snapshot(change) => Some(change),
+            Message::Reset(head) => {
+                self.head = Some(*head);
+                None
+            }
+            _ => None,
+        };
+        if self.args.rows_only && !matches!(change, Some(Change::Row(_))) {
+            return;
+        }
+        let before = self.out.len();
+        if self.args.json {
+            self.add_json(message)
+        } else {
+            self.add_text(message)
+        }
+        self.out.extend((self.out.len() > before).then_some(b'\n'));
+    }
+
+    fn add_json(&mut self, message: &Message) {
+        let out = &mut self.out;
+        match (message, self.head) {
+            (Message::Event(event), _) => {
+                self.encoder.begin_event(out, event);
+                json::end_event(out, event.is_last);
+            }
+            (Message::Snapshot(change), Some(head)) => {
+                self.encoder.snapshot_item(out, head, change)
+            }
+            (Message::Reset(_), _) => out.extend(json::control("reset", None).bytes()),
+            (Message::Ready(at), _) => out.extend(json::control("ready", Some(*at)).bytes()),
+            _ => {}
+        }
+    }
+
+    fn add_text(&mut self, message: &Message) {
+        let line = match message {
+            Message::Event(event) => {
+                let time = format_time(WallTime(event.time_ms.saturating_mul(1000)));
+                let time = time.get(..19).unwrap_or_default();
+                format!("{time}Z  #{}  {}", event.transaction, describe(&event.change))
+            }
+            Message::Snapshot(change) => format!("snapshot  {}", describe(change)),
+            Message::Reset(_) => "-- a snapshot replaces everything so far".to_owned(),
+            Message::Ready(position) => format!("-- changes after {position}"),
+            _ => return,
+        };
+        self.out.extend(line.bytes());
+    }
+}
+
+/// One line about a change.
+fn describe(change: &Change) -> String {
+    let text = match change {
+        Change::Row(row) => describe_row(row),
+        Change::Schema(schema) => {
+            let sql = Vec::from_iter(schema.sql.split_whitespace()).join(" ");
+            let table = change.table().map(|name| format!("{name}  ")).unwrap_or_default();
+            format!("SCHEMA {table}{}", shortened(sql, SQL_CHARS_MAX))
+        }
+    };
+    printable(&text).replace('\n', "\\n")
+}
+
+fn describe_row(change: &RowChange) -> String {
+    let op = match change.op {
+        RowOp::Insert => "INSERT",
+        RowOp::Update => "UPDATE",
+        RowOp::Delete => "DELETE",
+        RowOp::Read => "ROW   ",
+    };
+    let (mut text, key) = (format!("{op} {} ", change.table.name), change.key());
+    for (name, value) in &key {
+        let _ = write!(text, " {name}={}", literal(value));
+    }
+    let shown = if change.after.is_some() { &change.after } else { &change.before };
+    let mut old = json::named(change, &change.before).filter(|_| change.op == RowOp::Update);
+    for (name, value) in json::named(change, shown) {
+        let _ = match old.next() {
+            Some((_, old)) if old != value => {
+                write!(text, " {name}={} -> {}", literal(old), literal(value))
+            }
+            None if key.iter().all(|(key, _)| *key != name) => {
+                write!(text, " {name}={}", literal(value))
+            }
+            _ => Ok(()),
+        };
+    }
+    text
+}
+
+fn literal(value: &Value) -> String {
+    let text = match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Integer(number) => number.to_string(),
+        Value::Real(number) => format!("{number:?}"),
+        Value::Text(text) => quoted(text, '\''),
+        Value::Blob(bytes) => blob_literal(&bytes[..bytes.len().min(VALUE_CHARS_MAX)]),
+    };
+    shortened(text, VALUE_CHARS_MAX)
+}
+
+fn shortened(text: String, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}
