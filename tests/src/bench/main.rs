@@ -67,6 +67,10 @@ enum Command {
     Restore(restore::Options),
     /// One tenant's rate while another runs long and large queries and idles in transactions
     Tenants(tenants::Options),
+    /// The cost and latency of the change feed, and catching up compared with `pg_recvlogical`
+    ///
+    /// Needs the Debian package postgresql.
+    Feed(postgres::feed::Options),
 }
 
 /// The write load of a measurement.
@@ -96,6 +100,7 @@ fn main() {
         Command::Compare(options) => compare::run(&options),
         Command::Postgres(options) => postgres::run(&options),
         Command::Builds(options) => postgres::builds::run(&options),
+        Command::Feed(options) => postgres::feed::run(&options),
         Command::Overload(options) => in_lab(|lab| overload::run(lab, &options)),
         Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
         Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),

@@ -36,9 +36,20 @@ pub(crate) struct Options {
     /// Workloads to run, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<Workload>,
+    /// Turn the change feed on in the cluster of this build
+    #[arg(long)]
+    change_feed: bool,
     /// Flags for the nodes of this build
     #[arg(last = true)]
     flags: Vec<String>,
+}
+
+impl Options {
+    /// Compares this build with itself.
+    pub(super) fn feed_on_and_off(rounds: u32, workloads: Vec<Workload>) -> Self {
+        let other = quorate_tests::quorate().to_owned();
+        Self { other, rounds, turns: 12, workloads, change_feed: true, flags: Vec::new() }
+    }
 }
 
 /// The averages over the turns of one build in one round.
@@ -124,6 +135,9 @@ fn measure_round(options: &Options, workloads: &[Workload], goes_first: bool) ->
     let mut contenders =
         Vec::from_iter(builds.into_iter().map(|(lab, nodes)| Contender::start(lab, nodes)));
     contenders.rotate_left(usize::from(!goes_first));
+    if options.change_feed {
+        super::feed::turn_on(&contenders[0].cluster.nodes()[0]);
+    }
     rustix::fs::sync();
     let measure = |&workload: &Workload| {
         let mut turns = [Vec::new(), Vec::new()];

@@ -4,6 +4,7 @@
 
 pub(crate) mod builds;
 mod chart;
+pub(crate) mod feed;
 mod hrana;
 mod measurement;
 mod pgbench;

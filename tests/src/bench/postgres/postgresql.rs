@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use quorate_tests::{Lab, Process, eventually};
 use rustix::process::{Pid, Signal, kill_process};
@@ -109,6 +110,47 @@ impl<'a> Cluster<'a> {
         }
         cluster.await_row(workload::COUNT_ROWS, &[0; 3]);
         cluster
+    }
+
+    /// Restarts the primary with a log that has what the change feed has: old and new rows.
+    pub(super) fn with_logical_decoding(mut self) -> Self {
+        for sql in ["ALTER SYSTEM SET wal_level = logical", "CREATE PUBLICATION p FOR ALL TABLES"] {
+            self.psql(PORTS[0], sql).expect(sql);
+        }
+        for table in ["accounts", "tellers", "branches"] {
+            let sql = format!("ALTER TABLE pgbench_{table} REPLICA IDENTITY FULL");
+            self.psql(PORTS[0], &sql).expect("log old rows");
+        }
+        let mut primary = self.servers.remove(0);
+        primary.signal(Signal::INT);
+        primary.await_exit(TIMEOUT);
+        self.start_server(PORTS[0]);
+        self
+    }
+
+    /// Runs `write`. Returns its result, and how long `pg_recvlogical` takes to fetch its changes
+    /// with each output plugin.
+    pub(super) fn decode<T>(&self, write: impl FnOnce() -> T) -> (T, [(&str, Duration); 2]) {
+        let plugins =
+            [("test_decoding", ""), ("pgoutput", "-o proto_version=1 -o publication_names=p")];
+        let run = |slot: &str, args: String| {
+            let (mut command, began) =
+                (command(self.lab, "pg_recvlogical", PORTS[0]), Instant::now());
+            command.args(["--dbname=postgres", "--slot", slot]).args(args.split_whitespace());
+            output(&mut command).map(|_| began.elapsed()).expect("pg_recvlogical")
+        };
+        for (plugin, _) in plugins {
+            run(plugin, format!("--create-slot --plugin={plugin}"));
+        }
+        let written = write();
+        let end = self.psql(PORTS[0], "SELECT pg_current_wal_flush_lsn()").expect("a position");
+        let fetch = |(plugin, options)| {
+            let args = format!("--start --endpos={end} --fsync-interval=0 -f /dev/null {options}");
+            let time = run(plugin, args);
+            run(plugin, "--drop-slot".to_owned());
+            (plugin, time)
+        };
+        (written, plugins.map(fetch))
     }
 
     /// Starts the server whose data directory is named after `port`.

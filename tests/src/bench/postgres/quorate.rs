@@ -47,6 +47,10 @@ impl<'a> Cluster<'a> {
     pub(super) fn nodes(&self) -> &[Node] {
         &self.quorate.nodes
     }
+
+    pub(super) fn follower(&self) -> &Node {
+        &self.nodes()[(self.quorate.leader() + 1) % self.nodes().len()]
+    }
 }
 
 impl Deployment for Cluster<'_> {
