@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join, join_all};
 use quorate_tests::{Lab, Node, ResourceUsage, resident_kb};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
 use super::workload::Workload;
 use super::{Deployment as _, Load, Variant, builds, postgresql, quorate};
 use crate::clusters::{Cluster as _, Quorate};
 use crate::report::{self, Samples, ms, row};
-use crate::writers::{Http, INSERT, connect, next_id};
+use crate::writers::{Http, INSERT, Writer, connect, next_id, run_for};
 use crate::{block_on, in_lab};
 
 const WRITERS: u32 = 16;
@@ -76,12 +76,16 @@ fn end_of_feed(node: &Node) -> String {
     page["next"].as_str().unwrap_or_else(|| panic!("{page}")).to_owned()
 }
 
-/// Opens a stream at `address`. With HTTP/1.0 the response has no chunks.
-async fn subscribe(address: &str, after: &str) -> TcpStream {
+/// The address of a node and its token.
+fn access(node: &Node) -> [String; 2] {
+    [node.http().expect("an address"), node.admin_token()]
+}
+
+/// Opens a stream. With HTTP/1.0 the response has no chunks.
+async fn subscribe([address, token]: &[String; 2], after: &str) -> TcpStream {
     let mut stream = connect(address).await.expect("connect");
-    let request = format!(
-        "GET /db/bench/changes?after={after} HTTP/1.0\r\naccept: text/event-stream\r\n\r\n"
-    );
+    let headers = format!("accept: text/event-stream\r\nauthorization: Bearer {token}\r\n");
+    let request = format!("GET /db/bench/changes?after={after} HTTP/1.0\r\n{headers}\r\n");
     stream.write_all(request.as_bytes()).await.expect("write");
     stream
 }
@@ -117,10 +121,10 @@ fn backlog() {
         for (workload, rows) in WORKLOADS {
             let start = end_of_feed(node);
             let rows = rows * cluster.measure(Variant::Owner, workload, BACKLOG).acknowledged;
-            let (end, address) = (format!("id: {}\n\n", end_of_feed(node)), node.http());
+            let (end, access) = (format!("id: {}\n\n", end_of_feed(node)), access(node));
             let began = Instant::now();
             block_on(async {
-                let stream = subscribe(&address.expect("an address"), &start).await;
+                let stream = subscribe(&access, &start).await;
                 discard(stream, |tail| tail.ends_with(end.as_bytes())).await;
             });
             rates.push(rows as f64 / began.elapsed().as_secs_f64());
@@ -142,53 +146,41 @@ fn backlog() {
     });
 }
 
-/// The latencies of writes at a fixed rate, in milliseconds.
-struct Latencies {
-    writes: Samples,
-    /// From sending a write to receiving its event, which is more than the time since the commit.
-    events: Samples,
+/// Inserts `PACED_SECONDS * per_second` rows at a fixed rate. Returns when each was sent and
+/// acknowledged, by its id.
+async fn write_paced(writers: Vec<Http>, per_second: u32) -> HashMap<u64, [Instant; 2]> {
+    let began = tokio::time::Instant::now();
+    let write = async |(mut http, first): (Http, u32)| {
+        let mut times = Vec::new();
+        for number in (first..PACED_SECONDS * per_second).step_by(WRITERS as usize) {
+            tokio::time::sleep_until(began + Duration::from_secs(number.into()) / per_second).await;
+            let (id, sent) = (next_id(), Instant::now());
+            http.call("/db/bench/execute", &json!({ "sql": INSERT, "args": [id, "text"] })).await;
+            times.push((id, [sent, Instant::now()]));
+        }
+        times
+    };
+    join_all(writers.into_iter().zip(0..).map(write)).await.into_iter().flatten().collect()
 }
 
-fn write_paced(owner: &Node, follower: &Node, per_second: u32) -> Latencies {
-    let writers = Vec::from_iter((0..WRITERS).map(|_| Http::to_node(owner).expect("connect")));
-    let (start, address) = (end_of_feed(follower), follower.http().expect("an address"));
-    let (count, sent) = (PACED_SECONDS * per_second, RefCell::new(HashMap::new()));
-    let (writes, events) = block_on(async {
-        let mut stream = BufReader::new(subscribe(&address, &start).await);
-        stream.read_u8().await.expect("a response");
-        let began = tokio::time::Instant::now();
-        let write = async |(mut http, first): (Http, u32)| {
-            let mut latencies = Vec::new();
-            for number in (first..count).step_by(WRITERS as usize) {
-                tokio::time::sleep_until(began + Duration::from_secs(number.into()) / per_second)
-                    .await;
-                let (id, now) = (next_id(), Instant::now());
-                sent.borrow_mut().insert(id, now);
-                http.call("/db/bench/execute", &json!({ "sql": INSERT, "args": [id, "text"] }))
-                    .await;
-                latencies.push(ms(now.elapsed()));
-            }
-            latencies
-        };
-        let receive = async {
-            let (mut lines, mut latencies) = (stream.lines(), Vec::new());
-            while latencies.len() < count as usize {
-                let line = lines.next_line().await.expect("read").expect("the stream continues");
-                let event = line.strip_prefix("data: ").map(serde_json::from_str::<Value>);
-                if let Some(id) =
-                    event.and_then(|event| event.expect("JSON")["after"]["id"].as_u64())
-                {
-                    latencies.push(ms(sent.borrow_mut().remove(&id).expect("sent once").elapsed()));
-                }
-            }
-            latencies
-        };
-        join(join_all(writers.into_iter().zip(0..).map(write)), receive).await
-    });
-    Latencies {
-        writes: writes.into_iter().flatten().collect(),
-        events: events.into_iter().collect(),
+/// Returns the ids of the next `count` rows of a stream, and when each arrived.
+async fn receive(stream: TcpStream, count: u32) -> Vec<(u64, Instant)> {
+    let (mut lines, mut arrivals) = (BufReader::new(stream).lines(), Vec::new());
+    while arrivals.len() < count as usize {
+        let line = lines.next_line().await.expect("read").expect("the stream continues");
+        let event = line.strip_prefix("data: ").map(serde_json::from_str::<Value>);
+        let id = event.and_then(|event| event.expect("JSON")["after"]["id"].as_u64());
+        arrivals.extend(id.map(|id| (id, Instant::now())));
     }
+    arrivals
+}
+
+/// Prints the latency of `writes`, and returns its median in milliseconds.
+fn report_writes(label: &str, writes: &HashMap<u64, [Instant; 2]>) -> f64 {
+    let latency = Samples::from_iter(writes.values().map(|[sent, done]| ms(*done - *sent)));
+    row(&format!("{label}: write, median"), [latency.median()], "ms", "");
+    row(&format!("{label}: write, p99"), [latency.percentile(99)], "ms", "");
+    latency.median()
 }
 
 fn metric(node: &Node, name: &str) -> f64 {
@@ -201,37 +193,52 @@ fn live(lab: &Lab, consumers: usize) {
     let cluster = Quorate::start(lab);
     let (owner, follower) =
         (&cluster.nodes[cluster.leader()], &cluster.nodes[(cluster.leader() + 1) % 3]);
-    turn_on(owner);
+    let writers = || Vec::from_iter((0..WRITERS).map(|_| Http::to_node(owner).expect("connect")));
     report::header();
+    report_writes("feed off, 1000/s", &block_on(write_paced(writers(), 1000)));
+    turn_on(owner);
     let measure = |label: &str, per_second, target| {
-        let (encoded, usage) =
-            (metric(follower, "quorate_feed_events_total"), ResourceUsage::now(&[follower.id()]));
-        let Latencies { writes, events } = write_paced(owner, follower, per_second);
-        let cpu_us = ResourceUsage::now(&[follower.id()]).since(&usage).cpu_us[0];
-        let encoded = metric(follower, "quorate_feed_events_total") - encoded;
-        let label = format!("{label}, {per_second} writes/s");
-        row(&format!("{label}: median write"), [writes.median()], "ms", "");
-        row(&format!("{label}: p99 to the event"), [events.percentile(99)], "ms", "");
-        row(&format!("{label}: ratio"), [events.percentile(99) / writes.median()], "x", target);
-        row(&format!("{label}: encodings per event"), [encoded / writes.count()], "", "1");
-        row(
-            &format!("{label}: follower's CPU"),
-            [cpu_us as f64 / 1e4 / f64::from(PACED_SECONDS)],
-            "%",
-            "",
-        );
+        let counters = || {
+            (metric(follower, "quorate_feed_events_total"), ResourceUsage::now(&[follower.id()]))
+        };
+        let (before, count) = (counters(), PACED_SECONDS * per_second);
+        let stream = block_on(subscribe(&access(follower), &end_of_feed(follower)));
+        let (writes, arrivals) =
+            block_on(join(write_paced(writers(), per_second), receive(stream, count)));
+        let (after, label) = (counters(), format!("{label}, {per_second}/s"));
+        let median = report_writes(&label, &writes);
+        // The acknowledgement stands for the commit, which precedes it by a loopback hop.
+        let [since_sent, since_commit] = [0, 1].map(|start| {
+            let delay =
+                |(id, at): &(u64, Instant)| ms(at.saturating_duration_since(writes[id][start]));
+            Samples::from_iter(arrivals.iter().map(delay)).percentile(99)
+        });
+        let cpu = after.1.since(&before.1).cpu_us[0] as f64 / 1e4 / f64::from(PACED_SECONDS);
+        for (name, value, unit, target) in [
+            ("request to event, p99", since_sent, "ms", ""),
+            ("commit to event, p99", since_commit, "ms", ""),
+            ("that, to the median write", since_commit / median, "x", target),
+            ("encodings per event", (after.0 - before.0) / f64::from(count), "", "1"),
+            ("CPU of the follower", cpu, "%", ""),
+        ] {
+            row(&format!("{label}: {name}"), [value], unit, target);
+        }
     };
-    write_paced(owner, follower, 100);
     measure("1 consumer", 100, "");
     measure("1 consumer", 1000, "under 10");
 
-    let (address, before_kb) = (follower.http().expect("an address"), resident_kb(follower.id()));
+    let saturate = || {
+        let writers = writers().into_iter().map(Writer::Http).collect();
+        run_for(writers, Duration::from_secs(2), &cluster.pids()).rate()
+    };
+    let rate_alone = saturate();
+    let (access, before_kb) = (access(follower), resident_kb(follower.id()));
     std::thread::scope(|scope| {
         // The consumers have a thread of their own, so that they do not delay the writers' clock.
         scope.spawn(|| {
             let follow = async |_| {
                 let is_last_row = |tail: &[u8]| tail.windows(6).any(|it| it == br#""done""#);
-                discard(subscribe(&address, "now").await, is_last_row).await;
+                discard(subscribe(&access, "now").await, is_last_row).await;
             };
             block_on(join_all((0..consumers).map(follow)));
         });
@@ -244,6 +251,8 @@ fn live(lab: &Lab, consumers: usize) {
         }
         let grown_kb = resident_kb(follower.id()).saturating_sub(before_kb);
         row("memory per consumer", [grown_kb as f64 / consumers as f64], "kB", "");
+        let share = 100.0 * saturate() / rate_alone;
+        row(&format!("{consumers} consumers: throughput of the writers"), [share], "%", "");
         owner.execute("bench", "CREATE TABLE done (x)").expect("the last event");
     });
 }

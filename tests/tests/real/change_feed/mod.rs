@@ -1,6 +1,7 @@
 //! The change feed: pages, streams and the command, and standard clients while nodes are killed.
 
 use std::fs;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -65,6 +66,22 @@ fn await_error(node: &Node, query: &str, status: u16, kind: &str) {
         (actual, body) if actual == status && body["kind"] == kind => Ok(()),
         other => Err(format!("{other:?}")),
     });
+}
+
+#[track_caller]
+fn await_consumers(node: &Node, count: usize) {
+    eventually("the consumers are counted", DEADLINE, || {
+        let (status, text) = node.get("/metrics")?;
+        (status, text.to_string()).check(200, &[&format!("quorate_feed_consumers {count}")])
+    });
+}
+
+fn open_streams(node: &Node, token: &str, count: usize) -> Vec<TcpStream> {
+    let headers = format!("accept: text/event-stream\r\nauthorization: Bearer {token}\r\n");
+    let request = format!("GET /db/demo/changes HTTP/1.0\r\n{headers}\r\n");
+    let streams = node.connections(count, request.as_bytes()).expect("connections");
+    await_consumers(node, count);
+    streams
 }
 
 /// A program that prints one JSON value per line.
@@ -162,12 +179,7 @@ fn stalled_consumer_does_not_delay_pruning_and_gone_positions_are_reported() {
     let nodes = with_feed(&lab, 2);
     configure(&nodes[0], &["--change-feed-max-size", "1"]);
     let start = after(&page(&nodes[0], ""));
-    let request =
-        "GET /db/demo/changes HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";
-    let _stalled = nodes
-        .iter()
-        .map(|node| node.connections(1, request.as_bytes()).unwrap())
-        .collect::<Vec<_>>();
+    let _stalled = Vec::from_iter(nodes.iter().map(|it| open_streams(it, &it.admin_token(), 1)));
     for _ in 0..100 {
         nodes[0].execute("demo", "REPLACE INTO t VALUES (1, 0, randomblob(100000))").unwrap();
     }
@@ -195,19 +207,10 @@ fn stream_ends_when_its_user_is_dropped() {
     let nodes = with_feed(&lab, 1);
     add_writer(&nodes);
     let token = add_user_with_token(&nodes[0], "viewer", "reader");
-    let headers = format!("accept: text/event-stream\r\nauthorization: Bearer {token}\r\n");
-    let request = format!("GET /db/demo/changes HTTP/1.0\r\n{headers}\r\n");
-    let streams = nodes[0].connections(2, request.as_bytes()).unwrap();
-    let await_consumers = |count: usize| {
-        eventually("the consumers are counted", DEADLINE, || {
-            let (status, text) = nodes[0].get("/metrics")?;
-            (status, text.to_string()).check(200, &[&format!("quorate_feed_consumers {count}")])
-        })
-    };
-    await_consumers(2);
+    let streams = open_streams(&nodes[0], &token, 2);
     nodes[0].run_ok(&["user", "drop", "viewer"]);
     insert_all(&nodes[0], 0..1);
-    await_consumers(0);
+    await_consumers(&nodes[0], 0);
     for stream in streams {
         let text = std::io::read_to_string(stream).unwrap();
         assert!(text.contains("\"kind\":") && !text.contains("\"op\""), "{text}");
