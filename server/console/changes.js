@@ -89,8 +89,8 @@ function choose() {
   follow(feed);
 }
 
-export function renderChanges({ overview }) {
-  patch(byId("feed"), overview.shards.map((shard) => h("option", {}, shardName(shard))));
+export function renderChanges({ shards }) {
+  patch(byId("feed"), shards.map((shard) => h("option", {}, shardName(shard))));
   if (!feed) choose();
 }
 

@@ -79,9 +79,7 @@ impl Executor {
             }
             let table = FeedTable::load(&self.conn, name)?;
             let new = &table.described;
-            // A column that takes or frees the name of the rowid changes the name of the key.
-            let keeps_key = |old: &&Table| old.rowid == new.rowid || !old.key.is_empty();
-            if let Some(old) = old.filter(|_| !statement.rewrites).filter(keeps_key) {
+            if let Some(old) = old.filter(|_| !statement.rewrites) {
                 record(Some(new.clone()), false, self.origins(old, &table)?);
                 continue;
             }
