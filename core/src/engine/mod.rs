@@ -82,8 +82,9 @@ pub struct SqlLimits {
     pub quota_bytes: Option<u64>,
     /// Whether [`ExecuteResult::footprint`] is required. Measuring it takes time.
     pub measures_footprint: bool,
-    /// Whether a disk is too full for the database to grow. The change feed then gives way.
-    pub is_short_of_space: bool,
+    /// The disk space that a transaction may use to enlarge the database, in bytes. The change feed
+    /// gives way if it is short. Known only if there is a feed.
+    pub room_bytes: u64,
     /// The epoch of the [`RowidMarks`] that generated rowids must respect.
     pub rowid_epoch: RowidEpoch,
     /// The key for the [`Inputs`] of steps.
@@ -123,7 +124,7 @@ impl Default for SqlLimits {
             spool_bytes: 0,
             quota_bytes: None,
             measures_footprint: false,
-            is_short_of_space: false,
+            room_bytes: u64::MAX,
             rowid_epoch: RowidEpoch::default(),
             secret: ClusterSecret::default(),
         }

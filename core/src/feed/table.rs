@@ -26,6 +26,8 @@ const RECORD_OVERHEAD_BYTES: u64 = 72;
 const PAGE_BYTES: usize = RECORD_BYTES * 3 / 4;
 /// The most that a feed keeps while a disk is full.
 const SHORTAGE_BYTES_MAX: u64 = 1024 * 1024;
+/// A change takes space in the log, the WAL and the file, and for a while in a spool.
+const SPACE_FACTOR: u64 = 4;
 /// Pruning removes an eighth of the limit at a time, but no more than this.
 const PRUNE_BYTES_MAX: u64 = 1024 * 1024;
 const PRUNE_MS_MAX: u64 = 10_000;
@@ -107,10 +109,11 @@ impl Definition {
         Ok(first.and_then(|(_, bytes)| postcard::from_bytes(&bytes).ok()))
     }
 
-    /// The most bytes that the feed keeps, depending on whether a disk is full.
+    /// The most bytes of one transaction that the feed keeps, given the
+    /// [room](crate::engine::SqlLimits::room_bytes) on the disks.
     #[must_use]
-    pub fn bytes_max(&self, is_short_of_space: bool) -> u64 {
-        self.settings.max_bytes.min(if is_short_of_space { SHORTAGE_BYTES_MAX } else { u64::MAX })
+    pub fn bytes_max(&self, room_bytes: u64) -> u64 {
+        self.settings.max_bytes.min(SHORTAGE_BYTES_MAX.max(room_bytes / SPACE_FACTOR))
     }
 }
 
@@ -204,14 +207,22 @@ fn checksum(prefix: &impl Serialize, body: &[u8]) -> u64 {
 pub struct FeedWriter<R> {
     rows: R,
     now_ms: u64,
-    is_short_of_space: bool,
+    /// The size of the events for which the disks have room.
+    affordable_bytes: u64,
 }
 
 impl<R: FeedRowsMut> FeedWriter<R> {
-    /// `now_ms` is the time since the Unix epoch. If a disk `is_short_of_space`, the feed gives way:
-    /// it keeps little, and never enlarges the file.
-    pub fn new(rows: R, now_ms: u64, is_short_of_space: bool) -> Self {
-        Self { rows, now_ms, is_short_of_space }
+    /// `now_ms` is the time since the Unix epoch. The transaction has made `changed_bytes` of other
+    /// changes. If the disks have too little [room](crate::engine::SqlLimits::room_bytes) for those
+    /// and the events, the feed gives way: it keeps little, and does not enlarge the file.
+    pub fn new(rows: R, now_ms: u64, room_bytes: u64, changed_bytes: u64) -> Self {
+        let affordable_bytes = (room_bytes / SPACE_FACTOR).saturating_sub(changed_bytes);
+        Self { rows, now_ms, affordable_bytes }
+    }
+
+    /// The size to which the feed is pruned.
+    fn kept_bytes(&self, definition: &Definition) -> u64 {
+        definition.bytes_max(if self.affordable_bytes == 0 { 0 } else { u64::MAX })
     }
 
     /// Begins, changes or ends the feed of the copy at `at` as `order` says, and prunes some of it.
@@ -294,7 +305,7 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         let (head, records) = (Entry::find(&mut self.rows, None)?, recorder.records());
         let bytes = recorder.buffer().size() + records.len() as u64 * RECORD_OVERHEAD_BYTES;
         let mut fits = !recorder.has_overflowed();
-        if fits && self.is_short_of_space && !self.rows.has_room(bytes)? {
+        if fits && bytes > self.affordable_bytes && !self.rows.has_room(bytes)? {
             self.clear(definition, &head)?;
             fits = self.rows.has_room(bytes)?;
         }
@@ -316,7 +327,7 @@ impl<R: FeedRowsMut> FeedWriter<R> {
     /// The size and the time by which the feed grows before it is pruned again.
     fn steps(&self, definition: &Definition) -> (u64, u64) {
         let age_ms = u64::from(definition.settings.max_age_seconds) * 1000;
-        let bytes = definition.bytes_max(self.is_short_of_space);
+        let bytes = self.kept_bytes(definition);
         ((bytes / 8).clamp(1, PRUNE_BYTES_MAX), (age_ms / 8).clamp(1, PRUNE_MS_MAX))
     }
 
@@ -326,7 +337,7 @@ impl<R: FeedRowsMut> FeedWriter<R> {
         let (base, head) =
             (Entry::find(&mut self.rows, Some(0))?, Entry::find(&mut self.rows, None)?);
         let (step_bytes, _) = self.steps(definition);
-        let kept_bytes = definition.bytes_max(self.is_short_of_space).saturating_sub(step_bytes);
+        let kept_bytes = self.kept_bytes(definition).saturating_sub(step_bytes);
         let most_bytes = appended_bytes + 2 * (step_bytes + RECORD_BYTES as u64);
         let age_ms = u64::from(definition.settings.max_age_seconds) * 1000;
         let oldest_ms = self.now_ms.saturating_sub(age_ms);

@@ -471,18 +471,17 @@ impl Engine for MemoryEngine {
                 break;
             }
             let mut changes = Vec::new();
-            let mut outcome =
-                self.run_in_batch(transaction, limits, &mut changes).and_then(|rows| {
-                    let own = self.write_feed(transaction.feed_order(), limits, &mut changes)?;
-                    Ok(if own.is_empty() { rows } else { own })
-                });
+            let outcome = self.run_in_batch(transaction, limits, &mut changes).and_then(|rows| {
+                if encode(&changes).len() as u64 > limits.transaction_bytes() {
+                    let statement = transaction.statements().len();
+                    return Err(SqlError { statement, ..limits.too_large() });
+                }
+                let own = self.write_feed(transaction.feed_order(), limits, &mut changes)?;
+                Ok(if own.is_empty() { rows } else { own })
+            });
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
             let deferred =
                 outcome.is_ok() && !batch_changes.is_empty() && bytes + size > limits.effect_bytes;
-            if size as u64 > limits.transaction_bytes() {
-                let error = limits.too_large();
-                outcome = Err(SqlError { statement: transaction.statements().len(), ..error });
-            }
             if outcome.is_err() || deferred {
                 changes.drain(..).rev().for_each(|change| revert(&mut self.tables, &change));
             }

@@ -273,9 +273,13 @@ impl Writer {
         if blocks { Vec::from_iter(servers) } else { Vec::new() }
     }
 
-    /// Whether full disks keep the database from growing.
-    pub(super) fn is_short_of_space(&self, raft: &Raft, env: &Environment) -> bool {
-        !self.blocking_servers(raft, env, |_, disk| disk.level >= SpaceLevel::Full).is_empty()
+    /// See [`SqlLimits::room_bytes`](crate::engine::SqlLimits::room_bytes).
+    pub(super) fn room_for_feed(&self, raft: &Raft, env: &Environment) -> u64 {
+        let rooms = env.policy.feed.iter().flat_map(|_| env.disks.iter());
+        let blocks = |room: &u64| {
+            !self.blocking_servers(raft, env, |_, disk| disk.room(true) <= *room).is_empty()
+        };
+        rooms.map(|(_, disk)| disk.room(true)).filter(blocks).min().unwrap_or(u64::MAX)
     }
 
     /// The servers whose full disks make this owner refuse ordinary writes, if any.

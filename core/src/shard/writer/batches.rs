@@ -128,9 +128,9 @@ impl Writer {
     pub(super) fn base_sql_limits(&self, cx: &WriterContext) -> SqlLimits {
         let epoch = cx.transactions.rowid_epoch(cx.raft);
         let measures_footprint = cx.env.disks.needs_footprints();
-        let is_short_of_space = self.is_short_of_space(cx.raft, cx.env);
+        let room_bytes = self.room_for_feed(cx.raft, cx.env);
         let limits = cx.env.limits.sql_limits(&cx.env.policy, epoch);
-        SqlLimits { measures_footprint, is_short_of_space, ..limits }
+        SqlLimits { measures_footprint, room_bytes, ..limits }
     }
 
     /// The leader's log time in milliseconds.

@@ -42,7 +42,7 @@ impl Writer {
         if self.feed.is_pending || !is_free || !cx.raft.is_established_leader() || cx.env.sealed {
             return;
         }
-        let is_short = self.is_short_of_space(cx.raft, cx.env);
+        let is_short = self.room_for_feed(cx.raft, cx.env) == 0;
         let conditions = Some((cx.raft.term(), cx.copy.epoch(), Arc::clone(order), is_short));
         let is_repeated = self.feed.last == conditions;
         if is_repeated && self.feed.due.is_none_or(|due| cx.env.now < due) {

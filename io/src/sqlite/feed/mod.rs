@@ -75,7 +75,10 @@ impl Executor {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let now = u64::try_from(now).unwrap_or(u64::MAX);
         self.statements.authorizer.set_enforcing(false);
-        let written = write(FeedWriter::new(Writable(self), now, limits.is_short_of_space));
+        let changed = self.capture().size();
+        self.capture().feed.is_writing = true;
+        let written = write(FeedWriter::new(Writable(self), now, limits.room_bytes, changed));
+        self.capture().feed.is_writing = false;
         self.set_capture_mode(CaptureMode::Off);
         let written = written.map_err(|error| self.statements.map_error(&error.0))?;
         self.check_capture().map(|()| written)

@@ -47,6 +47,10 @@ fn snapshot(
     emit: &mut dyn FnMut(Vec<u8>) -> bool,
 ) -> Result<(), StoreError> {
     let Some(definition) = Definition::read(&mut Stored(conn))? else { return Ok(()) };
+    if let Some(name) = selected.iter().find(|name| !definition.settings.captures(name)) {
+        let message = format!("the change feed does not capture the table '{name}'");
+        return Err(StoreError::new(rusqlite::ffi::SQLITE_ERROR, message));
+    }
     emit(FeedHead::read(&mut Stored(conn))?.encode());
     let mut recorder = Recorder::default();
     for (name, sql) in captured_tables(conn, &definition.settings)? {

@@ -46,13 +46,21 @@ impl Executor {
             Ok(Before { tables, altered: altered.map(|table| table.described) })
         };
         let before = self.as_internal(|executor| executor.try_sql(read))?;
-        let version = self.as_internal(Self::schema_version)?;
+        let text = self.as_internal(Self::schema_text)?;
         let rows = run(self)?;
-        if self.as_internal(Self::schema_version)? != version {
+        if self.as_internal(Self::schema_text)? != text {
             let record = |executor: &mut Self| executor.record_schema(statement, settings, &before);
             self.as_internal(|executor| executor.try_sql(record))?;
         }
         self.check_capture().map(|()| rows)
+    }
+
+    /// Unlike the schema's version, this stays the same if a statement finds nothing to do.
+    fn schema_text(&mut self) -> Result<Vec<Vec<u8>>, ExecError> {
+        self.try_sql(|executor| {
+            let sql = "SELECT CAST(sql AS BLOB) FROM main.sqlite_schema WHERE sql NOTNULL";
+            executor.conn.prepare(sql)?.query_map([], |row| row.get(0))?.collect()
+        })
     }
 
     fn record_schema(

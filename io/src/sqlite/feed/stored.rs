@@ -23,7 +23,7 @@ const SPARE_PAGES: u64 = 3;
 pub(super) struct StoreError(pub(super) Error);
 
 impl StoreError {
-    fn new(code: i32, message: String) -> Self {
+    pub(super) fn new(code: i32, message: String) -> Self {
         Self(Error::SqliteFailure(ffi::Error::new(code), Some(message)))
     }
 }

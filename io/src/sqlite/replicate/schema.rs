@@ -271,7 +271,7 @@ impl Executor {
         })
     }
 
-    pub(crate) fn schema_version(&mut self) -> Result<i64, ExecError> {
+    fn schema_version(&mut self) -> Result<i64, ExecError> {
         self.try_sql(|executor| {
             executor.conn.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))
         })

@@ -337,10 +337,26 @@ fn deletes_work_over_the_quota_and_do_not_enlarge_a_file_on_a_full_disk() {
     assert_eq!(mirror.follow(&copies.follower).len(), 100);
 
     let pages = copies.file_pages();
-    copies.limits.is_short_of_space = true;
+    copies.limits.room_bytes = 0;
     for id in 101..=200 {
         copies.run(&[&format!("DELETE FROM t WHERE id = {id}")]);
     }
+    assert_eq!(copies.file_pages(), pages);
+    copies.finish();
+}
+
+#[test]
+fn feed_counts_neither_towards_the_size_of_a_transaction_nor_against_scarce_space() {
+    let (mut copies, mut mirror) = spooling(&[T]).mirrored();
+    copies.run_large(&[&fill("t", "i, randomblob(3000)", 1_000)]);
+    copies.limits.spool_bytes = 100_000;
+    copies.run_large(&["DELETE FROM t WHERE id <= 500"]);
+    assert_eq!(mirror.follow(&copies.follower).len(), 1_500);
+
+    let pages = copies.file_pages();
+    copies.limits.room_bytes = 5_000_000;
+    copies.run(&["DELETE FROM t"]);
+    assert_eq!(read_events(&mut mirror.cursor, &copies.follower), Err(FeedError::Pruned));
     assert_eq!(copies.file_pages(), pages);
     copies.finish();
 }

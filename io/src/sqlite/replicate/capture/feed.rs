@@ -18,6 +18,9 @@ pub(crate) struct FeedCapture {
     /// `None` if the copy has no feed.
     definition: Option<Arc<Definition>>,
     pub(crate) recorder: Recorder<Spool>,
+    /// Whether the feed's table is being written. That does not count towards the size of the
+    /// transaction.
+    pub(crate) is_writing: bool,
     /// `None` for a table that is not captured.
     tables: HashMap<Box<str>, Option<FeedTable>>,
 }
@@ -39,9 +42,9 @@ impl FeedCapture {
     }
 
     /// Discards the events so far.
-    pub(super) fn begin_transaction(&mut self, is_short_of_space: bool) {
+    pub(super) fn begin_transaction(&mut self, room_bytes: u64) {
         if let Some(definition) = &self.definition {
-            self.recorder.reset(definition.bytes_max(is_short_of_space));
+            self.recorder.reset(definition.bytes_max(room_bytes));
         }
     }
 

@@ -142,7 +142,7 @@ impl Capture {
     /// Sets the copy's feed. Call before a transaction has changed anything.
     pub(crate) fn set_feed(&mut self, definition: Option<Definition>) {
         self.feed.set_definition(definition);
-        self.feed.begin_transaction(self.limits.is_short_of_space);
+        self.feed.begin_transaction(self.limits.room_bytes);
     }
 
     /// Whether nothing was captured in this batch.
@@ -155,7 +155,7 @@ impl Capture {
         self.effects.truncate(0);
         self.effects = Spool::from(std::mem::take(&mut self.effects.tail));
         self.effects.tail.push(effects::VERSION);
-        self.feed.begin_transaction(self.limits.is_short_of_space);
+        self.feed.begin_transaction(self.limits.room_bytes);
     }
 
     /// Takes the captured effects. The next batch starts with a new buffer.
@@ -183,7 +183,7 @@ impl Capture {
         self.transaction_start = self.size();
         self.may_spool = self.limits.spool_bytes > 0 && self.is_empty();
         self.fts_tables.clear();
-        self.feed.begin_transaction(self.limits.is_short_of_space);
+        self.feed.begin_transaction(self.limits.room_bytes);
         self.current_mark()
     }
 
@@ -222,6 +222,7 @@ impl Capture {
     /// Whether the current transaction alone exceeds what this batch can hold.
     fn is_oversized(&self) -> bool {
         let limit = match self.may_spool {
+            true if self.feed.is_writing => u64::MAX,
             true => self.limits.transaction_bytes(),
             false => self.limits.effect_bytes as u64,
         };
