@@ -179,7 +179,7 @@ impl Cursor {
     /// See [`FeedError`]. The cursor keeps its position.
     pub fn on_reply(&mut self, reply: Reply) -> Result<Option<Vec<Event>>, FeedError> {
         let at = reply.applied_at().unwrap_or_default();
-        let is_confirmed = self.consistency == Consistency::Linearizable;
+        let (is_confirmed, is_new) = (self.consistency == Consistency::Linearizable, self.is_new());
         // After an error, so that a cut-off copy does not appear to have caught up.
         (self.consistency, self.caught_up_at) = (Consistency::Linearizable, None);
         let results = reply.into_rows()?;
@@ -201,6 +201,10 @@ impl Cursor {
         if page.is_some_and(|page| Some(page.end) != self.position()) {
             self.consistency = Consistency::Local;
             return Ok(Some(events).filter(|events| !events.is_empty() || !had_position));
+        }
+        if is_new && had_position && events.is_empty() {
+            // A client that polls with new cursors would never notice that the copy is cut off.
+            return Ok(None);
         }
         self.idle_reads = if events.is_empty() && !is_confirmed { self.idle_reads + 1 } else { 0 };
         if self.idle_reads < IDLE_READS_MAX {

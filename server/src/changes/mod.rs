@@ -2,11 +2,12 @@
 //! JSON pages. See `docs/guide/change-feed.md`.
 
 pub(crate) mod json;
+mod output;
 mod page;
 mod shared;
 mod stream;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Json;
@@ -67,7 +68,7 @@ impl ChangesParams {
             None => self.after.as_deref().map_or(Ok(Start::Now), parse_start),
         };
         let names = self.tables.iter().flat_map(|list| list.split(','));
-        let tables = Vec::from_iter(names.map(str::to_owned));
+        let tables = Vec::from_iter(names.map(|name| name.trim().to_owned()));
         if tables.len() > FeedSettings::TABLES_MAX || tables.iter().any(String::is_empty) {
             return Err("tables must be 1 to 256 names, separated by commas".to_owned());
         }
@@ -97,7 +98,8 @@ impl Consumer {
             }
             update = self.subscription.next() => update,
         };
-        if self.source.is_revoked() { Err(RequestError::access_revoked().into()) } else { update }
+        let is_revoked = update.is_ok() && self.source.is_revoked();
+        if is_revoked { Err(RequestError::access_revoked().into()) } else { update }
     }
 }
 
@@ -122,7 +124,7 @@ pub(crate) async fn serve(
         wait: Duration::from_millis(params.wait_ms).min(WAIT_MAX),
     };
     let response = match consumer.next().await {
-        Ok(first) if wants_stream(headers) => Ok(stream::respond(consumer, &first)),
+        Ok(first) if wants_stream(headers) => Ok(stream::respond(consumer, first)),
         Ok(first) => page::respond(consumer, first, limits).await,
         Err(error) => Err(error),
     };
@@ -130,6 +132,10 @@ pub(crate) async fn serve(
         let (status, body) = describe(&backend, &error);
         (status, Json(body)).into_response()
     })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn wants_stream(headers: &HeaderMap) -> bool {

@@ -1,14 +1,16 @@
 //! A feed as JSON pages. A consumer applies a page's `reset`, then its `schemas`, then its `changes`.
 
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_core::feed::{Change, FeedError, FeedPosition, MalformedFeed};
 use quorate_io::client::changes::Update;
 
+use super::output::Output;
 use super::{Consumer, ServerUpdate, json};
 
 /// A page without selected events is returned after reading the feed for this long.
@@ -37,28 +39,18 @@ pub(super) async fn respond(
     Ok((headers, body).into_response())
 }
 
-/// The items of a JSON array so far.
-#[derive(Default)]
-struct List {
-    text: Vec<u8>,
-    count: usize,
-}
-
-impl List {
-    /// Returns the text to which the next item is to be appended.
-    fn next_item(&mut self) -> &mut Vec<u8> {
-        self.text.extend((self.count > 0).then_some(b','));
-        self.count += 1;
-        &mut self.text
-    }
+/// Writes the comma before an item of an array that has `count` so far, and counts it.
+fn begin_item(text: &mut Vec<u8>, count: &mut usize) {
+    text.extend((*count > 0).then_some(b','));
+    *count += 1;
 }
 
 const START: &[u8] = br#"{"changes":["#;
 
 /// The text from the end of `changes` on.
-fn ending(schemas: &List, next: FeedPosition, (reset, more): (bool, bool)) -> Vec<u8> {
+fn ending(schemas: &[u8], next: FeedPosition, (reset, more): (bool, bool)) -> Bytes {
     let rest = format!(r#"],"reset":{reset},"next":"{next}","more":{more}}}"#);
-    [br#"],"schemas":["#, &schemas.text[..], rest.as_bytes()].concat()
+    [br#"],"schemas":["#, schemas, rest.as_bytes()].concat().into()
 }
 
 async fn events(
@@ -66,47 +58,62 @@ async fn events(
     mut next: FeedPosition,
     limits: PageLimits,
 ) -> Result<Body, FeedError> {
-    let (started, mut changes, mut schemas) = (Instant::now(), List::default(), List::default());
+    let (started, mut out) = (Instant::now(), Output::from(Bytes::from(START)));
+    let (mut schemas, mut schema_count, mut row_count) = (Vec::new(), 0, 0);
     let more = 'reading: loop {
         let (events, position, is_caught_up) = match consumer.next().await? {
             Update::Events { events, position, is_caught_up } => (events, position, is_caught_up),
             _ => return Ok(snapshot(consumer)),
         };
         for (event, is_last) in events {
-            let is_full = changes.count + schemas.count >= limits.events;
-            if is_full || event.is_schema && changes.count > 0 {
+            if row_count + schema_count >= limits.events || event.is_schema && row_count > 0 {
                 break 'reading true;
             }
-            let out = if event.is_schema { schemas.next_item() } else { changes.next_item() };
-            out.extend_from_slice(&event.json);
-            json::end_event(out, is_last);
+            if event.is_schema {
+                begin_item(&mut schemas, &mut schema_count);
+                schemas.extend_from_slice(&event.json);
+                json::end_event(&mut schemas, is_last);
+            } else {
+                begin_item(out.tail(), &mut row_count);
+                out.push(&event.json);
+                json::end_event(out.tail(), is_last);
+            }
             next = event.position;
         }
         next = position.unwrap_or(next);
         let wait = if is_caught_up { limits.wait } else { limits.wait.max(SCAN_TIME_MAX) };
         // Without a position, the next page would have to read the same events again.
-        if changes.count + schemas.count > 0 || position.is_some() && started.elapsed() >= wait {
+        if row_count + schema_count > 0 || position.is_some() && started.elapsed() >= wait {
             break !is_caught_up;
         }
     };
-    Ok([START, &changes.text, &ending(&schemas, next, (false, more))].concat().into())
+    out.push(&ending(&schemas, next, (false, more)));
+    Ok(match <[Bytes; 1]>::try_from(out.into_pieces()) {
+        Ok([whole]) => whole.into(),
+        Err(pieces) => Body::from_stream(stream::iter(pieces).map(Ok::<_, Infallible>)),
+    })
 }
 
 /// Streams the snapshot that `consumer` has begun. If it fails, the response is cut off.
 fn snapshot(consumer: Consumer) -> Body {
-    let state = Some((consumer, List::default(), List::default()));
-    let rest = stream::try_unfold(state, async |state| {
-        let Some((mut consumer, mut rows, mut schemas)) = state else { return Ok(None) };
+    let texts = stream::try_unfold(Some((consumer, Vec::new(), [0, 0])), async |state| {
+        let Some((mut consumer, mut schemas, mut counts)) = state else { return Ok(None) };
         let (head, changes) = match consumer.next().await? {
             Update::Snapshot(head, changes) => (head, changes),
             Update::Ready(next) => return Ok(Some((ending(&schemas, next, (true, true)), None))),
             _ => return Err(FeedError::from(MalformedFeed)),
         };
-        for change in &changes {
-            let list = if matches!(change, Change::Schema(_)) { &mut schemas } else { &mut rows };
-            consumer.source.encoder().snapshot_item(list.next_item(), head, change);
+        let mut rows = Vec::new();
+        for change in changes {
+            let (text, count) = match change {
+                Change::Schema(_) => (&mut schemas, &mut counts[0]),
+                Change::Row(_) => (&mut rows, &mut counts[1]),
+            };
+            begin_item(text, count);
+            consumer.source.encoder().snapshot_item(text, head, &change);
         }
-        Ok(Some((std::mem::take(&mut rows.text), Some((consumer, rows, schemas)))))
+        Ok(Some((consumer.source.intake().settle(rows), Some((consumer, schemas, counts)))))
     });
-    Body::from_stream(stream::iter([Ok(START.to_vec())]).chain(rest).map(|it| it.map(Bytes::from)))
+    let pieces = |text| stream::iter(Output::from(text).into_pieces()).map(Ok::<_, FeedError>);
+    Body::from_stream(stream::iter([Ok(START.into())]).chain(texts.map_ok(pieces).try_flatten()))
 }

@@ -6,15 +6,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use quorate_core::feed::{Change, Cursor, Event, FeedError, FeedPosition};
+use axum::body::Bytes;
+use quorate_core::feed::{Change, Cursor, Event, FeedError, FeedPosition, FeedQuery};
 use quorate_core::sql::{Op, Request, RequestError, Response, Transaction};
 use quorate_io::client::changes::{FeedSource, read_events};
-use tokio::sync::OnceCell;
+use quorate_io::runtime::Stopped;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::json::Encoder;
+use super::lock;
+use super::output::{Intake, LARGE_BYTES, SLOTS};
 use crate::gateway::Backend;
 use crate::proxy::TokenKey;
 
@@ -34,7 +38,7 @@ pub(crate) struct EncodedEvent {
     pub(super) position: FeedPosition,
     pub(super) is_schema: bool,
     /// See [`Encoder::begin_event`].
-    pub(super) json: Box<[u8]>,
+    pub(super) json: Bytes,
     /// The text of `position`.
     pub(super) id: Box<str>,
     table: Option<Box<str>>,
@@ -136,12 +140,15 @@ impl Feeds {
             feeds.retain(|_, feed| feed.strong_count() > 0);
             let (database, shard, _) = key.clone();
             let (encoder, encoded) = (Encoder::new(&database, &shard), Arc::clone(&self.encoded));
-            let recent = Mutex::default();
-            let feed = Arc::new(SharedFeed { database, shard, encoder, encoded, recent });
+            let (recent, slots) = (Mutex::default(), Arc::new(Semaphore::new(SLOTS)));
+            let listings = Semaphore::new(SLOTS);
+            let feed =
+                Arc::new(SharedFeed { database, shard, encoder, encoded, recent, slots, listings });
             feeds.insert(key, Arc::downgrade(&feed));
             feed
         });
-        Source(Arc::new((feed, backend)))
+        let intake = Intake::new(Arc::clone(&feed.slots));
+        Source(Arc::new((feed, backend, intake)))
     }
 
     /// The number of consumers.
@@ -155,10 +162,6 @@ impl Feeds {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// What the consumers of one feed share. Each holds one reference.
 #[derive(Debug)]
 struct SharedFeed {
@@ -167,11 +170,14 @@ struct SharedFeed {
     encoder: Encoder,
     encoded: Arc<AtomicU64>,
     recent: Mutex<Recent>,
+    slots: Arc<Semaphore>,
+    /// Limits the queries that list a snapshot, each of which holds copies of a row.
+    listings: Semaphore,
 }
 
 /// One consumer's way to a feed.
 #[derive(Clone)]
-pub(super) struct Source(Arc<(Arc<SharedFeed>, Backend)>);
+pub(super) struct Source(Arc<(Arc<SharedFeed>, Backend, Intake)>);
 
 impl Source {
     fn feed(&self) -> &Arc<SharedFeed> {
@@ -180,6 +186,14 @@ impl Source {
 
     pub(super) fn backend(&self) -> &Backend {
         &self.0.1
+    }
+
+    pub(super) fn intake(&self) -> &Intake {
+        &self.0.2
+    }
+
+    async fn counted(&self, response: Response) -> Response {
+        self.intake().count(&response.reply).await.map_or_else(Response::from, |()| response)
     }
 
     pub(super) fn encoder(&self) -> &Encoder {
@@ -201,26 +215,32 @@ impl Source {
     async fn send_shared(&self, op: Op, transaction: Transaction) -> Response {
         let Backend::Node(app, _) = self.backend() else { return self.send(op, transaction).await };
         let response = app.handle.sql(self.request(op, transaction)).await;
-        response.unwrap_or_else(|stopped| RequestError::Unavailable(stopped.to_string()).into())
+        let stopped = |stopped: Stopped| RequestError::Unavailable(stopped.to_string()).into();
+        self.counted(response.unwrap_or_else(stopped)).await
     }
 
     async fn read_alone(&self, cursor: &mut Cursor) -> Result<Vec<Arc<EncodedEvent>>, FeedError> {
         let events = read_events(cursor, |op, query| self.send_shared(op, query)).await?;
         self.feed().encoded.fetch_add(events.len() as u64, Ordering::Relaxed);
-        let mut json = Vec::new();
-        let encode = |event: Event| {
-            json.clear();
-            self.encoder().begin_event(&mut json, &event);
+        let (mut text, mut ranges) = (Vec::new(), Vec::with_capacity(events.len()));
+        for event in &events {
+            let start = text.len();
+            self.encoder().begin_event(&mut text, event);
+            ranges.push(start..text.len());
+        }
+        text.shrink_to_fit();
+        let text = self.intake().settle(text);
+        let encoded = |(event, range): (&Event, _)| {
             Arc::new(EncodedEvent {
                 position: event.position,
                 is_schema: matches!(event.change, Change::Schema(_)),
-                json: json.as_slice().into(),
+                json: text.slice(range),
                 id: event.position.to_string().into(),
                 table: event.change.table().map(Into::into),
                 is_last: event.is_last,
             })
         };
-        Ok(events.into_iter().map(encode).collect())
+        Ok(events.iter().zip(ranges).map(encoded).collect())
     }
 
     async fn read_for_all(
@@ -236,7 +256,9 @@ impl Source {
         let events = self.read_alone(&mut end).await?;
         let bytes = events.iter().map(|it| size_of::<EncodedEvent>() + it.json.len()).sum();
         let batch = Arc::new(Batch { start, events, end, bytes });
-        if Arc::strong_count(self.feed()) > 1 {
+        // The cache must not keep the slot of a large event.
+        let is_large = batch.events.iter().any(|event| event.json.len() > LARGE_BYTES / 2);
+        if Arc::strong_count(self.feed()) > 1 && !is_large {
             lock(&self.feed().recent).add(&batch);
         }
         Ok(batch)
@@ -251,7 +273,12 @@ impl FeedSource for Source {
     }
 
     async fn send(&self, op: Op, transaction: Transaction) -> Response {
-        Box::pin(self.backend().sql(self.request(op, transaction))).await
+        let query = transaction.statements().first().and_then(FeedQuery::parse);
+        let _turn = match query {
+            Some(FeedQuery::Snapshot(_)) => self.feed().listings.acquire().await.ok(),
+            _ => None,
+        };
+        self.counted(Box::pin(self.backend().sql(self.request(op, transaction))).await).await
     }
 
     async fn read(&self, cursor: &mut Cursor) -> Result<Vec<Self::Event>, FeedError> {

@@ -13,6 +13,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_core::feed::{Change, FeedError, FeedPosition};
 use quorate_io::client::changes::Update;
 
+use super::output::Output;
 use super::{Consumer, ServerUpdate, describe, json};
 
 /// An idle stream sends its position this often.
@@ -21,20 +22,21 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY: &str = "retry: 250\n";
 
 /// Streams `first`, and the updates of `consumer` that follow it.
-pub(super) fn respond(consumer: Consumer, first: &ServerUpdate) -> Response {
+pub(super) fn respond(consumer: Consumer, first: ServerUpdate) -> Response {
     let stream = EventStream { consumer, last_sent: Instant::now() };
-    let first = Bytes::from(stream.encode(first));
+    let first = stream.encode(first).into_pieces();
     let rest = stream::unfold(Some(stream), async |stream| {
         let mut stream = stream?;
         Some(match stream.next().await {
-            Ok(text) => (text.into(), Some(stream)),
+            Ok(pieces) => (pieces, Some(stream)),
             Err(error) => {
                 let (_, body) = describe(stream.consumer.source.backend(), &error);
-                (last_event(error.is_transient(), body).into(), None)
+                (vec![last_event(error.is_transient(), body).into()], None)
             }
         })
     });
-    response(Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>)))
+    let pieces = stream::iter([first]).chain(rest).flat_map(stream::iter);
+    response(Body::from_stream(pieces.map(Ok::<_, Infallible>)))
 }
 
 pub(super) fn response(body: Body) -> Response {
@@ -55,9 +57,10 @@ pub(super) fn last_event(is_transient: bool, mut error: serde_json::Value) -> St
     format!("event: {name}\n{RETRY}data: {error}\n\n")
 }
 
-fn control(name: &str, position: Option<FeedPosition>) -> Vec<u8> {
+fn control(name: &str, position: Option<FeedPosition>) -> Output {
     let id = position.map(|position| format!("id: {position}\n")).unwrap_or_default();
-    format!("event: {name}\n{RETRY}data: {}\n{id}\n", json::control(name, position)).into()
+    let data = json::control(name, position);
+    Bytes::from(format!("event: {name}\n{RETRY}data: {data}\n{id}\n")).into()
 }
 
 /// Rows are events without a name, which `onmessage` receives.
@@ -71,44 +74,45 @@ struct EventStream {
 }
 
 impl EventStream {
-    async fn next(&mut self) -> Result<Vec<u8>, FeedError> {
+    async fn next(&mut self) -> Result<Vec<Bytes>, FeedError> {
         loop {
             let update = self.consumer.next().await?;
-            let text = self.encode(&update);
-            if !text.is_empty() {
+            let pieces = self.encode(update).into_pieces();
+            if !pieces.is_empty() {
                 self.last_sent = Instant::now();
-                return Ok(text);
+                return Ok(pieces);
             }
         }
     }
 
-    fn encode(&self, update: &ServerUpdate) -> Vec<u8> {
-        let mut out = Vec::new();
+    fn encode(&self, update: ServerUpdate) -> Output {
         match update {
-            Update::Reset(_) => return control("reset", None),
-            Update::Ready(position) => return control("ready", Some(*position)),
+            Update::Reset(_) => control("reset", None),
+            Update::Ready(position) => control("ready", Some(position)),
             Update::Snapshot(head, changes) => {
+                let (source, mut text) = (&self.consumer.source, Vec::new());
                 for change in changes {
-                    out.extend_from_slice(prefix(matches!(change, Change::Schema(_))));
-                    self.consumer.source.encoder().snapshot_item(&mut out, *head, change);
-                    out.extend_from_slice(b"\n\n");
+                    text.extend_from_slice(prefix(matches!(change, Change::Schema(_))));
+                    source.encoder().snapshot_item(&mut text, head, &change);
+                    text.extend_from_slice(b"\n\n");
                 }
+                source.intake().settle(text).into()
             }
             Update::Events { events, position, .. } => {
                 if events.is_empty() && self.last_sent.elapsed() >= HEARTBEAT_INTERVAL {
-                    return control("heartbeat", *position);
+                    return control("heartbeat", position);
                 }
-                out.reserve(events.iter().map(|(it, _)| it.json.len() + it.id.len() + 20).sum());
+                let mut out = Output::default();
                 for (event, is_last) in events {
-                    out.extend_from_slice(prefix(event.is_schema));
-                    out.extend_from_slice(&event.json);
-                    json::end_event(&mut out, *is_last);
+                    out.tail().extend_from_slice(prefix(event.is_schema));
+                    out.push(&event.json);
+                    json::end_event(out.tail(), is_last);
                     for part in [&b"\nid: "[..], event.id.as_bytes(), b"\n\n"] {
-                        out.extend_from_slice(part);
+                        out.tail().extend_from_slice(part);
                     }
                 }
+                out
             }
         }
-        out
     }
 }

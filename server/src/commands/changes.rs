@@ -55,7 +55,8 @@ pub(crate) struct Changes {
     /// Print one JSON object per line: Debezium's envelope for a row, or else one with the key "event"
     #[arg(long)]
     json: bool,
-    /// Print only rows, which is all that parsers of Debezium's format accept
+    /// Print only rows, which is all that parsers of Debezium's format accept. Fails if a
+    /// snapshot would replace earlier rows
     #[arg(long)]
     rows_only: bool,
     #[command(flatten)]
@@ -96,6 +97,13 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
                 }
                 Some(_) => {}
             },
+            Message::Reset(_)
+                if args.rows_only && (printer.head.is_some() || start != Start::Now) =>
+            {
+                let reason = "the rows so far have become invalid, which --rows-only cannot express; \
+                              discard them, and start again with --snapshot and without --after";
+                return Err(Failure::refused(reason));
+            }
             message => {
                 waiting_since = None;
                 printer.add(&message);
@@ -138,6 +146,9 @@ impl Printer<'_> {
             _ => None,
         };
         if self.args.rows_only && !matches!(change, Some(Change::Row(_))) {
+            if let Message::Event(event) = message {
+                eprintln!("not printed: {}", describe(&event.change));
+            }
             return;
         }
         let before = self.out.len();

@@ -10,8 +10,8 @@ use std::time::Duration;
 use quorate_tests::drivers::{Browser, browser};
 use quorate_tests::{
     CheckOutput as _, HttpClient, Lab, Node, Process, Proxy, add_user_with_token, add_writer,
-    await_copies_online, await_verified, eventually, insert_all, is_duplicate_row, tool_path,
-    under_load, url, with_database,
+    await_copies_online, await_verified, eventually, insert_all, is_duplicate_row,
+    peak_resident_kb, tool_path, under_load, url, with_database,
 };
 use serde_json::{Value, json};
 
@@ -120,7 +120,7 @@ fn count_events(lines: &[Value], name: &str) -> usize {
 #[test]
 fn pages_are_the_same_at_every_node_and_at_the_proxy() {
     let lab = Lab::loopback();
-    let nodes = with_database(&lab, 3);
+    let mut nodes = with_database(&lab, 3);
     await_error(&nodes[1], "", 409, "feed-off");
     configure(&nodes[0], &["--change-feed", "on"]);
     let start = after(&page(&nodes[1], ""));
@@ -170,7 +170,11 @@ fn pages_are_the_same_at_every_node_and_at_the_proxy() {
     let path = format!("/db/demo/changes?{start}");
     let (status, body) = proxy.send(&lab, "GET", &path, &token, "").unwrap();
     assert_eq!((status, serde_json::from_str(&body).unwrap()), (200, page(&nodes[0], &start)));
-    assert_eq!(proxy.send(&lab, "GET", &path, "", "").unwrap().0, 403);
+    assert_eq!(proxy.send(&lab, "GET", &path, "Bearer quorate_unknown", "").unwrap().0, 401);
+
+    // A node that cannot know whether there are further changes does not claim that there are none.
+    nodes[..2].iter_mut().for_each(Node::kill);
+    assert_eq!(nodes[2].get(&format!("/db/demo/changes?{}", after(&end))).unwrap().0, 503);
 }
 
 #[test]
@@ -185,6 +189,8 @@ fn stalled_consumer_does_not_delay_pruning_and_gone_positions_are_reported() {
     }
     await_error(&nodes[1], &start, 410, "position-pruned");
     nodes[1].run(&["changes", "demo", &format!("--{start}")]).assert(1, &["pruned", "--snapshot"]);
+    let rows_only = ["changes", "demo", "--snapshot", "--rows-only", &format!("--{start}")];
+    nodes[1].run(&rows_only).assert(1, &["invalid"]);
     let snapshot = page(&nodes[1], &format!("{start}&snapshot=true"));
     assert_eq!((&snapshot["reset"], &snapshot["changes"][0]["op"]), (&json!(true), &json!("r")));
 
@@ -199,6 +205,29 @@ fn stalled_consumer_does_not_delay_pruning_and_gone_positions_are_reported() {
     configure(&nodes[0], &["--change-feed", "on"]);
     await_error(&nodes[1], &end, 410, "position-unknown");
     await_verified(&nodes[0], "demo");
+}
+
+#[test]
+fn stalled_consumers_of_large_rows_take_bounded_memory() {
+    let lab = Lab::loopback();
+    let nodes = with_feed(&lab, 1);
+    let start = after(&page(&nodes[0], ""));
+    nodes[0].execute("demo", "INSERT INTO t VALUES (1, 0, randomblob(7000000))").unwrap();
+    let before_kb = peak_resident_kb(nodes[0].id());
+    let headers =
+        format!("accept: text/event-stream\r\nauthorization: Bearer {}", nodes[0].admin_token());
+    let stalled = [&start[..], "snapshot=true"].map(|query| {
+        let request = format!("GET /db/demo/changes?{query} HTTP/1.0\r\n{headers}\r\n\r\n");
+        nodes[0].connections(40, request.as_bytes()).unwrap()
+    });
+    for stream in stalled.iter().flatten() {
+        stream.set_read_timeout(Some(DEADLINE)).and_then(|()| stream.peek(&mut [0])).unwrap();
+    }
+    let grown_kb = peak_resident_kb(nodes[0].id()) - before_kb;
+    assert!(grown_kb < 400_000, "each of the 80 has a copy of 9 MB: {grown_kb} kB");
+    drop(stalled);
+    let (changes, _) = read_all(&nodes[0], &start);
+    assert_eq!(changes[0]["after"]["number"].as_str().map(str::len), Some(9_333_336));
 }
 
 #[test]
