@@ -56,6 +56,16 @@ fn assert_clean<const N: usize>(seeds: [u64; N]) {
 }
 
 #[test]
+fn feed_does_not_make_a_small_transaction_too_large() {
+    assert_clean([302]);
+}
+
+#[test]
+fn slow_removal_of_a_feed_is_not_cancelled() {
+    assert_clean([1_694]);
+}
+
+#[test]
 fn full_table_of_sightings_hides_no_cluster() {
     assert_clean([2_311, 2_335]);
 }

@@ -14,7 +14,7 @@ use super::copy::LocalCopy;
 use super::environment::Environment;
 use super::reads::Reads;
 use super::transactions::Transactions;
-use super::writer::Writer;
+use super::writer::{UPKEEP_REQUEST, Writer};
 use crate::ids::Index;
 use crate::raft::Raft;
 use crate::time::Time;
@@ -132,7 +132,8 @@ impl Progress {
         if let Some(request) = cx.transactions.locked_request_mut() {
             extend(request.id, &mut request.deadline);
         }
-        self.reports.extend(requests);
+        // The node cancels a request for which nobody waits.
+        self.reports.extend(requests.into_iter().filter(|id| *id != UPKEEP_REQUEST));
     }
 }
 
