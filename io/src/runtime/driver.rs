@@ -183,7 +183,12 @@ impl SharedDriver {
         let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
         let concerns_space = matches!(&answer, EngineResponse::Executed(executed)
             if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out));
-        let space = concerns_space.then(|| self.disk.measure()).flatten();
+        let space = match answer {
+            _ if concerns_space => self.disk.measure(),
+            // From here on the core expects the measurement to include the applied entries.
+            EngineResponse::Applied => self.disk.measure_change(),
+            _ => None,
+        };
         self.with(|driver| {
             driver.inputs.extend(space);
             driver.commit_timer.on_response(log, &answer);

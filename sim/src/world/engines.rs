@@ -156,7 +156,9 @@ impl World {
         };
         self.fingerprint.word(0x300 + host as u64);
         trace_host!(self, host, Copies(log), "host {host} {log:?} engine returns {answer:?}");
-        if matches!(&answer, EngineResponse::Executed(executed) if executed.footprint.is_some()) {
+        if matches!(&answer, EngineResponse::Executed(executed) if executed.footprint.is_some())
+            || matches!(answer, EngineResponse::Applied)
+        {
             self.report_space_before_reply(host, log)?;
             if !self.is_alive(process) {
                 return Ok(());
