@@ -66,6 +66,16 @@ fn slow_removal_of_a_feed_is_not_cancelled() {
 }
 
 #[test]
+fn cancelled_write_that_cannot_be_stopped_still_reports_progress() {
+    assert_clean([50_067_377]);
+}
+
+#[test]
+fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
+    assert_clean([50_070_046]);
+}
+
+#[test]
 fn full_table_of_sightings_hides_no_cluster() {
     assert_clean([2_311, 2_335]);
 }

@@ -41,9 +41,9 @@ impl SqlRouter {
     }
 
     /// Extends a request's deadline and informs its requester. Returns false if no requester awaits
-    /// a reply from `location`.
+    /// a reply from `location`, or if the request is to be ended. That may not be possible any more.
     fn relay_progress(&mut self, cx: &mut Context, id: RequestId, location: SqlLocation) -> bool {
-        let pending = self.pending.get_mut(&id).filter(|p| p.termination.is_none());
+        let pending = self.pending.get_mut(&id);
         let Some(pending) = pending.filter(|p| p.location == Some(location)) else { return false };
         self.waiting.remove(&(pending.deadline, id));
         pending.deadline = pending.deadline.max(cx.now + PROGRESS_GRACE + REPLY_MARGIN);
@@ -53,7 +53,7 @@ impl SqlRouter {
             SqlRequester::Peer { link, .. } if !cx.links.all.contains_key(&link) => return false,
             SqlRequester::Peer { link, id } => cx.send_packet(link, &Packet::SqlProgress { id }),
         }
-        true
+        pending.termination.is_none()
     }
 
     fn cancel(&self, cx: &mut Context, is_requester: impl Fn(SqlRequester) -> bool) {
