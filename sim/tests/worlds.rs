@@ -76,6 +76,11 @@ fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
 }
 
 #[test]
+fn run_that_outlasts_its_deadline_completes_for_the_retry() {
+    assert_clean([2_700]);
+}
+
+#[test]
 fn full_table_of_sightings_hides_no_cluster() {
     assert_clean([2_311, 2_335]);
 }

@@ -243,6 +243,7 @@ impl Writer {
         if let [write] = unproposed
             && write.id == id
             && !matches!(write.op, Op::Commit(..))
+            && !self.run.as_ref().is_some_and(|run| run.has_expired(id))
         {
             self.fail_executing(cx, &RequestError::TimedOut);
         }

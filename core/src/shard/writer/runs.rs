@@ -45,6 +45,12 @@ impl OutgoingRun {
         let (expired, ready) = (std::mem::take(&mut batch.answered), VecDeque::new());
         Self { batch, term, expired, ready, unread: 0, proposed: None, held: None }
     }
+
+    /// Whether the request has been told that its outcome is unknown. The run then continues for
+    /// its retry, although nobody waits for it.
+    pub(super) fn has_expired(&self, id: RequestId) -> bool {
+        self.expired.contains(&id)
+    }
 }
 
 impl Writer {
