@@ -20,7 +20,7 @@ pub struct Event {
     pub order: u64,
     /// Whether it ends its transaction.
     pub is_last: bool,
-    /// What has changed.
+    /// The change to a row or to the schema.
     pub change: Change,
 }
 
@@ -44,7 +44,7 @@ impl Change {
     }
 }
 
-/// What has happened to a row. An update that changes the key is a delete and an insert.
+/// The operation on a row. An update that changes the key is a delete and an insert.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RowOp {
     /// It was inserted.

@@ -94,7 +94,7 @@ pub struct FeedOrder {
 /// Its text form, from [`fmt::Display`] and [`FromStr`], is opaque to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FeedPosition {
-    /// Changes whenever the feed is begun anew.
+    /// Changes whenever a new feed is created.
     feed: u32,
     sequence: u64,
     /// Covers the feed up to the end of the record with this sequence number.

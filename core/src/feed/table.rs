@@ -95,7 +95,7 @@ pub trait FeedRowsMut: FeedRows {
 pub struct Definition {
     shard: ShardId,
     version: ConfigVersion,
-    /// What the feed captures and keeps.
+    /// The captured tables and the retention limits.
     pub settings: FeedSettings,
 }
 

@@ -132,7 +132,7 @@ impl Progress {
         if let Some(request) = cx.transactions.locked_request_mut() {
             extend(request.id, &mut request.deadline);
         }
-        // The node cancels a request for which nobody waits.
+        // The node cancels a request that has no waiting client.
         self.reports.extend(requests.into_iter().filter(|id| *id != UPKEEP_REQUEST));
     }
 }

@@ -20,7 +20,7 @@ const SNAPSHOT_INLINE_BYTES: u32 = 256 * 1024;
 /// How long a [`ChangeStream`] waits after a failed read.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// What a consumer wants of a feed.
+/// The options of a subscription to a feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangeOptions {
     /// Where to begin.

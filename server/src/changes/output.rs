@@ -19,7 +19,7 @@ const SLOT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A longer text is not copied, and is sent in pieces of this size.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// What one consumer has read and not yet encoded.
+/// Counts the bytes that one consumer has read and not yet encoded.
 #[derive(Debug)]
 pub(super) struct Intake {
     slots: Arc<Semaphore>,

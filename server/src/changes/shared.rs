@@ -162,7 +162,7 @@ impl Feeds {
     }
 }
 
-/// What the consumers of one feed share. Each holds one reference.
+/// The state shared by the consumers of one feed. Each holds one reference.
 #[derive(Debug)]
 struct SharedFeed {
     database: String,

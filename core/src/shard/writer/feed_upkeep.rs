@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A feed without writes is pruned at an eighth of its age limit, but at least this often.
 const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
-/// What may make another write necessary: the term, the copy's epoch, the order, and whether space
+/// The inputs that trigger another write: the term, the copy's epoch, the order, and whether space
 /// is short.
 type Conditions = (Term, u64, Arc<FeedOrder>, bool);
 

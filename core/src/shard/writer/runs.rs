@@ -47,7 +47,7 @@ impl OutgoingRun {
     }
 
     /// Whether the request has been told that its outcome is unknown. The run then continues for
-    /// its retry, although nobody waits for it.
+    /// its retry, although no client is waiting.
     pub(super) fn has_expired(&self, id: RequestId) -> bool {
         self.expired.contains(&id)
     }
