@@ -14,6 +14,9 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 
 /// The number of frames in the connection's WAL (0 if it has none) and how many of them are
 /// checkpointed. Unlike the PRAGMA, this reads no database page.
+///
+/// Fails with `SQLITE_BUSY`, whatever the busy timeout, while another connection's commit is
+/// updating the header of the wal-index.
 pub(crate) fn wal_frames(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
     let (mut frames, mut checkpointed): (c_int, c_int) = (0, 0);
     // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.

@@ -10,6 +10,7 @@
 //! WAL frame is in the file. The transaction did not hold that checkpoint back, so nothing was
 //! committed after the transaction began.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -39,6 +40,8 @@ pub struct PinnedFile {
     pin: WalPin,
     /// Runs checkpoints and inspects the WAL.
     checkpointer: Connection,
+    /// The number of frames in the WAL when SQLite last reported it.
+    frames: Cell<u32>,
     at: Position,
     pages: u32,
     page_size: PageSize,
@@ -61,14 +64,23 @@ impl PinnedFile {
         for _ in 0..ATTEMPTS {
             let at = run(&conn, BEGIN).and_then(|()| read_meta(&conn));
             let at = at.map_err(fault)?.at;
-            if checkpoint_fully(&checkpointer)? {
+            if let Some(frames) = checkpoint_fully(&checkpointer)?.map(Cell::new) {
                 let (pages, page_bytes) = pages(&conn).map_err(fault)?;
                 let conn = Arc::new(Mutex::new(Some(conn)));
                 let held = Arc::clone(&conn);
                 let pin = WalPin::new(path, move || drop(held.try_lock().map(|mut it| it.take())));
                 pin.begin(ReadPurpose::Task("transfer or backup"));
                 let (page_size, path) = (PageSize::new(page_bytes, path)?, path.to_owned());
-                return Ok(Some(Self { conn, pin, checkpointer, at, pages, page_size, path }));
+                return Ok(Some(Self {
+                    conn,
+                    pin,
+                    checkpointer,
+                    frames,
+                    at,
+                    pages,
+                    page_size,
+                    path,
+                }));
             }
             run(&conn, ROLLBACK).map_err(fault)?;
             std::thread::sleep(PAUSE);
@@ -120,20 +132,27 @@ impl PinnedFile {
     /// SQLite cannot report the size, or the file was released.
     pub fn wal_bytes(&self) -> Result<u64, Fault> {
         self.pin.check()?;
-        let (frames, _) = file::wal_frames(&self.checkpointer).map_err(fault)?;
-        Ok(u64::from(frames) * self.page_size.bytes())
+        match file::wal_frames(&self.checkpointer) {
+            Ok((frames, _)) => self.frames.set(frames),
+            // A commit is just updating the size, so the previous one has to do.
+            Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => {}
+            Err(error) => return Err(fault(error)),
+        }
+        Ok(u64::from(self.frames.get()) * self.page_size.bytes())
     }
 }
 
-/// Runs a passive checkpoint and returns whether it covered the whole WAL.
-fn checkpoint_fully(checkpointer: &Connection) -> Result<bool, Fault> {
+/// Runs a passive checkpoint. Returns the number of frames in the WAL if it covered them all.
+fn checkpoint_fully(checkpointer: &Connection) -> Result<Option<u32>, Fault> {
     let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
     let result: rusqlite::Result<(i32, i32, i32)> =
         checkpointer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
     match result {
-        Ok((busy, in_wal, checkpointed)) => Ok(busy == 0 && in_wal >= 0 && in_wal == checkpointed),
+        Ok((busy, in_wal, checkpointed)) => {
+            Ok(u32::try_from(in_wal).ok().filter(|_| busy == 0 && in_wal == checkpointed))
+        }
         // The engine is running a checkpoint itself.
-        Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(false),
+        Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(None),
         Err(error) => Err(fault(error)),
     }
 }

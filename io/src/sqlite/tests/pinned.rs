@@ -1,5 +1,6 @@
 //! Freezing a copy's database file while its writer continues.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -119,4 +120,24 @@ fn file_cannot_be_pinned_while_an_older_reader_is_open() {
     assert_eq!(pinned.position(), at(2));
     let grown = pinned.wal_bytes().unwrap();
     assert!(grown > before.min(50_000), "{before} {grown}");
+}
+
+#[test]
+fn wal_size_is_available_while_a_commit_is_being_published() {
+    /// The change counter in the second copy of the wal-index header, which a commit writes first.
+    const COUNTER_OFFSET: u64 = 56;
+
+    let dir = tempfile::TempDir::new().unwrap();
+    let path = dir.path().join("copy.db");
+    let mut engine = accounts(&path);
+    let pinned = PinnedFile::open(&path).unwrap().unwrap();
+    transfer(&mut engine, 2);
+    let before = pinned.wal_bytes().unwrap();
+    // Takes the write lock.
+    engine.execute(&[transaction(&["UPDATE n SET i = 3"])], &SqlLimits::default()).unwrap();
+    let index = std::fs::File::options().write(true).open(dir.path().join("copy.db-shm")).unwrap();
+    index.write_all_at(&[0xff; 4], COUNTER_OFFSET).unwrap();
+    assert_eq!(pinned.wal_bytes(), Ok(before));
+    engine.commit(at(3), &[]).unwrap();
+    assert!(pinned.wal_bytes().unwrap() > before);
 }
