@@ -76,6 +76,11 @@ fn follower_counts_the_space_of_entries_that_it_has_just_applied() {
 }
 
 #[test]
+fn removal_of_a_feed_that_exceeds_the_free_space_does_not_fill_the_disk() {
+    assert_clean([50_067_448, 50_068_205, 50_071_285, 50_071_420]);
+}
+
+#[test]
 fn run_that_outlasts_its_deadline_completes_for_the_retry() {
     assert_clean([2_700]);
 }

@@ -7,7 +7,7 @@ use quorate_core::configuration::Configuration;
 use quorate_core::engine::memory::{Flaw, MemoryEngine};
 use quorate_core::engine::{Engine as _, Fault, Reader as _, SnapshotKey, SqlLimits};
 use quorate_core::shard::{CopyIdentity, EngineCall, EngineCallKind, EngineResponse, Supervision};
-use quorate_core::sql::Position;
+use quorate_core::sql::{Outcome, Position, SqlError};
 use quorate_core::{Generation, Index, Input, LogId, Term};
 
 use super::outputs::DeferredCheck;
@@ -156,7 +156,9 @@ impl World {
         };
         self.fingerprint.word(0x300 + host as u64);
         trace_host!(self, host, Copies(log), "host {host} {log:?} engine returns {answer:?}");
-        if matches!(&answer, EngineResponse::Executed(executed) if executed.footprint.is_some())
+        let ran_out = |outcome: &Outcome| outcome.error().is_some_and(SqlError::is_disk_full);
+        if matches!(&answer, EngineResponse::Executed(executed)
+            if executed.footprint.is_some() || executed.outcomes.iter().any(ran_out))
             || matches!(answer, EngineResponse::Applied)
         {
             self.report_space_before_reply(host, log)?;
@@ -261,6 +263,12 @@ impl World {
                 .execute(batch, &SqlLimits { batch_ms: 0, ..*limits })
                 .map(EngineResponse::Executed),
             _ => perform(copy, kind),
+        };
+        let answer = match answer {
+            Ok(EngineResponse::Executed(executed)) => {
+                self.refuse_without_room((host, dir), log, executed).map(EngineResponse::Executed)
+            }
+            answer => answer,
         };
         if let Err(
             fault @ (Fault::Conflict { .. } | Fault::Misuse { .. } | Fault::Unreadable { .. }),

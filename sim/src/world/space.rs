@@ -3,11 +3,11 @@
 //! The checks: a node never fills its disk, and a shard refuses writes for lack of space only if
 //! servers that it needs would lack room even without any retention.
 
-use quorate_core::engine::Fault;
+use quorate_core::engine::{Engine as _, ExecuteResult, Fault};
 use quorate_core::raft::{Payload, size_of_entry};
 use quorate_core::shard::{EngineCallKind, Shard};
 use quorate_core::space::{DiskSpace, SpaceLevel};
-use quorate_core::sql::{Op, Reply, RequestError};
+use quorate_core::sql::{Op, Reply, RequestError, SqlError};
 use quorate_core::transfer::CopyCall;
 use quorate_core::{Index, Input, LogId, Node, NodeId};
 
@@ -15,6 +15,7 @@ use super::clients::PendingRequest;
 use super::{ProcessId, SimEvent, World};
 use crate::checks::quorum::is_quorum;
 use crate::counts::Count;
+use crate::disk::DirId;
 use crate::network::MS;
 use crate::outcome::{CheckResult, ensure};
 
@@ -176,6 +177,27 @@ impl World {
         let bytes: u64 = entries.iter().map(|entry| 2 * entry.effects.len() as u64).sum();
         let space = self.measure(host).filter(|_| bytes > 0)?;
         (space.free_bytes < bytes + space.reserve() / 2).then(no_space)
+    }
+
+    /// Rolls back and fails an executed batch whose pages reach into the second half of the log
+    /// reserve. The node cannot know their size in advance, and relies on the engine for this. The
+    /// SQLite engine already stops at the start of the reserve.
+    pub(super) fn refuse_without_room(
+        &mut self,
+        (host, dir): (usize, DirId),
+        log: LogId,
+        executed: ExecuteResult,
+    ) -> Result<ExecuteResult, Fault> {
+        let space = executed.footprint.and_then(|_| self.measure(host));
+        if space.is_none_or(|space| space.free_bytes >= space.reserve() / 2) {
+            return Ok(executed);
+        }
+        let open = self.open_generation(host, log);
+        if let Some(copy) = open.and_then(|open| self.disks.get_mut(dir).files(log).copy(open)) {
+            copy.rollback()?;
+        }
+        let error = SqlError::disk_full("not enough disk space for the transaction".to_owned());
+        Ok(ExecuteResult::without_effects(vec![Err(error).into(); executed.outcomes.len().max(1)]))
     }
 
     /// The fault of a file operation that would write into the log reserve.

@@ -362,6 +362,19 @@ fn feed_counts_neither_towards_the_size_of_a_transaction_nor_against_scarce_spac
 }
 
 #[test]
+fn removing_a_large_feed_writes_few_pages() {
+    let (mut copies, _) = spooling(&[T]).mirrored();
+    copies.run_large(&[&fill("t", "i, randomblob(3000)", 3_000)]);
+    let limits = SqlLimits { measures_footprint: true, room_bytes: 0, ..copies.limits };
+    for removal in [order(9, None), transaction(&["UPDATE t SET v = 0 WHERE id = 1"])] {
+        let footprint = copies.owner.execute(&[removal], &limits).unwrap().footprint.unwrap();
+        assert!(footprint.free_page_bytes > 8_000_000, "{footprint:?}");
+        assert!(footprint.wal_bytes < 100_000, "{footprint:?}");
+        copies.owner.rollback().unwrap();
+    }
+}
+
+#[test]
 fn feed_does_not_use_up_the_quota_whatever_the_size_of_its_records() {
     for bytes in [10, 700, 1_050, 2_100, 40_000] {
         let (mut copies, _) = Copies::with(&[T, "INSERT INTO t VALUES(1, 0)"]).mirrored();
