@@ -82,8 +82,7 @@ impl ProxyCaller {
                 let client = client.database(&database);
                 let shard = shard.as_deref().or(self.default_shard.as_deref());
                 let client = shard.map_or(client.clone(), |shard| client.shard(shard));
-                let remaining = deadline.saturating_duration_since(Instant::now());
-                client.timeout(remaining).send(op, transaction).await
+                send(&client, op, transaction, deadline).await
             }
             Err(error) => error.into(),
         };
@@ -234,6 +233,19 @@ fn to_rejection(error: &RequestError) -> AuthRejection {
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     AuthRejection::new(status, error.to_string())
+}
+
+/// Sends a request, and repeats a read that only the client's own consistency token has made fail.
+/// That token belongs to a dropped database, which the caller may never have used.
+async fn send(client: &Client, op: Op, transaction: Transaction, deadline: Instant) -> Response {
+    let client = || client.timeout(deadline.saturating_duration_since(Instant::now()));
+    if op.consistency() == Some(Consistency::AsConfigured) {
+        let response = client().send(op.clone(), transaction.clone()).await;
+        if !matches!(response.reply.error(), Some(RequestError::StaleToken { .. })) {
+            return response;
+        }
+    }
+    client().send(op, transaction).await
 }
 
 #[cfg(test)]

@@ -118,6 +118,23 @@ fn count_events(lines: &[Value], name: &str) -> usize {
 }
 
 #[test]
+fn first_read_of_a_recreated_database_succeeds_at_the_proxy() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let token = format!("Bearer {}", add_writer(&nodes));
+    let proxy = Proxy::start(&lab, "proxy", &["--to", &url(&nodes, "")]);
+    let send = |(method, path, body)| proxy.send(&lab, method, path, &token, body).unwrap();
+    let query = ("POST", "/db/demo/query", r#"{"sql": "SELECT 1"}"#);
+    for read in [query, ("GET", "/db/demo/changes", "")] {
+        send(query).assert(200, &[]);
+        nodes[0].run_ok(&["db", "drop", "demo"]);
+        nodes[0].run_ok(&["db", "create", "demo", "--change-feed", "on"]);
+        nodes[0].run_ok(&["sql", "demo", "CREATE TABLE t (a)"]);
+        send(read).assert(200, &[]);
+    }
+}
+
+#[test]
 fn pages_are_the_same_at_every_node_and_at_the_proxy() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
