@@ -114,6 +114,7 @@ fn snapshot(consumer: Consumer) -> Body {
         }
         Ok(Some((consumer.source.intake().settle(rows), Some((consumer, schemas, counts)))))
     });
+    let texts = texts.inspect_err(|error| tracing::warn!(%error, "feed snapshot ended early"));
     let pieces = |text| stream::iter(Output::from(text).into_pieces()).map(Ok::<_, FeedError>);
     Body::from_stream(stream::iter([Ok(START.into())]).chain(texts.map_ok(pieces).try_flatten()))
 }
