@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -145,6 +146,10 @@ struct ClientConnection {
     progress: ProgressRelay,
     /// Bytes waiting to be written to the client.
     out: BytesMut,
+    /// The responses that follow `out` while it exceeds [`BACKPRESSURE_BYTES`]. Growing one buffer
+    /// for them would take several times their size.
+    backlog: VecDeque<Box<[u8]>>,
+    backlog_bytes: usize,
     /// Written bytes may still be buffered in the writer; see [`wire::write`].
     needs_flush: bool,
     /// The layout last sent to the client.
@@ -167,6 +172,8 @@ impl ClientConnection {
             service: Service::default(),
             progress: ProgressRelay::new(),
             out: BytesMut::new(),
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
             needs_flush: false,
             sent: Arc::default(),
             sent_frames: LayoutFrames::default(),
@@ -186,6 +193,12 @@ impl ClientConnection {
         let mut check = tokio::time::interval(CHECK_INTERVAL);
         let mut close_deadline = None;
         loop {
+            while self.accepts_requests()
+                && let Some(frame) = self.backlog.pop_front()
+            {
+                self.backlog_bytes -= frame.len();
+                self.out.extend_from_slice(&frame);
+            }
             // Send the layout only when the buffer is empty, so a slow client skips to the latest.
             if self.out.is_empty() {
                 if !self.needs_flush {
@@ -278,7 +291,14 @@ impl ClientConnection {
             if self.out.is_empty() && !self.needs_flush {
                 self.last_write = Instant::now();
             }
-            wire::frame(&message, &mut self.out);
+            if self.accepts_requests() {
+                wire::frame(&message, &mut self.out);
+            } else {
+                let mut frame = BytesMut::new();
+                wire::frame(&message, &mut frame);
+                self.backlog_bytes += frame.len();
+                self.backlog.push_back(frame[..].into());
+            }
         }
         if self.is_far_behind() { Err(ConnectionError::SlowClient) } else { Ok(()) }
     }
@@ -320,7 +340,7 @@ impl ClientConnection {
 
     /// Whether the client is so far behind that it must be disconnected; see [`SLOW_CLIENT_BYTES`].
     fn is_far_behind(&self) -> bool {
-        let factor = self.out.len() / SLOW_CLIENT_BYTES;
+        let factor = (self.out.len() + self.backlog_bytes) / SLOW_CLIENT_BYTES;
         let timeout = SLOW_CLIENT_TIMEOUT.checked_div(u32::try_from(factor).unwrap_or(u32::MAX));
         factor >= SLOW_CLIENT_FACTOR_MAX
             || timeout.is_some_and(|max| self.last_write.elapsed() >= max)
