@@ -216,8 +216,10 @@ marks! {
     ReplayMismatch = "replay-mismatch",
     /// A client abandons a transaction whose id it has not received.
     BeginAbandoned = "begin-abandoned",
-    /// A default read stops waiting for the owner, or for its copy to catch up.
+    /// A default read uses its copy as it is, because the shard has no working owner.
     ReadWithoutOwner = "read-without-owner",
+    /// A default read goes to the owner, because its copy is behind.
+    ReadSentToOwner = "read-sent-to-owner",
     /// A client's session expires, and its unapplied requests move to a new one.
     SessionReplaced = "client-session-replaced",
     /// A client receives a layout that is older than its own.

@@ -103,3 +103,20 @@ fn interrupted_transactions_are_replayed_or_rejected() {
     }
     panic!("never reached: {missing:?}");
 }
+
+#[test]
+fn default_reads_are_fresh_while_followers_apply_slowly() {
+    let slow = |host| Action::SlowEngines { host, extra: 1_500_000_000, lasts: 15_000_000_000 };
+    let mut redirected = 0;
+    // Two of the three hosts are followers, whichever is the owner.
+    for host in 0..3 {
+        let plan = Plan::fault_free(1, 3, 30_000).with_database();
+        let plan = Plan { script: vec![at(10_000, slow(host))], ..plan };
+        let (report, _) = run_plan(plan, Options::default());
+        assert!(report.is_clean(), "host {host}: {:?}", report.violation);
+        let reached = |mark: &str| report.marks.get(mark).copied().unwrap_or(0);
+        assert_eq!(reached("read-without-owner"), 0, "host {host}: every read is checked");
+        redirected += reached("read-sent-to-owner");
+    }
+    assert!(redirected > 0);
+}

@@ -1297,7 +1297,7 @@ impl Shard {
         let error = not_owner(&self.raft);
         self.with_writer(|writer, _| writer.fail_queued(&error));
         self.with_writer(|writer, cx| writer.fail_executing(cx, &error));
-        self.with_reads(|reads, _| reads.fail_unconfirmed(&error));
+        self.with_reads(|reads, _| reads.fail_linearizable(&error));
     }
 
     /// Whether requests for the transaction must go to another node. A transaction from a later

@@ -4,8 +4,8 @@
 //! a follower therefore waits until the owner has reported how far it has acknowledged, and until
 //! the copy has applied that much. One query serves all reads that arrived before it was sent.
 //!
-//! This is best effort. No quorum confirms the answer, and reads wait for at most [`WAIT_MAX`], so
-//! that a copy without an owner keeps serving what it has.
+//! No quorum confirms the answer. A read waits for at most [`WAIT_MAX`] and then goes to the owner.
+//! Only a copy without an owner serves what it has.
 
 use std::time::Duration;
 

@@ -59,7 +59,8 @@ pub(super) enum QueryEnd {
     At(Position),
 }
 
-/// A read that waits, until `until` at most, for more than it must see.
+/// A read that waits for more than its token requires. At `until`, it goes to the owner or uses the
+/// copy as it is.
 #[derive(Debug)]
 struct FreshRead {
     read: Read,
@@ -116,6 +117,9 @@ pub(super) struct Reads {
     /// Reads that wait for what the owner has acknowledged, or for a change.
     fresh: Vec<FreshRead>,
     poll: OwnerPoll,
+    /// The highest index that the copy failed to apply in time for a default read. Until it gets
+    /// there, further reads do not wait for it.
+    overdue: Index,
     /// Queries submitted to the engine, in execution order, with the minimum index each must see.
     running: VecDeque<(RequestId, Index)>,
     /// The last entry that this node acknowledged to a client. It may not be applied yet, so local
@@ -225,11 +229,15 @@ impl Reads {
         }
     }
 
-    /// Releases the default reads that have caught up or waited long enough, and asks the owner on
-    /// behalf of the others.
+    /// Releases the default reads that have caught up, redirects those that have waited long enough,
+    /// and asks the owner on behalf of the others.
     fn serve_fresh_reads(&mut self, cx: &mut ReadContext) {
-        let (now, leader) = (cx.env.now, cx.raft.leader());
-        self.poll.observe(now, leader, cx.raft.commit());
+        let (now, applied) = (cx.env.now, cx.copy.applied());
+        self.poll.observe(now, cx.raft.leader(), cx.raft.commit());
+        let remote_owner = cx.raft.leader().filter(|_| !cx.raft.is_leader());
+        // No copy is known to be further, and this one is about to catch up.
+        let is_owner_catching_up =
+            cx.raft.is_leader() && applied < cx.raft.commit() || cx.env.is_new_leader(cx.raft);
         let mut has_waiters = false;
         for mut fresh in std::mem::take(&mut self.fresh) {
             if let FreshWait::Answer(_) = fresh.wait {
@@ -237,22 +245,35 @@ impl Reads {
                     .acknowledged_index(cx.raft, cx.copy)
                     .map_or(fresh.wait, FreshWait::Applied);
             }
+            let mut is_late = now >= fresh.until;
             let reached = match fresh.wait {
-                FreshWait::Applied(index) if index <= cx.copy.applied() => Some(index),
+                FreshWait::Applied(index) if index <= applied => Some(index),
+                FreshWait::Applied(index) => {
+                    if is_late {
+                        self.overdue = self.overdue.max(index);
+                    }
+                    is_late |= applied < self.overdue && remote_owner.is_some();
+                    None
+                }
                 FreshWait::Beyond(index) if index < cx.copy.position().index => Some(index),
-                FreshWait::Beyond(_) if now >= fresh.until => Some(Index::ZERO),
-                _ => None,
+                FreshWait::Beyond(_) => is_late.then_some(Index::ZERO),
+                FreshWait::Answer(_) => None,
             };
-            if reached.is_some() || now >= fresh.until {
-                sometimes!(reached.is_none(), ReadWithoutOwner);
+            if let Some(index) = reached {
                 // The copy may be reopened at an earlier position before the read runs.
-                self.wait_for_required(reached.unwrap_or(Index::ZERO), fresh.read);
-            } else {
+                self.wait_for_required(index, fresh.read);
+            } else if !is_late || is_owner_catching_up {
                 has_waiters |= matches!(fresh.wait, FreshWait::Answer(_));
                 self.fresh.push(fresh);
+            } else if remote_owner.is_some() {
+                sometimes!(ReadSentToOwner);
+                self.fail_read(fresh.read.id, not_owner(cx.raft));
+            } else {
+                sometimes!(ReadWithoutOwner);
+                self.wait_for_required(Index::ZERO, fresh.read);
             }
         }
-        if let Some(owner) = leader.filter(|_| !cx.raft.is_leader()) {
+        if let Some(owner) = remote_owner {
             self.poll.poll(now, owner, has_waiters);
         }
     }
@@ -339,6 +360,10 @@ impl Reads {
     }
 
     fn run_reads(&mut self, cx: &mut ReadContext) {
+        // A replacement can take hours. An owner's reads first wait for the shard to move.
+        if let Some(fault) = cx.copy.broken().filter(|_| !cx.raft.is_leader()) {
+            return self.fail_waiting(&RequestError::CopyUnusable(fault.to_string()));
+        }
         while cx.copy.is_open() && self.running.len() < cx.env.limits.queries_max {
             let applied = cx.copy.applied();
             let first = self.waiting.first_entry().filter(|e| e.key().0 <= applied);
@@ -436,8 +461,12 @@ impl Reads {
         }
     }
 
-    /// Fails all requests that wait for leadership confirmation.
-    pub(super) fn fail_unconfirmed(&mut self, error: &RequestError) {
+    /// Fails the requests that only the owner serves, unless they have reached the engine.
+    pub(super) fn fail_linearizable(&mut self, error: &RequestError) {
+        let needs_owner = |_: &_, read: &mut Read| !read.consistency.can_use_any_copy();
+        for (_, read) in Vec::from_iter(self.waiting.extract_if(.., needs_owner)) {
+            self.fail_read(read.id, error.clone());
+        }
         let confirming = self.confirming.take().map(|(_, list)| list).unwrap_or_default();
         let request = std::mem::take(&mut self.unconfirmed);
         for request in confirming.into_iter().chain(request) {
@@ -471,6 +500,7 @@ impl Reads {
             confirming.retain_mut(&mut keep_request);
         }
         self.waiting.retain(|_, read| keep(read.id, read.deadline));
+        self.fresh.retain(|fresh| keep(fresh.read.id, fresh.read.deadline));
         expired.into_iter().for_each(|id| self.fail_read(id, RequestError::TimedOut));
     }
 }

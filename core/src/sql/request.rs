@@ -227,7 +227,8 @@ pub enum Consistency {
     /// Every write acknowledged before the read began. Only the owner can serve this.
     Linearizable,
     /// The database's default. A copy first catches up with the writes that the owner has
-    /// acknowledged, but waits for at most a second. The node that receives the request makes this
+    /// acknowledged. If that takes over a second, the owner serves the read, or the copy as it is if
+    /// there is no owner. The node that receives the request makes this
     /// [`Consistency::Linearizable`] if `readQuorum` exceeds 1, and [`Consistency::Local`] if
     /// `readYourWrites` is off.
     AsConfigured,
@@ -245,6 +246,12 @@ impl Consistency {
     #[must_use]
     pub fn can_use_any_copy(self) -> bool {
         !matches!(self, Self::Linearizable | Self::LinearizableAtLeast(_))
+    }
+
+    /// Whether a copy must first catch up with the owner, if there is one.
+    #[must_use]
+    pub fn follows_owner(self) -> bool {
+        matches!(self, Self::AsConfigured | Self::Since(_))
     }
 
     /// The entry that the read must reflect in any case.

@@ -1,6 +1,6 @@
 //! Checks that a default read at any node sees the writes that were acknowledged before it began.
 //!
-//! The guarantee has two exceptions: a copy stops waiting for its owner after a while, and a deposed
+//! The guarantee has two exceptions: a copy without a working owner serves what it has, and a deposed
 //! owner that has not noticed yet knows nothing of its successor's writes.
 
 use quorate_core::configuration::MAIN;

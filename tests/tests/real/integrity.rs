@@ -2,7 +2,7 @@
 
 use quorate_tests::{
     CheckOutput as _, Checksum, Lab, Node, SETTLE_TIMEOUT, await_copies_online, await_rows,
-    damage_copy, eventually, with_database_on,
+    create_big_table, damage_copy, eventually, with_database_on,
 };
 use serde_json::{Value, json};
 
@@ -108,6 +108,18 @@ fn a_read_that_meets_a_bad_page_is_answered_from_an_intact_copy() {
         assert!(response.to_string().contains(RIGHT), "{response}");
         await_repaired(&nodes, replaced);
     }
+}
+
+#[test]
+fn a_read_does_not_wait_for_the_replacement_of_the_damaged_copy() {
+    let lab = Lab::loopback();
+    let mut nodes = start(&lab, "", &["--copy-rate", "1"]);
+    // The replacement takes longer than a request may.
+    create_big_table(&nodes[0], 8);
+    flip(&mut nodes, 0, Checksum::Stale);
+    let query = json!({ "sql": AMOUNT, "consistency": "linearizable" });
+    let response = nodes[0].post_ok("/db/demo/query", &query).expect("the read succeeds");
+    assert!(response.to_string().contains(RIGHT), "{response}");
 }
 
 #[test]

@@ -4,8 +4,8 @@ use std::thread;
 use std::time::Duration;
 
 use quorate_tests::{
-    Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_rows, await_verified, eventually, files_under,
-    under_load, with_database,
+    Lab, Node, SETTLE_TIMEOUT, SmallDisk, await_copies_online, await_rows, await_verified,
+    eventually, files_under, under_load, with_database,
 };
 use serde_json::json;
 
@@ -169,4 +169,27 @@ fn transaction_that_exceeds_the_limit_by_itself_ends_no_reader() {
     assert_eq!(stream.run("SELECT sum(b) FROM big").unwrap(), "25000");
     rewrite(&nodes, 70, 110);
     assert_ended(stream.run(COUNT), "TRANSACTION_LOST");
+}
+
+#[test]
+fn default_reads_are_fresh_while_the_followers_build_an_index() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 3);
+    let fill = "CREATE TABLE slow AS WITH RECURSIVE n(i) AS \
+                (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 100) SELECT 2000000 AS size FROM n";
+    nodes[0].execute("demo", fill).expect("the table is created");
+    await_copies_online(&nodes);
+    // The followers begin only when the owner has finished, and need a few seconds too.
+    let index = "CREATE INDEX costly ON slow (length(replace(hex(zeroblob(size)), '0', 'ab')))";
+    nodes[0].execute("demo", index).expect("the index is created");
+    nodes[0].execute("demo", "INSERT INTO t (id) VALUES (1)").expect("the row is inserted");
+    thread::scope(|scope| {
+        for node in &nodes {
+            scope.spawn(move || {
+                let response = node.post_ok("/db/demo/query", &json!({ "sql": COUNT }));
+                let rows = response.expect("the read succeeds")["results"][0]["rows"].take();
+                assert_eq!(rows, json!([[1]]), "at {}", node.name);
+            });
+        }
+    });
 }

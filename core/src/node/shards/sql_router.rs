@@ -241,7 +241,9 @@ impl SqlRouter {
             Some((_, wait)) => cx.now + (pending.deadline.since(cx.now) / 2).min(wait),
             None => pending.deadline,
         };
-        let is_avoided = op.can_use_any_copy() && pending.unusable.contains(&cx.id());
+        let is_avoided = op.can_use_any_copy()
+            && (pending.unusable.contains(&cx.id())
+                || pending.owner_hint.is_some_and(|owner| cx.links.usable(owner).is_some()));
         let runs_here = || !is_avoided && can_run_locally(cx, log, op);
         if forwarded || op.holder().map_or_else(runs_here, |holder| holder == cx.id()) {
             let (op, transaction) = (op.clone(), pending.transaction.clone());
@@ -342,7 +344,8 @@ impl SqlRouter {
         if pending.op.can_use_any_copy() {
             let servers = shard.servers().map(|(node, _)| node);
             let mut servers = servers.filter(|node| !pending.unusable.contains(node));
-            return servers.find(|node| is_online(shard, *node) && connected(node));
+            let any_copy = || servers.find(|node| is_online(shard, *node) && connected(node));
+            return pending.owner_hint.filter(connected).or_else(any_copy);
         }
         let candidate = || shard.candidates().into_iter().find(connected);
         // A master with an unusable copy may still be the leader, and can report the problem.
@@ -414,7 +417,12 @@ impl SqlRouter {
             (Some(&RequestError::NotOwner { owner }), _) if can_retry => {
                 let new_owner = owner.filter(|node| Some(*node) != pending.owner_hint);
                 pending.owner_hint = owner;
+                let shard = cx.listed_shard(pending.log).filter(|_| follows_owner(&pending.op));
                 match new_owner {
+                    // An owner that has lost its placement serves only linearizable reads.
+                    Some(owner) if shard.is_some_and(|shard| !is_online(shard, owner)) => {
+                        self.read_at_owner(cx, id);
+                    }
                     Some(_) => self.dispatch(cx, id),
                     None => self.retry_later(cx.now, id),
                 }
@@ -547,7 +555,8 @@ impl SqlRouter {
     /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
     /// be paused and never reply.
     pub(crate) fn on_owner_changed(&mut self, cx: &mut Context, log: LogId, owner: NodeId) {
-        let needs_owner = |op: &Op| !op.can_use_any_copy() && op.holder().is_none();
+        let needs_owner =
+            |op: &Op| follows_owner(op) || !op.can_use_any_copy() && op.holder().is_none();
         let elsewhere = |p: &PendingSql| match p.location {
             Some(SqlLocation::Remote(link)) if p.log == log && needs_owner(&p.op) => {
                 cx.links.all.get(&link).is_some_and(|link_state| link_state.peer != owner)
@@ -561,7 +570,7 @@ impl SqlRouter {
             if let Some(pending) =
                 self.pending.get_mut(&id).filter(|_| is_lost || op.is_repeatable())
             {
-                pending.owner_hint = Some(owner);
+                pending.owner_hint = Some(owner).filter(|_| !op.can_use_any_copy());
                 self.repeat(cx.now, id);
             }
         }
@@ -719,6 +728,10 @@ fn fallback(pending: &PendingSql) -> Option<(Consistency, Duration)> {
         }
         _ => None,
     }
+}
+
+fn follows_owner(op: &Op) -> bool {
+    op.consistency().is_some_and(Consistency::follows_owner)
 }
 
 fn aborted(reason: &str) -> RequestError {

@@ -203,3 +203,17 @@ fn the_only_copy_reports_its_damage_and_is_kept() {
     world.run(SECOND * 5);
     assert!(world.shard(0, log).is_open() && world.shard(0, log).copy().damage().is_some());
 }
+
+#[test]
+fn a_read_does_not_wait_for_the_replacement_of_a_damaged_copy() {
+    for consistency in [Consistency::Linearizable, Consistency::AsConfigured] {
+        let (mut world, log, servers) = filled(3);
+        let bad = servers[0];
+        world[bad].bad_page = Some((log, Generation(1)));
+        world[bad].file_latency = SECOND * 60;
+        let id =
+            world.submit(bad, ("demo", None), Op::Read(consistency), select_all(), SECOND * 10);
+        world.wait(SECOND * 11, |w| w[bad].sql_replies.contains_key(&id));
+        assert_done(&world[bad].sql_replies[&id]);
+    }
+}

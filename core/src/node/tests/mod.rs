@@ -28,6 +28,7 @@ mod discovery;
 mod duplicate_id;
 mod failures;
 pub(super) mod fixture;
+mod fresh_reads;
 mod helpers;
 mod idle;
 mod idle_shards;

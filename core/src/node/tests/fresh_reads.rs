@@ -1,0 +1,75 @@
+//! Default reads are stale only while the owner is unreachable.
+
+use super::*;
+use crate::sql::{Reply, TransactionMode};
+
+const DEFAULT: Consistency = Consistency::AsConfigured;
+
+fn row_count(reply: &Reply) -> usize {
+    match reply {
+        Reply::Done { rows, .. } | Reply::Began { rows, .. } => rows[0].rows.len(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Reads at `at`. Returns the number of rows and the time taken.
+fn read(world: &mut World, at: usize, op: Op) -> (usize, Duration) {
+    let began = world.now;
+    let id = world.submit(at, ("demo", None), op, select_all(), SECOND * 10);
+    world.wait(SECOND * 11, |w| w[at].sql_replies.contains_key(&id));
+    (row_count(&world[at].sql_replies[&id]), world.now.since(began))
+}
+
+/// Writes a row that the `slow` machines need `delay` to apply.
+fn write_slowly(world: &mut World, owner: usize, slow: &[usize], delay: Duration) {
+    world.run(SECOND);
+    slow.iter().for_each(|at| (world[*at].engine, world[*at].engine_is_working) = (delay, true));
+    assert_done(&write(world, owner, insert(1)));
+    world.run(SECOND / 2);
+    slow.iter().for_each(|at| world[*at].engine = STEP);
+}
+
+#[test]
+fn a_copy_that_is_behind_sends_default_reads_to_the_owner() {
+    reaches!(ReadSentToOwner);
+    let (mut world, _, owner, follower) = owner_and_follower();
+    write_slowly(&mut world, owner, &[follower, (follower + 1) % 3], SECOND * 15);
+    assert_eq!(read(&mut world, follower, Op::Read(Consistency::Local)).0, 0);
+    assert_eq!(read(&mut world, follower, Op::Read(DEFAULT)).0, 1);
+    // Only the first read waits for the copy.
+    let begin = world.begin_op(TransactionMode::ReadOnly(DEFAULT));
+    for op in [Op::Read(DEFAULT), begin] {
+        let (rows, took) = read(&mut world, follower, op);
+        assert!(rows == 1 && took < SECOND / 10, "{rows} rows after {took:?}");
+    }
+}
+
+#[test]
+fn a_new_owner_that_is_behind_makes_default_reads_wait() {
+    let (mut world, log, owner, follower) = owner_and_follower();
+    let others = [follower, (follower + 1) % 3];
+    write_slowly(&mut world, owner, &others, SECOND * 6);
+    world.kill(owner);
+    world.wait(SECOND * 2, |w| others.iter().any(|at| w.leads(*at, log)));
+    world.run(SECOND / 10);
+    let reads = others.map(|at| {
+        (at, world.submit(at, ("demo", None), Op::Read(DEFAULT), select_all(), SECOND * 10))
+    });
+    for (at, id) in reads {
+        world.wait(SECOND * 11, |w| w[at].sql_replies.contains_key(&id));
+        assert_eq!(row_count(&world[at].sql_replies[&id]), 1);
+    }
+}
+
+#[test]
+fn a_copy_that_is_behind_serves_what_it_has_once_the_owner_is_gone() {
+    let (mut world, _, owner, follower) = owner_and_follower();
+    write_slowly(&mut world, owner, &[follower], SECOND * 15);
+    world[owner].engine = SECOND * 15;
+    let id = world.submit(follower, ("demo", None), Op::Read(DEFAULT), select_all(), SECOND * 10);
+    world.run(SECOND * 2);
+    assert!(!world[follower].sql_replies.contains_key(&id), "the owner is running it");
+    world.partition(&[follower], &[owner, (follower + 1) % 3]);
+    world.wait(SECOND * 8, |w| w[follower].sql_replies.contains_key(&id));
+    assert_eq!(row_count(&world[follower].sql_replies[&id]), 0);
+}
