@@ -11,8 +11,8 @@ if [ "$(id -u)" -ne 0 ]; then
 fi
 
 missing=()
-for pair in ip:iproute2 npm:npm sqlite3:sqlite3 chromium:chromium dpkg-shlibdeps:dpkg-dev \
-    age:age zstd:zstd; do
+for pair in ip:iproute2 npm:npm sqlite3:sqlite3 sqldiff:sqlite3-tools chromium:chromium \
+    dpkg-shlibdeps:dpkg-dev age:age zstd:zstd; do
     command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
 done
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)

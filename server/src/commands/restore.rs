@@ -122,16 +122,15 @@ pub(super) fn replace_contents(
 fn loss_report(stuck: &StuckShard, lsn: u64) -> String {
     let (first, last) = (stuck.applied.next(), lsn.saturating_sub(1));
     let count = stuck.unapplied_write_entries.map(|count| format!(" ({count} with writes)"));
-    if !stuck.alternatives.is_empty() {
+    let Some(cause) = stuck.common_failure() else {
         return format!(
             "The copies had differed since entry {first} or earlier. Any committed write that the \
              restored file lacks is LOST, although it may have been acknowledged to a client\n"
         );
-    }
+    };
     format!(
         "LOST: committed entries {first} to {last}{} were discarded without being applied. Their \
-         writes may have been acknowledged to clients. Cause: {}\n",
+         writes may have been acknowledged to clients. Cause: {cause}\n",
         count.unwrap_or_default(),
-        stuck.reason
     )
 }

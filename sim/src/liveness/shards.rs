@@ -139,6 +139,7 @@ impl ShardCheck<'_> {
             return;
         }
         if self.awaits_operator() {
+            self.check_advice(assessment);
             assessment.excuse("copies-disputed");
             return;
         }
@@ -214,6 +215,36 @@ impl ShardCheck<'_> {
                 .is_some()
         };
         self.is_undecidable() && self.members.iter().any(is_reported)
+    }
+
+    /// Checks that no node leads the operator to a copy with an injected flaw, and away from one
+    /// without.
+    fn check_advice(&self, assessment: &mut Assessment) {
+        let (config, placed) = (self.shard.config, &self.shard.shard.copies);
+        let candidates = self.members.iter().filter(|member| {
+            let is_disputed = self.local(member).is_some_and(|local| local.copy().is_disputed());
+            placed.contains_key(&member.id) && is_disputed && self.has_intact_copy(member)
+        });
+        let (intact, flawed): (Vec<&&RunningNode<'_>>, Vec<_>) =
+            candidates.partition(|member| self.flaw(member) == Some(None));
+        for member in self.members.iter().filter(|member| config.servers.contains_key(&member.id)) {
+            let stuck = &member.status.stuck;
+            let stuck = StuckShard::find(stuck, self.shard.database_name, self.shard.name);
+            let Some(advice) = stuck.map(|stuck| stuck.choices()) else { continue };
+            // The sentence that tells the operator where to take the backup.
+            let step = advice.split(". ").find(|step| step.contains("quorate backup"));
+            let is_named = |other: &&&RunningNode<'_>| {
+                let mut words = step.unwrap_or_default().split([' ', ',']);
+                words.any(|word| word == config.name_of(other.id))
+            };
+            let is_omitted = |other: &&&RunningNode<'_>| {
+                !is_named(other) && self.local(other).is_some_and(Shard::is_open)
+            };
+            if flawed.iter().any(is_named) && intact.iter().any(is_omitted) {
+                let (name, host) = (&self.name, member.host);
+                assessment.fail(format!("host {host} prefers a damaged copy of {name}: {advice}"));
+            }
+        }
     }
 
     /// Whether a value has been damaged, and no majority of the shard's copies can agree.

@@ -176,9 +176,12 @@ fn an_entry_from_a_wrong_owner_stops_the_shard_and_the_operator_chooses_a_copy()
         nodes[0].execute("demo", write).expect("no check of the owner can notice the damage");
         for restart in [true, false] {
             for node in &nodes {
-                let alternative = format!("Or take the backup on {}", nodes[0].name);
-                eventually("the status names both choices", SETTLE_TIMEOUT, || {
-                    node.run(&["status"]).check(0, &["STUCK", "quorate backup", &alternative])
+                let complete = format!("{} (has every write)", nodes[0].name);
+                let stopped = [1, 2].map(|at| format!("{} (lacks the writes", nodes[at].name));
+                let advice = ["STUCK", "cannot tell", &complete, &stopped[0], &stopped[1]];
+                eventually("the status names every choice", SETTLE_TIMEOUT, || {
+                    let (code, output) = node.run(&["status"]);
+                    (code, Vec::from_iter(output.split_whitespace()).join(" ")).check(0, &advice)
                 });
                 let refusal = node.query("demo", AMOUNT).expect_err("no value is served");
                 assert!(refusal.contains("is stuck"), "{refusal}");
@@ -199,9 +202,13 @@ fn an_entry_from_a_wrong_owner_stops_the_shard_and_the_operator_chooses_a_copy()
             if is_expected { Ok(()) } else { Err(output) }
         });
 
-        let file = lab.path_string("chosen.sqlite");
-        nodes[chosen].run_ok(&["backup", "demo/main", &file]);
-        nodes[chosen].run(&["restore", "demo/main", &file, "--yes"]).assert(0, &["LOST"]);
+        let files = [0, 1, 2].map(|at| lab.path_string(&format!("{at}.sqlite")));
+        for (node, file) in nodes.iter().zip(&files) {
+            node.run_ok(&["backup", "demo/main", file]);
+        }
+        lab.run_program(0, "sqldiff".as_ref(), &[&files[1], &files[0]]).assert(0, &[WRONG]);
+        let file = &files[chosen];
+        nodes[chosen].run(&["restore", "demo/main", file, "--yes"]).assert(0, &["LOST"]);
         await_rows(&nodes, "demo", "SELECT amount, note FROM money", &rows, SETTLE_TIMEOUT);
         eventually("writes resume", SETTLE_TIMEOUT, || {
             nodes[1].execute("demo", "DELETE FROM money")

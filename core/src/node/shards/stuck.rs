@@ -22,20 +22,16 @@ pub struct StuckShard {
     pub database: String,
     /// The shard name.
     pub shard: String,
-    /// The server with the most advanced copy among those that have stopped before an entry, or
-    /// among all if none has.
-    pub server: String,
-    /// The last entry applied on that server.
+    /// The last entry that all of [`Self::copies`] have applied.
     pub applied: Index,
-    /// Why that server's copy is out of use.
-    pub reason: String,
-    /// How many later committed entries contain writes. Known only on that server.
+    /// How many later committed entries contain writes. Known only on a server whose copy has
+    /// stopped at that entry.
     pub unapplied_write_entries: Option<u64>,
+    /// The reachable copies that the operator can choose, ordered by name. Nothing shows which of
+    /// them is right: one that has rejected an entry may be damaged, and so may one that applied it.
+    pub copies: Vec<StuckCopy>,
     /// Unreachable servers with a copy, which may still be healthy.
     pub unreachable: Vec<String>,
-    /// The other reachable copies that the operator can choose, because they have applied the log
-    /// but differ from the first.
-    pub alternatives: Vec<StuckCopy>,
 }
 
 /// A copy from which a stuck shard can be restored.
@@ -43,8 +39,10 @@ pub struct StuckShard {
 pub struct StuckCopy {
     /// The server that holds it.
     pub server: String,
-    /// The last entry that it has applied.
-    pub applied: Index,
+    /// The last entry that it has applied, unless it has applied the whole log.
+    pub stopped_after: Option<Index>,
+    /// Why it is out of use.
+    pub reason: String,
 }
 
 impl StuckShard {
@@ -54,38 +52,52 @@ impl StuckShard {
         all.iter().find(|stuck| stuck.database == database && stuck.shard == shard).cloned()
     }
 
+    /// Why the copies cannot continue, if all have stopped after the same entry.
+    #[must_use]
+    pub fn common_failure(&self) -> Option<&str> {
+        let is_common = self.copies.iter().all(|copy| copy.stopped_after == Some(self.applied));
+        self.copies.first().filter(|_| is_common).map(|copy| copy.reason.as_str())
+    }
+
     /// The problem, without a final period.
     #[must_use]
     pub fn problem(&self) -> String {
-        let Self { database, shard, server, applied, reason, .. } = self;
-        let problem = match self.alternatives.is_empty() {
-            true => format!("no reachable copy can continue after entry {applied}"),
-            false => "its copies differ, and none was replaced".to_owned(),
+        let Self { database, shard, applied, .. } = self;
+        let problem = match self.common_failure() {
+            Some(reason) => {
+                format!("no reachable copy can continue after entry {applied} ({reason})")
+            }
+            None => "its copies differ, and Quorate cannot tell which is right".to_owned(),
         };
-        format!("{database}/{shard} is stuck: {problem} ({server}: {reason})")
+        format!("{database}/{shard} is stuck: {problem}")
     }
 
     /// The operator's next step, without a final period.
     #[must_use]
     pub fn choices(&self) -> String {
-        let Self { database, shard, server, applied, .. } = self;
+        let name = format!("{}/{}", self.database, self.shard);
         let mut steps = Vec::new();
         if !self.unreachable.is_empty() {
             let names = self.unreachable.join(", ");
             steps.push(format!("First try to bring back {names}: a majority repairs the others"));
         }
-        steps.push(format!(
-            "To recover, run `quorate backup {database}/{shard} FILE` on {server}, then `quorate \
-             restore {database}/{shard} FILE`; writes after entry {applied} will be lost"
-        ));
-        if !self.alternatives.is_empty() {
-            let names = Vec::from_iter(self.alternatives.iter().map(|copy| copy.server.as_str()));
-            steps.push(format!(
-                "Or take the backup on {}, whose copy has every write but may hold damaged values. \
-                 `quorate verify {database}/{shard}` shows which copies agree",
-                names.join(" or ")
-            ));
-        }
+        let copies =
+            self.copies.iter().map(|StuckCopy { server, stopped_after, .. }| match stopped_after {
+                Some(index) => format!("{server} (lacks the writes after entry {index})"),
+                None => format!("{server} (has every write)"),
+            });
+        let copies = Vec::from_iter(copies).join(", ");
+        steps.push(match self.copies.len() {
+            1 => format!(
+                "To recover, run `quorate backup {name} FILE` on {copies}. The copy may hold \
+                 damaged values; check the file, then run `quorate restore {name} FILE`"
+            ),
+            _ => format!(
+                "To recover, run `quorate backup {name} FILE` on each of {copies}. Any copy may \
+                 hold damaged values; `sqldiff FILE1 FILE2` lists the rows that differ. Then run \
+                 `quorate restore {name} FILE` with the right file"
+            ),
+        });
         steps.join(". ")
     }
 }
@@ -131,14 +143,13 @@ pub(in crate::node) fn stuck_shard(
     let has_applied_log = |report: &CopyReport| {
         matches!(report.trust.obstacle, Some(Obstacle::Disputed | Obstacle::Outvoted))
     };
-    // A copy that has applied an entry which others reject may be the damaged one.
-    let (node, report) = (reports.iter().filter(|(_, report)| report.trust.obstacle.is_some()))
-        .max_by_key(|(node, report)| (!has_applied_log(report), report.applied, *node == me))?;
-    let CopyState::NeedsSnapshot(reason) = &report.state else { return None };
+    let offered = || reports.iter().filter(|(_, report)| report.trust.obstacle.is_some());
+    let (_, furthest) =
+        offered().max_by_key(|(_, report)| (!has_applied_log(report), report.applied))?;
     let is_deployed = |node: &NodeId| {
         matches!(shard.shard.copies.get(node), Some(CopyStatus::Online | CopyStatus::Synchronizing))
     };
-    let stopped_at = report.applied;
+    let stopped_at = furthest.applied;
     let may_advance = |(node, report): &(NodeId, CopyReport)| match report.state {
         CopyState::NeedsSnapshot(_) => false,
         // An empty or outdated copy may never be deployed, and cannot repair the others.
@@ -152,20 +163,25 @@ pub(in crate::node) fn stuck_shard(
     if reports.iter().any(may_advance) {
         return None;
     }
-    let local = shards.shard(log).filter(|_| *node == me);
-    let others = reports.iter().filter(|(other, report)| other != node && has_applied_log(report));
-    let alternatives = others.map(|(other, report)| StuckCopy {
-        server: shard.config.name_of(*other),
-        applied: report.applied,
+    let applied = offered().map(|(_, report)| report.applied).min()?;
+    let local = shards.shard(log).filter(|local| local.applied() == applied);
+    let copies = offered().filter_map(|(node, report)| {
+        let CopyState::NeedsSnapshot(reason) = &report.state else { return None };
+        let stopped_after = (!has_applied_log(report)).then_some(report.applied);
+        Some(StuckCopy {
+            server: shard.config.name_of(*node),
+            stopped_after,
+            reason: reason.clone(),
+        })
     });
-    Some(StuckShard {
+    let mut copies = Vec::from_iter(copies);
+    copies.sort_by(|one, other| one.server.cmp(&other.server));
+    (!copies.is_empty()).then(|| StuckShard {
         database: shard.database_name.to_owned(),
         shard: shard.name.to_owned(),
-        server: shard.config.name_of(*node),
-        applied: report.applied,
-        reason: reason.clone(),
-        alternatives: alternatives.collect(),
+        applied,
         unapplied_write_entries: local.and_then(Shard::unapplied_write_entries),
+        copies,
         unreachable: unreachable.into_iter().map(|node| shard.config.name_of(node)).collect(),
     })
 }

@@ -117,9 +117,8 @@ fn an_entry_that_the_majority_rejects_stops_the_shard_until_the_operator_chooses
         servers[1..].iter().for_each(|at| world.start(*at));
 
         let stuck = assert_stuck(&mut world, servers[1], log);
-        assert_eq!(stuck.server, format!("n{}", servers[1]));
-        let alternatives: Vec<_> = stuck.alternatives.iter().map(|copy| &copy.server).collect();
-        assert_eq!(alternatives, [&format!("n{}", servers[0])]);
+        let complete = stuck.copies.iter().map(|copy| copy.stopped_after.is_none());
+        assert_eq!(Vec::from_iter(complete), [0, 1, 2].map(|at| at == servers[0]));
         let unchanged = (0..3).map(|at| (1, at == servers[0]));
         assert_eq!(copies(&mut world, log), Vec::from_iter(unchanged));
 
@@ -146,6 +145,26 @@ fn two_copies_that_differ_wait_for_the_third() {
         assert_eq!(stuck.unreachable, [format!("n{}", servers[2])]);
         world.start(servers[2]);
         assert_repaired(&mut world, log, &[servers[bad]]);
+    }
+}
+
+#[test]
+fn without_evidence_every_node_offers_the_copies_as_equals() {
+    // The write makes the follower reject an entry, whichever copy is damaged.
+    for is_written in [false, true] {
+        let mut advice = BTreeSet::new();
+        for bad in [0, 1] {
+            let (mut world, log, servers) = filled(2);
+            damage(&mut world, servers[bad], log);
+            match is_written {
+                true => assert_done(&write(&mut world, servers[0], update(1))),
+                false => drop(compare(&mut world, servers[0])),
+            }
+            advice.extend([0, 1].map(|at| assert_stuck(&mut world, at, log).to_string()));
+        }
+        let [advice] = &Vec::from_iter(advice.clone())[..] else { panic!("{advice:#?}") };
+        let parts = ["cannot tell which is right", "each of n0 (", ", n1 (", "sqldiff"];
+        assert!(parts.iter().all(|part| advice.contains(part)), "{advice}");
     }
 }
 

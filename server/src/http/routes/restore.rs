@@ -72,8 +72,9 @@ pub(crate) async fn restore(
         Ok(Reply::Restored { log, at }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "restore completed");
-            if let Some(StuckShard { applied, reason, .. }) = &recovered_from {
-                let (first, last) = (applied.next().0, at.index.previous().0);
+            if let Some(stuck) = &recovered_from {
+                let (first, last) = (stuck.applied.next().0, at.index.previous().0);
+                let reason = stuck.problem();
                 warn!(database, shard, first, last, reason, "restore discarded unapplied entries");
             }
             let version =
