@@ -191,7 +191,7 @@ paths:
                 type: object
                 required: [changes, schemas, reset, next, more]
                 properties:
-                  changes: { type: array, items: { type: object }, description: "Row events, in Debezium's envelope." }
+                  changes: { type: array, items: { type: object }, description: "Row events, in Debezium's envelope. The integer `source.lsn` orders them." }
                   schemas: { type: array, items: { type: object } }
                   reset: { type: boolean, description: The page is a snapshot that replaces everything so far. }
                   next: { type: string, description: The position after this page. }

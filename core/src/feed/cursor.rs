@@ -274,6 +274,7 @@ fn events_of(
     }
     Ok(changes.into_iter().zip(1..).map(move |(change, number)| Event {
         position: FeedPosition { sequence: end.sequence - count + number, ..end },
+        lsn: header.origin + end.sequence - count + number,
         time_ms: header.time_ms,
         transaction: header.transaction,
         order: header.earlier_events + number,

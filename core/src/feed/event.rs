@@ -12,6 +12,10 @@ use crate::sql::Value;
 pub struct Event {
     /// The position just after this event.
     pub position: FeedPosition,
+    /// Orders the events of a shard, and is the same at every node. It grows with each event, and
+    /// is below 2^53. Each feed counts on from the Unix time in microseconds at which it began, so
+    /// its numbers exceed those of the feeds that it replaces. Unrelated to log indexes.
+    pub lsn: u64,
     /// When the owner finished the transaction, in milliseconds since the Unix epoch by its clock.
     pub time_ms: u64,
     /// Identifies the transaction within the feed.

@@ -120,6 +120,8 @@ impl Definition {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Header {
     pub feed: u32,
+    /// The [`Event::lsn`](super::Event::lsn) of sequence number 0.
+    pub origin: u64,
     /// The checksum of the preceding record.
     pub previous: u64,
     pub checksum: u64,
@@ -161,6 +163,11 @@ impl Entry {
         FeedPosition { feed, sequence: self.sequence, checksum }
     }
 
+    /// The [`Event::lsn`](super::Event::lsn) at its end.
+    fn lsn(&self) -> u64 {
+        self.header.origin + self.sequence
+    }
+
     /// The record that follows this one.
     fn next(&self, time_ms: u64, (body, events): (&[u8], u32), is_last: bool) -> Self {
         let last = self.header;
@@ -170,6 +177,7 @@ impl Entry {
         };
         let header = Header {
             feed: last.feed,
+            origin: last.origin,
             previous: last.checksum,
             checksum: checksum(&(last.checksum, time_ms, is_last), body),
             total_bytes: size_after(last.total_bytes, body.len() as u64 + RECORD_OVERHEAD_BYTES),
@@ -244,21 +252,34 @@ impl<R: FeedRowsMut> FeedWriter<R> {
                 self.prune(&wanted, 0)?
             }
             (_, wanted) => {
+                // Only the clock outlasts a database. A feed gains less than one event per
+                // microsecond, so the numbers of earlier feeds are below this.
+                let mut origin = self.now_ms.saturating_mul(1000);
                 if self.rows.exists()? {
+                    // A feed that cannot be decoded must still be removable.
+                    let last = self.rows.header(None)?;
+                    let last = last.and_then(|(key, header)| Entry::decode(key, &header).ok());
+                    origin = origin.max(last.map_or(0, |last| last.lsn() + 1));
                     self.rows.destroy()?;
                 }
-                wanted.map_or(Ok(()), |wanted| self.begin(&wanted, at))?;
+                wanted.map_or(Ok(()), |wanted| self.begin(&wanted, at, origin))?;
                 false
             }
         };
         Ok(Vec::from_iter(has_pruned.then(Rows::default)))
     }
 
-    fn begin(&mut self, definition: &Definition, at: Position) -> Result<(), R::Error> {
+    fn begin(
+        &mut self,
+        definition: &Definition,
+        at: Position,
+        origin: u64,
+    ) -> Result<(), R::Error> {
         // No other feed begins in this shard at this position.
         let seed = checksum(&(definition, at), &[]);
         let header = Header {
             feed: u32::try_from(seed >> 32).unwrap_or_default(),
+            origin,
             checksum: checksum(&seed, &[]),
             time_ms: self.now_ms,
             is_last: true,
@@ -402,6 +423,9 @@ pub fn read_page<R: FeedRows>(rows: &mut R, after: Option<u64>) -> Result<Vec<u8
 pub struct FeedHead {
     /// The position from which the feed continues the snapshot.
     pub position: FeedPosition,
+    /// The [`Event::lsn`](super::Event::lsn) of the snapshot's rows: at least that of each event
+    /// before the position, and less than that of each later one.
+    pub lsn: u64,
     /// The time of the last transaction before it, as in [`Event`](super::Event).
     pub time_ms: u64,
     /// The size of the stored records.
@@ -416,7 +440,12 @@ impl FeedHead {
     pub fn read<R: FeedRows>(rows: &mut R) -> Result<Self, R::Error> {
         let (base, head) = (Entry::find(rows, Some(0))?, Entry::find(rows, None)?);
         let feed_bytes = head.header.total_bytes.saturating_sub(base.header.total_bytes);
-        Ok(Self { position: head.position(), time_ms: head.header.time_ms, feed_bytes })
+        Ok(Self {
+            position: head.position(),
+            time_ms: head.header.time_ms,
+            lsn: head.lsn(),
+            feed_bytes,
+        })
     }
 
     /// The first value of a snapshot.

@@ -90,3 +90,28 @@ fn old_events_are_pruned_and_recent_ones_are_kept() {
     assert_eq!(read(recent, &mut copy), Ok(Some(7)));
     assert_eq!([(); 2].map(|()| read(old, &mut copy)), [Ok(None), Err(FeedError::Pruned)]);
 }
+
+#[test]
+fn numbers_of_a_new_feed_exceed_those_of_the_feed_that_it_replaces() {
+    let head = |copy: &mut MemoryEngine| {
+        let query = FeedQuery::Snapshot(Vec::new()).into_transaction();
+        let rows = copy.query(&query, &SqlLimits::default()).unwrap().1.result.unwrap();
+        let Value::Blob(bytes) = &rows[0].rows[0][0] else { panic!("{rows:?}") };
+        FeedHead::decode(bytes).unwrap().lsn
+    };
+    let follow = |copy: &mut MemoryEngine, log| {
+        let shard = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(log) };
+        let settings = Some(FeedSettings::default());
+        let order = FeedOrder { shard, version: ConfigVersion(1), settings };
+        commit(copy, Transaction::following(Arc::new(order)));
+    };
+    let mut copy = with_feed(FeedSettings::default());
+    let first = head(&mut copy);
+    insert(&mut copy, -1);
+    assert_eq!(head(&mut copy), first + 1);
+    let mut restored = copy.clone().without_feed();
+    follow(&mut restored, 1);
+    assert!(head(&mut restored) > first + 1);
+    follow(&mut copy, 2);
+    assert!(head(&mut copy) > first + 1);
+}

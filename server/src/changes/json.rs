@@ -33,13 +33,13 @@ impl Encoder {
     /// [`end_event`] writes the rest.
     pub(crate) fn begin_event(&self, out: &mut Vec<u8>, event: &Event) {
         write_change(out, &event.change);
-        let Event { time_ms, transaction, order, position, .. } = event;
+        let Event { time_ms, transaction, order, position, lsn, .. } = event;
         let _ = write!(
             out,
             r#","ts_ms":{time_ms},"transaction":{{"id":"{transaction}","total_order":{order}}}"#
         );
         self.begin_source(out, &event.change);
-        let _ = write!(out, r#","position":"{position}","last":"#);
+        let _ = write!(out, r#","lsn":{lsn},"position":"{position}","last":"#);
     }
 
     /// Writes a table or a row of a snapshot. It has no position, because a consumer must not resume
@@ -48,7 +48,7 @@ impl Encoder {
         write_change(out, change);
         let _ = write!(out, r#","ts_ms":{},"transaction":null"#, head.time_ms);
         self.begin_source(out, change);
-        out.extend_from_slice(br#","position":null,"last":false}}"#);
+        let _ = write!(out, r#","lsn":{},"position":null,"last":false}}}}"#, head.lsn);
     }
 
     fn begin_source(&self, out: &mut Vec<u8>, change: &Change) {

@@ -25,6 +25,46 @@ pub(crate) struct Mirror {
     state: Option<usize>,
     /// The transaction and order of the last event, unless that ended its transaction.
     unfinished: Option<(u64, u64)>,
+    /// The [`Event::lsn`] of the last event.
+    lsn: Option<u64>,
+}
+
+/// The [`Event::lsn`] of every change that any consumer has received, by its shard and by the state
+/// after it.
+#[derive(Debug, Default)]
+pub(crate) struct EventNumbers(BTreeMap<ShardKey, BTreeMap<usize, u64>>);
+
+impl EventNumbers {
+    /// Takes the number of the event that `mirror` has just applied. Reports `feed-lsn-differs` if
+    /// another consumer got another one, and otherwise as [`Self::check_order`].
+    pub(crate) fn record(&mut self, ledger: &Ledger, mirror: &Mirror, lsn: u64) -> CheckResult {
+        let Some(state) = mirror.state else { return Ok(()) };
+        let known = *self.0.entry(mirror.origin.0).or_default().entry(state).or_insert(lsn);
+        ensure(known == lsn, "feed-lsn-differs", || {
+            format!("change {state} from {:?} has the numbers {known} and {lsn}", mirror.origin)
+        })?;
+        self.check_order(ledger, mirror, lsn)
+    }
+
+    /// Reports `feed-lsn-out-of-order` unless `lsn` places the state of `mirror` among the changes
+    /// of its shard, in whichever of its feeds they were.
+    pub(crate) fn check_order(&self, ledger: &Ledger, mirror: &Mirror, lsn: u64) -> CheckResult {
+        // The engine's clock is the log index, which an import or a recovery sets back.
+        let numbers = self.0.get(&mirror.origin.0).filter(|_| !ledger.is_continuation());
+        let Some((numbers, state)) = numbers.zip(mirror.state) else { return Ok(()) };
+        let (before, after) =
+            (numbers.range(..=state).next_back(), numbers.range(state + 1..).next());
+        let earlier = numbers.range(..state).next_back();
+        let is_ordered = before.is_none_or(|(_, before)| *before <= lsn)
+            && earlier.is_none_or(|(_, earlier)| *earlier < lsn)
+            && after.is_none_or(|(_, after)| lsn < *after);
+        ensure(is_ordered, "feed-lsn-out-of-order", || {
+            let origin = mirror.origin;
+            format!(
+                "state {state} from {origin:?} has {lsn}, among {earlier:?}, {before:?}, {after:?}"
+            )
+        })
+    }
 }
 
 /// The table, key, and old and new value in a change.
@@ -41,7 +81,7 @@ impl Mirror {
         let (origin, state) =
             (((ledger.cluster, ledger.log), at), ledger.content.rows.state_at(at));
         let rows = rows_in(ledger, state, &settings);
-        Self { settings, rows, origin, state: Some(state), unfinished: None }
+        Self { settings, rows, origin, state: Some(state), unfinished: None, lsn: None }
     }
 
     /// Reports `feed-snapshot-differs` unless `changes` list the rows of a new mirror.
@@ -69,6 +109,7 @@ impl Mirror {
     ///   made up.
     /// - `feed-old-value-differs`: its old row is not the one that the earlier events left.
     /// - `feed-transaction-torn`: it is misnumbered, or ends a transaction in the middle of a transfer.
+    /// - `feed-lsn-out-of-order`: its number does not exceed that of the preceding event.
     pub(crate) fn apply(&mut self, ledger: &Ledger, event: &Event) -> CheckResult {
         let (key, [before, after]) = parts(&event.change);
         if let Some(state) = self.state {
@@ -101,7 +142,10 @@ impl Mirror {
             format!("{event:?} follows {:?} and leaves a total of {total}", self.unfinished)
         })?;
         self.unfinished = (!event.is_last).then_some((event.transaction, event.order));
-        Ok(())
+        let previous = self.lsn.replace(event.lsn);
+        ensure(previous < Some(event.lsn), "feed-lsn-out-of-order", || {
+            format!("{event:?} follows {previous:?}")
+        })
     }
 
     /// The first change from `state` on that the feed must report, and the state before it.

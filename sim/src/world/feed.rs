@@ -12,7 +12,7 @@ use quorate_core::sql::{Consistency, Op, Reply, Request, Value};
 
 use super::outputs::DeferredCheck;
 use super::{Probe, SimEvent, World};
-use crate::checks::{Mirror, ShardKey};
+use crate::checks::{EventNumbers, Mirror, ShardKey};
 use crate::counts::Count;
 use crate::network::MS;
 use crate::outcome::{CheckResult, Violation, ensure};
@@ -44,6 +44,7 @@ pub(super) struct Consumers {
     all: BTreeMap<usize, Consumer>,
     /// The consumer that has sent each unanswered request.
     senders: BTreeMap<CommandId, usize>,
+    numbers: EventNumbers,
 }
 
 impl World {
@@ -92,8 +93,8 @@ impl World {
         true
     }
 
-    /// Passes a reply to its consumer, and checks the outcome. Besides the violations of [`Mirror`],
-    /// reports `feed-reset-without-cause`.
+    /// Passes a reply to its consumer, and checks the outcome. Besides the violations of [`Mirror`]
+    /// and [`EventNumbers`], reports `feed-reset-without-cause`.
     pub(super) fn consume(&mut self, index: usize, reply: Reply) -> CheckResult {
         let at = reply.applied_at().unwrap_or_default().index;
         let (plan, may_prune) = (self.feed_plan().clone(), self.may_prune_feed());
@@ -107,17 +108,15 @@ impl World {
                 _ => unreachable!("a snapshot has only blobs"),
             });
             // Without a feed there is no snapshot, but a cursor finds out why.
-            let start = parts.next().map_or(Start::Now, |head| {
-                Start::After(FeedHead::decode(head).expect("a head").position)
-            });
+            let head = parts.next().map(|head| FeedHead::decode(head).expect("a head"));
+            let start = head.map_or(Start::Now, |head| Start::After(head.position));
             consumer.cursor = Some(Cursor::new(start));
-            if start == Start::Now {
-                return Ok(());
-            }
+            let Some(head) = head else { return Ok(()) };
             let changes = parts.flat_map(|bytes| decode_changes(bytes).expect("changes"));
             self.counts.add(Count::FeedSnapshots);
             let mirror = consumer.mirror.insert(Mirror::new(ledger, at, plan.settings));
-            return mirror.check_snapshot(&Vec::from_iter(changes));
+            mirror.check_snapshot(&Vec::from_iter(changes))?;
+            return self.consumers.numbers.check_order(ledger, mirror, head.lsn);
         };
         consumer.mirror.iter_mut().for_each(|mirror| mirror.on_reply(ledger));
         let error = match cursor.on_reply(reply) {
@@ -128,6 +127,7 @@ impl World {
                 for event in &events {
                     self.counts.add(Count::FeedEvents);
                     mirror.apply(ledger, event)?;
+                    self.consumers.numbers.record(ledger, mirror, event.lsn)?;
                 }
                 if cursor.caught_up_at().is_none() {
                     return Ok(());

@@ -152,12 +152,14 @@ fn pages_are_the_same_at_every_node_and_at_the_proxy() {
     let mut update = changes[5].clone();
     assert_eq!(update["source"]["position"].take(), end["next"]);
     assert!(update["ts_ms"].take().is_u64() && changes.len() == 6);
+    assert!(update["source"]["lsn"].take().is_u64());
     let expected = json!({
         "op": "u", "ts_ms": null, "transaction": { "id": "7", "total_order": 1 },
         "before": { "id": 1, "writer": 2, "number": 3 },
         "after": { "id": 1, "writer": 2, "number": null },
         "source": {
             "db": "demo", "shard": "main", "table": "t", "key": { "id": 1 }, "position": null, "last": true,
+            "lsn": null,
         },
     });
     assert_eq!(update, expected);
@@ -192,6 +194,38 @@ fn pages_are_the_same_at_every_node_and_at_the_proxy() {
     // A node that cannot know whether there are further changes does not claim that there are none.
     nodes[..2].iter_mut().for_each(Node::kill);
     assert_eq!(nodes[2].get(&format!("/db/demo/changes?{}", after(&end))).unwrap().0, 503);
+}
+
+#[test]
+fn lsn_orders_the_events_of_a_row_across_snapshots_and_resets() {
+    let lab = Lab::loopback();
+    let nodes = with_feed(&lab, 1);
+    let (node, backup) = (&nodes[0], lab.path_string("backup.sqlite"));
+    insert_all(node, 0..1);
+    node.run_ok(&["backup", "demo", &backup]);
+    let lsn = |event: &Value| event["source"]["lsn"].as_u64().expect("an integer");
+    let mut numbers = Vec::new();
+    let resets: [&[&[&str]]; 4] = [
+        &[],
+        &[&["restore", "demo", &backup, "--yes"]],
+        &[&["db", "config", "demo", "--change-feed-tables", "t", "--yes"]],
+        &[
+            &["db", "drop", "demo"],
+            &["db", "create", "demo", "--from", &backup, "--change-feed", "on"],
+        ],
+    ];
+    for commands in resets {
+        commands.iter().for_each(|command| _ = node.run_ok(command));
+        // A write follows the owner's change of the feed.
+        node.sql("demo", "REPLACE INTO t VALUES (0, 0, 0)").assert(0, &[]);
+        let snapshot = page(node, "snapshot=true");
+        node.sql("demo", "REPLACE INTO t VALUES (0, 1, 1)").assert(0, &[]);
+        numbers.push(lsn(&snapshot["changes"][0]));
+        numbers.extend(read_all(node, &after(&snapshot)).0.iter().map(lsn));
+        assert_eq!(numbers.last(), Some(&lsn(&page(node, "snapshot=true")["changes"][0])));
+    }
+    assert!(numbers.len() == 12 && numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    assert!(numbers[11] < 1 << 53);
 }
 
 #[test]
