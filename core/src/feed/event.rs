@@ -150,6 +150,10 @@ pub struct SchemaChange {
     pub reload: bool,
     /// Otherwise, how the earlier rows get a column that has been added or renamed, by its index.
     pub origins: Vec<(usize, ColumnOrigin)>,
+    /// Whether the statement removes or changes the table's earlier rows, for which there are no row
+    /// events. A consumer that ignores this event then has wrong rows. False for a new table, and
+    /// for a new column that is NULL in all rows.
+    pub changes_rows: bool,
 }
 
 /// The source of a new column's values in the existing rows.

@@ -103,7 +103,10 @@ fn write_change(out: &mut Vec<u8>, change: &Change) {
     }
 }
 
-fn write_schema(out: &mut Vec<u8>, SchemaChange { sql, table, reload, origins }: &SchemaChange) {
+fn write_schema(
+    out: &mut Vec<u8>,
+    SchemaChange { sql, table, reload, origins, .. }: &SchemaChange,
+) {
     let _ = write!(out, r#"{{"event":"schema","sql":{},"reload":{reload},"columns":"#, json!(sql));
     let Some(table) = table.as_ref().filter(|table| !table.columns.is_empty()) else {
         return out.extend_from_slice(br#"null,"key":null"#);

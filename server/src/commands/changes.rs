@@ -9,7 +9,7 @@ use quorate_core::configuration::MAIN;
 use quorate_core::sql::{RequestError, Value};
 use quorate_io::backup::format_time;
 use quorate_io::client::changes::{
-    Change, ChangeOptions, FeedError, FeedHead, Message, RowChange, RowOp, Start,
+    Change, ChangeOptions, Event, FeedError, FeedHead, Message, RowChange, RowOp, Start,
 };
 
 use super::script::literals::{blob_literal, quoted};
@@ -56,7 +56,7 @@ pub(crate) struct Changes {
     #[arg(long)]
     json: bool,
     /// Print only rows, which is all that parsers of Debezium's format accept. Fails if a
-    /// snapshot would replace earlier rows
+    /// snapshot or a change of the schema makes earlier rows invalid
     #[arg(long)]
     rows_only: bool,
     #[command(flatten)]
@@ -100,9 +100,14 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
             Message::Reset(_)
                 if args.rows_only && (printer.head.is_some() || start != Start::Now) =>
             {
-                let reason = "the rows so far have become invalid, which --rows-only cannot express; \
-                              discard them, and start again with --snapshot and without --after";
-                return Err(Failure::refused(reason));
+                printer.flush()?;
+                return Err(rows_invalid("a snapshot replaces them"));
+            }
+            Message::Event(Event { change, .. })
+                if args.rows_only && matches!(&change, Change::Schema(it) if it.changes_rows) =>
+            {
+                printer.flush()?;
+                return Err(rows_invalid(&describe(&change)));
             }
             message => {
                 waiting_since = None;
@@ -110,6 +115,13 @@ async fn follow(args: &Changes) -> Result<(), Failure> {
             }
         }
     }
+}
+
+fn rows_invalid(cause: &str) -> Failure {
+    Failure::Refused(format!(
+        "the rows so far have become invalid ({cause}), which --rows-only cannot express; discard \
+         them, and start again with --snapshot and without --after"
+    ))
 }
 
 fn failure(error: FeedError) -> Failure {

@@ -59,7 +59,8 @@ fn snapshot(
         }
         let table = FeedTable::load(conn, &name)?;
         let described = Some(table.described.clone());
-        recorder.schema(&SchemaChange { sql, table: described, reload: true, origins: Vec::new() });
+        let (reload, origins, changes_rows) = (true, Vec::new(), false);
+        recorder.schema(&SchemaChange { sql, table: described, reload, origins, changes_rows });
         table.scan(conn, |row| {
             recorder.existing(table.of_rows(), RowOp::Read, row);
             recorder.take(false).is_none_or(&mut *emit)

@@ -71,14 +71,14 @@ impl Executor {
     ) -> rusqlite::Result<()> {
         let after = captured_tables(&self.conn, settings)?;
         let start = self.capture().feed.recorder.mark();
-        let record = |table, reload, origins| {
-            let change =
-                SchemaChange { sql: statement.sql.trim().to_owned(), table, reload, origins };
+        let record = |table, reload, origins, changes_rows| {
+            let sql = statement.sql.trim().to_owned();
+            let change = SchemaChange { sql, table, reload, origins, changes_rows };
             self.capture().record_event(|recorder| recorder.schema(&change));
         };
         for name in before.tables.keys().filter(|name| !after.contains_key(*name)) {
             let (columns, key, rowid) = Default::default();
-            record(Some(Table { name: name.clone(), columns, key, rowid }), true, Vec::new());
+            record(Some(Table { name: name.clone(), columns, key, rowid }), true, Vec::new(), true);
         }
         for name in after.keys() {
             let old = before.altered.as_ref().filter(|old| old.name == *name);
@@ -88,17 +88,20 @@ impl Executor {
             let table = FeedTable::load(&self.conn, name)?;
             let new = &table.described;
             if let Some(old) = old.filter(|_| !statement.rewrites) {
-                record(Some(new.clone()), false, self.origins(old, &table)?);
+                let origins = self.origins(old, &table)?;
+                let changes_rows = new.columns.len() < old.columns.len()
+                    || origins.iter().any(|(_, it)| *it != ColumnOrigin::Added(Value::Null));
+                record(Some(new.clone()), false, origins, changes_rows);
                 continue;
             }
-            record(Some(new.clone()), true, Vec::new());
+            record(Some(new.clone()), true, Vec::new(), old.is_some());
             let op = if statement.altered.is_some() { RowOp::Read } else { RowOp::Insert };
             table.scan(&self.conn, |row| {
                 self.capture().record_event(|recorder| recorder.existing(table.of_rows(), op, row))
             })?;
         }
         if settings.tables.is_empty() && self.capture().feed.recorder.mark() == start {
-            record(None, false, Vec::new());
+            record(None, false, Vec::new(), false);
         }
         Ok(())
     }

@@ -97,7 +97,11 @@ impl Mirror {
     fn apply(&mut self, change: &Change) {
         match change {
             Change::Row(row) => self.apply_row(row),
-            Change::Schema(schema) => self.apply_schema(schema),
+            Change::Schema(schema) => {
+                let before = self.values(change.table());
+                self.apply_schema(schema);
+                assert!(schema.changes_rows || before == self.values(change.table()), "{schema:?}");
+            }
         }
     }
 
@@ -111,6 +115,14 @@ impl Mirror {
             None => table.rows.remove(&key),
         };
         assert_eq!(known.as_ref(), change.before.as_ref().map(|row| &row.values), "{change:?}");
+    }
+
+    /// The values of a table, as a consumer that takes a missing column for NULL has them.
+    fn values(&self, name: Option<&str>) -> Vec<(String, Value)> {
+        let Some(table) = name.and_then(|name| self.tables.get(name)) else { return Vec::new() };
+        let values =
+            table.rows.values().flat_map(|row| table.columns.iter().cloned().zip(row.clone()));
+        values.filter(|(_, value)| *value != Value::Null).collect()
     }
 
     fn apply_schema(&mut self, SchemaChange { table, reload, origins, .. }: &SchemaChange) {

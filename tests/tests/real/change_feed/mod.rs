@@ -229,6 +229,44 @@ fn lsn_orders_the_events_of_a_row_across_snapshots_and_resets() {
 }
 
 #[test]
+fn rows_only_fails_at_each_migration_that_makes_earlier_rows_invalid() {
+    let lab = Lab::loopback();
+    let nodes = with_feed(&lab, 1);
+    insert_all(&nodes[0], 0..2);
+    let rebuild = "CREATE TABLE new_t (id INTEGER PRIMARY KEY, a, b);
+        INSERT INTO new_t SELECT id, writer, 1 FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t";
+    for (script, code) in [
+        (
+            "CREATE INDEX i ON t (writer); ALTER TABLE t ADD note; CREATE TABLE u (a); DROP TABLE u",
+            0,
+        ),
+        (rebuild, 1),
+        ("ALTER TABLE t ADD c DEFAULT 7", 1),
+        ("ALTER TABLE t RENAME c TO d", 1),
+        ("ALTER TABLE t ALTER COLUMN d TO d TEXT", 1),
+        ("ALTER TABLE t DROP d", 1),
+        ("ALTER TABLE t RENAME TO u", 1),
+        ("CREATE TABLE t AS SELECT * FROM u", 0),
+        ("DROP TABLE t", 1),
+    ] {
+        let start = format!("--{}", after(&page(&nodes[0], "")));
+        let statements = Vec::from_iter(script.split(';').map(|sql| json!({ "sql": sql })));
+        nodes[0].post_ok("/db/demo/execute", &json!({ "statements": statements })).unwrap();
+        let read = ["changes", "demo", "--json", "--rows-only", "--tables", "t"];
+        let (actual, output) = nodes[0].run(&[&read[..], &[&start]].concat());
+        assert_eq!(
+            (actual, output.contains("with --snapshot")),
+            (code, code == 1),
+            "{script}: {output}"
+        );
+        if script == rebuild {
+            let rows = nodes[0].run_ok(&[&read[..], &["--snapshot"]].concat());
+            assert_eq!(rows.lines().count(), 2, "{rows}");
+        }
+    }
+}
+
+#[test]
 fn stalled_consumer_does_not_delay_pruning_and_gone_positions_are_reported() {
     let lab = Lab::loopback();
     let nodes = with_feed(&lab, 2);
