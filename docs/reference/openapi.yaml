@@ -91,7 +91,7 @@ paths:
       x-role: reader
       x-scope: visible
       responses:
-        "200": { description: "Server-sent `layout` events, whose data is as for `/layout`.", content: { text/event-stream: {} } }
+        "200": { description: "Server-sent `layout` events, whose data is as for `/layout`. If `Accept` names `text/event-stream`, a `wait` event replaces an error that may pass.", content: { text/event-stream: {} } }
         default: { $ref: "#/components/responses/Error" }
   /metrics:
     get:
@@ -169,7 +169,8 @@ paths:
       summary: Read the change feed of a shard
       description: >-
         Returns a page, or server-sent events if `Accept` names `text/event-stream`. The status is 409 if
-        the feed is off, and 410 if the position is gone. The guide describes the events.
+        the feed is off, and 410 if the position is gone. A stream gets the event `wait` instead of an error
+        that may pass, such as a refusal by a node that has not joined. The guide describes the events.
       x-role: reader
       x-scope: database
       parameters:

@@ -17,8 +17,8 @@ pub(super) enum AuthError {
     )]
     NotLocal,
     #[error(
-        "cannot authenticate: this node has not joined a cluster yet; retry later or use another \
-         node"
+        "cannot authenticate: this node has not joined a cluster yet, or awaits the servers of \
+         --expect; retry later or use another node"
     )]
     NotInCluster,
     #[error(
@@ -134,6 +134,9 @@ pub(super) fn denial_rejection(
         (Denial::Hidden, _) => {
             let missing = RequestError::unknown_database(need.database().unwrap_or_default());
             (StatusCode::NOT_FOUND, missing.to_string())
+        }
+        (Denial::Anonymous, _) if !super::has_formed(config) => {
+            return AuthRejection::from(&AuthError::NotInCluster);
         }
         (Denial::Anonymous, _) => {
             let message = "authentication required: send the token from admin.token in the node's \

@@ -120,6 +120,17 @@ fn has_users(config: Option<&Configuration>) -> bool {
     config.is_some_and(|config| !config.users.is_empty())
 }
 
+/// Whether this node is in a cluster that has reached the size of `--expect`.
+fn has_formed(config: Option<&Configuration>) -> bool {
+    config.is_some_and(|config| config.expect_met)
+}
+
+/// Whether this node knows neither users nor databases. It will join any cluster of its group that
+/// it meets, so its refusals say nothing about the cluster that a client means.
+pub(crate) fn is_blank(config: Option<&Configuration>) -> bool {
+    config.is_none_or(|config| config.users.is_empty() && config.databases.is_empty())
+}
+
 /// The result of the non-blocking part of authentication.
 enum AuthResult {
     Authenticated(Principal),
@@ -197,9 +208,9 @@ impl Authenticator {
     ) -> AuthResult {
         let any_users = has_users(config.map(Arc::as_ref));
         if !any_users && !peer.local {
-            return AuthResult::Rejected(match config {
-                Some(_) => AuthError::NotLocal,
-                None => AuthError::NotInCluster,
+            return AuthResult::Rejected(match has_formed(config.map(Arc::as_ref)) {
+                true => AuthError::NotLocal,
+                false => AuthError::NotInCluster,
             });
         }
         if let Credentials::Bearer(token) = &credentials
@@ -342,13 +353,20 @@ pub(crate) fn authenticate_client(
         return Ok(peer.authenticated_as(Identity::PeerAdminToken(hash)));
     }
     let credentials = token.map_or(Credentials::Missing, Credentials::Bearer);
+    let is_blank = is_blank(config.as_deref());
     let error = match app.auth.authenticate(peer, credentials, config.as_ref()) {
         // Refusing makes the client try another node, instead of staying here without rights.
+        AuthResult::Authenticated(Principal { identity: Identity::Local, .. })
+            if is_blank && token.is_some() && foreign.is_none() =>
+        {
+            let reason = "this node has neither users nor databases, and does not know the token";
+            return Err((reason.to_owned(), false));
+        }
         AuthResult::Authenticated(Principal { identity: Identity::Local, .. })
             if foreign.is_some() =>
         {
             let reason = "the admin token does not belong to a cluster member on this host";
-            return Err((reason.to_owned(), app.handle.layout().coordinator.is_some()));
+            return Err((reason.to_owned(), has_formed(config.as_deref()) && !is_behind(app)));
         }
         AuthResult::Authenticated(principal) => {
             return peer.admit(principal).map_err(|error| (error.to_string(), false));
@@ -364,6 +382,7 @@ pub(crate) fn authenticate_client(
     };
     app.auth.record_failure(peer, None, &error);
     let is_node_specific = is_behind(app)
+        || is_blank
         || matches!(
             error,
             AuthError::NotInCluster | AuthError::RateLimited { .. } | AuthError::Busy

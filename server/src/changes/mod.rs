@@ -4,6 +4,7 @@
 pub(crate) mod json;
 mod output;
 mod page;
+pub(crate) mod reconnect;
 mod shared;
 mod stream;
 
@@ -11,10 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Json;
+use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, Request};
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_core::configuration::MAIN;
 use quorate_core::feed::{FeedError, FeedSettings, MalformedPosition, Start};
@@ -32,8 +32,6 @@ use crate::shutdown::{Phase, Shutdown};
 
 const PAGE_EVENTS: usize = 1000;
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// The most that is read of an error response that becomes an event.
-const ERROR_BYTES_MAX: usize = 16 * 1024;
 
 type ServerUpdate = Update<Arc<EncodedEvent>>;
 
@@ -153,18 +151,4 @@ fn describe(backend: &Backend, error: &FeedError) -> (StatusCode, serde_json::Va
     };
     let status = if error.is_transient() { StatusCode::SERVICE_UNAVAILABLE } else { status };
     (status, json!({ "error": message, "outcome": "nothing-done", "kind": kind }))
-}
-
-/// Middleware that turns a 503 into a `wait` event, because `EventSource` never reconnects after an
-/// error status. It must enclose authentication, which can also be unavailable.
-pub(crate) async fn keep_reconnecting(request: Request, next: Next) -> Response {
-    let is_stream = wants_stream(request.headers());
-    let response = next.run(request).await;
-    if !is_stream || response.status() != StatusCode::SERVICE_UNAVAILABLE {
-        return response;
-    }
-    let body = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX).await;
-    let error: serde_json::Map<_, _> =
-        serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-    stream::response(stream::last_event(true, error.into()).into())
 }

@@ -92,7 +92,7 @@ use crate::api::admin::ArchiveView;
 use crate::api::view::{LayoutView, StatusView};
 use crate::auth::admin_token::AdminToken;
 use crate::auth::{Authenticator, Need, Principal, RouteNeed, guard};
-use crate::changes::{Feeds, keep_reconnecting};
+use crate::changes::{Feeds, reconnect};
 use crate::hrana::HranaState;
 use crate::request_stats::RequestStats;
 use crate::shutdown::Shutdown;
@@ -278,16 +278,19 @@ fn router(app: App) -> Router {
         .route("/layout", get(layout))
         .route("/db", get(routes::databases::list))
         .layer(middleware::from_fn(with_timeout))
-        .route("/events", get(routes::events::serve))
         .fallback(not_found)
         .layer(require(|_| Need::Identity));
     let query = Router::new()
         .route("/db/{db}/query", post(routes::sql::query))
         .layer(require(|database| Need::Database(database, UserRole::Reader)));
-    let changes = Router::new()
+    let events = Router::new()
+        .route("/events", get(routes::events::serve))
+        .layer(require(|_| Need::Identity));
+    let streams = Router::new()
         .route("/db/{db}/changes", get(routes::changes::serve))
         .layer(require(|database| Need::Database(database, UserRole::Reader)))
-        .layer(middleware::from_fn(keep_reconnecting));
+        .merge(events)
+        .route_layer(middleware::from_fn_with_state(app.clone(), reconnect::at_node));
     let write = Router::new()
         .route("/db/{db}/execute", post(routes::sql::execute))
         .route("/db/{db}/session", post(routes::session::open))
@@ -323,7 +326,7 @@ fn router(app: App) -> Router {
         .layer(require(|_| Need::Admin));
     let managed = listings.merge(monitoring).merge(placement).merge(maintenance).merge(admin);
     let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
-    open.merge(managed.merge(query).merge(changes).merge(write)).with_state(app)
+    open.merge(managed.merge(query).merge(streams).merge(write)).with_state(app)
 }
 
 /// Withholds the answers that depend on knowing every database, if this node may not.

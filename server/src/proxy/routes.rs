@@ -15,7 +15,7 @@ use hyper_util::service::TowerToHyperService;
 
 use super::{Proxy, ProxyCaller, layout};
 use crate::api::sql::SqlBody;
-use crate::changes::{ChangesParams, keep_reconnecting};
+use crate::changes::{ChangesParams, reconnect};
 use crate::gateway::Backend;
 use crate::hrana;
 use crate::http::body_timeout::BodyReadTimeout;
@@ -49,12 +49,13 @@ pub(super) async fn dispatch(
 
 /// Builds the router for all non-Hrana paths, which all connections share.
 pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
+    let reconnecting = || middleware::from_fn(reconnect::after_temporary_error);
     let authenticated = Router::new()
         .route("/db/{db}/query", post(query))
         .route("/db/{db}/execute", post(execute))
-        .route("/db/{db}/changes", get(changes).layer(middleware::from_fn(keep_reconnecting)))
+        .route("/db/{db}/changes", get(changes).layer(reconnecting()))
         .route("/layout", get(layout::show))
-        .route("/events", get(layout::events))
+        .route("/events", get(layout::events).layer(reconnecting()))
         .layer(middleware::from_fn_with_state(proxy.clone(), identify_caller));
     let open =
         Router::new().route("/healthz", get(async || healthy())).route("/readyz", get(readyz));

@@ -774,6 +774,11 @@ pub(super) fn shard_named<'a>(
         _ if cx.raft.is_some_and(|raft| raft.abstains()) => Err(RequestError::Unavailable(
             "this node's log is damaged, so it does not know recent databases".to_owned(),
         )),
+        // It may be about to join the cluster that has the database.
+        _ if !config.expect_met => Err(RequestError::Unavailable(format!(
+            "this node's cluster does not have the {} servers of --expect yet",
+            config.defaults.expect
+        ))),
         (true, None) => Err(RequestError::UnknownShard {
             database: database.to_owned(),
             shard: shard.chars().take(80).collect(),

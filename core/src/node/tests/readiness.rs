@@ -59,3 +59,15 @@ fn an_unmet_write_quorum_leaves_a_node_ready_for_reads_only() {
         assert_eq!(node.readiness(ReadyFor::Read, None), Ok(()));
     }
 }
+
+#[test]
+fn a_cluster_below_its_expected_size_does_not_claim_that_a_database_is_unknown() {
+    let defaults = Defaults { expect: 2, ..Defaults::default() };
+    let mut world = cluster(1, &defaults);
+    let read =
+        |world: &mut World| world.query(0, "demo", Op::Read(Consistency::Local), select_all());
+    assert_matches!(read(&mut world), SqlReply::Failed(RequestError::Unavailable(_)));
+    world.launch("n1", defaults);
+    world.converge(SECOND * 10, &[0, 1]);
+    assert_matches!(read(&mut world), SqlReply::Failed(RequestError::UnknownDatabase { .. }));
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_tests::drivers::{Browser, browser};
 use quorate_tests::{
     CheckOutput as _, HttpClient, Lab, Node, Process, Proxy, add_user_with_token, add_writer,
-    await_copies_online, await_verified, eventually, insert_all, is_duplicate_row,
+    await_copies_online, await_verified, eventually, exchange, insert_all, is_duplicate_row,
     peak_resident_kb, tool_path, under_load, url, with_database,
 };
 use serde_json::{Value, json};
@@ -317,6 +317,45 @@ fn stalled_consumers_of_large_rows_take_bounded_memory() {
     drop(stalled);
     let (changes, _) = read_all(&nodes[0], &start);
     assert_eq!(changes[0]["after"]["number"].as_str().map(str::len), Some(9_333_336));
+}
+
+#[test]
+fn node_that_has_not_joined_yet_ends_no_event_source() {
+    let lab = Lab::bridged(2);
+    let listeners = ["--http", "0.0.0.0:2480", "--client", "0.0.0.0:2424"];
+    let stream = |host, address: &str, path: &str| {
+        // The helper has no parameter for further headers.
+        let headers = "Bearer quorate_user\r\naccept: text/event-stream";
+        eventually("a response", DEADLINE, || {
+            lab.inside(host, || exchange(address, "GET", path, headers, ""))
+        })
+    };
+    let proxy = Proxy::start(
+        &lab,
+        "proxy",
+        &["--to", "quorate://127.0.0.1:2424", "--request-timeout", "1"],
+    );
+    for expected in ["3", "1"] {
+        let mut node =
+            lab.named(&format!("n{expected}"), 1).with(listeners).with(["--expect", expected]);
+        node.start();
+        lab.wait_until(&node, "has founded a cluster", |view| view.coordinator_name().is_some());
+        for (host, address) in [(2, "10.77.0.1:2480"), (1, "127.0.0.1:2480"), (1, &proxy.address)] {
+            stream(host, address, "/db/bank/changes").assert(200, &["event: wait"]);
+        }
+        stream(2, "10.77.0.1:2480", "/events").assert(200, &["event: wait"]);
+        if expected == "3" {
+            let page =
+                || exchange("10.77.0.1:2480", "GET", "/db/bank/changes", "Bearer quorate_user", "");
+            lab.inside(2, page).unwrap().assert(503, &["retry later"]);
+            assert_eq!(node.get("/db/bank/changes").unwrap().0, 503);
+        } else {
+            node.run_ok(&["db", "create", "bank"]);
+            eventually("a refusal is final", DEADLINE, || {
+                stream(2, "10.77.0.1:2480", "/db/bank/changes").check(403, &["no users"])
+            });
+        }
+    }
 }
 
 #[test]
