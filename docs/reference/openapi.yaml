@@ -623,6 +623,7 @@ components:
               outcome: { enum: [done, refused, no-quorum, outcome-unknown] }
               version: { type: integer }
               pending: { $ref: "#/components/schemas/Strings", description: Servers on which the result is not usable yet. }
+              warnings: { $ref: "#/components/schemas/Strings", description: "Ignored parts of a configuration, unless `shown` was sent; and effects that may be unintended." }
               error: { type: string }
               token: { type: string, description: A new token. It cannot be retrieved again. }
               name: { type: string, description: The new token's name. }
@@ -639,6 +640,7 @@ components:
               bytes: { type: integer }
               recovered_from: { type: object, description: Set if the shard was stuck. }
               pending: { $ref: "#/components/schemas/Strings" }
+              warnings: { $ref: "#/components/schemas/Strings", description: Ignored parts of an import's configuration. }
     Sql:
       description: The transaction succeeded. A large result is streamed, and is complete only if the JSON is.
       content:

@@ -37,6 +37,9 @@ pub(crate) enum ChangeResponse {
         /// Reachable servers on which the result was not yet usable when the wait timed out.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pending: Vec<String>,
+        /// Parts of the request that were ignored, and effects that may be unintended.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        warnings: Vec<String>,
     },
     /// The change was rejected.
     Refused { error: String },
@@ -47,6 +50,21 @@ pub(crate) enum ChangeResponse {
     },
     /// The change may or may not have been committed.
     OutcomeUnknown { error: String },
+}
+
+impl ChangeResponse {
+    /// A committed change without warnings.
+    pub(crate) fn done(version: u64, pending: Vec<String>) -> Self {
+        Self::Done { version, pending, warnings: Vec::new() }
+    }
+
+    /// Adds warnings if the change was committed.
+    pub(crate) fn with_warnings(mut self, added: impl IntoIterator<Item = String>) -> Self {
+        if let Self::Done { warnings, .. } = &mut self {
+            warnings.extend(added);
+        }
+        self
+    }
 }
 
 /// The response of `/admin/stop`.

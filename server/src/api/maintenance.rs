@@ -83,4 +83,7 @@ pub(crate) struct RestoreResponse {
     /// Reachable servers on which the result was not yet usable when the wait timed out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) pending: Vec<String>,
+    /// For an import: the parts of the configuration that were ignored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }

@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::database_file::DatabaseSource;
 use super::db_config::{ConfigArgs, SettingArgs};
-use super::{clone, commit_change, db_config, warn_if_pending};
+use super::{clone, commit_change, db_config, print_warnings, warn_if_pending};
 use crate::api::databases::{DatabaseRequest, DatabaseView, Preview};
 use crate::api::sql::{SqlBody, SqlResponse};
 use crate::api::users::KeyRequest;
@@ -204,6 +204,7 @@ fn create_from(
             )),
             other => other,
         })?;
+    print_warnings(&response.warnings);
     warn_if_pending(&response.pending);
     Ok(format!("from {source_name} ({} bytes)", response.bytes))
 }

@@ -36,6 +36,7 @@ use crate::api_client::Client;
 use crate::cli::Cli;
 use crate::exit::Failure;
 use crate::output::print;
+use crate::output::terminal::printable;
 
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     // Buffered, because the generator panics on a write error such as a closed pipe.
@@ -50,7 +51,8 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 /// The [`Failure`] that corresponds to an unsuccessful response.
 fn committed_version(response: ChangeResponse) -> Result<u64, Failure> {
     match response {
-        ChangeResponse::Done { version, pending } => {
+        ChangeResponse::Done { version, pending, warnings } => {
+            print_warnings(&warnings);
             warn_if_pending(&pending);
             Ok(version)
         }
@@ -58,6 +60,10 @@ fn committed_version(response: ChangeResponse) -> Result<u64, Failure> {
         ChangeResponse::NoQuorum { error } => Err(Failure::NoQuorum(error)),
         ChangeResponse::OutcomeUnknown { error } => Err(Failure::OutcomeUnknown(error)),
     }
+}
+
+fn print_warnings(warnings: &[String]) {
+    warnings.iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
 }
 
 /// Warns about servers on which a committed change has not taken effect yet.

@@ -193,3 +193,29 @@ fn offline_copy_serves_nothing_until_set_online() {
     }
     await_copy_status("ONLINE");
 }
+
+#[test]
+fn ignored_parts_of_a_request_are_reported() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let (node, backup) = (&nodes[0], lab.path_string("backup.sqlite"));
+    node.run_ok(&["backup", "demo", &backup]);
+    let config = r#"{"writeQuorom": "all", "writeQuorum": "localDataCenter",
+        "dataCenters": {"rome": {"servers": ["n1"]}}, "newNodeStrategy": "dynamic"}"#;
+    let file = lab.file("config.json", config);
+    let warnings = ["writeQuorom: ignored", "localDataCenter", "newNodeStrategy is ignored"];
+    for source in [&["empty"][..], &["import", "--from", &backup], &["clone", "--from-db", "demo"]]
+    {
+        let create = [&["db", "create", "--db-config", &file], source].concat();
+        node.run_with(&create, &[], "").assert(0, &warnings);
+    }
+    let output = node.run(&["db", "config", "demo", "--file", &file, "--yes"]).assert(0, &warnings);
+    assert_eq!(output.matches(warnings[0]).count(), 1, "{output}");
+    for (todo, name) in [("create", "posted"), ("configure", "demo")] {
+        let request = json!({ "todo": todo, "name": name, "config": config });
+        let (code, response) = node.post("/admin/db", &request).unwrap();
+        (code, response["warnings"].to_string()).assert(200, &warnings);
+    }
+    node.await_log(warnings[0], SETTLE_TIMEOUT);
+    // STRICT
+}

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::configuration::{
-    Configuration, ExecutionMode, PlacementRule, Registration, Role, check_server_name,
+    Configuration, ExecutionMode, IGNORED_SHARD_NAMES, PlacementRule, Registration, Role,
+    check_server_name,
 };
 use quorate_core::feed::FeedSettings;
 
@@ -139,7 +140,7 @@ fn note_unknown_key(name: &str, field: &Field<'_>, notes: &mut Notes) {
             let message = format!("ignored: keys are case-sensitive; did you mean {key:?}?");
             notes.warn(field.location(), message);
         }
-        None => notes.info(field.location(), "ignored: not used by Quorate"),
+        None => notes.warn(field.location(), "ignored: unknown key"),
     }
 }
 
@@ -213,6 +214,9 @@ fn quorum(
         Some("all") => Ok(QuorumRule::All),
         Some("localdatacenter") => {
             local_dc_uses.push(field.location());
+            let message = "\"localDataCenter\" is treated as \"majority\", of the masters of all \
+                           data centers";
+            notes.warn(field.location(), message);
             Ok(QuorumRule::LocalDataCenter)
         }
         _ => Err(field.invalid_value(QUORUM)),
@@ -294,7 +298,14 @@ fn shards(
     local_dc_uses: &mut Vec<Location>,
     notes: &mut Notes,
 ) -> Result<BTreeMap<String, ShardRules>> {
-    let shard = |(name, shard): (&str, _)| Ok((name.into(), rules(&shard, local_dc_uses, notes)?));
+    let shard = |(name, shard): (&str, Field<'_>)| {
+        let rules = rules(&shard, local_dc_uses, notes)?;
+        let is_reserved = IGNORED_SHARD_NAMES.iter().any(|it| it.eq_ignore_ascii_case(name));
+        if is_reserved && rules != ShardRules::default() {
+            notes.warn(shard.location(), "ignored: this name is reserved, and no shard is created");
+        }
+        Ok((name.into(), rules))
+    };
     field.fields()?.map(shard).collect()
 }
 

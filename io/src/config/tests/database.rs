@@ -91,8 +91,8 @@ fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
     assert_eq!(europe.servers, [server("europe-0"), server("europe-1"), PlacementRule::NewNode]);
     assert_eq!(europe.owner.as_deref(), Some("europe-1"));
     assert_eq!(europe.read_your_writes, Some(true));
-    assert_eq!(notes.len(), 1);
-    assert_eq!((notes[0].level, notes[0].location.path.as_str()), (Level::Warning, "dataCenters"));
+    let noted = Vec::from_iter(notes.iter().map(|note| (note.level, note.location.path.as_str())));
+    assert_eq!(noted, [(Level::Warning, "writeQuorum"), (Level::Warning, "dataCenters")]);
 }
 
 #[test]
@@ -165,11 +165,18 @@ fn unknown_keys_are_noted_and_wrong_case_is_pointed_out() {
     let (_, notes) = read(&json.replace("1.0e0", "1"));
     let messages: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = [
-        "x.json:2: frob: ignored: not used by Quorate",
+        "x.json:2: frob: ignored: unknown key",
         "x.json:3: writequorum: ignored: keys are case-sensitive; did you mean \"writeQuorum\"?",
-        "x.json:5: clusters.*.replication: ignored: not used by Quorate",
+        "x.json:5: clusters.*.replication: ignored: unknown key",
     ];
     assert_eq!(messages, expected);
+    assert!(notes.iter().all(|note| note.level == Level::Warning));
+}
+
+#[test]
+fn rules_of_a_reserved_shard_are_not_ignored_in_silence() {
+    let (_, notes) = read(r#"{"clusters": {"internal": {}, "index": {"servers": ["a"]}}}"#);
+    assert_eq!(Vec::from_iter(notes.iter().map(|note| &note.location.path)), ["clusters.index"]);
 }
 
 #[test]

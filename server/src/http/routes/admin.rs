@@ -66,7 +66,7 @@ pub(crate) async fn archives(State(app): State<App>) -> Response {
 /// Converts the node's reply to a command into a response body.
 pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
     match reply {
-        Reply::Done { version } => ChangeResponse::Done { version: version.0, pending: Vec::new() },
+        Reply::Done { version } => ChangeResponse::done(version.0, Vec::new()),
         Reply::Failed(error @ CommandError::NoQuorum(_)) => {
             ChangeResponse::NoQuorum { error: error.to_string() }
         }

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) async fn commit(app: &App, command: Command, scope: BarrierScope) -> ChangeResponse {
     match app.handle.command(command).await {
         Ok(Reply::Done { version }) => {
-            ChangeResponse::Done { version: version.0, pending: wait(app, version, scope).await }
+            ChangeResponse::done(version.0, wait(app, version, scope).await)
         }
         Ok(reply) => change_response(reply),
         Err(_) => change_response(Reply::Failed(CommandError::OutcomeUnknown)),

@@ -15,6 +15,7 @@ use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, DatabaseId, LogId, NodeId, Status};
 use quorate_io::config::DatabaseConfig;
 use serde_json::json;
+use tracing::warn;
 
 use super::{barrier, keys, preview};
 use crate::api::admin::ChangeResponse;
@@ -161,6 +162,9 @@ pub(super) async fn commit(
             failure => return Ok(failure),
         }
     }
+    // A client that has previewed the change has seen them.
+    let is_previewed = matches!(request, DatabaseRequest::Configure { shown: Some(_), .. });
+    let notes = preview::notes(&configuration, &request);
     let scope = match request {
         DatabaseRequest::Create { name, .. }
         | DatabaseRequest::Configure { name, .. }
@@ -168,7 +172,11 @@ pub(super) async fn commit(
         | DatabaseRequest::SetOffline { name, .. } => BarrierScope::Database(name),
         DatabaseRequest::Drop { .. } => BarrierScope::Configuration,
     };
-    Ok(barrier::commit(app, Command::Change(command), scope).await)
+    let response = barrier::commit(app, Command::Change(command), scope.clone()).await;
+    if let (ChangeResponse::Done { .. }, BarrierScope::Database(database)) = (&response, scope) {
+        notes.iter().for_each(|note| warn!(database, note, "database configuration has a warning"));
+    }
+    Ok(response.with_warnings(notes.into_iter().filter(|_| !is_previewed)))
 }
 
 pub(crate) async fn preview(
@@ -267,6 +275,7 @@ fn find_copy(
     Ok((existing.shard.log, node))
 }
 
+/// Parses a configuration. [`preview::notes`] reports its warnings.
 fn rules(text: &str) -> Result<DatabaseRules, String> {
     let parsed = DatabaseConfig::parse("the configuration", text.as_bytes());
     let (config, _notes) = parsed.map_err(|error| error.to_string())?;

@@ -45,8 +45,8 @@ async fn create_and_restore(
     body: Body,
 ) -> Response {
     let create = DatabaseRequest::Create { name: name.clone(), config };
-    match databases::commit(&app, &principal, create).await {
-        Ok(ChangeResponse::Done { .. }) => {}
+    let warnings = match databases::commit(&app, &principal, create).await {
+        Ok(ChangeResponse::Done { warnings, .. }) => warnings,
         Ok(ChangeResponse::Refused { error }) => {
             return error_response(StatusCode::CONFLICT, &error);
         }
@@ -56,11 +56,12 @@ async fn create_and_restore(
             return error_response(StatusCode::GATEWAY_TIMEOUT, &message);
         }
         Err(response) => return response,
-    }
+    };
     let id = || Some(app.handle.configuration()?.databases.get(&name)?.id);
     let created = id();
-    let params = Query(RestoreParams::default());
-    let response = restore::restore(State(app.clone()), Path(name.clone()), params, body).await;
+    let params = RestoreParams::default();
+    let response =
+        restore::restore_with_warnings(app.clone(), name.clone(), params, body, warnings).await;
     // After a timeout, the restore may have taken effect and clients may have written since.
     let status = response.status();
     if status.is_success() || status == StatusCode::GATEWAY_TIMEOUT || id() != created {

@@ -126,7 +126,7 @@ async fn query(
 }
 
 /// Parser warnings for the submitted configuration, and settings in it that have no effect.
-fn notes(config: &Configuration, request: &DatabaseRequest) -> Vec<String> {
+pub(super) fn notes(config: &Configuration, request: &DatabaseRequest) -> Vec<String> {
     let (DatabaseRequest::Create { config: Some(text), .. }
     | DatabaseRequest::Configure { config: Some(text), .. }) = request
     else {

@@ -45,6 +45,17 @@ pub(crate) async fn restore(
     Query(params): Query<RestoreParams>,
     body: Body,
 ) -> Response {
+    restore_with_warnings(app, database, params, body, Vec::new()).await
+}
+
+/// Like [`restore`], and includes `warnings` in a successful response.
+pub(super) async fn restore_with_warnings(
+    app: App,
+    database: String,
+    params: RestoreParams,
+    body: Body,
+    warnings: Vec<String>,
+) -> Response {
     let shard = params.shard.unwrap_or_else(|| MAIN.to_owned());
     let file = match snapshot_result(app.handle.upload(&database, &shard).await) {
         Ok(file) => file,
@@ -81,7 +92,8 @@ pub(crate) async fn restore(
                 app.handle.configuration().map_or(ConfigVersion::ZERO, |config| config.version);
             let scope = BarrierScope::Entry { log, index: at.index };
             let pending = barrier::wait(&app, version, scope).await;
-            Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending }).into_response()
+            Json(RestoreResponse { shard, lsn, bytes, recovered_from, pending, warnings })
+                .into_response()
         }
         Ok(Reply::Failed(error)) => {
             warn!(database, shard, %error, "restore failed or its outcome is unknown");

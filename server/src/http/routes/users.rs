@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn response_with_token_round_trips() {
-        let change = ChangeResponse::Done { version: 3, pending: Vec::new() };
+        let change = ChangeResponse::done(3, Vec::new());
         let response =
             UserResponse { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
         let text = serde_json::to_string(&response).unwrap();
