@@ -1,8 +1,9 @@
 //! JSON body extractors whose rejections use the API's error format.
 
 use axum::Json;
+use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
-use axum::extract::{FromRequest, OptionalFromRequest, Request};
+use axum::extract::{FromRequest, Request};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
 
@@ -27,8 +28,12 @@ impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequest<S> for JsonBodyO
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let parsed = <Json<T> as OptionalFromRequest<S>>::from_request(request, state).await;
-        let parsed = parsed.map(|body| body.map(|Json(body)| body).unwrap_or_default());
+        // Axum's optional extractor would ignore a body that lacks a content type.
+        let parsed = match Bytes::from_request(request, state).await {
+            Ok(bytes) if bytes.is_empty() => Ok(T::default()),
+            Ok(bytes) => Json::from_bytes(&bytes).map(|Json(body)| body),
+            Err(rejection) => Err(rejection.into()),
+        };
         parsed.map(Self).map_err(|rejection| rejection_response(&rejection))
     }
 }

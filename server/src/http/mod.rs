@@ -323,6 +323,7 @@ fn router(app: App) -> Router {
         .route("/users", get(routes::users::list).post(routes::users::change))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(databases)
+        .route_layer(middleware::from_fn(without_parameters))
         .layer(require(|_| Need::Admin));
     let managed = listings.merge(monitoring).merge(placement).merge(maintenance).merge(admin);
     let managed = managed.layer(middleware::from_fn_with_state(app.clone(), with_doubt));
@@ -345,6 +346,17 @@ async fn with_doubt(
         return unavailable(CONFIGURATION_FROZEN);
     }
     response
+}
+
+/// Refuses query parameters for the administrative routes that have none. Ignoring one such as
+/// `dry_run` would carry out a change that was not meant. The routes of a database check their own.
+async fn without_parameters(request: axum::extract::Request, next: middleware::Next) -> Response {
+    let uri = request.uri();
+    if uri.query().is_some_and(|query| !query.is_empty()) && !uri.path().starts_with("/db/") {
+        let message = "this route takes no query parameters; no changes were made";
+        return error_response(StatusCode::BAD_REQUEST, message);
+    }
+    next.run(request).await
 }
 
 async fn with_timeout(request: axum::extract::Request, next: middleware::Next) -> Response {

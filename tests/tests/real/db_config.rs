@@ -217,5 +217,16 @@ fn ignored_parts_of_a_request_are_reported() {
         (code, response["warnings"].to_string()).assert(200, &warnings);
     }
     node.await_log(warnings[0], SETTLE_TIMEOUT);
-    // STRICT
+
+    for (path, body) in [
+        ("/db/demo/execute?shards=other", json!({ "sql": "DROP TABLE t" })),
+        ("/admin/db?dry_run=true", json!({ "todo": "drop", "name": "demo" })),
+        ("/db/demo/session", json!({ "shard": "other" })),
+    ] {
+        assert!(matches!(node.post(path, &body), Ok((400 | 422, _))), "{path}");
+    }
+    let untyped = format!("host: node\r\nauthorization: Bearer {}\r\n", node.admin_token());
+    let sync = node.request("POST", "/db/demo/sync", &untyped, r#"{"ful": true}"#, SETTLE_TIMEOUT);
+    sync.unwrap().assert(422, &["ful"]);
+    node.sql("demo", "SELECT * FROM t").assert(0, &[]);
 }

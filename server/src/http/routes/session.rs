@@ -10,11 +10,13 @@ use quorate_core::sql::{
     IdempotencyKey, Op, Position, Reply, Request, RequestError, SessionId, Transaction,
 };
 use quorate_core::{ClusterId, Index, LogId, Term};
+use serde::Deserialize;
 use serde_json::json;
 
 use super::sql::{ShardParam, shard_error_response};
 use crate::api::sql::OnceBody;
 use crate::http::App;
+use crate::http::body::JsonBodyOrDefault;
 
 /// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,10 +56,16 @@ fn parse_session(text: &str) -> Result<((ClusterId, LogId), SessionId), String> 
     parse().ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
 }
 
+/// The body of `/session`, which has no fields.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SessionBody {}
+
 pub(crate) async fn open(
     State(app): State<App>,
     Path(database): Path<String>,
     Query(params): Query<ShardParam>,
+    _: JsonBodyOrDefault<SessionBody>,
 ) -> Response {
     let request = Request {
         database,

@@ -47,6 +47,7 @@ static ROW_FORMAT: RowFormat = RowFormat {
 
 /// The `?shard=` query parameter.
 #[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct ShardParam {
     pub(crate) shard: Option<String>,
 }
