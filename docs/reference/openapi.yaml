@@ -557,8 +557,15 @@ paths:
   /admin/stop:
     post:
       summary: Stop the node gracefully
-      description: The node first fails `/readyz`, then closes its HTTP port and finishes the requests that it has accepted.
+      description: >-
+        The node first fails `/readyz`, then closes its HTTP port and finishes the requests that it has accepted.
+        If the cluster or a shard would lose its quorum, it keeps running and answers 409 with the kind `ends-quorum`.
       x-role: admin
+      requestBody:
+        content:
+          application/json:
+            schema: { type: object, additionalProperties: false, properties: { force: { type: boolean, description: Stop even if that ends a quorum. } } }
+            example: { force: false }
       responses:
         "200":
           description: The node has stopped.
@@ -570,6 +577,7 @@ paths:
                 properties:
                   in_good_order: { type: boolean, description: Whether the cluster recorded the departure. }
                   reason: { type: string }
+                  notes: { $ref: "#/components/schemas/Strings", description: What the server's absence means for the cluster. }
         default: { $ref: "#/components/responses/Error" }
 
 components:

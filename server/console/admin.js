@@ -21,8 +21,8 @@ const ACTIONS = {
   remove: ({ name }) => [`Remove server ${name}?`,
     "It stops being a member and its copies are no longer updated. Do this only if the server is not coming back.",
     async () => {
-      await change("admin/server", { todo: "remove", server: name });
-      return `Removed server ${name}.`;
+      const { warnings = [] } = await change("admin/server", { todo: "remove", server: name });
+      return [`Removed server ${name}.`, ...warnings].join(" Warning: ");
     }],
   backup: (target) => [`Download a backup of ${shardName(target)}?`,
     "This saves this node's copy as a SQLite file. For large databases, prefer the quorate backup command.",

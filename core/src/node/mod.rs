@@ -56,6 +56,7 @@ pub use self::status::cause::{Cause, MissingVoters};
 pub use self::status::condition::{
     Blocked, Condition, ConditionKind, ConditionReport, Severity, ShardName, Subject,
 };
+pub use self::status::departure::{Departure, QuorumLoss};
 pub use self::status::readiness::{NotReady, ReadyFor};
 pub use self::sync::resync::{LocalCopyStatus, ResyncStatus};
 pub use crate::local_peers::{LocalAccess, LocalPeers};

@@ -428,6 +428,8 @@ pub struct PeerInfo {
     pub released: BTreeSet<LogId>,
     /// Whether the sender is shutting down gracefully, and so must not be added back.
     pub leaving: bool,
+    /// Whether the sender has been asked to stop. It still serves, and may yet refuse.
+    pub intends_to_stop: bool,
     /// The merge status of the receiver's cluster in the sender's configuration, if the clusters
     /// differ.
     pub your_cluster: Option<Absorption>,

@@ -329,6 +329,9 @@ impl Driver {
             NodeRequest::Readiness(traffic, database, reply_tx) => {
                 _ = reply_tx.send(self.node.readiness(traffic, database.as_deref()));
             }
+            NodeRequest::QuorumLoss(departure, reply_tx) => {
+                _ = reply_tx.send(self.node.quorum_loss(&departure));
+            }
             NodeRequest::Stats(reply_tx) => {
                 _ = reply_tx.send(self.node.stats(self.clock.now(), self.transport.traffic()));
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::Either;
 use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::engine::Fault;
-use quorate_core::node::{Condition, LocalPeers, NotReady, ReadyFor};
+use quorate_core::node::{Condition, Departure, LocalPeers, NotReady, QuorumLoss, ReadyFor};
 use quorate_core::sql::{Request, Response};
 use quorate_core::stats::NodeStats;
 use quorate_core::transfer::CopyReport;
@@ -57,6 +57,7 @@ pub(super) enum NodeRequest {
     Status(oneshot::Sender<Status>),
     Conditions(oneshot::Sender<Vec<Condition>>),
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
+    QuorumLoss(Departure, oneshot::Sender<Option<QuorumLoss>>),
     Stats(oneshot::Sender<NodeStats>),
     Usage(oneshot::Sender<UsageProbe>),
     Command(Box<Command>, oneshot::Sender<Reply>),
@@ -193,6 +194,14 @@ impl Handle {
         database: Option<String>,
     ) -> Result<Result<(), NotReady>, Stopped> {
         self.request(|reply_tx| NodeRequest::Readiness(traffic, database, reply_tx)).await
+    }
+
+    /// Returns the quorums that `departure` would end, if any.
+    ///
+    /// # Errors
+    /// [`Stopped`] if the node has stopped.
+    pub async fn quorum_loss(&self, departure: Departure) -> Result<Option<QuorumLoss>, Stopped> {
+        self.request(|reply_tx| NodeRequest::QuorumLoss(departure, reply_tx)).await
     }
 
     /// Returns this node's statistics.

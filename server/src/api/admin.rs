@@ -67,12 +67,23 @@ impl ChangeResponse {
     }
 }
 
+/// The body of `/admin/stop`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct StopRequest {
+    /// Stop even if that ends a quorum.
+    pub(crate) force: bool,
+}
+
 /// The response of `/admin/stop`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StopResponse {
     /// Whether the cluster recorded a graceful departure.
     pub(crate) in_good_order: bool,
     pub(crate) reason: String,
+    /// What the server's absence means for the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notes: Vec<String>,
 }
 
 /// The body of `/admin/tie-breakers`.

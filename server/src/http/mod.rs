@@ -31,7 +31,7 @@
 //! | `/admin/restoration` | POST | admin | begin or finish the restore of a whole cluster |
 //! | `/admin/merge` | POST | admin | start or renew a merge into another cluster |
 //! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
-//! | `/admin/stop` | POST | admin | stop the node; responds once it has stopped |
+//! | `/admin/stop` | POST | admin | stop the node, unless that ends a quorum |
 //! | `/admin/activity` | GET | admin | list running statements and open transactions |
 //! | `/admin/cancel` | POST | admin | end one of them |
 //! | `/admin/keys` | GET, POST | admin | list or change the keys of signed tokens; revoke such tokens |
@@ -312,7 +312,7 @@ fn router(app: App) -> Router {
         .route("/admin/restoration", post(routes::restoration::change))
         .layer(DefaultBodyLimit::max(CREDENTIALS_BODY_BYTES_MAX));
     let admin = Router::new()
-        .route("/admin/stop", post(routes::admin::stop))
+        .route("/admin/stop", post(routes::stop::stop))
         .route("/admin/merge", post(routes::admin::merge))
         .route("/admin/archives", get(routes::admin::archives))
         .route("/admin/server", post(routes::admin::change))

@@ -152,6 +152,7 @@ fn command_took_effect(config: &Configuration, command: &Command, since: ConfigV
         | Command::CollectActivity { .. }
         | Command::Cancel { .. }
         | Command::Barrier { .. }
+        | Command::AnnounceStop { .. }
         | Command::Merge { .. } => true,
         Command::Change(ConfigCommand::CreateDatabase { name, .. }) => {
             config.databases.contains_key(name)

@@ -392,6 +392,7 @@ fn info(cluster: ClusterId) -> Packet {
         you_are_member: false,
         you_were_removed: false,
         leaving: false,
+        intends_to_stop: false,
         your_cluster: None,
         released: BTreeSet::new(),
         damaged: false,

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use quorate_tests::{
-    CheckOutput as _, Lab, Node, View, check_complete_copies, eventually, hazelcast_xml,
+    CheckOutput as _, Lab, Node, SETTLE_TIMEOUT, View, await_insert, check_complete_copies,
+    eventually, hazelcast_xml, with_database,
 };
+use serde_json::json;
 
 /// Writes a configuration with a five-minute heartbeat timeout. Any departure noticed sooner must
 /// have been announced by the server.
@@ -114,6 +116,61 @@ fn stopped_static_server_is_away_immediately() {
     });
     assert_eq!(view.quorum.voters, 3);
     assert!(!leaving.data.join("node.json").exists(), "node.json must be removed on exit");
+}
+
+#[test]
+fn stop_refuses_to_end_a_quorum_and_its_advice_shrinks_the_cluster() {
+    let lab = Lab::loopback();
+    let mut nodes = with_database(&lab, 3);
+    // Of two simultaneous stops, one or both are refused.
+    let results = std::thread::scope(|scope| {
+        let stops = [1, 2].map(|index| {
+            let node = &nodes[index];
+            scope.spawn(move || node.run(&["stop"]))
+        });
+        stops.map(|stop| stop.join().expect("no panic"))
+    });
+    assert!(results.iter().any(|(code, _)| *code == 1), "{results:?}");
+    let stopped = results.iter().position(|(code, _)| *code == 0).map_or_else(
+        || {
+            eventually("one node stops", SETTLE_TIMEOUT, || {
+                nodes[2].run(&["stop"]).check(0, &["quorate server remove n3"])
+            });
+            2
+        },
+        |index| index + 1,
+    );
+    let mut away = nodes.remove(stopped);
+    assert_eq!(away.exit_code(), 0);
+
+    let (code, body) = nodes[1].post("/admin/stop", &json!({})).unwrap();
+    assert_eq!((code, &body["kind"]), (409, &json!("ends-quorum")), "{body}");
+    let refusal = nodes[1].run(&["stop"]).assert(1, &["the cluster", "demo", "--force"]);
+    await_insert(&nodes[1], 1, SETTLE_TIMEOUT);
+    let commands = Vec::from_iter(refusal.split('`').skip(1).step_by(2));
+    let removals = [&away, &nodes[1]].map(|node| format!("quorate server remove {}", node.name));
+    assert_eq!(commands, removals);
+    for command in commands {
+        nodes[0].run_ok(&Vec::from_iter(command.split(' ').skip(1)));
+    }
+    assert_eq!(nodes[1].exit_code(), 9);
+    await_insert(&nodes[0], 2, SETTLE_TIMEOUT);
+}
+
+#[test]
+fn signal_and_forced_stop_warn_of_the_quorum_that_they_end() {
+    let lab = Lab::loopback();
+    let mut nodes = lab.cluster(3);
+    for (database, server) in [("one", "n1"), ("two", "n2")] {
+        let config = json!({ "clusters": { "*": { "servers": [server] } } }).to_string();
+        nodes[2].run_ok(&["db", "create", database, "--db-config", &lab.file("db.json", &config)]);
+    }
+    nodes[0].run(&["stop"]).assert(1, &["writes to one", "quorate db config"]);
+    nodes[0].run(&["stop", "--force"]).assert(0, &["writes to one", "shut down gracefully"]);
+    assert!([0, 8].contains(&nodes[1].stop()));
+    assert!(nodes[1].log().contains("writes to two"));
+    let (code, output) = nodes[2].run(&["stop"]);
+    assert!([0, 8].contains(&code), "the last server needs no --force: {output}");
 }
 
 /// Each server is the tie-breaker for half of the databases.

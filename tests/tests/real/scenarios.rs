@@ -151,7 +151,7 @@ fn staged_shutdown_and_restart_leave_all_copies_equal() {
     nodes[2].exit_code();
     insert_all(&nodes[1], 20..30);
     for index in [1, 0] {
-        let (code, output) = nodes[index].run(&["stop"]);
+        let (code, output) = nodes[index].run(&["stop", "--force"]);
         assert!([0, 8].contains(&code), "{code} {output}");
         nodes[index].exit_code();
     }

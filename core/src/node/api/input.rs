@@ -174,6 +174,12 @@ pub enum DialError {
 pub enum Command {
     /// Shut down gracefully.
     Stop,
+    /// Tell the other servers that this one is about to stop, for their
+    /// [`Node::quorum_loss`](crate::Node::quorum_loss). It has no other effect.
+    AnnounceStop {
+        /// False withdraws the announcement.
+        is_intended: bool,
+    },
     /// Remove a server from the cluster.
     RemoveServer {
         /// The server's name or id.

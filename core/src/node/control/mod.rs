@@ -52,6 +52,12 @@ impl Node {
             Command::Barrier { version, scope, timeout } => {
                 self.barriers.start(view!(self), id, version, scope, timeout)
             }
+            Command::AnnounceStop { is_intended } => {
+                self.reported.announce_stop(is_intended);
+                self.send_infos();
+                let version = view!(self).config_version();
+                context!(self).reply(id, Reply::Done { version });
+            }
             Command::Merge { into } => {
                 let action =
                     self.lifecycle.accept_merge(view!(self), into, self.inspector().no_quorum())?;

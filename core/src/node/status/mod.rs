@@ -16,6 +16,7 @@
 pub(crate) mod advice;
 pub(crate) mod cause;
 pub(crate) mod condition;
+pub(crate) mod departure;
 mod inspector;
 pub(crate) mod monitor;
 pub(crate) mod readiness;
@@ -26,6 +27,7 @@ pub(crate) mod stats;
 mod wording;
 
 use self::condition::Condition;
+use self::departure::{Departure, QuorumLoss};
 use self::inspector::Inspector;
 use self::readiness::{NotReady, ReadyFor};
 use super::context::{context, view};
@@ -55,6 +57,13 @@ impl Node {
     /// The first reason why it cannot.
     pub fn readiness(&self, traffic: ReadyFor, database: Option<&str>) -> Result<(), NotReady> {
         self.inspector().readiness(traffic, database)
+    }
+
+    /// The quorums that exist now and that `departure` would end, if any. Servers that have sent
+    /// [`Command::AnnounceStop`](super::Command::AnnounceStop) count as stopped.
+    #[must_use]
+    pub fn quorum_loss(&self, departure: &Departure) -> Option<QuorumLoss> {
+        self.inspector().quorum_loss(departure)
     }
 
     /// This node's statistics, combined with the adapter's `traffic` counters.

@@ -39,9 +39,15 @@ pub(crate) struct Reported {
     leaderless_since: Option<Time>,
     no_quorum: Option<NoQuorum>,
     info_inputs: Option<InfoInputs>,
+    intends_to_stop: bool,
 }
 
 impl Reported {
+    /// Sets [`PeerInfo::intends_to_stop`] for the next packets.
+    pub(crate) fn announce_stop(&mut self, is_intended: bool) {
+        self.intends_to_stop = is_intended;
+    }
+
     /// How long this node has known no coordinator.
     pub(crate) fn quorum_lost_for(&self, now: Time) -> Duration {
         self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since))
@@ -122,6 +128,7 @@ impl Inspector<'_> {
             you_were_removed: config.is_some_and(|c| c.expelled.contains_key(&peer)),
             released: self.logs_excluding(peer, peer_info),
             leaving: self.state == State::Leaving,
+            intends_to_stop: self.reported.intends_to_stop,
             your_cluster: absorption.copied(),
             damaged: self.raft.is_some_and(|raft| raft.abstains()),
             import_conflict: other

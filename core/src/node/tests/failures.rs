@@ -317,6 +317,7 @@ fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
             you_were_removed: false,
             released: BTreeSet::new(),
             leaving: false,
+            intends_to_stop: false,
             your_cluster: None,
             damaged: false,
             voucher: Default::default(),

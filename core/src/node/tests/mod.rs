@@ -23,6 +23,7 @@ mod corrupt_logs;
 mod crashes;
 mod databases;
 mod deferred;
+mod departures;
 mod direct_reads;
 mod discovery;
 mod duplicate_id;

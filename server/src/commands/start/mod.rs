@@ -63,7 +63,13 @@ fn shut_down_on_signals(app: &App, info_file: Arc<NodeInfoFile>) -> Result<(), F
 /// Stops the node once a shutdown has drained the HTTP port. A node that is leaving refuses new
 /// requests, and HTTP clients do not fail over.
 async fn leave_when_drained(app: App) {
-    app.shutdown.drain(app.timeouts.shutdown_delay()).await;
+    let warn_of_loss = async {
+        app.shutdown.reached(Phase::Announced).await;
+        if let Some(loss) = http::routes::stop::announce(&app).await {
+            warn!(%loss, "this shutdown ends a quorum");
+        }
+    };
+    tokio::join!(warn_of_loss, app.shutdown.drain(app.timeouts.shutdown_delay()));
     let _ = app.handle.command(Command::Stop).await;
 }
 

@@ -1,21 +1,21 @@
-//! Admin routes that change servers, merge clusters and stop the node.
+//! Admin routes that change servers and merge clusters.
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use quorate_core::configuration::{ConfigCommand, Registration, Role};
+use quorate_core::node::Departure;
 use quorate_core::wire::BarrierScope;
-use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
+use quorate_core::{ClusterId, Command, CommandError, Reply};
 use serde_json::json;
 
 use super::barrier;
 use crate::api::admin::{
-    ChangeRequest, ChangeResponse, MergeRequest, ServerAction, StopResponse, TieBreakerRequest,
+    ChangeRequest, ChangeResponse, MergeRequest, ServerAction, TieBreakerRequest,
 };
 use crate::auth::Principal;
 use crate::http::App;
 use crate::http::body::JsonBody;
-use crate::shutdown::Phase;
 
 pub(crate) async fn change(
     State(app): State<App>,
@@ -24,6 +24,12 @@ pub(crate) async fn change(
 ) -> Response {
     let detail = json!({ "todo": todo, "server": server });
     app.auth.audit.action(&principal, "server change requested", detail);
+    let loss = match todo {
+        ServerAction::Remove | ServerAction::SetReplica => {
+            app.handle.quorum_loss(Departure::Removal(server.clone())).await.ok().flatten()
+        }
+        _ => None,
+    };
     let register = |server, registration| Command::SetRegistration { server, registration };
     let command = match todo {
         ServerAction::Remove => Command::RemoveServer { server },
@@ -32,7 +38,8 @@ pub(crate) async fn change(
         ServerAction::SetStatic => register(server, Registration::Static),
         ServerAction::SetDynamic => register(server, Registration::Dynamic),
     };
-    Json(barrier::commit(&app, command, BarrierScope::Membership).await).into_response()
+    let response = barrier::commit(&app, command, BarrierScope::Membership).await;
+    Json(response.with_warnings(loss.map(|loss| loss.to_string()))).into_response()
 }
 
 pub(crate) async fn set_tie_breakers(
@@ -78,17 +85,4 @@ pub(crate) fn change_response(reply: Reply) -> ChangeResponse {
             ChangeResponse::OutcomeUnknown { error: "internal error: unexpected reply type".into() }
         }
     }
-}
-
-pub(crate) async fn stop(
-    State(app): State<App>,
-    Extension(principal): Extension<Principal>,
-) -> Response {
-    app.auth.audit.action(&principal, "shutdown requested", "POST /admin/stop");
-    let _exempt = app.shutdown.exempt_connection();
-    app.shutdown.advance(Phase::Announced);
-    let reason = app.handle.stopped().await;
-    let in_good_order = matches!(reason, Some(StopReason::Left));
-    let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());
-    Json(StopResponse { in_good_order, reason }).into_response()
 }

@@ -21,5 +21,6 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod sql;
 pub(crate) mod status;
+pub(crate) mod stop;
 pub(crate) mod users;
 pub(crate) mod verify;
