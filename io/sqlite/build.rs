@@ -60,13 +60,16 @@ const PATCHES: &[(&str, &str)] = &[
         "enum { QUORATE_SEAL = 0x51550001, QUORATE_VERIFY, QUORATE_CHECKPOINT, QUORATE_READ_PAGE,
                 QUORATE_NEW_ROWID, QUORATE_MAKE_PRIVATE, QUORATE_RANDOM_ROWID };
          static int quorateEvent(
-           sqlite3_file *pDb, int op, const char *zFile, void *pData, u32 szPage, u32 iNumber
+           sqlite3_file *pDb, int op, const char *zFile, void *pData, u32 szPage, u32 iPage,
+           u32 iFrame
          ){
-           struct { const char *zFile; void *pData; u32 szPage; u32 iNumber; } event =
-             { zFile, pData, szPage, iNumber };
+           struct { const char *zFile; void *pData; u32 szPage; u32 iPage; u32 iFrame; } event =
+             { zFile, pData, szPage, iPage, iFrame };
            int rc = sqlite3OsFileControl(pDb, op, &event);
            return rc==SQLITE_NOTFOUND ? SQLITE_OK : rc;
          }
+         enum { QUORATE_VERIFY_VERSION = 0x51550101, QUORATE_FRAME, QUORATE_COMMIT,
+                QUORATE_BACKFILLED, QUORATE_RESTART };
         ",
     ),
     // Seal pages for the WAL before the checksums of their frames are computed.
@@ -75,7 +78,7 @@ const PATCHES: &[(&str, &str)] = &[
         "rc = sqlite3WalFrames(pPager->pWal,",
         "for(p=pList; p; p=p->pDirty){
            rc = quorateEvent(pPager->fd, QUORATE_SEAL, pPager->zWal, p->pData, pPager->pageSize,
-                             p->pgno);
+                             p->pgno, 0);
            if( rc ) return rc;
          }",
     ),
@@ -84,7 +87,7 @@ const PATCHES: &[(&str, &str)] = &[
     (
         "rc = sqlite3OsWrite(pPager->fd, pData, pPager->pageSize, offset);",
         "rc = quorateEvent(pPager->fd, QUORATE_SEAL, pPager->zFilename, pData, pPager->pageSize,
-                           pgno);
+                           pgno, 0);
          if( rc==SQLITE_OK ) ",
     ),
     // Write freed pages too, or the file would have holes without a checksum.
@@ -103,14 +106,16 @@ const PATCHES: &[(&str, &str)] = &[
          }",
     ),
     // Verify each page that enters the cache, from either file. A short read is padded with zeros.
-    // A page that the open transaction has appended may not be in the database file yet.
+    // A page that the open transaction has appended may not be in the database file yet. Before
+    // SQLite opens the WAL it reads page 1 without a snapshot, so any version of it will do.
     // Test: `damaged_page_is_a_fault_whatever_sqlite_makes_of_it`.
     (
         "if( pPg->pgno==1 ){\n    if( rc ){",
         "if( (rc==SQLITE_OK || rc==SQLITE_IOERR_SHORT_READ)
           && (iFrame || pPager->eState<PAGER_WRITER_LOCKED || pPg->pgno<=pPager->dbOrigSize) ){
-           int rc2 = quorateEvent(pPager->fd, QUORATE_VERIFY,
-             iFrame ? pPager->zWal : pPager->zFilename, pPg->pData, pPager->pageSize, pPg->pgno);
+           int rc2 = quorateEvent(pPager->fd, pPager->pWal ? QUORATE_VERIFY_VERSION : QUORATE_VERIFY,
+             iFrame ? pPager->zWal : pPager->zFilename, pPg->pData, pPager->pageSize, pPg->pgno,
+             iFrame);
            if( rc2 ) rc = rc2;
          }",
     ),
@@ -118,7 +123,8 @@ const PATCHES: &[(&str, &str)] = &[
     // Test: `damaged_frame_is_neither_read_nor_checkpointed`.
     (
         "rc = sqlite3OsWrite(pWal->pDbFd, zBuf, szPage, iOffset);",
-        "rc = quorateEvent(pWal->pDbFd, QUORATE_VERIFY, pWal->zWalName, zBuf, szPage, iDbpage);
+        "rc = quorateEvent(pWal->pDbFd, QUORATE_VERIFY_VERSION, pWal->zWalName, zBuf, szPage,
+                           iDbpage, iFrame);
          if( rc==SQLITE_OK ) ",
     ),
     // A checkpoint has synced the WAL, and is about to change the database file.
@@ -126,7 +132,47 @@ const PATCHES: &[(&str, &str)] = &[
     (
         "sqlite3OsFileControl(pWal->pDbFd, SQLITE_FCNTL_CKPT_START, 0);",
         "quorateEvent(pWal->pDbFd, QUORATE_CHECKPOINT, pWal->zWalName, pWal->hdr.aSalt, szPage,
-                      mxSafeFrame);",
+                      0, mxSafeFrame);",
+    ),
+    // The checksum table: see `checksum/table.rs` in `quorate-io`. Announce each frame before it is
+    // appended, overwritten, or repeated as padding.
+    // Test: `old_frame_is_neither_read_nor_checkpointed`.
+    (
+        "rc = walWriteOneFrame(&w, p, nDbSize, iOffset);",
+        "quorateEvent(pWal->pDbFd, QUORATE_FRAME, 0, p->pData, szPage, p->pgno, iFrame);",
+    ),
+    (
+        "rc = sqlite3OsWrite(pWal->pWalFd, pData, szPage, iOff);",
+        "quorateEvent(pWal->pDbFd, QUORATE_FRAME, 0, pData, szPage, p->pgno, iWrite);",
+    ),
+    (
+        "rc = walWriteOneFrame(&w, pLast, nTruncate, iOffset);",
+        "quorateEvent(pWal->pDbFd, QUORATE_FRAME, 0, pLast->pData, szPage, pLast->pgno,
+                      iFrame+nExtra+1);",
+    ),
+    // A commit reads overwritten frames back, and would give an old page a valid frame checksum.
+    // Test: `lost_overwrite_of_a_spilled_frame_fails_the_commit`.
+    (
+        "walEncodeFrame(pWal, iPgno, nDbSize, &aBuf[WAL_FRAME_HDRSIZE], aFrame);",
+        "rc = quorateEvent(pWal->pDbFd, QUORATE_VERIFY_VERSION, pWal->zWalName,
+                           &aBuf[WAL_FRAME_HDRSIZE], szPage, iPgno, iRead);
+         if( rc ) break;",
+    ),
+    // A checkpoint has copied its frames, and is about to let readers and the writer rely on that.
+    // Test: `old_page_is_a_fault_for_every_reader`.
+    (
+        "/* If work was actually accomplished... */",
+        "if( rc==SQLITE_OK ){
+           rc = quorateEvent(pWal->pDbFd, QUORATE_BACKFILLED, 0, 0, 0, 0, mxSafeFrame);
+         }",
+    ),
+    // A commit is about to become visible, or the WAL to be written from its start.
+    // Test: `checkpoint_by_another_program_is_not_damage`.
+    ("pWal->hdr.iChange++;", "quorateEvent(pWal->pDbFd, QUORATE_COMMIT, 0, 0, 0, 0, iFrame);"),
+    (
+        "sqlite3Put4byte(&aWalHdr[0], (WAL_MAGIC | SQLITE_BIGENDIAN));",
+        "rc = quorateEvent(pWal->pDbFd, QUORATE_RESTART, 0, 0, 0, 0, 0);
+         if( rc ) return rc;",
     ),
     // Let a scrub read any page of its transaction. `sqlite_dbpage` would be open to clients too.
     // Test: `damaged_free_page_is_found_by_a_scrub_and_never_copied`.

@@ -1,6 +1,7 @@
 //! Damages and edits the database file of a stopped node.
 //!
-//! This implements the page checksum independently of the server, from its documented format.
+//! This implements the page checksum independently of the server, from its documented format. Plain
+//! SQLite deletes the WAL, so the server then accepts any page whose own checksum is valid.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -12,9 +12,9 @@ use quorate_core::engine::Fault;
 use crate::{lock, open_files};
 
 /// The descriptors of an engine, including those that it needs briefly.
-pub(super) const ENGINE_FILES: u64 = 14;
+pub(super) const ENGINE_FILES: u64 = 15;
 /// The descriptors of a read-only connection.
-pub(super) const READER_FILES: u64 = 3;
+pub(super) const READER_FILES: u64 = 4;
 /// Idle copies are closed to keep this fraction (1/n) of the limit free.
 const TARGET_DIVISOR: u64 = 4;
 /// This fraction is never used for copies, because a node stops if it cannot open a log segment.

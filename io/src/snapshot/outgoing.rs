@@ -93,9 +93,13 @@ impl OutgoingFile {
         compress: bool,
     ) -> Result<(ChunkHash, ChunkData), Fault> {
         let mut bytes = vec![0; len as usize];
-        self.page_size.read_verified(&self.path, (offset, &mut bytes), |offset, into| {
-            self.file.read_exact_at(into, offset).map_err(|error| io_fault(&self.path, &error))
-        })?;
+        self.page_size.read_verified(
+            (&self.path, None),
+            (offset, &mut bytes),
+            |offset, into| {
+                self.file.read_exact_at(into, offset).map_err(|error| io_fault(&self.path, &error))
+            },
+        )?;
         Ok(encode_chunk(bytes, known, compress))
     }
 

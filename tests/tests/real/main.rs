@@ -51,6 +51,7 @@ mod large_transactions;
 mod lifecycle;
 mod local_failover;
 mod long_reads;
+mod lost_writes;
 mod membership_flags;
 mod merge;
 mod migrations;

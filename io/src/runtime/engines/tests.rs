@@ -293,10 +293,11 @@ fn outdated_file_of_a_closed_copy_is_reported_after_a_read_or_a_hash() {
         let mut fixture = Fixture::new();
         fixture.run(&["CREATE TABLE t(a)"]);
         assert!(fixture.suspend());
-        let older = std::fs::read(fixture.path()).unwrap();
+        let paths = [fixture.path(), fixture.path().with_file_name("copy.sqlite-checksums")];
+        let older = paths.map(|path| (std::fs::read(&path).unwrap(), path));
         fixture.run(&["INSERT INTO t VALUES(1)"]);
         assert!(fixture.suspend());
-        std::fs::write(fixture.path(), older).unwrap();
+        older.into_iter().for_each(|(bytes, path)| std::fs::write(path, bytes).unwrap());
         let responses = [fixture.call(call), fixture.responses.blocking_recv().unwrap().2];
         let is_failure = |it: &EngineResponse| matches!(it, EngineResponse::Failed(Fault::Io(_)));
         assert!(responses.iter().any(is_failure), "{responses:?}");

@@ -2,12 +2,16 @@
 //!
 //! The last four bytes of each page of a copy, which SQLite's file format lets an application
 //! reserve, hold the CRC-32C of the rest in little-endian order. It is seeded with the page number,
-//! so that a page in the wrong place fails too. *Sealing* a page writes its checksum.
+//! so that a page in the wrong place fails too. *Sealing* a page writes its checksum. An old
+//! version of a page passes this check, so the checksums are also kept in a [`table`].
 //!
 //! Connections seal and verify pages through [`super::ffi::checksum_vfs`]. The functions here serve
 //! code that reads a file's raw bytes.
 
 pub(crate) mod damage;
+mod slots;
+pub(crate) mod table;
+mod table_file;
 pub(crate) mod wal_mark;
 
 use std::fs::File;
@@ -16,6 +20,7 @@ use std::path::Path;
 
 use quorate_core::engine::Fault;
 
+use self::table::ChecksumTable;
 use super::files::open::io_fault;
 
 /// The bytes that each page reserves for its checksum.
@@ -53,11 +58,12 @@ pub(crate) fn is_intact(number: u32, page: &[u8]) -> bool {
         })
 }
 
-/// The text of the fault for a page that is not intact.
+/// The text of the fault for a page that is not intact, or is not the expected version.
 pub(crate) fn describe_damage(path: &Path, number: u32, page: &[u8]) -> String {
     let detail = match number {
         1 if !page.starts_with(MAGIC) => ": the file is not a database, or its header is damaged",
         1 if !has_reserve(1, page) => ": the file is not a Quorate copy, or its header is damaged",
+        _ if is_intact(number, page) => ": it is not the version that was written last",
         _ => "",
     };
     format!("page {number} in {} fails its checksum{detail}", path.display())
@@ -99,16 +105,20 @@ impl PageSize {
     }
 
     /// Fills `into` from `offset` of the file at `path` through `read`, and verifies every page
-    /// that the range touches.
+    /// that the range touches, also against the file's `table` if it has one.
     pub(crate) fn read_verified(
         self,
-        path: &Path,
+        (path, table): (&Path, Option<&ChecksumTable>),
         (offset, into): (u64, &mut [u8]),
         read: impl FnOnce(u64, &mut [u8]) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
+        let is_valid = |number, page: &[u8]| match table {
+            Some(table) => table.matches_page(number, page),
+            None => is_intact(number, page),
+        };
         let read_pages = |offset, pages: &mut [u8]| {
             read(offset, pages)?;
-            match self.pages(offset, pages).find(|(number, page)| !is_intact(*number, page)) {
+            match self.pages(offset, pages).find(|(number, page)| !is_valid(*number, page)) {
                 Some((number, page)) => Err(Fault::Corrupt(describe_damage(path, number, page))),
                 None => Ok(()),
             }
@@ -132,19 +142,22 @@ impl PageSize {
 pub(crate) fn verify_file(path: &Path) -> Result<(), Fault> {
     let to_fault = |error| io_fault(path, &error);
     let file = File::open(path).map_err(to_fault)?;
+    let table = ChecksumTable::of(path).map_err(to_fault)?;
     for_each_chunk(&file, path, |size, offset, chunk| {
         let read = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(to_fault);
-        size.read_verified(path, (offset, chunk), read)
+        size.read_verified((path, Some(&table)), (offset, chunk), read)
     })
 }
 
-/// Seals every page of a file that has no WAL and is not open in this process. Does not sync it.
+/// Seals every page of a file that has no WAL and is not open in this process, and removes its
+/// checksum table. Does not sync it.
 ///
 /// # Errors
 /// The file reserves no space for checksums and is unchanged, or it cannot be read or written.
 pub(crate) fn seal_file(path: &Path) -> Result<(), Fault> {
     let to_fault = |error| io_fault(path, &error);
     let file = File::options().read(true).write(true).open(path).map_err(to_fault)?;
+    table_file::remove(path).map_err(to_fault)?;
     for_each_chunk(&file, path, |size, offset, chunk| {
         file.read_exact_at(chunk, offset).map_err(to_fault)?;
         let mut is_changed = false;

@@ -43,6 +43,13 @@ pub(crate) fn only_cached<T>(reads_max: u32, work: impl FnOnce() -> T) -> (T, bo
     (work(), REFUSED.get())
 }
 
+/// Refuses a read of another file if this thread is within [`only_cached`]. Returns whether it did.
+pub(super) fn refuse_read() -> bool {
+    let is_restricted = READS_LEFT.get().is_some();
+    REFUSED.set(REFUSED.get() || is_restricted);
+    is_restricted
+}
+
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod system {
     use std::ffi::{c_int, c_void};

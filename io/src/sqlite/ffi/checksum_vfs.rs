@@ -5,16 +5,19 @@
 //! write, in the database file or the WAL, through a file control on the database file. Other VFSs
 //! ignore these controls. Unlike `xRead` and `xWrite`, they know which page SQLite expects, and
 //! they precede the WAL's frame checksums. A checkpoint verifies a page and never seals it again.
+//! Further controls keep the copy's [`ChecksumTable`] in step with the WAL.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use rusqlite::{Connection, ffi};
 
 use super::{cached_reads, check, inputs, memory};
-use crate::sqlite::checksum::{self, damage, wal_mark::WalMark};
+use crate::sqlite::checksum::{self, damage, table::ChecksumTable, wal_mark::WalMark};
 
 /// The name of the VFS.
 const NAME: &CStr = c"quorate-checksums";
@@ -28,7 +31,15 @@ const NEW_ROWID: c_int = 0x5155_0005;
 const MAKE_PRIVATE: c_int = 0x5155_0006;
 const RANDOM_ROWID: c_int = 0x5155_0007;
 
-/// The argument of [`SEAL`], [`VERIFY`] and [`CHECKPOINT`].
+// Those for the checksum table.
+const VERIFY_VERSION: c_int = 0x5155_0101;
+const FRAME: c_int = 0x5155_0102;
+const COMMIT: c_int = 0x5155_0103;
+const BACKFILLED: c_int = 0x5155_0104;
+const RESTART: c_int = 0x5155_0105;
+
+/// The argument of the controls that concern checksums. Unused fields are zero.
+#[derive(Clone, Copy)]
 #[repr(C)]
 struct Event {
     /// The file that holds the page, or the WAL that is being checkpointed.
@@ -36,8 +47,10 @@ struct Event {
     /// The page, or the 8 bytes of the WAL's salt.
     data: *mut u8,
     page_bytes: u32,
-    /// The number of the page, or of the last frame that is being checkpointed.
+    /// The number of the page.
     number: u32,
+    /// The frame that holds the page, or the last one of a commit or checkpoint.
+    frame: u32,
 }
 
 /// The method table that the default VFS gives a database file, and its replacement.
@@ -45,6 +58,9 @@ struct Methods {
     inner: &'static ffi::sqlite3_io_methods,
     outer: ffi::sqlite3_io_methods,
 }
+
+/// The size of the default VFS's file structure. A pointer to the file's table follows it.
+static TABLE_OFFSET: AtomicUsize = AtomicUsize::new(0);
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
@@ -64,7 +80,10 @@ fn register() -> bool {
     let Some(default) = (unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }) else {
         return false;
     };
+    TABLE_OFFSET.store(default.szOsFile.unsigned_abs() as usize, Ordering::Relaxed);
     let vfs = ffi::sqlite3_vfs {
+        // Room for a pointer.
+        szOsFile: default.szOsFile + 8,
         pNext: std::ptr::null_mut(),
         zName: NAME.as_ptr(),
         xOpen: Some(open),
@@ -118,8 +137,8 @@ unsafe extern "C" fn open(
     out_flags: *mut c_int,
 ) -> c_int {
     // SAFETY: SQLite provides the file structure. The default VFS, which `temp` may have replaced
-    // since the registration, lives for the whole process and needs a structure of the same size.
-    // The method table of an open file lives for the whole process too.
+    // since the registration, lives for the whole process and leaves the table's pointer alone.
+    // The method table of an open file lives for the whole process too. A main database has a name.
     unsafe {
         (*file).pMethods = std::ptr::null();
         let default = ffi::sqlite3_vfs_find(std::ptr::null());
@@ -136,6 +155,7 @@ unsafe extern "C" fn open(
             outer: ffi::sqlite3_io_methods {
                 // Version 3 adds memory mapping, which would bypass verification.
                 iVersion: inner.iVersion.min(2),
+                xClose: Some(close),
                 xFileControl: Some(file_control),
                 xDeviceCharacteristics: Some(device_characteristics),
                 ..*inner
@@ -145,8 +165,32 @@ unsafe extern "C" fn open(
             // SQLite closes the file.
             return ffi::SQLITE_CANTOPEN;
         }
+        let path = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
+        let Ok(table) = ChecksumTable::of(path) else { return ffi::SQLITE_CANTOPEN };
+        table_field(file).write_unaligned(Arc::into_raw(table));
         (*file).pMethods = &raw const methods.outer;
         rc
+    }
+}
+
+fn table_field(file: *mut ffi::sqlite3_file) -> *mut *const ChecksumTable {
+    file.wrapping_byte_add(TABLE_OFFSET.load(Ordering::Relaxed)).cast()
+}
+
+/// # Safety
+/// `file` must be an open file with the replaced methods.
+unsafe fn table_of(file: *mut ffi::sqlite3_file) -> *const ChecksumTable {
+    // SAFETY: `open` has written the field before it replaced the methods.
+    unsafe { table_field(file).read_unaligned() }
+}
+
+unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
+    let inner = METHODS.get().and_then(|methods| methods.inner.xClose);
+    // SAFETY: SQLite closes a file once, so this releases the reference that `open` has stored. The
+    // argument is then forwarded to the file's original method.
+    unsafe {
+        drop(Arc::from_raw(table_of(file)));
+        inner.map_or(ffi::SQLITE_OK, |inner| inner(file))
     }
 }
 
@@ -171,30 +215,49 @@ unsafe extern "C" fn file_control(
         inputs::fill_random(unsafe { &mut *argument.cast::<[u8; 8]>() });
         return ffi::SQLITE_OK;
     }
-    if !matches!(op, SEAL | VERIFY | CHECKPOINT) {
+    if !matches!(op, SEAL | VERIFY | CHECKPOINT | VERIFY_VERSION..=RESTART) {
         let inner = METHODS.get().and_then(|methods| methods.inner.xFileControl);
         // SAFETY: forwards SQLite's arguments to the file's original method.
         return inner.map_or(ffi::SQLITE_NOTFOUND, |inner| unsafe { inner(file, op, argument) });
     }
-    // SAFETY: the patches pass an `Event` with these opcodes.
-    let Event { file, data, page_bytes, number } = unsafe { argument.cast::<Event>().read() };
+    // SAFETY: the patches pass an `Event` with these opcodes, and a file with this method has a
+    // table until it is closed.
+    unsafe { handle_event(&*table_of(file), op, argument.cast::<Event>().read()) }
+}
+
+/// # Safety
+/// `event` must have the fields that `op` uses, and SQLite must not use its page during the call.
+unsafe fn handle_event(table: &ChecksumTable, op: c_int, event: Event) -> c_int {
+    let Event { file, data, page_bytes, number, frame } = event;
     // SAFETY: the name belongs to the pager, which outlives this call.
     let path = || Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(file) }.to_bytes()));
-    if op == CHECKPOINT {
-        // SAFETY: with this opcode, `data` points to the salt.
-        let salt = unsafe { data.cast::<[u8; 8]>().read() };
-        WalMark { salt, page_bytes, frames: number }.write(path());
-        return ffi::SQLITE_OK;
+    // SAFETY: guaranteed by the caller.
+    let page = || unsafe { std::slice::from_raw_parts_mut(data, page_bytes as usize) };
+    let to_code =
+        |saved: io::Result<()>| saved.map_or(ffi::SQLITE_IOERR_FSYNC, |()| ffi::SQLITE_OK);
+    let mut is_valid = true;
+    match op {
+        SEAL => is_valid = checksum::seal(number, page()),
+        VERIFY => is_valid = checksum::is_intact(number, page()),
+        VERIFY_VERSION if frame > 0 => is_valid = table.matches_frame(frame, number, page()),
+        VERIFY_VERSION if !table.is_in_memory(number) && cached_reads::refuse_read() => {
+            return ffi::SQLITE_IOERR_READ;
+        }
+        VERIFY_VERSION => is_valid = table.matches_page(number, page()),
+        FRAME => table.record_frame(frame, number, page()),
+        COMMIT => table.record_commit(frame),
+        CHECKPOINT => {
+            // SAFETY: with this opcode, `data` points to the salt.
+            let salt = unsafe { data.cast::<[u8; 8]>().read() };
+            WalMark { salt, page_bytes, frames: frame }.write(path());
+        }
+        BACKFILLED => return to_code(table.record_checkpoint(frame)),
+        RESTART => return to_code(table.record_restart()),
+        _ => return ffi::SQLITE_NOTFOUND,
     }
-    // SAFETY: `data` is a page that SQLite does not use during this call.
-    let page = unsafe { std::slice::from_raw_parts_mut(data, page_bytes as usize) };
-    let is_valid = match op {
-        SEAL => checksum::seal(number, page),
-        _ => checksum::is_intact(number, page),
-    };
     if is_valid {
         return ffi::SQLITE_OK;
     }
-    damage::record(checksum::describe_damage(path(), number, page));
+    damage::record(checksum::describe_damage(path(), number, page()));
     ffi::SQLITE_IOERR_DATA
 }

@@ -20,10 +20,10 @@ use quorate_core::sql::Position;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Error, ErrorCode};
 
-use super::open::{self, BEGIN, ConnectionRole, ROLLBACK, read_meta, run};
+use super::open::{self, BEGIN, ConnectionRole, ROLLBACK, io_fault, read_meta, run};
 use super::pins::{ReadPurpose, WalPin};
 use crate::lock;
-use crate::sqlite::checksum::PageSize;
+use crate::sqlite::checksum::{PageSize, table::ChecksumTable};
 use crate::sqlite::errors::fault;
 use crate::sqlite::ffi::file;
 
@@ -45,6 +45,7 @@ pub struct PinnedFile {
     at: Position,
     pages: u32,
     page_size: PageSize,
+    table: Arc<ChecksumTable>,
     path: PathBuf,
 }
 
@@ -59,6 +60,7 @@ impl PinnedFile {
         // Leave checkpointing to the engine when this connection closes.
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fault)?;
         let checkpointer = open::connect(path, ConnectionRole::Applier)?;
+        let table = ChecksumTable::of(path).map_err(|error| io_fault(path, &error))?;
         // Checkpoint most of the WAL first, to shorten the window in which no commit may occur.
         checkpoint_fully(&checkpointer)?;
         for _ in 0..ATTEMPTS {
@@ -79,6 +81,7 @@ impl PinnedFile {
                     at,
                     pages,
                     page_size,
+                    table,
                     path,
                 }));
             }
@@ -112,12 +115,16 @@ impl PinnedFile {
         let conn = lock(&self.conn);
         self.pin.check()?;
         let Some(conn) = conn.as_ref() else { unreachable!("only an ended pin is released") };
-        self.page_size.read_verified(&self.path, (offset, into), |offset, into| {
-            file::read(conn, offset, into).map_err(|code| {
-                let error = rusqlite::ffi::Error::new(code);
-                fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {offset}"))))
-            })
-        })
+        self.page_size.read_verified(
+            (&self.path, Some(&self.table)),
+            (offset, into),
+            |offset, into| {
+                file::read(conn, offset, into).map_err(|code| {
+                    let error = rusqlite::ffi::Error::new(code);
+                    fault(Error::SqliteFailure(error, Some(format!("{error}, at byte {offset}"))))
+                })
+            },
+        )
     }
 
     /// Whether the WAL is halfway to the size at which the file is released.

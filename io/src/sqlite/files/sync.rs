@@ -3,7 +3,7 @@
 //! Commits write to the WAL without waiting for the disk. [`Syncer::sync`] syncs only the WAL: one
 //! `fdatasync` regardless of database size, which blocks neither the writer nor readers. If the WAL
 //! has grown, it then runs a passive checkpoint, which waits for no other connection and syncs both
-//! files.
+//! files and the checksum table.
 //!
 //! A checkpoint of scattered pages can take hundreds of milliseconds. A busy copy therefore does
 //! most of it on another thread while writes continue ([`Syncer::checkpoint_in_background`]). Only

@@ -90,6 +90,19 @@ pub(crate) fn check_recoverable(path: &Path) -> Result<(), Fault> {
     }
 }
 
+/// Calls `visit` with the frame number, page number and page of each valid frame of a WAL. Returns
+/// the number of frames that SQLite's recovery keeps, which are those up to the last commit.
+pub(crate) fn scan(file: &File, mut visit: impl FnMut(u32, u32, &[u8])) -> std::io::Result<u32> {
+    let mut committed = 0;
+    let _first_invalid = visit_frames(file, u32::MAX, |number, frame| {
+        visit(number, word(frame, 0), &frame[FRAME_HEADER_BYTES..]);
+        if word(frame, 4) != 0 {
+            committed = number;
+        }
+    })?;
+    Ok(committed)
+}
+
 /// Whether the WAL has not been restarted since `mark` was written. If its header is damaged, the
 /// last marked frame tells.
 fn is_marked_wal(file: &File, mark: WalMark) -> std::io::Result<bool> {
@@ -152,6 +165,15 @@ fn header_checksum(header: &[u8; HEADER_BYTES]) -> Option<WalChecksum> {
 /// Verifies the checksums of the first `frames` frames. Returns their end offset, or else the name
 /// of the first invalid part.
 fn verify_frames(file: &File, frames: u32) -> std::io::Result<Result<u64, String>> {
+    visit_frames(file, frames, |_, _| {})
+}
+
+/// Like [`verify_frames`], and calls `visit` with each valid frame and its number.
+fn visit_frames(
+    file: &File,
+    frames: u32,
+    mut visit: impl FnMut(u32, &[u8]),
+) -> std::io::Result<Result<u64, String>> {
     let mut header = [0; HEADER_BYTES];
     let is_complete = read_fully(file, &mut header, 0)?;
     let Some(mut sums) = header_checksum(&header).filter(|_| is_complete) else {
@@ -166,6 +188,7 @@ fn verify_frames(file: &File, frames: u32) -> std::io::Result<Result<u64, String
         if !is_complete || frame[8..16] != header[16..24] || !sums.matches_at(&frame, 16) {
             return Ok(Err(format!("frame {number} of {frames}")));
         }
+        visit(number, &frame);
         offset += frame.len() as u64;
     }
     Ok(Ok(offset))
@@ -193,8 +216,9 @@ struct WalChecksum {
 impl WalChecksum {
     fn add(&mut self, bytes: &[u8]) {
         let (mut first, mut second) = self.sums;
-        for pair in bytes.chunks_exact(8) {
-            let (mut x0, mut x1) = (word(pair, 0), word(pair, 4));
+        for &[a, b, c, d, e, f, g, h] in bytes.as_chunks().0 {
+            let mut x0 = u32::from_be_bytes([a, b, c, d]);
+            let mut x1 = u32::from_be_bytes([e, f, g, h]);
             if self.little_endian {
                 (x0, x1) = (x0.swap_bytes(), x1.swap_bytes());
             }

@@ -21,7 +21,7 @@ const FILL: &str = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FRO
                     INSERT INTO t SELECT hex(randomblob(500)) FROM n";
 
 /// A closed copy without a WAL, on which `transactions` have run.
-fn closed(transactions: &[&[&str]]) -> (TempDir, PathBuf) {
+pub(super) fn closed(transactions: &[&[&str]]) -> (TempDir, PathBuf) {
     let mut copies = Copies::new();
     transactions.iter().for_each(|statements| drop(copies.run(statements)));
     let (dir, path) = close(copies);
@@ -29,11 +29,11 @@ fn closed(transactions: &[&[&str]]) -> (TempDir, PathBuf) {
     (dir, path)
 }
 
-fn close(copies: Copies) -> (TempDir, PathBuf) {
+pub(super) fn close(copies: Copies) -> (TempDir, PathBuf) {
     (copies.dir, copies.owner.path().to_owned())
 }
 
-fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
     fs::write(path, bytes).unwrap();
@@ -48,12 +48,12 @@ fn flip(path: &Path, text: &str) {
     });
 }
 
-fn scrub(path: &Path) -> Result<(), Fault> {
+pub(super) fn scrub(path: &Path) -> Result<(), Fault> {
     SqliteEngine::open(path)?.view()?.scrub().map(drop)
 }
 
 #[track_caller]
-fn assert_corrupt<T: std::fmt::Debug>(result: Result<T, Fault>, expected: &str) {
+pub(super) fn assert_corrupt<T: std::fmt::Debug>(result: Result<T, Fault>, expected: &str) {
     let is_expected = matches!(&result, Err(Fault::Corrupt(text)) if text.contains(expected));
     assert!(is_expected, "{result:?} is not corruption with {expected:?}");
 }
@@ -366,6 +366,7 @@ fn lock_page_is_skipped() {
         bytes[28..32].copy_from_slice(&pages.to_be_bytes());
         assert!(checksum::seal(1, &mut bytes[..PAGE]));
     });
+    fs::remove_file(with_suffix(&path, "-checksums")).unwrap();
     let file = File::options().read(true).write(true).open(&path).unwrap();
     file.set_len(u64::from(pages) * 4096).unwrap();
     let mut copy = SqliteEngine::open(&path).unwrap();

@@ -20,6 +20,7 @@ mod journals;
 mod large;
 mod lexer;
 mod limits;
+mod lost_writes;
 mod pinned;
 mod pragmas;
 mod quota;
